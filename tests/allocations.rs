@@ -28,7 +28,8 @@ use herald_dns::{
 };
 use herald_store::catalog::{Operation, Registration};
 use herald_store::{Command, open_server};
-use herald_types::{Address, Meta, Node, Service, Weights};
+use herald_tap::Tap;
+use herald_types::{Address, Locality, LocalityMode, Meta, Node, Service, Weights};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -73,7 +74,9 @@ fn sources() -> Sources {
             name: format!("node-{number}").parse().unwrap(),
             address: Address::from_text(&format!("10.0.0.{number}")),
             tagged_addresses: [].into(),
-            meta: Meta::default(),
+            meta: Locality::new("eu", ["a", "b"][number % 2])
+                .unwrap()
+                .add_to(&Meta::default()),
         };
         let service = Service {
             id: "web".parse().unwrap(),
@@ -110,6 +113,7 @@ fn sources() -> Sources {
         freshness: Arc::new(Freshness::fresh()),
         unencodable: Counter::default(),
         partial_answer_log: Some(Arc::default()),
+        tap: Tap::default(),
     }
 }
 
@@ -190,12 +194,71 @@ fn count_allocations<H: Handler>(
 fn steady_state_does_not_allocate() {
     udp_query_does_not_allocate();
     rate_limit_does_not_allocate();
+    zone_aware_answer_does_not_allocate();
+    tap_does_not_allocate();
     filtering_a_row_does_not_allocate();
     gossip::probe_does_not_allocate();
     gossip::acking_a_ping_does_not_allocate();
     gossip::compound_does_not_allocate();
     gossip::hostile_input_allocates_little();
     gossip::push_pull_header_does_not_preallocate();
+}
+
+fn zone_aware_answer_does_not_allocate() {
+    let (sources, mut options) = (
+        sources(),
+        Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap()),
+    );
+    (options.routing.mode, options.routing.own) =
+        (LocalityMode::Zone, Locality::new("eu", "a").map(Arc::new));
+    // Only the five instances of a zone then make an answer of five.
+    options.udp_answer_limit = 10;
+    sources
+        .settings
+        .store(Arc::new(Settings::new(options).unwrap()));
+    let (responder, queries) = (
+        move || Responder::new(sources.clone()),
+        [
+            query("web.service.consul", 1),
+            query("v1.web.service.consul", 1),
+        ],
+    );
+    assert_eq!(
+        count_allocations(&["127.0.0.1"], true, responder, &queries, 5),
+        0,
+        "zone-aware"
+    );
+}
+
+/// Covers what a worker does for the callers and for an outlet, until its buffer is full and beyond.
+fn tap_does_not_allocate() {
+    let tap = Tap::default();
+    let (producer, _tail) = (
+        tap.producer(),
+        tap.tail(herald_tap::Filter::parse("w*", "", "").unwrap()),
+    );
+    tap.count_callers();
+    let mut answer = query("web.service.consul", 1);
+    // The flags QR and AA.
+    answer[2] = 0x84;
+    let record = |number: usize| {
+        let client = (
+            std::net::Ipv4Addr::from_bits(number.try_into().unwrap()),
+            53,
+        )
+            .into();
+        producer.batch().unwrap().record(
+            &answer,
+            &client,
+            herald_client::Transport::Udp,
+            Default::default,
+        );
+    };
+    record(0);
+    let region = Region::new(ALLOCATOR);
+    (0..COUNTED).for_each(record);
+    let change = region.change();
+    assert_eq!(change.allocations + change.reallocations, 0, "tap");
 }
 
 /// Covers answers to public addresses, below and above the limit. The queries of the other cases

@@ -79,6 +79,8 @@ enum Command {
     Growth(dns::growth::Options),
     /// Instructions per DNS query; --before names another build of this program
     Instructions(dns::instructions::Options),
+    /// Instructions for zone-aware answers and for counting callers, and the query rate with dnstap
+    Routing(dns::routing::Options),
     /// DNS at twice the query rate that it can answer, and while the process is paused
     Saturation(dns::saturation::Options),
     /// DNS latency while a node with 1,000 services fails and recovers
@@ -166,6 +168,7 @@ async fn measure(bench: &Bench, command: Command) -> Result<()> {
         Command::Peers(options) => dns::peers::run(bench, &options).await,
         Command::Growth(options) => dns::growth::run(bench, &options).await,
         Command::Instructions(options) => dns::instructions::run(bench, &options).await,
+        Command::Routing(options) => dns::routing::run(bench, &options).await,
         Command::Saturation(options) => dns::saturation::run(bench, &options).await,
         Command::NodeFailure(options) => dns::node_failure::run(bench, &options).await,
         Command::Floods(options) => dns::floods::run(bench, &options).await,

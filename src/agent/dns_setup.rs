@@ -123,6 +123,7 @@ pub(super) async fn start(
     let recursors = dns::Recursors::new(listen.slow.max_forwarded, metrics, tasks);
     let active = ActiveDnsSettings::new(options, recursors.clone(), catalog.clone())?;
     let settings = Arc::clone(&active.settings);
+    let tap = herald_tap::Tap::new(catalog.clone(), metrics, tasks);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     // Only a server is a primary for zone transfers.
     if config.identity.server {
@@ -139,12 +140,14 @@ pub(super) async fn start(
         datacenters: datacenters.clone(),
         settings: Arc::clone(&settings),
         freshness: Arc::clone(&freshness),
+        tap: tap.clone(),
     };
     let sources = dns::Sources {
         catalog,
         datacenters,
         settings: Arc::clone(&settings),
         freshness,
+        tap,
         unencodable: metrics.register(
             "dns_unencodable",
             "Records omitted from answers because they cannot be encoded",
@@ -153,6 +156,15 @@ pub(super) async fn start(
         partial_answer_log: Some(Arc::default()),
     };
     let explainer = dns::Explainer::new(sources.clone(), slow_path_sources.clone());
+    let (guarded, help) = (
+        explainer.clone(),
+        "Services to whose answers the guard (dns-min-healthy) adds critical instances",
+    );
+    metrics.register_gauge_fn("dns_guarded_services", help, move || {
+        u32::try_from(guarded.guarded().len())
+            .unwrap_or(u32::MAX)
+            .into()
+    });
     let handle = dns::start_responders(listen, slow_path_sources, sources.clone(), metrics, tasks)?;
     herald_kernel::start(&listen.kernel_interfaces, &handle, sources, metrics, tasks);
     Ok(Some(DnsHandles {

@@ -154,6 +154,9 @@ pub enum StartError {
     /// DNS failed to start, possibly because its port is in use.
     #[error(transparent)]
     Dns(#[from] dns::StartError),
+    /// The query log cannot be opened.
+    #[error(transparent)]
+    QueryLog(std::io::Error),
     /// HTTP failed to start, possibly because its port is in use.
     #[error(transparent)]
     Http(#[from] http::StartError),
@@ -416,6 +419,14 @@ async fn start_components(
     let explainer = dns_handles
         .as_ref()
         .map(|dns_handles| dns_handles.explainer.clone());
+    if let Some(explainer) = &explainer {
+        let (node, classifier) = (config.identity.node.clone(), explainer.clone());
+        let classify = move |name: &[u8]| classifier.classify(name);
+        let started = explainer
+            .tap()
+            .start(&config.tap, (api.clone(), node), classify, middle);
+        started.map_err(StartError::QueryLog)?;
+    }
     let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, &metrics));
     let state = (&api, &opened.reader, raft.as_ref());
     let operations = operations::start(config, state, (lan, dns.clone()), &metrics, middle);
@@ -452,9 +463,11 @@ async fn start_components(
     }
     certificates::start(config, lan, &metrics, middle);
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
+    let mut service = RpcService::new(api.clone(), membership.clone(), &metrics);
+    service.extensions = herald_tap::callers::METHODS;
     let handlers = rpc::Handlers {
         service: Arc::new(request_limits::LimitedService {
-            service: RpcService::new(api.clone(), membership.clone(), &metrics),
+            service,
             limiter: Arc::clone(&request_limiter),
             raft: raft.clone(),
             wan: membership.wan.clone(),

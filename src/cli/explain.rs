@@ -22,13 +22,17 @@ pub(super) struct Options {
     /// Output format: `text` or `json`.
     #[arg(long, value_name = "format", default_value = "text")]
     format: String,
+    /// Address of the client that asks, for zone-aware answers. Default: one on the agent's machine.
+    #[arg(long, value_name = "address")]
+    client: Option<std::net::IpAddr>,
     /// The DNS name, optionally followed by the record type (default A).
     #[arg(value_name = "NAME [TYPE]")]
     question: Vec<String>,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    let path = path(&options.question)?;
+    let mut path = path(&options.question)?;
+    path.extend(options.client.map(|it| format!("&client={it}")));
     let client = options.connection.client()?;
     let error_context = "Error explaining";
     match options.format.as_str() {

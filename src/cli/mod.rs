@@ -16,6 +16,7 @@ mod container;
 mod data;
 mod debug;
 mod demo;
+mod dns;
 mod doctor;
 mod environment;
 mod event;
@@ -134,7 +135,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 39] = commands! {
+const COMMANDS: [Command; 40] = commands! {
     "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
@@ -143,6 +144,7 @@ const COMMANDS: [Command; 39] = commands! {
     "container" => container::run(container::Options): "Runs a command as the first process of a container",
     "debug" => debug::run(debug::Options): "Writes an archive for a bug report",
     "demo" => demo::run(demo::Options): "Starts an agent, registers services and queries them over DNS",
+    "dns" => [dns::COMMANDS, "Shows what DNS is asked, and by whom."]: "Shows DNS queries and the callers of services",
     "doctor" => doctor::run(doctor::Options): "Looks for common faults, and says how to fix them",
     "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
     "exec" => exec::run(exec::Options): "Runs a command on the agents that allow it",

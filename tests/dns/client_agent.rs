@@ -15,9 +15,9 @@ use crate::support::eventually;
 use crate::support::http::{get, put};
 
 /// A server `n1` and a client agent `c1` in the same gossip pool.
-struct Pair {
-    server: TestAgent,
-    client: TestAgent,
+pub(super) struct Pair {
+    pub(super) server: TestAgent,
+    pub(super) client: TestAgent,
 }
 
 impl Pair {
@@ -27,8 +27,20 @@ impl Pair {
 
     /// Starts both agents. `dns_config` applies only to the client.
     async fn with_dns_config(dns_config: Value) -> Self {
-        let server = TestAgent::start_registered().await;
-        let content = json!({"server": false, "dns_config": dns_config}).to_string();
+        Self::with_configs(json!({}), json!({"dns_config": dns_config})).await
+    }
+
+    /// Starts both agents with the same `dns_config`.
+    pub(super) async fn alike(dns_config: Value) -> Self {
+        let config = json!({"dns_config": dns_config});
+        Self::with_configs(config.clone(), config).await
+    }
+
+    pub(super) async fn with_configs(server: Value, mut client: Value) -> Self {
+        let server = TestAgent::with_config(&server.to_string()).await;
+        server.wait_until_registered().await;
+        client["server"] = false.into();
+        let content = client.to_string();
         let client = TestAgent::try_named("c1", &content).await;
         let client = client.expect("the client agent starts");
         let path = format!("/v1/agent/join/{}", server.lan());
@@ -39,7 +51,11 @@ impl Pair {
         Self { server, client }
     }
 
-    async fn register(&self, node: &str, address: &str, service: Value) {
+    pub(super) fn both(&self) -> [&TestAgent; 2] {
+        [&self.server, &self.client]
+    }
+
+    pub(super) async fn register(&self, node: &str, address: &str, service: Value) {
         let body = json!({"Node": node, "Address": address, "Service": service});
         self.server.register_in_catalog(body).await;
     }
@@ -56,7 +72,7 @@ impl Pair {
     }
 
     /// Returns the value of one of the client's metrics.
-    async fn metric(&self, name: &str) -> f64 {
+    pub(super) async fn metric(&self, name: &str) -> f64 {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = get(self.client.http_address(), path).await.text();
         let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -66,7 +82,7 @@ impl Pair {
             .unwrap()
     }
 
-    async fn stop(self) {
+    pub(super) async fn stop(self) {
         self.client.stop().await;
         self.server.stop().await;
     }

@@ -8,5 +8,7 @@ mod explain;
 mod rate_limit;
 mod recursor_faults;
 mod recursors;
+mod routing;
 mod static_zones;
+mod tap;
 mod transfer;

@@ -147,13 +147,14 @@ class Agent:
     def put(self, path, body=None):
         return self.call("PUT", path, body)
 
-    def lookup(self, name, kind="A", edns=True, tcp=False, seconds=40):
+    def lookup(self, name, kind="A", edns=True, tcp=False, seconds=40, source="", recursive=False):
         """Sends one DNS query, once. The status of the answer is "timeout" if none has come after `seconds`."""
-        query = struct.pack(">6H", random.getrandbits(16), 0, 1, 0, 0, edns)
+        query = struct.pack(">6H", random.getrandbits(16), recursive << 8, 1, 0, 0, edns)
         query += b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
         query += struct.pack(">xHH", TYPES[kind], 1) + struct.pack(">xHH6x", TYPES["OPT"], 1232) * edns
         with socket.socket(type=socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as channel:
             channel.settimeout(seconds)
+            channel.bind((source, 0))
             channel.connect((self.address, self.dns_port))
             channel.send(struct.pack(">H", len(query)) * tcp + query)
             try:
@@ -196,6 +197,11 @@ class Datacenter:
         inside = f"link set lo up\nlink set lan up\nlink set {tun} up\nroute add 10.0.0.0/8 dev {tun}"
         run("ip", "-batch", "-", input=outside)
         run(*self.inside, "ip", "-batch", "-", input=inside)
+
+    def route_directly(self):
+        """Lets the namespace reach the others, and this program's addresses in 10.0.0.0/8, without a relay."""
+        run(*self.inside, "ip", "route", "replace", "10.0.0.0/8", "via", f"10.{self.number}.0.254", "dev", "lan", "onlink")
+        return self
 
     def start(self, binary, *flags, servers=1, client=False, prefix="s"):
         for number in range(1, servers + 1):

@@ -10,6 +10,7 @@ pub(crate) mod kernel;
 pub(crate) mod node_failure;
 pub(crate) mod paths;
 pub(crate) mod peers;
+pub(crate) mod routing;
 pub(crate) mod saturation;
 
 use std::net::SocketAddr;

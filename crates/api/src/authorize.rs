@@ -150,7 +150,10 @@ impl Api {
 
 impl Server {
     /// [`Api::authorize`] on a server.
-    pub(super) async fn authorize(
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn authorize(
         &self,
         context: &RequestContext,
         needed: &[Permission<'_>],

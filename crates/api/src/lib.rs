@@ -77,8 +77,9 @@ pub use self::keyring::{
 pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
 pub use self::response::{ReadResponse, RowIter};
-pub use self::rpc::RpcService;
+pub use self::rpc::{MethodEntry, RpcService, write};
 pub use self::selection::HealthFilter;
+pub use self::server::Server;
 pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
 pub use herald_acl::{AccessDenied, Permission, Permissions, Resource, TokenKind, Viewer};
 pub use herald_filter as filter;

@@ -20,7 +20,7 @@ use super::server::ReadMeta;
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, QueryOptions, encode};
 
 /// An entry of the method table: the method's name and its handler.
-pub(super) type MethodEntry = (
+pub type MethodEntry = (
     &'static str,
     for<'a> fn(&'a RpcService, Call<'a>) -> BoxFuture<'a, CallResult>,
 );
@@ -32,6 +32,8 @@ pub struct RpcService {
     pub(super) membership: Membership,
     pub(super) limiter: EncodeLimiter,
     pub(super) responses: Arc<ResponseCache<SharedBytes>>,
+    /// The methods that other crates define.
+    pub extensions: &'static [MethodEntry],
 }
 
 impl RpcService {
@@ -39,6 +41,7 @@ impl RpcService {
     pub fn new(api: Api, membership: Membership, metrics: &Metrics) -> Self {
         Self {
             api,
+            extensions: &[],
             membership,
             limiter: EncodeLimiter::default(),
             responses: Arc::new(ResponseCache::new("rpc", metrics)),
@@ -117,7 +120,7 @@ fn response_form(call: Call<'_>, context: &RequestContext) -> Result<Vec<u8>, Me
 }
 
 /// Returns the table entry for a write.
-pub(super) const fn write<M: Write>() -> MethodEntry {
+pub const fn write<M: Write>() -> MethodEntry {
     (M::METHOD, |service, call| {
         Box::pin(async move {
             let (context, method) = {

@@ -47,7 +47,8 @@ const NOT_READY_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug)]
 pub struct Server {
     pub(super) config: Arc<Config>,
-    pub(super) reader: Reader,
+    /// The replicated state. Its rows are not filtered by any token.
+    pub reader: Reader,
     pub(super) raft: Raft,
     /// `None` if the API runs without gossip.
     pub(super) membership: Option<Membership>,
@@ -66,7 +67,8 @@ pub struct Server {
 impl Server {
     /// Returns this server's single instance of `T`, creating it on first use. Methods use this for
     /// state that is not replicated, such as writes that are waiting to be batched.
-    pub(super) fn unreplicated_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+    #[expect(clippy::missing_panics_doc, reason = "the key is the value's type")]
+    pub fn unreplicated_state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut instances = self.unreplicated_state.lock();
         let entry = instances.entry(TypeId::of::<T>());
         let value = Arc::clone(&*entry.or_insert_with(|| Arc::<T>::default()));
@@ -203,7 +205,7 @@ impl Server {
     /// # Errors
     /// Fails if there is no leader or the leader returns an error. If the connection broke, the
     /// leader may have executed the call.
-    pub(super) async fn call_leader(
+    pub async fn call_leader(
         &self,
         context: &RequestContext,
         method: &str,

@@ -70,6 +70,8 @@ pub(super) fn assemble(
         config.dns_options.access = dns::Access::Unavailable;
     }
     config.dns_options.local_networks = Config::local_networks();
+    config.dns_options.routing.own =
+        herald_types::Locality::from_meta(&identity.node_entry().meta).map(Into::into);
     validate_domains(&config.dns_options)?;
     config.dns_options.recursors.addresses =
         recursors::resolve(&config.dns_options.recursors.entries)

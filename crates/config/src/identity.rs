@@ -92,6 +92,11 @@ keys! {
         /// Metadata of this node. Default: none.
         meta: Meta
             => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |it| it.iter().collect()),
+        /// Region of this node, for [zone-aware answers](routing.md#zones). It becomes the node's
+        /// metadata `region`.
+        region: String => key("locality.region").reloads(),
+        /// Zone of this node. It becomes the node's metadata `zone`.
+        zone: String => key("locality.zone").reloads(),
         /// Runs the agent as a server, which holds a replica of the catalog.
         server: bool => key("server").shown("ServerMode"),
         /// Lets this server bootstrap a cluster on its own. Equivalent to a `bootstrap_expect` of
@@ -249,7 +254,15 @@ impl Identity {
     /// Returns this node's catalog entry.
     pub(super) fn node_entry(&self) -> types::Node {
         let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
-        local::node_entry(self.node_id, self.node.clone(), lan, wan, &self.meta)
+        let located =
+            types::Locality::new(&self.region, &self.zone).map(|it| it.add_to(&self.meta));
+        local::node_entry(
+            self.node_id,
+            self.node.clone(),
+            lan,
+            wan,
+            located.as_ref().unwrap_or(&self.meta),
+        )
     }
 
     /// Returns the directory for registrations and the Raft log, or `None` in development mode,

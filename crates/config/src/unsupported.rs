@@ -160,7 +160,7 @@ const TELEMETRY: [&str; 14] = [
 
 const TLS: [&str; 1] = ["tls_cipher_suites"];
 
-const TOP_LEVEL: [&str; 27] = [
+const TOP_LEVEL: [&str; 26] = [
     "advertise_addr_ipv4",
     "advertise_addr_ipv6",
     "advertise_addr_wan_ipv4",
@@ -174,7 +174,6 @@ const TOP_LEVEL: [&str; 27] = [
     "discard_check_output",
     "enable_agent_tls_for_checks",
     "license_path",
-    "locality",
     "non_voting_server",
     "partition",
     "primary_gateways",

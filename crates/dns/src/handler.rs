@@ -34,6 +34,10 @@ impl ReceivedQuery {
 
 /// The properties of a query that are recorded in metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each has a counter of its own"
+)]
 pub struct QuerySummary {
     /// The query type, or `None` if the message was not a query with one question.
     pub qtype: Option<u16>,
@@ -44,6 +48,23 @@ pub struct QuerySummary {
     pub partial: bool,
     /// Whether another datacenter answered because the service has no eligible local instance.
     pub failed_over: bool,
+    /// Whether the guard has added critical instances.
+    pub guarded: bool,
+    /// How near to the client the instances are, if the answer is zone-aware.
+    pub step: Option<LocalityStep>,
+}
+
+/// The instances that a zone-aware answer has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalityStep {
+    /// Those of the client's zone.
+    Zone,
+    /// Those of its region.
+    Region,
+    /// All, because neither has enough healthy ones.
+    All,
+    /// All, because the client's locality is unknown.
+    Unknown,
 }
 
 /// What the engine should do next with a query.

@@ -12,6 +12,8 @@
 //! 4. `answer::records` writes the response over the query. The [`ResponseLimiter`] truncates it if
 //!    the client's network is over its rate limit, and the worker sends the batch.
 //!
+//! Each answer that was sent is then offered to the `Tap` of `herald-tap`.
+//!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
 //! A worker also answers the external names that `Recursors` has cached. The crate `herald-kernel`
@@ -61,7 +63,7 @@ mod transfer;
 pub use self::answer::partial_answer_log::PartialAnswerLog;
 pub use self::answer::restriction::Access;
 pub use self::config::options::{
-    Options, RecursorOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
+    Options, RecursorOptions, RoutingOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
 };
 pub use self::config::settings::Settings;
 pub use self::server::config::Config;

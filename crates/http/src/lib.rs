@@ -301,9 +301,7 @@ pub async fn start(
             timeout: config.body_timeout,
         },
         body_budget: body::BodyBudget::new(config.max_total_body_bytes),
-        // This limiter needs no overall limit, because the log monitor caps the total number of
-        // subscribers itself.
-        log_subscribers: ConnectionLimiter::new(usize::MAX, subscribers_per_address),
+        log_subscribers: ConnectionLimiter::new(monitor::MAX_SUBSCRIBERS, subscribers_per_address),
         encode_limiter: EncodeLimiter::default(),
         responses: ResponseCache::new("http", metrics),
         rejection_log: rejection_log::RejectionLog::new(),

@@ -120,7 +120,11 @@ impl Converter {
             meta: request.node_meta,
             ..Node::default()
         };
-        let node = self.keep("nodes", &request.node, node.into_model())?;
+        let node = self.keep(
+            "nodes",
+            &request.node,
+            node.into_located_model(request.locality),
+        )?;
         let service = request.service.and_then(|it| self.service(it));
         let checks = request.checks.into_iter().flatten().chain(request.check);
         let checks = checks.filter_map(|it| self.check(it)).collect();

@@ -26,6 +26,8 @@ use super::members::{MemberSource, all_can_apply, changed};
 
 /// Interval between polls of the secondaries.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the cluster's format is looked at while it limits the zone.
+const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of the SOA query to a secondary.
 const SOA_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -77,7 +79,16 @@ impl<M: MemberSource> Duty for Publisher<M> {
         // publishes.
         let mut known_secondaries = None;
         loop {
-            let config = self.config.borrow_and_update().clone();
+            let mut config = self.config.borrow_and_update().clone();
+            let reader = self.reader.clone();
+            let has_own_ttls = || reader.peek(|it| it.cluster.format_kind()) >= zone::KIND_OWN_TTLS;
+            // Until the upgrade is finalized, servers must be able to go back to the previous release.
+            let limited = config
+                .as_mut()
+                .filter(|it| it.settings.max_service_ttl.is_some() && !has_own_ttls());
+            let is_limited = limited
+                .map(|it| Arc::make_mut(&mut it.settings).max_service_ttl = None)
+                .is_some();
             let delay = match config {
                 Some(config) => self
                     .poll_and_publish(&config, &mut known_secondaries)
@@ -87,7 +98,15 @@ impl<M: MemberSource> Duty for Publisher<M> {
                 None => Duration::MAX,
             };
             // A reload ends the wait early; the timeout is the normal case.
-            drop(tokio::time::timeout(delay, changed(&mut self.config)).await);
+            let finalized = async {
+                while !has_own_ttls() {
+                    tokio::time::sleep(FORMAT_POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                _ = tokio::time::timeout(delay, changed(&mut self.config)) => {}
+                () = finalized, if is_limited => {}
+            }
         }
     }
 }

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use herald_api::wire::{NodeService, parse_non_empty};
 use herald_base::document::headers;
-use herald_base::document::{
-    Dialect, Field, Fields, FromField as _, MAX_LIST_LENGTH, quote_truncated,
-};
+use herald_base::document::{Dialect, Field, Fields, MAX_LIST_LENGTH, quote_truncated};
 use herald_health::{CheckKind, CheckKindError, CheckSettings};
 use herald_types::{MetaError, NameError, Service, TokenSecret, Weights, WeightsError};
 
@@ -109,8 +107,8 @@ impl RawService {
                 fields.get_with("Check", |it| it.one_or_many(RawCheck::from_service_field));
             checks.extend(singular_checks);
             fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
-            // In files, these fields are validated but not stored.
-            fields.get_with("Locality", |it| it.map(String::from_field));
+            service.locality = fields.get("Locality");
+            // In files, this field is validated but not stored.
             fields.get::<String>("SocketPath");
             service.meta.take_if(|meta| meta.0.is_empty());
         } else {

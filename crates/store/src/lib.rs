@@ -87,7 +87,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. New tables and operations are numbered from 16 up. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = cluster::KIND_IMPORT;
+pub const LATEST_KIND: u16 = zone::KIND_OWN_TTLS;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -226,7 +226,9 @@ impl Operation {
             history::KIND_TIME => fields.required().map(Self::Time),
             history::KIND_LEAD => Ok(Self::RecordLeader(fields.required()?, fields.required()?)),
             failover::KIND => fields.required().map(Self::Failover),
-            zone::KIND | zone::KIND_RESTRICTED => fields.required().map(Self::Zone),
+            zone::KIND | zone::KIND_RESTRICTED | zone::KIND_OWN_TTLS => {
+                fields.required().map(Self::Zone)
+            }
             acl::KIND => fields.required().map(Self::Acl),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
             cluster::KIND | cluster::KIND_IMPORT => fields.required().map(Self::Cluster),

@@ -31,6 +31,7 @@ mod network;
 mod node;
 mod passthrough;
 mod pattern;
+mod routing;
 mod service;
 mod timestamp;
 mod wan;
@@ -54,6 +55,7 @@ pub use network::{Network, NetworkError};
 pub use node::{Node, NodeId, NodeIdError};
 pub use passthrough::PassthroughFields;
 pub use pattern::{Pattern, PatternError};
+pub use routing::{Locality, LocalityMode, RoutingHints, is_localhost};
 pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };

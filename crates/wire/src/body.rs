@@ -56,8 +56,8 @@ impl RegisterRequest<'_> {
     /// Parses the body of `/v1/catalog/register`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         fields.skip(&IGNORED_FIELDS);
-        fields.skip(&["Locality"]);
         Self {
+            locality: fields.get("Locality"),
             check: fields.get("Check"),
             checks: fields.get("Checks"),
             datacenter: fields.get("Datacenter"),

@@ -14,7 +14,7 @@ use herald_types::{
 };
 
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _};
-use super::{HealthCheck, HealthCheckDefinition, Map, Node, Text};
+use super::{HealthCheck, HealthCheckDefinition, Locality, Map, Node, Text};
 
 /// Why a registration that decoded correctly was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,6 +60,21 @@ pub enum RegisterError {
 }
 
 impl Node<'_> {
+    /// Like [`Node::into_model`]. The `locality` of a registration becomes part of the node's metadata.
+    ///
+    /// # Errors
+    /// [`NameError`] if the node name is invalid.
+    pub fn into_located_model(
+        self,
+        locality: Option<Locality<'_>>,
+    ) -> Result<types::Node, NameError> {
+        let mut node = self.into_model()?;
+        if let Some(locality) = locality.and_then(|it| types::Locality::new(&it.region, &it.zone)) {
+            node.meta = locality.add_to(&node.meta);
+        }
+        Ok(node)
+    }
+
     /// Converts the row to a catalog node.
     ///
     /// # Errors

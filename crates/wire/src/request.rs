@@ -57,6 +57,7 @@ record! {
         "CreateIndex" create_index: u64,
         "Datacenter" datacenter: Text<'a>,
         "ID" id: Text<'a>,
+        "Locality" locality: Option<super::Locality<'a>> [rpc_omit_zero],
         "ModifyIndex" modify_index: u64,
         "Node" node: Text<'a>,
         "NodeMeta" node_meta: Option<Map<'a, Text<'a>>>,

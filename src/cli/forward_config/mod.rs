@@ -81,11 +81,29 @@ pub(super) struct Options {
     /// an agent.
     #[arg(long, value_name = "path")]
     key_file: Option<PathBuf>,
+    /// Sign the zone with DNSSEC, for -secondary knot.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    dnssec: bool,
+    /// Pass each client's network on to herald, which a resolver for several zones must do for zone-aware
+    /// answers. For unbound and dnsmasq.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    client_subnet: bool,
     /// Resolver to print settings for.
     resolver: Option<Resolver>,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
+    if options.dnssec && !matches!(options.secondary, Some(Secondary::Knot)) {
+        bail!("-dnssec needs -secondary knot");
+    }
+    if options.client_subnet
+        && !matches!(
+            options.resolver,
+            Some(Resolver::Unbound | Resolver::Dnsmasq)
+        )
+    {
+        bail!("-client-subnet works with unbound and dnsmasq");
+    }
     if let Some(secondary) = options.secondary {
         print(&secondary.snippet(&options.primaries()?));
         return Ok(());
@@ -140,6 +158,7 @@ impl Options {
             domains: domains.into_iter().unique().collect(),
             reverse_zones: reverse_zones.unique().collect(),
             tls: tls.transpose()?,
+            has_client_subnet: self.client_subnet,
         })
     }
 
@@ -191,6 +210,7 @@ impl Options {
             servers: servers.into_iter().unique().collect(),
             zone: zone.unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),
             key,
+            is_signed: self.dnssec,
         })
     }
 }

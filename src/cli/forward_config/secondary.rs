@@ -20,6 +20,8 @@ pub(super) struct Primaries {
     pub(super) servers: Vec<SocketAddr>,
     pub(super) zone: String,
     pub(super) key: Option<Key>,
+    /// Whether the secondary is to sign the zone.
+    pub(super) is_signed: bool,
 }
 
 /// A TSIG key for HMAC-SHA256.
@@ -111,6 +113,13 @@ fn knot(primaries: &Primaries) -> String {
         let (ip, port) = (it.ip(), it.port());
         format!("  - id: {id}\n    address: {ip}@{port}{key_line}")
     });
+    let signing = if primaries.is_signed {
+        format!(
+            "    # Knot creates and rolls the keys. `keymgr {zone} dnskey` prints the resolvers' trust anchor.\n    dnssec-signing: on\n"
+        )
+    } else {
+        String::new()
+    };
     let (remotes, ids) = (remotes.format("\n"), ids.format(", "));
     format!(
         "\
@@ -128,7 +137,7 @@ zone:
     zonefile-sync: -1
     zonefile-load: none
     journal-content: all
-"
+{signing}"
     )
 }
 

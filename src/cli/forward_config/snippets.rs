@@ -38,7 +38,13 @@ pub(super) struct Forwarding {
     pub(super) reverse_zones: Vec<String>,
     /// Set if the resolver is to use DNS over TLS.
     pub(super) tls: Option<Tls>,
+    /// Whether the resolver is to send the EDNS client subnet.
+    pub(super) has_client_subnet: bool,
 }
+
+/// Precedes the settings for the EDNS client subnet.
+const TRUST_NOTE: &str =
+    "# The agents need this machine in dns_config.locality.trusted_resolvers.\n";
 
 /// How a resolver verifies the agents' certificates.
 #[derive(Debug)]
@@ -137,6 +143,13 @@ fn dnsmasq(forwarding: &Forwarding) -> String {
         })
     });
     let domains = forwarding.domains.join("/");
+    let subnet = if forwarding.has_client_subnet {
+        format!(
+            "{TRUST_NOTE}# This applies to all names, and turns dnsmasq's cache off.\nadd-subnet=32,128\n"
+        )
+    } else {
+        String::new()
+    };
     let fail_over = if forwarding.servers.len() > 1 {
         "# Queries all servers in parallel, so a dead agent adds no delay. Applies to all names.\n\
          all-servers\n"
@@ -149,7 +162,7 @@ fn dnsmasq(forwarding: &Forwarding) -> String {
 {servers}
 # Lets private addresses pass stop-dns-rebind.
 rebind-domain-ok=/{domains}/
-{fail_over}"
+{fail_over}{subnet}"
     )
 }
 
@@ -179,6 +192,15 @@ fn unbound(forwarding: &Forwarding) -> String {
     let stubs = forwarding.each_zone("\n", |zone| {
         format!("stub-zone:\n    name: \"{zone}.\"\n{servers}{use_tls}")
     });
+    let subnet = if forwarding.has_client_subnet {
+        let servers =
+            forwarding.each_server("\n", |it| format!("    send-client-subnet: {}", it.ip()));
+        format!(
+            "    {TRUST_NOTE}    module-config: \"subnetcache validator iterator\"\n{servers}\n"
+        )
+    } else {
+        String::new()
+    };
     let loopback = if forwarding.servers.iter().any(|it| it.ip().is_loopback()) {
         "    # Lets Unbound query an agent on this machine.\n    do-not-query-localhost: no\n"
     } else {
@@ -188,7 +210,7 @@ fn unbound(forwarding: &Forwarding) -> String {
         "\
 # Save as /etc/unbound/unbound.conf.d/herald.conf and restart Unbound.
 server:
-{loopback}{trust}    # herald does not sign its answers.
+{loopback}{trust}{subnet}    # herald does not sign its answers.
 {insecure}
     # Lets private addresses pass private-address.
 {private}

@@ -139,6 +139,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let summary = block_on(servers::fetch(&client))?;
     let (overview, text) = describe(&response, &summary, options.format)?;
     print(&text);
+    block_on(report_guard(&client))?;
     match overview.status.as_str() {
         "passing" if !has_mismatches && !servers::is_degraded(&summary) => Ok(()),
         "passing" | "warning" => Err(Exit::Code(2)),
@@ -181,6 +182,22 @@ async fn report_security(client: &HttpClient) -> bool {
         eprintln!("TLS: {more} more agents cannot call a server");
     }
     !mismatches.is_empty()
+}
+
+/// Prints the services whose critical instances the agent keeps in DNS answers.
+async fn report_guard(client: &HttpClient) {
+    // The agent may have no DNS, or be of an earlier release.
+    let guarded: serde_json::Map<String, Value> = client
+        .get("/v1/agent/dns/guarded")
+        .await
+        .unwrap_or_default();
+    for (service, reason) in guarded {
+        let text = format!(
+            "{service}: {}, so DNS still answers with some of them",
+            reason.as_str().unwrap_or_default()
+        );
+        print(&format!("Guard: {}\n", escape(&text)));
+    }
 }
 
 /// Fetches the overview and its `X-Consul-Index`, with a blocking query on `index` unless that

@@ -133,6 +133,7 @@ impl Service for RpcService {
         match METHODS
             .iter()
             .chain(acl_methods)
+            .chain(self.extensions)
             .find(|(name, _)| *name == call.method)
         {
             Some((_, serve)) => serve(self, call),

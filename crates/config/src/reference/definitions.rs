@@ -26,7 +26,8 @@ weights.warning: Weight in SRV records while a check is in the warning state. De
 enable_tag_override: Stops the agent from reverting tags that are changed directly in the catalog.
 check: Checks of the instance: one definition or a list.
 checks: Additional checks: one definition or a list.
-locality: Has no effect in a file.
+locality.region: Region of the instance, for [zone-aware answers](routing.md#zones). Default: that of the node.
+locality.zone: Its zone.
 socket_path: Has no effect in a file.
 token: ACL token to use instead of the agent's own.";
 

@@ -1004,6 +1004,7 @@ fn old_name_of_a_setting_works_with_a_warning() {
         // Apart from the warnings and the file's path, the two configurations must be identical.
         renamed.warnings.clone_from(&current.warnings);
         renamed.flags.clone_from(&current.flags);
+        renamed.file_versions.clone_from(&current.file_versions);
         assert_eq!(format!("{renamed:?}"), format!("{current:?}"));
     }
 }

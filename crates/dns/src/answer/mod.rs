@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use herald_tap::Tap;
 use herald_types::Datacenter;
 
 use self::errors::error_header;
@@ -71,6 +72,7 @@ pub struct Responder {
     latest_settings: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
     settings: Arc<Settings>,
     freshness: Arc<Freshness>,
+    tap: Tap,
     question: QuestionBuffers,
     summary: handler::QuerySummary,
     state: WorkerState,
@@ -93,6 +95,7 @@ impl Responder {
             latest_settings: arc_swap::Cache::new(sources.settings),
             settings,
             freshness: sources.freshness,
+            tap: sources.tap,
             question: QuestionBuffers::default(),
             summary: handler::QuerySummary::default(),
             state,
@@ -155,6 +158,8 @@ impl Responder {
                 self.summary.stale = self.state.query.stale;
                 // The slow path builds a new answer, and counts that one.
                 self.summary.partial = self.state.query.is_partial && action != Action::SlowPath;
+                self.summary.guarded = self.state.query.guard.is_some();
+                self.summary.step = self.state.query.step;
                 self.summary.failed_over = self.state.query.failed_over.is_some();
                 // Answers have RA (recursion available) set whenever recursors are configured.
                 // Clear it for a client that may not use them.
@@ -333,7 +338,10 @@ impl Exchange<'_> {
         let mut message = self.message(buffer, zone);
         message.reuse_question(self.name, zone_start);
         match self.answer_name(state, &mut message, query_name) {
-            Some(outcome) if matches!(query_name, QueryName::PreparedQuery { .. }) => {
+            Some(outcome)
+                if state.query.is_scoped
+                    || matches!(query_name, QueryName::PreparedQuery { .. }) =>
+            {
                 // The result may depend on the client's subnet, so tell resolvers to cache the
                 // answer for that subnet only.
                 let edns = self.edns.copied().map(Edns::scoped);
@@ -420,6 +428,7 @@ impl Exchange<'_> {
             settings: self.settings,
             qtype: self.query.qtype,
             client,
+            origin: (&self.received.source, self.edns),
             // A TCP client, or one that advertises an EDNS size, however small, expects as many
             // records as fit.
             max_answers: if client == ClientKind::Plain {
@@ -459,17 +468,19 @@ impl Exchange<'_> {
             truncated: outcome.truncated,
         };
         let edns = self.edns;
-        // RFC 8914 has no code for an answer that omits instances, so it gets "Other" with a text.
-        let partial_code = state.query.coverage.map(|_| EdeCode::Other);
+        // RFC 8914 has no code for an answer that omits or adds instances, so it gets "Other" with a text.
+        let (coverage, guard) = (state.query.coverage, state.query.guard);
+        let partial_code = (coverage.is_some() || guard.is_some()).then_some(EdeCode::Other);
         let prohibited = state.query.is_filtered.then_some(EdeCode::Prohibited);
         let errors = [stale_code, prohibited.or(outcome.error).or(partial_code)];
         // Extended errors travel in the OPT record, which only an EDNS client gets.
         let length = if edns.is_none() || errors == [None, None] {
             message.finish(header, edns, &[])
         } else {
-            let detail = || match state.query.coverage {
-                Some(coverage) => EdeText::new(format_args!("{coverage}")),
-                None => EdeText::new(format_args!("{}", state.query.exclusions)),
+            let detail = || match (guard, coverage) {
+                (Some(guard), _) => EdeText::new(format_args!("guard: {guard}")),
+                (_, Some(coverage)) => EdeText::new(format_args!("{coverage}")),
+                _ => EdeText::new(format_args!("{}", state.query.exclusions)),
             };
             let text = |code| (code == EdeCode::Other).then(detail);
             message.finish(header, edns, &errors.map(|code| Some((code?, text(code?)))))

@@ -33,7 +33,8 @@ impl Responder {
     /// those names nor the settings change.
     ///
     /// That holds for a complete answer about an existing service or node of this datacenter, which
-    /// has no alias and no extended error.
+    /// has no alias and no extended error, and is the same for every client. Nothing holds while the tap
+    /// must see each answer.
     pub fn precompute(
         &mut self,
         buffer: &mut [u8],
@@ -65,7 +66,9 @@ impl Responder {
         let is_plain =
             !(query.is_partial || query.is_filtered || query.stale || query.has_no_instance)
                 && query.pending_alias.is_none()
-                && query.failed_over.is_none();
+                && query.failed_over.is_none()
+                && (query.step, query.guard) == (None, None)
+                && !self.tap.is_active();
         let is_known = !lookups.has_missed && !lookups.names.is_empty();
         // Without compression, owner names are copies of the question, in the client's spelling.
         (settings.compress && is_local_name && stays_fresh && is_success && is_plain && is_known)

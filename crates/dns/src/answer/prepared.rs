@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use herald_api::methods::query::QueryInstances;
+use herald_store::Reader;
 use herald_store::catalog::index::ServiceView;
 
 use super::instances::lookup::ServiceMatch;
@@ -71,8 +72,12 @@ pub(crate) fn answer(
     let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
     let position = |instance| positions.get(&Arc::as_ptr(instance)).copied();
     let order: Vec<_> = selected.views.iter().filter_map(position).collect();
-    let service_match =
-        ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
+    let service_match = ServiceMatch::in_order(
+        context,
+        &view,
+        &order,
+        ttl(context.settings, &state.catalog, selected),
+    );
     // `false`: unlike `_web._tcp.consul`, this name is not restricted to SRV records.
     let truncated = service::write_records(context, state, message, &service_match, false);
     Some(zone::finish_answer(
@@ -94,10 +99,21 @@ pub(crate) fn prepared_query_name(name: &Name, labels: usize) -> Option<String> 
 
 /// Returns the TTL of a prepared query's records in seconds: the query's TTL if it has one, or else
 /// the TTL of its service.
-pub(crate) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
+pub(crate) fn ttl(settings: &Settings, catalog: &Reader, selected: &QueryInstances) -> u32 {
     match (selected.ttl, &selected.service) {
         (Some(ttl), _) => ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0),
-        (None, Some(service)) => settings.service_ttls.get(&service.folded()),
+        (None, Some(service)) => {
+            // The result lacks the unhealthy instances, whose hints count too.
+            let (folded, is_local) = (
+                service.folded(),
+                selected.datacenter.as_ref() == Some(&settings.datacenter),
+            );
+            let slot = catalog.dns().service(&folded).filter(|_| is_local);
+            let stated = slot.and_then(|it| it.load().as_ref()?.routing.hints.ttl);
+            settings
+                .service_ttls
+                .resolve(&folded, stated.or(selected.stated_ttl))
+        }
         (None, None) => 0,
     }
 }

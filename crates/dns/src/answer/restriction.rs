@@ -150,8 +150,10 @@ impl Restriction {
         } else if !self.hides_nodes {
             return Visible::All;
         }
+        // The guard may answer with excluded instances, so hiding one of those counts too.
+        let size = |view: &ServiceView| (view.all.registered(), view.routing.excluded_len());
         match service.filtered(|it| !self.hides_node(it.node.name.as_str())) {
-            Some(part) if part.all.registered() == service.all.registered() => Visible::All,
+            Some(part) if size(&part) == size(service) => Visible::All,
             Some(part) => Visible::Part(Arc::new(part)),
             None => Visible::Nothing,
         }

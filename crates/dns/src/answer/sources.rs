@@ -6,6 +6,7 @@ use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
 use herald_store::Reader;
+use herald_tap::Tap;
 
 use super::partial_answer_log::PartialAnswerLog;
 use crate::config::settings::Settings;
@@ -23,6 +24,8 @@ pub struct Sources {
     pub settings: Arc<ArcSwap<Settings>>,
     /// How far the catalog may lag behind the leader.
     pub freshness: Arc<Freshness>,
+    /// Gets each answer that is sent, while anyone listens.
+    pub tap: Tap,
     /// Counts the records that are omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,
     /// Rate-limits log lines about partial answers (answers that omit instances). With `None`, as

@@ -8,7 +8,7 @@
 //! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that a
 //! server is asked before the name is reported as missing.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -16,11 +16,12 @@ use prometheus_client::metrics::counter::Counter;
 
 use herald_api::{AbsentNames, Presence, ViewKey};
 use herald_store::Reader;
-use herald_store::catalog::index::{NodeView, ServiceView};
+use herald_store::catalog::index::{GuardReason, NodeView, ServiceView};
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Datacenter, Failover};
 
 use super::cache::{Found, SlotCache, View};
+use super::instances::locality::LocalityCache;
 use super::instances::random::Random;
 use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
@@ -28,10 +29,11 @@ use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
 use super::precompute::Lookups;
 use super::restriction::Restriction;
 use crate::config::settings::Settings;
+use crate::handler::LocalityStep;
 use crate::upstream::remote_dc::Datacenters;
 use crate::upstream::{LookupMiss, UpstreamResults};
 use crate::wire::compress::NameSpan;
-use crate::wire::edns::EdeCode;
+use crate::wire::edns::{EdeCode, Edns};
 use crate::wire::encode::{Rcode, rtype};
 use crate::wire::name::{DottedName, Name};
 
@@ -65,6 +67,7 @@ pub(crate) struct WorkerState {
     pub(crate) restriction: Option<Arc<Restriction>>,
     /// Set while an answer is precomputed.
     pub(crate) lookups: Option<Box<Lookups>>,
+    pub(crate) localities: LocalityCache,
 }
 
 /// What a worker has found out about its current query. It is reset as a whole for each query.
@@ -93,6 +96,12 @@ pub(crate) struct QueryState {
     pub(crate) when_empty: WhenEmpty,
     /// The datacenter that the query failed over to, if any.
     pub(crate) failed_over: Option<Datacenter>,
+    /// How near to the client the instances are, if the answer is zone-aware.
+    pub(crate) step: Option<LocalityStep>,
+    /// Whether the client subnet had a say in that.
+    pub(crate) is_scoped: bool,
+    /// Set if the guard has added critical instances.
+    pub(crate) guard: Option<GuardReason>,
 }
 
 /// The kind of alias target that a worker could not resolve.
@@ -136,6 +145,8 @@ pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) qtype: u16,
     pub(crate) client: ClientKind,
+    /// The query's source address, and its OPT record.
+    pub(crate) origin: (&'a SocketAddr, Option<&'a Edns>),
     /// Maximum number of answer records for a service: `udp_answer_limit` for a UDP client without
     /// EDNS.
     pub(crate) max_answers: usize,
@@ -231,6 +242,7 @@ impl WorkerState {
             datacenters: Datacenters::default(),
             restriction: None,
             lookups: None,
+            localities: LocalityCache::default(),
             catalog,
             services: SlotCache::new(random.next_u64()),
             nodes: SlotCache::new(random.next_u64()),
@@ -248,6 +260,7 @@ impl WorkerState {
     pub(crate) fn reset(&mut self, settings: &Settings) {
         self.services.clear();
         self.nodes.clear();
+        self.localities = LocalityCache::default();
         self.restriction = settings.access.restriction();
     }
 
@@ -283,7 +296,13 @@ impl WorkerState {
         if is_missing && self.catalog_mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Service));
         }
-        visible
+        visible.map(|(view, configured)| {
+            let ttl = match view.as_ref().and_then(|it| it.routing.hints.ttl) {
+                None => configured,
+                stated => settings.service_ttls.resolve(folded, stated),
+            };
+            (view, ttl)
+        })
     }
 
     /// Looks up a node by lowercased name.

@@ -99,7 +99,7 @@ async fn query_as(
     let received = ReceivedQuery {
         length: query.len(),
         transport: client.transport,
-        source: CLIENT_ADDRESS,
+        source: question.client,
     };
     let mut buffer = query.clone();
     buffer.resize(MAX_MESSAGE_BYTES, 0);

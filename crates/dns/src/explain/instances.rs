@@ -13,6 +13,7 @@ use herald_store::catalog::index::{Exclusion, Family, InstanceView, Target, elig
 use herald_store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
 use herald_types::{NODE_MAINTENANCE, ServiceName, Status};
 
+use super::routing::Routed;
 use super::rule::NamedService;
 use super::{CheckReport, InstanceReport, Instances, MAX_INSTANCES, dotted, truncate};
 use crate::config::settings::Settings;
@@ -27,6 +28,7 @@ const UNREACHABLE_REASON: &str = "the servers cannot reach the agent of its node
 /// A question about the instances of a service.
 pub(super) struct ServiceQuestion<'a> {
     pub(super) service: &'a NamedService,
+    pub(super) routed: &'a Routed,
     pub(super) settings: &'a Settings,
     pub(super) qtype: u16,
     pub(super) type_name: String,
@@ -110,6 +112,10 @@ impl Candidate<'_> {
             Record::Service { .. } => format!("{record} weight {}", view.weight),
             Record::Address(_) | Record::Alias(_) => record.to_string(),
         }];
+        if eligibility(self.node, self.instance).is_err() {
+            let checks = describe_checks(self.node, self.instance, Status::Critical);
+            parts.push(format!("guard: kept although critical: {checks}"));
+        }
         if view.warning {
             let warnings = describe_checks(self.node, self.instance, Status::Warning);
             parts.push(format!("warning: {warnings}"));
@@ -191,19 +197,40 @@ impl ServiceQuestion<'_> {
                 tags => format!("tag: no {missing} among {tags}"),
             });
         }
-        let view = eligibility(node, instance).map_err(|exclusion| match exclusion {
-            Exclusion::Maintenance => describe_maintenance(node, instance),
-            Exclusion::Critical => {
-                let checks = describe_checks(node, instance, Status::Critical);
-                format!("critical: {checks}")
-            }
-            Exclusion::Unencodable => {
-                format!("not encodable: {}", describe_unencodable(node, instance))
-            }
-        })?;
+        let mut added = self.routed.added.iter();
+        let added = added
+            .find(|it| it.id == instance.service.id && it.node.name == instance.node)
+            .cloned();
+        let view = added
+            .map_or_else(|| eligibility(node, instance), Ok)
+            .map_err(|exclusion| match exclusion {
+                Exclusion::Maintenance => describe_maintenance(node, instance),
+                Exclusion::Critical => {
+                    let checks = describe_checks(node, instance, Status::Critical);
+                    format!("critical: {checks}")
+                }
+                Exclusion::Unencodable => {
+                    format!("not encodable: {}", describe_unencodable(node, instance))
+                }
+            })?;
         if view.warning && self.settings.only_passing {
             let warnings = describe_checks(node, instance, Status::Warning);
             return Err(format!("only_passing: warning: {warnings}"));
+        }
+        let key = (instance.node.clone(), instance.service.id.clone());
+        if self
+            .routed
+            .near
+            .as_ref()
+            .is_some_and(|it| !it.contains(&key))
+        {
+            let locality = view
+                .locality
+                .as_ref()
+                .map_or("unknown".to_owned(), ToString::to_string);
+            return Err(format!(
+                "locality: {locality}, and there are enough nearer ones"
+            ));
         }
         Ok(view)
     }

@@ -15,8 +15,10 @@
 mod answers;
 mod instances;
 mod remote;
+mod routing;
 mod rule;
 
+use std::net::SocketAddr;
 use std::str::FromStr;
 
 use hickory_proto::rr::RecordType;
@@ -62,6 +64,8 @@ pub struct Question {
     /// In wire format and lower case, with the root.
     wire: Box<[u8]>,
     record_type: RecordType,
+    /// The address that the question comes from. Default: loopback.
+    pub client: SocketAddr,
 }
 
 /// Why the input is not a valid question. Nothing was looked up.
@@ -103,7 +107,11 @@ impl Question {
         let record_type = parse_type(record_type)
             // The input is echoed in the error, so its length is limited.
             .ok_or_else(|| QuestionError::Type(record_type.chars().take(64).collect()))?;
-        Ok(Self { wire, record_type })
+        Ok(Self {
+            wire,
+            record_type,
+            client: answers::CLIENT_ADDRESS,
+        })
     }
 
     fn name(&self) -> Name {
@@ -161,6 +169,7 @@ impl Explainer {
             settings: &settings,
             qtype: question.qtype(),
             client: ClientKind::Tcp,
+            origin: (&question.client, None),
             max_answers: usize::MAX,
             max_scan: usize::MAX,
         };
@@ -170,10 +179,12 @@ impl Explainer {
         let state = sources.catalog.state();
         let loaded_catalog = sources.freshness.is_loaded().then_some(&*state.catalog);
         let mut rule = rule::find(&context, &mut worker_state, loaded_catalog, &name);
-        rule::run_prepared_query(&mut rule, &settings, &self.slow_sources.upstream).await;
+        let upstream = &self.slow_sources.upstream;
+        rule::run_prepared_query(&mut rule, (&settings, &sources.catalog), upstream).await;
         let instances = rule.service.as_ref().and_then(|named_service| {
             let service_question = instances::ServiceQuestion {
                 service: named_service,
+                routed: &rule.routed,
                 settings: &settings,
                 qtype: question.qtype(),
                 type_name: question.record_type.to_string(),
@@ -189,16 +200,12 @@ impl Explainer {
             Some(_) if is_negative => Some(negative_ttl(&settings)),
             ttl => ttl,
         };
-        let mut notes = rule.notes;
+        let mut notes = [rule.notes, rule.routed.notes].concat();
         notes.extend(failover_note);
         let service = rule.service.as_ref().map(|it| it.name.as_str());
         let access_note = settings.access.explain(service, rule.node.as_deref());
         notes.extend(access_note.filter(|_| !settings.is_remote));
-        if sources.unencodable.get() > 0 {
-            notes.push("records that cannot be encoded were omitted".to_owned());
-        }
-        notes.extend(staleness_note(&sources, &settings));
-        notes.extend(origin_note(&sources, &settings));
+        notes.extend(data_notes(&sources, &settings));
         Explanation {
             name: dotted(&question.wire) + ".",
             record_type: question.record_type.to_string(),
@@ -215,6 +222,19 @@ impl Explainer {
             notes,
         }
     }
+}
+
+/// Returns the notes on the data that the answer was built from.
+fn data_notes(sources: &Sources, settings: &Settings) -> impl Iterator<Item = String> {
+    let omitted = (sources.unencodable.get() > 0)
+        .then(|| "records that cannot be encoded were omitted".to_owned());
+    [
+        omitted,
+        staleness_note(sources, settings),
+        origin_note(sources, settings),
+    ]
+    .into_iter()
+    .flatten()
 }
 
 /// Returns a note on how current the data is, or `None` on the leader.

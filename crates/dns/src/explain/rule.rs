@@ -4,11 +4,13 @@
 use itertools::Itertools;
 
 use herald_base::clock;
+use herald_store::Reader;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::NodeName;
 
 use super::answers::{CLIENT_ADDRESS, UPSTREAM_TIMEOUT};
+use super::routing::{self, Routed};
 use super::{Ttl, describe_ttl, truncate};
 use crate::answer::instances::lookup::{self, NoMatch};
 use crate::answer::prepared;
@@ -26,6 +28,7 @@ const NOT_LOADED: &str = "not known: this agent has not loaded the catalog yet";
 /// The rule that matched a name, with its details.
 #[derive(Debug, Default)]
 pub(super) struct Rule {
+    pub(super) routed: Routed,
     /// The rule's short name, such as "service".
     pub(super) keyword: &'static str,
     /// What the name refers to, in words.
@@ -175,7 +178,11 @@ fn catalog_name(
 }
 
 /// Completes the rule for a prepared query name by executing the query.
-pub(super) async fn run_prepared_query(rule: &mut Rule, settings: &Settings, upstream: &Upstream) {
+pub(super) async fn run_prepared_query(
+    rule: &mut Rule,
+    (settings, catalog): (&Settings, &Reader),
+    upstream: &Upstream,
+) {
     let Some(name) = rule.query.take() else {
         return;
     };
@@ -187,9 +194,10 @@ pub(super) async fn run_prepared_query(rule: &mut Rule, settings: &Settings, ups
         Ok(None) => format!("no prepared query or template has the name {name:?}"),
         Ok(Some(selected)) => {
             let service = selected.service.as_ref().map_or("", |name| name.as_str());
+            let ttl = prepared::ttl(settings, catalog, &selected);
             rule.ttl = Some(match selected.ttl {
-                Some(_) => describe_ttl(prepared::ttl(settings, &selected), "DNS.TTL of the query"),
-                None => service_ttl(settings, service.to_ascii_lowercase().as_bytes()),
+                Some(_) => describe_ttl(ttl, "DNS.TTL of the query"),
+                None => service_ttl(settings, service.to_ascii_lowercase().as_bytes(), ttl),
             });
             let note = format!("/v1/query/{name}/explain shows the conditions of the query");
             rule.notes.push(note);
@@ -285,7 +293,12 @@ fn service_name(
             let service = matched.service.as_str();
             let meaning = describe_instances(service, &tags);
             let mut rule = Rule::new(keyword, meaning);
-            rule.ttl = Some(service_ttl(settings, &matched.service.folded()));
+            rule.ttl = Some(service_ttl(
+                settings,
+                &matched.service.folded(),
+                matched.ttl,
+            ));
+            rule.routed = routing::find(context, worker_state, name, labels).unwrap_or_default();
             if implied {
                 let note = "without the word service in the name there are only SRV records";
                 rule.notes.push(note.to_owned());
@@ -353,7 +366,14 @@ fn describe_instances(service: &str, tags: &[String]) -> String {
     }
 }
 
-fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
+/// Says where the TTL `seconds` of a service comes from.
+fn service_ttl(settings: &Settings, folded: &[u8], seconds: u32) -> Ttl {
+    if seconds != settings.service_ttls.get(folded) {
+        return describe_ttl(
+            seconds,
+            "the shortest dns-ttl of its instances, up to dns_config.service_ttl_max",
+        );
+    }
     let Some(entry) = settings.service_ttls.entry(folded) else {
         return describe_ttl(0, "default, dns_config.service_ttl has no key for it");
     };

@@ -30,6 +30,9 @@ const TYPES: [&str; 10] = [
     "A", "AAAA", "SRV", "TXT", "ANY", "PTR", "SOA", "NS", "CNAME", "other",
 ];
 
+/// The label of each `LocalityStep`.
+const STEPS: [&str; 4] = ["zone", "region", "all", "unknown"];
+
 /// Number of header RCODEs (RFC 6895 §2.3). Extended RCODEs are counted under their low four bits.
 const RCODES: usize = 16;
 
@@ -62,6 +65,10 @@ pub(crate) struct MetricsShard {
     pub(crate) partial: ShardCounter,
     /// Answers that failed over to another datacenter.
     pub(crate) failed_over: ShardCounter,
+    /// Answers to which the guard has added critical instances.
+    guarded: ShardCounter,
+    /// Zone-aware answers, by `LocalityStep`.
+    steps: [ShardCounter; STEPS.len()],
     /// Answers truncated by the rate limit.
     pub(crate) rate_limited: ShardCounter,
     questions: [ShardCounter; TYPES.len()],
@@ -150,8 +157,23 @@ impl MetricsShard {
         {
             add(count, 1);
         }
+        self.record_properties(summary, add);
+    }
+
+    /// Records the part of `summary` that describes the answer.
+    pub(crate) fn record_properties(
+        &self,
+        summary: QuerySummary,
+        add: impl Fn(&ShardCounter, u64),
+    ) {
         if summary.stale {
             add(&self.stale, 1);
+        }
+        if summary.guarded {
+            add(&self.guarded, 1);
+        }
+        if let Some(step) = summary.step {
+            add(&self.steps[step as usize], 1);
         }
         if summary.partial {
             add(&self.partial, 1);
@@ -259,6 +281,10 @@ impl DnsMetrics {
         register_sum("dns_partial_answers", help, |shard| &shard.partial);
         let help = "Answers that failed over to a datacenter in a service's dns-failover metadata";
         register_sum("dns_failover_answers", help, |shard| &shard.failed_over);
+        let help = "Answers to which the guard (dns-min-healthy) has added critical instances";
+        register_sum("dns_guarded_answers", help, |shard| &shard.guarded);
+        let help = "Zone-aware answers, by whether they have the client's zone, its region or all instances, or its locality is unknown";
+        register("dns_locality_answers", help, MetricKind::Steps);
         let help = "Answers truncated because the client's network exceeded dns_config.rate_limit";
         register_sum("dns_rate_limited", help, |shard| &shard.rate_limited);
         let help = "Queries dropped during overload because they had waited too long";
@@ -320,6 +346,7 @@ enum MetricKind {
     /// One counter of each shard, summed by transport.
     Sum(fn(&MetricsShard) -> &ShardCounter),
     Questions,
+    Steps,
     Answers,
     KernelDrops,
     Latency,
@@ -405,6 +432,12 @@ impl EncodeMetric for SumMetric {
                 let name = |index: usize| TYPES.get(index).copied().unwrap_or_default().to_owned();
                 self.encode_labeled(encoder, "type", name, |shard| &shard.questions)
             }
+            MetricKind::Steps => self.encode_labeled(
+                encoder,
+                "step",
+                |it| STEPS[it].to_owned(),
+                |shard| &shard.steps,
+            ),
             MetricKind::Answers => self.encode_labeled(
                 encoder,
                 "rcode",
@@ -448,6 +481,7 @@ mod tests {
                     stale: true,
                     partial: true,
                     failed_over: true,
+                    ..QuerySummary::default()
                 },
                 ShardCounter::add,
             );

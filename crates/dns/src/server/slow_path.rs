@@ -26,6 +26,7 @@ use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store as store;
+use herald_tap::Tap;
 
 use super::config::SlowPathConfig;
 use super::handler_pool::InMemoryResolver;
@@ -92,6 +93,8 @@ pub struct SlowPathSources {
     pub settings: Arc<ArcSwap<Settings>>,
     /// Signals when the initial state is loaded.
     pub freshness: Arc<Freshness>,
+    /// Gets each answer that is sent, while anyone listens.
+    pub tap: Tap,
 }
 
 impl SlowPathSources {
@@ -144,6 +147,7 @@ impl From<StaticZones> for SlowPathSources {
             datacenters: Datacenters::default(),
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
+            tap: Tap::default(),
         }
     }
 }
@@ -309,7 +313,16 @@ impl Pool {
                     shard.rate_limited.add_atomic(1);
                 }
                 match socket.send(&answer, job.received.source, local) {
-                    Ok(_) => shard.record_answer(&answer, clock::now() - job.started, add),
+                    Ok(_) => {
+                        let latency = clock::now() - job.started;
+                        shard.record_answer(&answer, latency, add);
+                        self.sources.tap.record(
+                            &answer,
+                            job.received.source,
+                            Transport::Udp,
+                            latency,
+                        );
+                    }
                     Err(_) => shard.send_errors.add_atomic(1),
                 }
             }
@@ -353,9 +366,7 @@ impl Pool {
             Transport::Udp => &self.metrics.slow,
             Transport::Tcp => &self.metrics.tcp,
         };
-        shard.stale.add_atomic(u64::from(summary.stale));
-        shard.partial.add_atomic(u64::from(summary.partial));
-        shard.failed_over.add_atomic(u64::from(summary.failed_over));
+        shard.record_properties(summary, ShardCounter::add_atomic);
         Ok((action, message))
     }
 

@@ -33,7 +33,7 @@ use herald_base::tls::Tls;
 
 use super::config::TcpLimits;
 use super::handler_pool::HandlerPool;
-use super::metrics::{DnsMetrics, MetricsShard, ShardCounter};
+use super::metrics::{DnsMetrics, ShardCounter};
 use super::slow_path::{ReplyTarget, SlowPath};
 use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
 use crate::wire::encode::rtype;
@@ -135,6 +135,26 @@ impl<H: Handler> Server<H> {
             metrics: Arc::clone(metrics),
             stopping: tasks.stopping(),
         })
+    }
+
+    /// Appends the answer to a query that arrived at `start`, and records it.
+    fn push(
+        &self,
+        outgoing: &mut Vec<u8>,
+        answer: &[u8],
+        (peer, padding): (SocketAddr, Padding),
+        start: Instant,
+    ) {
+        let padded = (padding == Padding::Requested).then(|| padding::pad(answer));
+        frame(outgoing, padded.flatten().as_deref().unwrap_or(answer));
+        let latency = clock::now() - start;
+        self.metrics
+            .tcp
+            .record_answer(answer, latency, ShardCounter::add_atomic);
+        self.slow_path
+            .sources()
+            .tap
+            .record(answer, peer, Transport::Tcp, latency);
     }
 
     /// Accepts connections until the agent stops.
@@ -377,7 +397,7 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
                 }
             };
             let answer = buffer.get(..bytes).unwrap_or_default();
-            push(&mut self.outgoing, answer, self.padding, shard, start);
+            server.push(&mut self.outgoing, answer, (self.peer, self.padding), start);
             NextStep::Answered
         });
         match next_step {
@@ -426,8 +446,8 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
     /// Appends the slow path's answer to a query that arrived at `start`.
     fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
         if let Some(answer) = answer {
-            let shard = &self.server.metrics.tcp;
-            push(&mut self.outgoing, answer, self.padding, shard, start);
+            self.server
+                .push(&mut self.outgoing, answer, (self.peer, self.padding), start);
         }
     }
 
@@ -461,19 +481,6 @@ fn missing_bytes(bytes: &[u8]) -> usize {
         Some((length, rest)) => usize::from(u16::from_be_bytes(*length)).saturating_sub(rest.len()),
         None => 2 - bytes.len(),
     }
-}
-
-/// Appends an answer and records it in the metrics.
-fn push(
-    outgoing: &mut Vec<u8>,
-    answer: &[u8],
-    padding: Padding,
-    shard: &MetricsShard,
-    start: Instant,
-) {
-    let padded = (padding == Padding::Requested).then(|| padding::pad(answer));
-    frame(outgoing, padded.flatten().as_deref().unwrap_or(answer));
-    shard.record_answer(answer, clock::now() - start, ShardCounter::add_atomic);
 }
 
 /// Appends a message with its length prefix.

@@ -73,9 +73,7 @@ impl Handler for Stale {
     fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Action {
         self.0 = QuerySummary {
             qtype: Some(33),
-            stale: false,
-            partial: false,
-            failed_over: false,
+            ..QuerySummary::default()
         };
         Action::SlowPath
     }

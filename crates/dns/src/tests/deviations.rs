@@ -745,8 +745,7 @@ mod rfc8914 {
         let srv = |stale| QuerySummary {
             qtype: Some(33),
             stale,
-            partial: false,
-            failed_over: false,
+            ..QuerySummary::default()
         };
         assert_eq!(
             summary_of(&mut fixture, "web.service.consul", "SRV"),

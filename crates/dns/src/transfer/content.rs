@@ -87,9 +87,14 @@ impl Content<'_> {
         let mut references = BTreeMap::<IpAddr, (usize, usize)>::new();
         for name in revision.services() {
             let instances = origin.settings.instances(self.catalog, name);
+            let ttl = origin.settings.stated_ttl(self.catalog, name);
             // `undo` reconstructs the instances as they were at `serial`.
-            let old = origin.service(name, &revision.undo(name, &instances));
-            let new = origin.service(name, &instances);
+            let old = origin.service(
+                name,
+                &revision.undo(name, &instances),
+                revision.undo_ttl(name, ttl),
+            );
+            let new = origin.service(name, &instances, ttl);
             for ip in old.targets {
                 references.entry(ip).or_default().0 += 1;
             }
@@ -123,7 +128,11 @@ impl Content<'_> {
     /// Builds the current records of a service.
     fn service(&self, name: &ServiceName) -> ServiceRecords {
         let instances = self.origin.settings.instances(self.catalog, name);
-        self.origin.service(name, &instances)
+        self.origin.service(
+            name,
+            &instances,
+            self.origin.settings.stated_ttl(self.catalog, name),
+        )
     }
 }
 

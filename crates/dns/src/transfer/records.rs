@@ -68,7 +68,7 @@ impl Origin {
             zone: zone.into(),
             datacenter: datacenter.clone(),
             settings: Arc::clone(settings),
-            ttls: ServiceTtls::new(&settings.service_ttl),
+            ttls: ServiceTtls::new(settings),
         }
     }
 
@@ -109,6 +109,7 @@ impl Origin {
         &self,
         name: &ServiceName,
         instances: &[Arc<InstanceView>],
+        stated_ttl: Option<u32>,
     ) -> ServiceRecords {
         let name = name.as_str().to_ascii_lowercase();
         let mut built = ServiceRecords::default();
@@ -116,7 +117,7 @@ impl Origin {
         if !is_literal(&name) || name.contains('.') {
             return built;
         }
-        let ttl = self.ttls.get(name.as_bytes());
+        let ttl = self.ttls.resolve(name.as_bytes(), stated_ttl);
         let own_names = self.with_datacenter(format!("{name}.service"));
         let own_names = own_names.map(|it| self.full_name(&it));
         let endpoint = |view| self.endpoint(view, &own_names);

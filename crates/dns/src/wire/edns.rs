@@ -79,7 +79,7 @@ impl Edns {
 
 /// The client subnet option as it is echoed in the answer. Its scope (the SCOPE PREFIX-LENGTH
 /// field) is 0, which means that the answer is valid for all clients (RFC 7871 §7.2.1). Only
-/// answers to prepared queries depend on the client's location; for those, [`Edns::scoped`] sets
+/// zone-aware answers and those to prepared queries depend on the client's location; for those, [`Edns::scoped`] sets
 /// the scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {

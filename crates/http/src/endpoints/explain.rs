@@ -30,11 +30,12 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// - `name` (required): DNS name to query.
 /// - `type`: Record type to query; `A` by default.
+/// - `client`: Address of the client that asks, for zone-aware answers; loopback by default.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 400: the name or the type is invalid. 404: DNS is disabled on this agent.
+/// 400: the name, the type or the client is invalid. 404: DNS is disabled on this agent.
 async fn explain(call: Call) -> ApiResult<Response> {
     // An explanation may name any instance, node or similar name.
     call.authorize(&[Resource::Service.read_all(), Resource::Node.read_all()])
@@ -44,8 +45,12 @@ async fn explain(call: Call) -> ApiResult<Response> {
     app.api.require_local(&context)?;
     let name = query.get("name").unwrap_or_default();
     let record_type = query.get_non_empty("type").unwrap_or("A");
-    let question = Question::parse(name, record_type)
+    let mut question = Question::parse(name, record_type)
         .map_err(|error| ApiError::bad_request(format!("query parameter {error}")))?;
+    if let Some(client) = query.get_non_empty("client") {
+        let invalid = |_| ApiError::bad_request("query parameter client is not an IP address");
+        question.client.set_ip(client.parse().map_err(invalid)?);
+    }
     let no_dns = "this agent does not answer DNS (ports.dns), so there is nothing to explain";
     let explainer = app.explainer.clone();
     let explainer = explainer.ok_or_else(|| ApiError::not_found(no_dns))?;

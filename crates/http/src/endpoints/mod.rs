@@ -6,6 +6,7 @@ pub(crate) mod autopilot;
 pub(crate) mod catalog;
 pub(crate) mod console;
 pub(crate) mod coordinate;
+pub(crate) mod dns;
 pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod health;
@@ -37,6 +38,7 @@ pub(crate) const GROUPS: &[RouteGroup] = &[
     agent::routes,
     event::routes,
     explain::routes,
+    dns::routes,
     keyring::routes,
     operator::routes,
     autopilot::routes,

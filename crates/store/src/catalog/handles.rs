@@ -1,22 +1,25 @@
 //! Catalog and DNS accessors on the store's reader and writer.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use herald_types::Index;
 
 use super::index::DnsIndex;
+use super::routing::STARTED;
 use super::state::{AddressOwner, Catalog};
 use crate::writer::open;
 use crate::{Reader, State, Writer};
 
 /// Opens the empty state of a server.
 pub fn open_server() -> (Writer, Reader) {
+    LazyLock::force(&STARTED);
     open(DnsIndex::default())
 }
 
 /// Opens the empty state of a client agent, which will hold only part of the catalog.
 pub fn open_client() -> (Writer, Reader) {
+    LazyLock::force(&STARTED);
     open(DnsIndex::partial())
 }
 

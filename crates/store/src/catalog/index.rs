@@ -25,12 +25,15 @@ use dashmap::try_result::TryResult;
 use imbl::OrdMap;
 use smart_default::SmartDefault;
 
-use herald_types::{NodeName, ServiceName};
+use herald_types::{Locality, NodeName, ServiceName};
 
 use super::service_view::with_reversed_suffix;
 use super::slot::set_flag;
 use super::state::{AddressOwner, Catalog};
 
+pub use super::routing::{
+    Guard as GuardedInstances, GuardReason, RouteKey, RoutePolicy, Routes, Routing,
+};
 pub use super::sequence::{Iter, Sequence};
 pub use super::service_view::ServiceView;
 pub use super::slot::Slot;
@@ -115,6 +118,43 @@ impl DnsIndex {
         // `take_owner_used` reads this flag to report whether the address is still being queried.
         set_flag(&cached.used);
         Some(cached.owner.clone())
+    }
+
+    /// Returns the locality of the node or the instance with this address. A client agent knows only those
+    /// that it has cached.
+    pub fn locality_of(&self, ip: IpAddr) -> Option<Arc<Locality>> {
+        let state = self.state.load();
+        let in_service = |name| {
+            state
+                .service(name)?
+                .slot
+                .load()
+                .as_ref()?
+                .locality_of(ip)
+                .cloned()
+        };
+        match &state.owner_of(ip)? {
+            AddressOwner::Service(name) => in_service(name),
+            AddressOwner::Node(name) => {
+                // The limit keeps a node with many services from delaying a worker.
+                let node = state.node(name)?;
+                let of_instance = || {
+                    node.instances()
+                        .take(16)
+                        .find_map(|it| in_service(&it.service.name))
+                };
+                node.view.locality.clone().or_else(of_instance)
+            }
+        }
+    }
+
+    /// Returns the current views of all services.
+    pub fn service_views(&self) -> Vec<Arc<ServiceView>> {
+        self.state
+            .load()
+            .services()
+            .filter_map(|it| it.slot.load().clone())
+            .collect()
     }
 
     /// Returns whether the owner of an address was looked up since the last call. Always returns

@@ -20,6 +20,7 @@ mod operation;
 mod parallel;
 mod publish;
 mod rdata;
+mod routing;
 mod sequence;
 mod service_view;
 mod size;

@@ -11,15 +11,16 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use herald_types::{NodeName, Service, ServiceId, ServiceName};
+use herald_types::{NodeName, ServiceId, ServiceName};
 
 use super::edit::{Changes, InvariantViolation};
 use super::index::{DnsIndex, SlotMap};
+use super::instance::Instance;
 use super::parallel;
 use super::service_view::ServiceView;
 use super::slot::Slot;
 use super::state::{Catalog, NodeEntry, ServiceEntry, eligibility};
-use super::view::{Eligibility, NodeView};
+use super::view::NodeView;
 use super::yielder::Yielder;
 
 impl DnsIndex {
@@ -43,7 +44,7 @@ impl DnsIndex {
         let mut yielder = Yielder::default();
         for (name, instance_keys) in &changes.dirty.instances {
             yielder.step();
-            let update = service_update(old, new, name, instance_keys)?;
+            let update = service_update(old, new, name, instance_keys, self.is_complete())?;
             changed_names.extend(copies.and(update.as_ref()).map(|_| name.folded()));
             services.extend(update);
         }
@@ -66,7 +67,11 @@ impl DnsIndex {
         let nodes_by_name: HashMap<_, _> = nodes_by_name.collect();
         let services: Vec<_> = catalog.services().collect();
         let services = parallel::map(&services, |entry| {
-            link_service(entry, |name| nodes_by_name.get(name).copied())
+            link_service(
+                entry,
+                |name| nodes_by_name.get(name).copied(),
+                self.is_complete(),
+            )
         });
         self.commit(nodes, services, catalog);
     }
@@ -133,8 +138,9 @@ fn link_node(entry: &NodeEntry) -> Update<NodeView> {
 fn link_service<'a>(
     entry: &ServiceEntry,
     find_node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+    is_complete: bool,
 ) -> Update<ServiceView> {
-    let view = Arc::new(entry.build_view(find_node));
+    let view = Arc::new(entry.build_view(find_node, is_complete));
     Update::Link(entry.name.folded(), Arc::clone(&entry.slot), view)
 }
 
@@ -143,6 +149,7 @@ fn service_update(
     new: &Catalog,
     name: &ServiceName,
     instance_keys: &BTreeSet<(NodeName, ServiceId)>,
+    is_complete: bool,
 ) -> Result<Option<Update<ServiceView>>, InvariantViolation> {
     let Some(entry) = new.services.get(name) else {
         let old_entry = old.services.get(name);
@@ -151,14 +158,31 @@ fn service_update(
     let slot = Arc::clone(&entry.slot);
     // An empty slot belongs to a service that has not been published yet.
     let Some(current) = slot.load().as_ref().map(Arc::clone) else {
-        return Ok(Some(link_service(entry, |name| new.nodes.get(name))));
+        return Ok(Some(link_service(
+            entry,
+            |name| new.nodes.get(name),
+            is_complete,
+        )));
     };
     let view = if should_rebuild(entry, instance_keys.len()) {
-        Some(entry.build_view(|name| new.nodes.get(name)))
+        Some(entry.build_view(|name| new.nodes.get(name), is_complete))
     } else {
         patch_view(&current, old, new, entry, instance_keys)?
     };
-    Ok(view.map(|view| Update::Store(slot, Arc::new(view))))
+    let (mut routing, mut is_rerouted) = (current.routing.clone(), false);
+    for key in instance_keys {
+        is_rerouted |= routing.replace(
+            name,
+            key,
+            [old, new].map(|it| member(it, name, key).map(|(node, it)| node.member(it))),
+        );
+    }
+    Ok(view
+        .or_else(|| is_rerouted.then(|| ServiceView::clone(&current)))
+        .map(|mut view| {
+            view.routing = routing;
+            Update::Store(slot, Arc::new(view))
+        }))
 }
 
 /// Returns whether so many instances changed that rebuilding the view is cheaper than patching it.
@@ -181,23 +205,23 @@ fn patch_view(
     view.name = entry.name.clone();
     for instance_key in instance_keys {
         // The old version gives the sort position at which the instance is currently stored.
-        let before = instance_in_service(old, &entry.name, instance_key);
-        let after = instance_in_service(new, &entry.name, instance_key);
+        let [before, after] = [old, new].map(|catalog| {
+            let (node, instance) = member(catalog, &entry.name, instance_key)?;
+            Some((&*instance.service, eligibility(node, instance)))
+        });
         let missing = InvariantViolation("an instance is not in its service's view");
         changed |= view.replace(before, after).ok_or(missing)?;
     }
     Ok(changed.then_some(view))
 }
 
-/// If the instance exists and belongs to the service `name`, returns its registration, and either
-/// its `InstanceView` or the reason why DNS excludes it.
-fn instance_in_service<'a>(
+/// Returns the instance `key` if it exists and belongs to the service `name`.
+fn member<'a>(
     state: &'a Catalog,
     name: &ServiceName,
     (node, id): &(NodeName, ServiceId),
-) -> Option<(&'a Service, Eligibility)> {
+) -> Option<(&'a NodeEntry, &'a Instance)> {
     let node = state.nodes.get(node)?;
-    let instance = node.instance(id)?;
-    let eligibility = || eligibility(node, instance);
-    (instance.service.name == *name).then(|| (&*instance.service, eligibility()))
+    let instance = node.instance(id).filter(|it| it.service.name == *name)?;
+    Some((node, instance))
 }

@@ -5,12 +5,14 @@
 //! or `Err` with the reason why it is excluded.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use herald_types::{Service, ServiceName};
+use herald_types::{Locality, Service, ServiceName};
 
+use super::routing::{GuardReason, RouteCache, RouteKey, RoutePolicy, Routes, Routing};
 use super::subset::Subset;
 use super::view::{Eligibility, InstanceView};
 
@@ -30,6 +32,9 @@ pub struct ServiceView {
     /// Instances by tag. Keys are ASCII lower case and reversed, so that tags with a common suffix
     /// are adjacent.
     by_tag: OrdMap<Box<[u8]>, Arc<Subset>>,
+    /// The instances' hints, and the excluded instances.
+    pub routing: Routing,
+    pub(super) routes: RouteCache,
 }
 
 impl ServiceView {
@@ -39,6 +44,8 @@ impl ServiceView {
             name,
             all: Subset::build(instances.into_iter().map(Ok).collect()),
             by_tag: OrdMap::new(),
+            routing: Routing::default(),
+            routes: RouteCache::default(),
         }
     }
 
@@ -62,6 +69,58 @@ impl ServiceView {
         })
     }
 
+    /// Returns the routes that were built for `key`, if they still hold.
+    pub fn routes(&self, key: RouteKey, policy: &RoutePolicy) -> Option<Arc<Routes>> {
+        self.routes.get(key, policy)
+    }
+
+    /// Builds the routes of the instances that have all `tags`, and saves them under `key` for as long as
+    /// this view is current.
+    pub fn build_routes(
+        &self,
+        key: RouteKey,
+        tags: &[Box<[u8]>],
+        policy: RoutePolicy,
+    ) -> Arc<Routes> {
+        let subset = tags
+            .first()
+            .and_then(|tag| self.tagged(tag))
+            .unwrap_or(&self.all);
+        let routes = Arc::new(Routes::new(subset, &self.routing, tags, policy));
+        if let Some(guard) = &routes.guard {
+            self.routing.log_guard(&self.name, guard.reason);
+        }
+        self.routes.insert(key, &routes);
+        routes
+    }
+
+    /// Returns why the guard adds instances for the service's own name, or for a name with tags that has
+    /// been asked for.
+    pub fn guard(&self, policy: RoutePolicy) -> Option<GuardReason> {
+        if !self.routing.hints.has_guard() || self.all.critical == 0 {
+            return None;
+        }
+        let key = RouteKey::subset(&self.all);
+        let routes = self
+            .routes(key, &policy)
+            .unwrap_or_else(|| self.build_routes(key, &[], policy));
+        routes
+            .guard
+            .as_ref()
+            .map(|it| it.reason)
+            .or_else(|| self.routes.guard(&policy))
+    }
+
+    /// Returns the locality of an instance that has the address `ip`.
+    pub fn locality_of(&self, ip: IpAddr) -> Option<&Arc<Locality>> {
+        let mut excluded = self.routing.excluded.values().map(|it| &it.view);
+        let view = self
+            .all
+            .with_address(ip)
+            .or_else(|| excluded.find(|it| it.has_address(ip)));
+        view?.locality.as_ref()
+    }
+
     /// Returns a view without the eligible instances that `keep` rejects. Returns `None` if it
     /// rejects all of them.
     pub fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
@@ -71,10 +130,12 @@ impl ServiceView {
             name: self.name.clone(),
             all: self.all.filtered(&keep)?,
             by_tag: by_tag.map(|(tag, it)| (tag, Arc::new(it))).collect(),
+            routing: self.routing.filtered(&keep),
+            routes: RouteCache::default(),
         })
     }
 
-    /// Builds the view of a service from its `count` instances.
+    /// Builds the view of a service from its `count` instances, but for its routing data.
     pub(super) fn build<'a>(
         name: &ServiceName,
         count: usize,
@@ -93,6 +154,8 @@ impl ServiceView {
             name: name.clone(),
             all: Subset::build(all),
             by_tag: by_tag.into_iter().map(build_subset).collect(),
+            routing: Routing::default(),
+            routes: RouteCache::default(),
         }
     }
 

@@ -25,6 +25,7 @@ use super::instance::{CheckEntry, CheckSummary, Instance};
 use super::keyed::{AddressEntry, ByCheckId, ById, ByNodeAndId, Multiset, lower_bound};
 use super::keys::WatchKey;
 use super::operation::{Deregistration, Registration};
+use super::routing::{Member, Routing};
 use super::service_view::ServiceView;
 use super::size;
 use super::slot::Slot;
@@ -95,6 +96,19 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
+    /// Returns one of this node's instances as routing needs it.
+    pub(super) fn member<'a>(&'a self, instance: &'a Instance) -> Member<'a> {
+        let summary = self
+            .check_summary
+            .combine(CheckSummary::from_checks(&instance.checks));
+        Member {
+            instance,
+            node: &self.view,
+            is_unreachable: self.unreachable,
+            summary,
+        }
+    }
+
     /// Estimates the bytes of the node itself, or of one service or check on it. The
     /// `Deregistration` only says which of these is meant; nothing is removed. Returns 0 for a
     /// missing entry.
@@ -229,17 +243,24 @@ impl ServiceEntry {
         }
     }
 
-    /// Builds the service's DNS view. `node` looks up the node of an instance.
+    /// Builds the service's DNS view. `node` looks up the node of an instance, and `has_history` is
+    /// as for `Routing::new`.
     pub(super) fn build_view<'a>(
         &self,
         node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+        has_history: bool,
     ) -> ServiceView {
         // The node of an instance always exists, because `edit` removes a node's instances with it.
         let eligibility_of = |it: &Instance| Some(eligibility(node(&it.node)?, it));
         let members = self
             .instances()
             .filter_map(|it| Some((&*it.service, eligibility_of(it)?)));
-        ServiceView::build(&self.name, self.len(), members)
+        let mut view = ServiceView::build(&self.name, self.len(), members);
+        let members = self
+            .instances()
+            .filter_map(|it| Some(node(&it.node)?.member(it)));
+        view.routing = Routing::new(&self.name, members, has_history);
+        view
     }
 
     /// Deduplicates the name and tags of `service` against those already stored, to save memory.

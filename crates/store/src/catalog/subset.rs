@@ -8,7 +8,7 @@
 //! **Invariant**: `counts`, `repeats` and `dual_stack` always match what a scan of `instances` would
 //! find. They are updated incrementally, so that one change among 10,000 instances stays cheap.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -80,6 +80,31 @@ impl Subset {
         self.reachable.has(&matches) || unreachable.is_some_and(|group| group.has(&matches))
     }
 
+    /// Iterates over the eligible instances, including those on unreachable nodes.
+    pub fn views(&self) -> impl Iterator<Item = &Arc<InstanceView>> {
+        let groups = [Some(&self.reachable), self.unreachable.as_deref()];
+        groups
+            .into_iter()
+            .flatten()
+            .flat_map(|it| it.instances.iter())
+    }
+
+    /// Finds an instance on a reachable node by the address that it is sorted by.
+    pub(super) fn with_address(&self, ip: IpAddr) -> Option<&Arc<InstanceView>> {
+        let group = &self.reachable;
+        let sorts_before =
+            |it: &InstanceView| it.v4.map(IpAddr::V4).or(it.v6.map(IpAddr::V6)) < Some(ip);
+        let ranges = [Family::V4, Family::Both, Family::V6]
+            .into_iter()
+            .cartesian_product([false, true]);
+        let positions = ranges.map(|(family, warning)| {
+            group.partition_point(group.range(family, warning), sorts_before)
+        });
+        positions
+            .filter_map(|it| group.instances.get(it))
+            .find(|it| it.has_address(ip))
+    }
+
     /// Returns the number of instances that are excluded from answers.
     pub fn excluded(&self) -> usize {
         self.critical + self.maintenance + self.unencodable
@@ -110,15 +135,23 @@ impl Subset {
         subset
     }
 
+    /// Builds a subset that answers with all `views`, even those on unreachable nodes. It must not be changed.
+    pub(super) fn ungrouped(views: Vec<Arc<InstanceView>>) -> Self {
+        Self {
+            reachable: Eligible::build(views),
+            ..Self::default()
+        }
+    }
+
     /// Returns a subset without the eligible instances that `keep` rejects. Returns `None` if it
     /// rejects all of them.
     pub(super) fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
-        let groups = [Some(&self.reachable), self.unreachable.as_deref()];
-        let views = groups
-            .into_iter()
-            .flatten()
-            .flat_map(|it| it.instances.iter());
-        let kept: Vec<_> = views.filter(|view| keep(view)).cloned().map(Ok).collect();
+        let kept: Vec<_> = self
+            .views()
+            .filter(|view| keep(view))
+            .cloned()
+            .map(Ok)
+            .collect();
         let had_eligible = self.registered() > self.excluded();
         (!(had_eligible && kept.is_empty())).then(|| Self {
             critical: self.critical,

@@ -8,7 +8,8 @@ use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use herald_types::{Address, Node, NodeName, Service, ServiceId};
+use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_types::{Address, Locality, Node, NodeName, Service, ServiceId};
 
 use super::rdata;
 
@@ -33,6 +34,8 @@ pub struct NodeView {
     /// RDATA of one TXT record per metadata pair (RFC 1464 `key=value`), already split into
     /// character-strings.
     pub txt: Box<[Box<[u8]>]>,
+    /// Where the node is.
+    pub locality: Option<Arc<Locality>>,
 }
 
 /// The target of an instance's SRV record.
@@ -86,6 +89,8 @@ pub struct InstanceView {
     /// Whether its node is marked unreachable: the servers cannot reach it, but gossip has not
     /// declared it dead.
     pub unreachable: bool,
+    /// Its own locality, or else its node's.
+    pub locality: Option<Arc<Locality>>,
 }
 
 /// Why a registered instance is excluded from answers.
@@ -116,6 +121,7 @@ impl NodeView {
             any: addresses.any,
             host: node.address.host().and_then(rdata::host),
             txt: txt.collect(),
+            locality: Locality::from_meta(&node.meta).map(Arc::new),
         }
     }
 
@@ -166,6 +172,14 @@ impl InstanceView {
         }
     }
 
+    /// Returns whether `ip` is the address of one of its records.
+    pub fn has_address(&self, ip: IpAddr) -> bool {
+        match ip {
+            IpAddr::V4(ip) => self.v4 == Some(ip),
+            IpAddr::V6(ip) => self.v6 == Some(ip),
+        }
+    }
+
     /// Returns the address if it is a host name, in wire format with the root.
     pub fn host(&self) -> Option<&[u8]> {
         match &self.target {
@@ -210,7 +224,7 @@ impl InstanceView {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.node, &other.node)
             && self.id.same_spelling(&other.id)
-            && self.tags == other.tags
+            && (&self.tags, &self.locality) == (&other.tags, &other.locality)
             && (self.v4, self.v6, &self.target) == (other.v4, other.v6, &other.target)
             && (self.port, self.weight) == (other.port, other.weight)
             && (self.warning, self.unreachable) == (other.warning, other.unreachable)
@@ -256,7 +270,26 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
     }
 }
 
-/// Builds the view of an instance that has no critical check.
+/// Returns the `Locality` of a registration. That is one of its passthrough fields, so that servers of
+/// earlier releases store it too.
+fn own_locality(service: &Service) -> Option<Locality> {
+    fn locality(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
+        read_map!(reader {
+            b"Region" => region = reader.string()?,
+            b"Zone" => zone = reader.string()?,
+        });
+        Ok(Locality::new(region, zone))
+    }
+    fn fields(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
+        read_map!(reader {
+            b"Locality" => found = locality(reader)?,
+        });
+        Ok(found)
+    }
+    fields(&mut Reader::new(service.passthrough.as_ref()?.as_bytes())).ok()?
+}
+
+/// Builds the view of an instance as if it had no critical check.
 pub(super) fn instance_view(
     node: &Arc<NodeView>,
     unreachable: bool,
@@ -297,6 +330,9 @@ pub(super) fn instance_view(
         warning,
         unreachable,
         node: Arc::clone(node),
+        locality: own_locality(service)
+            .map(Arc::new)
+            .or_else(|| node.locality.clone()),
     };
     // Exclude only this instance, so that one bad name does not fail the whole answer.
     let without_labels = view.target == Target::Node && node.labels.is_none();

@@ -2,10 +2,10 @@
 //! zone. A view (`NodeView`, `InstanceView`) is the data from which the DNS records of a node or an
 //! instance are built.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use herald_types::{NodeName, ServiceName};
+use herald_types::{NodeName, RoutingHints, ServiceName};
 
 use super::Settings;
 use crate::catalog::index::{InstanceView, NodeView, eligibility};
@@ -19,6 +19,8 @@ type Instances = BTreeMap<InstanceKey, Option<Arc<InstanceView>>>;
 pub(super) enum PreviousState {
     Node(NodeName, Option<Arc<NodeView>>),
     Instance(ServiceName, InstanceKey, Option<Arc<InstanceView>>),
+    /// The TTL that a service's instances stated.
+    Ttl(ServiceName, Option<u32>),
 }
 
 impl PreviousState {
@@ -41,6 +43,13 @@ impl PreviousState {
             }
         }
         for (service, instance_keys) in &dirty.instances {
+            if settings.max_service_ttl.is_some()
+                && may_change_ttl([old, new], service, instance_keys)
+            {
+                let [before, after] = [old, new].map(|it| settings.stated_ttl(it, service));
+                previous_states
+                    .extend((before != after).then(|| Self::Ttl(service.clone(), before)));
+            }
             for key @ (node, id) in instance_keys {
                 // An instance that moved to another service counts as absent from this one.
                 let [before, after] = [old, new].map(|catalog| {
@@ -62,6 +71,7 @@ impl PreviousState {
 pub struct Revision {
     nodes: BTreeMap<NodeName, Option<Arc<NodeView>>>,
     services: BTreeMap<ServiceName, Instances>,
+    ttls: BTreeMap<ServiceName, Option<u32>>,
 }
 
 impl Revision {
@@ -74,6 +84,10 @@ impl Revision {
                 PreviousState::Node(name, view) => {
                     let node = revision.nodes.entry(name.clone());
                     node.or_insert_with(|| view.clone());
+                }
+                PreviousState::Ttl(service, ttl) => {
+                    revision.services.entry(service.clone()).or_default();
+                    revision.ttls.entry(service.clone()).or_insert(*ttl);
                 }
                 PreviousState::Instance(service, instance_key, view) => {
                     let instances = revision.services.entry(service.clone()).or_default();
@@ -95,6 +109,11 @@ impl Revision {
         self.services.keys()
     }
 
+    /// Returns the TTL that a service stated at the earlier serial, given the one that it states `now`.
+    pub fn undo_ttl(&self, service: &ServiceName, now: Option<u32>) -> Option<u32> {
+        self.ttls.get(service).copied().unwrap_or(now)
+    }
+
     /// Returns the instances that a service had at the earlier serial, given those that it has
     /// `now`.
     pub fn undo(&self, service: &ServiceName, now: &[Arc<InstanceView>]) -> Vec<Arc<InstanceView>> {
@@ -112,6 +131,16 @@ impl Revision {
 }
 
 impl Settings {
+    /// Returns the shortest `dns-ttl` of a service's instances, healthy or not, within the limit.
+    pub fn stated_ttl(&self, catalog: &Catalog, service: &ServiceName) -> Option<u32> {
+        let limit = self.max_service_ttl?;
+        let stated = catalog
+            .service(service)?
+            .instances()
+            .filter_map(|it| RoutingHints::from_meta(&it.service.meta).ttl);
+        Some(stated.min()?.min(limit))
+    }
+
     /// Returns the instances of a service that are in the zone.
     pub fn instances(&self, catalog: &Catalog, service: &ServiceName) -> Vec<Arc<InstanceView>> {
         let entry = catalog.service(service);
@@ -141,4 +170,34 @@ fn content(view: &InstanceView) -> impl PartialEq {
     let addresses = (view.v4, view.v6, &view.target, addresses(&view.node));
     let srv_fields = (view.port, view.weight);
     (addresses, srv_fields, &view.tags, view.unreachable)
+}
+
+/// Returns whether changes to the instances `keys` may change the shortest `dns-ttl` of `service`. This
+/// spares a rollout of many instances a scan of the service for each.
+fn may_change_ttl(
+    versions: [&Catalog; 2],
+    service: &ServiceName,
+    keys: &BTreeSet<InstanceKey>,
+) -> bool {
+    let ttl = |instance: &Instance| RoutingHints::from_meta(&instance.service.meta).ttl;
+    let stated = |catalog: &Catalog, (node, id): &InstanceKey| {
+        ttl(catalog
+            .node(node)?
+            .instance(id)
+            .filter(|it| it.service.name == *service)?)
+    };
+    let changed = keys
+        .iter()
+        .map(|key| versions.map(|it| stated(it, key)))
+        .filter(|[old, new]| old != new);
+    let Some(shortest) = changed.flatten().flatten().min() else {
+        return false;
+    };
+    let instances = versions[1]
+        .service(service)
+        .into_iter()
+        .flat_map(|it| it.instances());
+    let mut others =
+        instances.filter(|it| !keys.contains(&(it.node.clone(), it.service.id.clone())));
+    !others.any(|it| ttl(it).is_some_and(|it| it <= shortest))
 }

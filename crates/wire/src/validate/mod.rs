@@ -32,7 +32,7 @@ impl RegisterRequest<'_> {
             meta: self.node_meta,
             ..Node::default()
         };
-        let node = node.into_model()?;
+        let node = node.into_located_model(self.locality)?;
         // As in Consul, a request may set both `Check` and `Checks`.
         let checks = self.checks.into_iter().flatten().chain(self.check);
         let checks = checks.map(|it| validate_check(it, &node.name));

@@ -16,7 +16,7 @@ use herald_store::catalog::index::InstanceView;
 use herald_store::catalog::state::AddressOwner;
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_store::query::QueryRow;
-use herald_types::{Datacenter, NodeName, RequestContext, ServiceName, Status};
+use herald_types::{Datacenter, NodeName, RequestContext, RoutingHints, ServiceName, Status};
 
 use super::definition::{PreparedQuery, ServiceQuery};
 use super::failover;
@@ -45,6 +45,8 @@ pub struct QueryInstances {
     pub datacenter: Option<Datacenter>,
     /// The query's own TTL.
     pub ttl: Option<Duration>,
+    /// The shortest `dns-ttl` of the instances, in seconds.
+    pub stated_ttl: Option<u32>,
     /// The DNS data of each instance, in the query's order. Instances that cannot be encoded as DNS
     /// records are omitted.
     pub views: Vec<Arc<InstanceView>>,
@@ -53,6 +55,7 @@ pub struct QueryInstances {
 impl QueryInstances {
     /// Converts a query result, optionally translating addresses to their WAN form.
     pub fn new(result: QueryResult<'_>, translate_addresses: bool) -> Self {
+        let mut hints = RoutingHints::default();
         let to_view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
             // A critical check can appear here only if the query ignores it, so anything but
@@ -64,6 +67,7 @@ impl QueryInstances {
                 node.translate_to_wan();
                 service.translate_to_wan();
             }
+            hints = hints.merge(RoutingHints::from_meta(&service.meta));
             InstanceView::for_prepared_query(&node, &service, has_warning).ok()
         };
         Self {
@@ -71,6 +75,7 @@ impl QueryInstances {
             datacenter: result.datacenter.parse().ok(),
             ttl: result.dns.ttl().unwrap_or_default(),
             views: result.nodes.into_iter().filter_map(to_view).collect(),
+            stated_ttl: hints.ttl,
         }
     }
 }

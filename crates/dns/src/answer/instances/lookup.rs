@@ -97,7 +97,7 @@ pub(crate) struct Candidates<'v> {
 impl<'v> Candidates<'v> {
     /// Returns the members of `subset` that have all `tags`.
     #[inline]
-    fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
+    pub(super) fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
         // The instances on reachable nodes and those on unreachable nodes (whose agents the servers
         // cannot reach) form two groups. Usually all nodes are reachable, so there is no group to
         // choose.
@@ -156,6 +156,16 @@ impl<'v> Candidates<'v> {
         self.eligible.instances().get(position).map(|view| &**view)
     }
 
+    /// Returns the subset, unless only some of its members are candidates.
+    pub(crate) fn whole_subset(&self) -> Option<&'v Subset> {
+        self.tags.is_none().then_some(self.subset)
+    }
+
+    /// Returns whether any instance can produce a record of `kind`, whatever its tags.
+    pub(super) fn has(&self, context: &Context<'_>, kind: RecordKind) -> bool {
+        Spans::for_kind(self.eligible, kind, context.settings.only_passing).total() > 0
+    }
+
     /// Counts the instances that can produce a record of `kind`.
     pub(crate) fn count(
         &self,
@@ -177,14 +187,10 @@ impl<'v> Candidates<'v> {
     /// tag that no longer exists. For example, the prefix of a commit hash looks like a hex-encoded
     /// address.
     fn find_address(&self, ip: IpAddr, max_scan: usize) -> NoMatch {
-        if self.subset.registered() - self.subset.excluded() > max_scan {
+        if self.subset.registered() > max_scan {
             return NoMatch::TooExpensive;
         }
-        let has_address = |view: &InstanceView| match ip {
-            IpAddr::V4(ip) => view.v4 == Some(ip),
-            IpAddr::V6(ip) => view.v6 == Some(ip),
-        };
-        if self.subset.has(has_address) {
+        if self.subset.has(|it| it.has_address(ip)) {
             NoMatch::Address(ip)
         } else {
             NoMatch::Missing
@@ -254,7 +260,7 @@ impl<'v> ServiceMatch<'v> {
     }
 
     /// Returns the tags that the name filters by.
-    fn tags(&self) -> Vec<Box<[u8]>> {
+    pub(super) fn tags(&self) -> Vec<Box<[u8]>> {
         let tags = self.form.tags();
         match self.candidates.tags {
             // The name matched the whole service, so no tag filters it.
@@ -382,6 +388,12 @@ fn resolve_prefixed<R>(
         return Err(NoMatch::Missing);
     }
     let outcome = resolve_any_spelling(context, state, name, &(1..labels), |_, found| match ip {
+        Some(ip)
+            if found.view.all.excluded() <= context.max_scan
+                && found.view.routing.may_guard(ip) =>
+        {
+            NoMatch::Address(ip)
+        }
         Some(ip) => found.candidates.find_address(ip, context.max_scan),
         // RFC 8020: the parent of existing names exists.
         None => NoMatch::EmptyNonTerminal,
@@ -496,6 +508,8 @@ pub(crate) struct NameMeaning {
     pub(crate) tags: Vec<Box<[u8]>>,
     /// Whether the name has the form `_<service>._<tag>`, or a form like `_mongodb._tcp.<service>`.
     pub(crate) is_rfc2782: bool,
+    /// The service's TTL, in seconds.
+    pub(crate) ttl: u32,
 }
 
 /// Returns the service and tags that an answer for `name` is selected from.
@@ -511,6 +525,7 @@ pub(crate) fn describe(
     resolve(context, state, name, labels, |_, found| NameMeaning {
         service: found.view.name.clone(),
         tags: found.tags(),
+        ttl: found.ttl,
         is_rfc2782: found.target_parent.is_some() || matches!(found.form.tags, TagLabels::One(_)),
     })
 }

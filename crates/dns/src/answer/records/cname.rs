@@ -7,8 +7,8 @@
 
 use super::addresses::{AddressOutcome, RecordTarget, write_node_address, write_service_addresses};
 use super::zone;
-use crate::answer::instances::lookup;
 use crate::answer::instances::select::RecordKind;
+use crate::answer::instances::{lookup, routing};
 use crate::answer::query_name::{DatacenterMatch, QueryName};
 use crate::answer::state::{Context, PendingAlias, WorkerState, matches_qtype};
 use crate::config::settings::{Zone, ZoneMatch};
@@ -143,6 +143,8 @@ fn resolve(
         }
         QueryName::Service { labels, implied } if !implied => {
             let outcome = lookup::resolve(context, state, name, labels, |state, found| {
+                let (mut routes, mut found) = (None, found);
+                routing::apply(context, state, &mut found, &mut routes).ok()?;
                 // Without an eligible instance the name may fail over to another datacenter, which
                 // is left to the slow path.
                 let has_eligible = found.candidates.count(context, state, RecordKind::Target) > 0;

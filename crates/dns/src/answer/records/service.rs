@@ -2,9 +2,9 @@
 
 use super::addresses::{AddressOutcome, RecordTarget, write_service_addresses};
 use super::{cname, srv, zone};
-use crate::answer::instances::lookup;
 use crate::answer::instances::lookup::{NoMatch, ServiceMatch};
 use crate::answer::instances::select::RecordKind;
+use crate::answer::instances::{lookup, routing};
 use crate::answer::state::{Context, Outcome, WorkerState};
 use crate::wire::compress::NameParts;
 use crate::wire::edns::EdeCode;
@@ -27,14 +27,19 @@ pub(crate) fn answer(
     implied: bool,
 ) -> Option<Outcome> {
     let outcome = lookup::resolve(context, state, name, labels, |state, found| {
+        let (mut routes, mut found) = (None, found);
+        routing::apply(context, state, &mut found, &mut routes)?;
         // Every eligible instance has an SRV record, so this counts them all.
         if found.candidates.count(context, state, RecordKind::Target) == 0 {
             state.query.exclusions = found.exclusions(state);
             state.query.has_no_instance = true;
-            return None;
+            return Ok(None);
         }
-        Some(write_records(context, state, message, &found, implied))
+        Ok(Some(write_records(
+            context, state, message, &found, implied,
+        )))
     });
+    let outcome = outcome.flatten();
     // `try_defer` leaves the query to a failover datacenter. That also applies to a service that is
     // not registered here.
     if matches!(outcome, Ok(None) | Err(NoMatch::Missing))

@@ -1,6 +1,7 @@
 //! The DNS answer options as the operator configured them. The module `settings` validates them.
 
 mod recursors;
+mod routing;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use herald_types::{Datacenter, Network, NodeName};
 
 pub(crate) use self::recursors::is_private;
 pub use self::recursors::{RecursorOptions, Strategy};
+pub use self::routing::RoutingOptions;
 pub use self::transfer::{Secret, TransferOptions};
 use crate::wire::name::DomainError;
 
@@ -56,6 +58,10 @@ keys! {
         service_ttl: BTreeMap<String, Duration>
             => key_with("dns_config.service_ttl", |it| it.map(ttl).map(BTreeMap::from_iter))
                 .reloads(),
+        /// Maximum TTL that a service may [state for itself](routing.md#ttl) with `dns-ttl`.
+        max_service_ttl: Duration = Duration::from_secs(3_600) => key_with("dns_config.service_ttl_max", ttl).reloads(),
+        /// Zone-aware answers and the guard.
+        routing: RoutingOptions => nested(),
         /// Excludes instances in warning state from answers, as well as critical ones.
         only_passing: bool => key("dns_config.only_passing").reloads().shown("DNSOnlyPassing"),
         /// Sets the TC flag on a UDP answer that omits records, so that the client retries over

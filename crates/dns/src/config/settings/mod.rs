@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use herald_base::rate_limit::Rate;
 use herald_base::sort::OrderSlice as _;
+use herald_store::catalog::index::RoutePolicy;
 use herald_store::zone;
 use herald_types::{Datacenter, Network, Visibility};
 
-use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
+use super::options::{Options, RecursorOptions, RoutingOptions, SettingsError, TransferOptions};
 use super::ttls::ServiceTtls;
 use crate::Access;
 use crate::wire::name::{MAX_NAME_BYTES, Name, count_labels, labels, wire_from_text};
@@ -111,6 +112,8 @@ pub struct Settings {
     pub(crate) node_folded: Box<[u8]>,
     pub(crate) node_ttl: u32,
     pub(crate) service_ttls: ServiceTtls,
+    pub(crate) routing: RoutingOptions,
+    pub(crate) route_policy: RoutePolicy,
     pub(crate) only_passing: bool,
     pub(crate) enable_truncate: bool,
     pub(crate) udp_answer_limit: usize,
@@ -171,7 +174,9 @@ impl Settings {
             datacenter_label,
             node_folded: options.node_name.folded(),
             node_ttl: zone.node_ttl,
-            service_ttls: ServiceTtls::new(&zone.service_ttl),
+            service_ttls: ServiceTtls::new(&zone),
+            route_policy: options.routing.policy(options.only_passing),
+            routing: options.routing,
             only_passing: options.only_passing,
             enable_truncate: options.enable_truncate,
             udp_answer_limit: options.udp_answer_limit.min(MAX_UDP_ANSWERS),
@@ -440,6 +445,10 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
         node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
         service_ttl: service_ttl.collect::<Result<_, _>>()?,
         only_passing: options.only_passing,
+        max_service_ttl: Some(seconds(
+            "dns_config.service_ttl_max",
+            options.max_service_ttl,
+        )?),
         max_records: options.transfer.max_records_per_type,
         visibility: match &options.access {
             Access::All => None,

@@ -26,6 +26,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use herald_base::clock;
 use herald_base::priority::{Load, PriorityPolicy, ThreadPriority, thread_cpu_time};
+use herald_tap::Producer;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
@@ -89,6 +90,7 @@ struct WorkerLoop<'a, H> {
     limiter: Arc<ResponseLimiter>,
     /// This worker's own counters.
     shard: &'a MetricsShard,
+    tap: Producer,
 }
 
 impl<H: Handler> Worker<H> {
@@ -108,6 +110,7 @@ impl<H: Handler> Worker<H> {
         let mut worker = WorkerLoop {
             handler: (self.handler_factory)(),
             handler_factory: self.handler_factory,
+            tap: self.slow_path.sources().tap.producer(),
             slow_path: self.slow_path,
             limiter: self.limiter,
             shard,
@@ -217,6 +220,16 @@ impl<H: Handler> WorkerLoop<'_, H> {
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
             self.shard
                 .record_answer(bytes, end.saturating_sub(slot.received), ShardCounter::add);
+        }
+        if let Some(mut tap) = self.tap.batch() {
+            for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
+                tap.record(
+                    &bytes[..slot.reply_length],
+                    &slot.source,
+                    Transport::Udp,
+                    || (slot.received, end),
+                );
+            }
         }
         if let Some(bytes) = decision.resize
             && let Err(error) = entry.socket.set_receive_buffer(bytes)

@@ -1,5 +1,6 @@
 //! `/v1/agent/monitor`: an endless stream of the agent's log lines.
 
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -12,11 +13,12 @@ use hyper::body::Frame;
 use tracing::Level;
 
 use herald_acl::{Access, Resource};
-use herald_base::conn_limit::ConnectionPermit;
-use herald_base::log::{Format, Listener};
+use herald_base::conn_limit::{ConnectionPermit, LimitReached};
+use herald_base::log::Format;
 
+use crate::App;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ClientAddr, LocalCall};
+use crate::extract::{Call, ClientAddr, LocalCall};
 use crate::query::escape_truncated;
 use crate::routes::Routes;
 
@@ -24,6 +26,8 @@ const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=ut
 
 /// Maximum concurrent log subscribers per client address: half of the overall limit.
 pub(crate) const MAX_SUBSCRIBERS_PER_ADDRESS: usize = 8;
+/// The same for all addresses together. It includes the streams of DNS answers.
+pub(crate) const MAX_SUBSCRIBERS: usize = 32;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -54,29 +58,51 @@ async fn monitor(
     } else {
         Format::Plain
     };
-    let reject = |text| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after();
-    // Limit each address first, so that one client cannot take all subscriber slots.
-    let permit = app.log_subscribers.try_acquire(client.ip()).map_err(|_| {
-        reject(format!(
-            "too many log streams from this address, the limit is {MAX_SUBSCRIBERS_PER_ADDRESS}"
-        ))
-    })?;
-    let listener = app.control.monitor().listen(level, format);
+    let permit = acquire(app, client)?;
+    let mut listener = app
+        .control
+        .monitor()
+        .listen(level, format)
+        .map_err(too_many)?;
+    Ok(stream(call, permit, move |context| {
+        listener.poll_lines(context).map(|it| Some(it.into()))
+    }))
+}
+
+fn too_many(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(StatusCode::TOO_MANY_REQUESTS, reason.to_string()).with_retry_after()
+}
+
+/// Counts a stream against the limit of its address, so that one client cannot take all subscriber slots.
+pub(crate) fn acquire(app: &App, client: SocketAddr) -> ApiResult<ConnectionPermit> {
+    let permit = app.log_subscribers.try_acquire(client.ip());
+    permit.map_err(|reached| {
+        too_many(match reached {
+            LimitReached::Client => format!(
+                "too many log streams from this address, the limit is {MAX_SUBSCRIBERS_PER_ADDRESS}"
+            ),
+            LimitReached::All => format!("too many log streams, the limit is {MAX_SUBSCRIBERS}"),
+        })
+    })
+}
+
+/// Responds with the `lines` of a log, for as long as the caller may read this agent's.
+pub(crate) fn stream(
+    call: Call,
+    permit: ConnectionPermit,
+    lines: impl FnMut(&mut Context<'_>) -> Poll<Option<Bytes>> + Send + 'static,
+) -> Response {
     // The body owns the permit, so the slot is freed when the client disconnects.
     let lines = LogStream {
-        listener: listener.map_err(|error| reject(error.to_string()))?,
+        lines: Box::new(lines),
         _permit: permit,
-        stopping: Box::pin(async move {
+        stopping: Some(Box::pin(async move {
             let needed = [Resource::Agent.read(call.app.local.node_name().as_str())];
-            drop(
-                call.app
-                    .stopping
-                    .run_until_cancelled(call.revoked(&needed))
-                    .await,
-            );
-        }),
+            let revoked = call.app.stopping.run_until_cancelled(call.revoked(&needed));
+            revoked.await.is_some()
+        })),
     };
-    Ok(([(CONTENT_TYPE, MEDIA_TYPE)], Body::new(lines)).into_response())
+    ([(CONTENT_TYPE, MEDIA_TYPE)], Body::new(lines)).into_response()
 }
 
 /// Parses a log level, ignoring case. `err` is Consul's name for the error level.
@@ -94,12 +120,15 @@ fn parse_level(name: &str) -> ApiResult<Level> {
     }
 }
 
+type PollLines = dyn FnMut(&mut Context<'_>) -> Poll<Option<Bytes>> + Send;
+
 /// A response body that streams log lines until the agent stops or the token is revoked.
 struct LogStream {
-    listener: Listener,
+    lines: Box<PollLines>,
     /// Counts this stream against the limit of its client address.
     _permit: ConnectionPermit,
-    stopping: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Returns whether the token was revoked. `None` once it has finished.
+    stopping: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
 }
 
 impl HttpBody for LogStream {
@@ -110,11 +139,20 @@ impl HttpBody for LogStream {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        // Flush pending lines first: the last ones explain why the agent is stopping.
-        if let Poll::Ready(lines) = self.listener.poll_lines(context) {
-            return Poll::Ready(Some(Ok(Frame::data(lines.into()))));
+        // Poll this first, or a reader who always has lines waiting would outlast its token.
+        let Some(stopping) = &mut self.stopping else {
+            return Poll::Ready(None);
+        };
+        let ended = stopping.as_mut().poll(context);
+        self.stopping.take_if(|_| ended.is_ready());
+        if ended == Poll::Ready(true) {
+            return Poll::Ready(None);
         }
-        self.stopping.as_mut().poll(context).map(|()| None)
+        // The last lines explain why the agent is stopping, so they are still sent.
+        match (self.lines)(context) {
+            Poll::Pending if ended.is_ready() => Poll::Ready(None),
+            lines => lines.map(|it| it.map(|it| Ok(Frame::data(it)))),
+        }
     }
 }
 

@@ -109,9 +109,9 @@ export class Visit {
     return this.every(3600, path);
   }
 
-  /** Adds the page's datacenter to a path, except `dns/`, which the agent handles itself. */
+  /** Adds the page's datacenter to a path, except `dns/explain`, which the agent handles itself. */
   here(path) {
-    return withQuery(path, { dc: this.isForeign && !path.startsWith("dns/") && this.datacenter });
+    return withQuery(path, { dc: this.isForeign && !path.startsWith("dns/explain") && this.datacenter });
   }
 
   /** Changes URL parameters without adding a browser history entry. */

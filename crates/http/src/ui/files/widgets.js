@@ -173,6 +173,7 @@ const HEADINGS = {
   servers: ["Server", "Health", "Role", "Address", "Trails leader by", "Version"],
   answers: ["Client", "Status", "Answer", "Notes"],
   reports: ["Name", "Status", "Node", "Since", "Reason"],
+  callers: ["Name", "Client", "Node", "Lookups", "Last", "Services there"],
   objects: ["Name", "ID", "Details"],
   queries: ["Query", "Service", "Details"],
 };

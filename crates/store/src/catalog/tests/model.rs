@@ -540,7 +540,7 @@ pub(super) fn check_views(catalog: &TestStore) {
         let slot = dns.service(&entry.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let view = slot.load().clone().unwrap();
-        let fresh = entry.build_view(|name| state.catalog.nodes.get(name));
+        let fresh = entry.build_view(|name| state.catalog.nodes.get(name), true);
         assert_eq!(format!("{view:?}"), format!("{fresh:?}"));
         check_subset(&view.all);
         for (_, subset) in view.subsets() {

@@ -182,8 +182,8 @@ function others(datacenters, own) {
     .join(", ");
 }
 
-/** Streams the agent's log. This holds a connection, so it runs only on request and while visible. */
-function logOf(visit) {
+/** Streams a log. This holds a connection, so it runs only on request and while visible. */
+function logOf(visit, { path = () => "agent/monitor?loglevel=info", noun = "log", format = (text) => text } = {}) {
   let text = "";
   let controller = null;
   const stop = () => controller?.abort();
@@ -193,7 +193,7 @@ function logOf(visit) {
     controller = new AbortController();
     visit.redraw();
     try {
-      const response = await send("agent/monitor?loglevel=info", { signal: controller.signal });
+      const response = await send(path(), { signal: controller.signal });
       const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let part; !(part = await reader.read()).done; visit.redraw())
         text = (text + part.value).slice(-LOG_CHARACTERS_MAX);
@@ -204,8 +204,41 @@ function logOf(visit) {
     visit.redraw();
   };
   return () => [
-    h("p", controller ? button("Stop the log", stop) : button("Follow the log", start)),
-    (controller || text) && h("pre", { key: "log" }, text || "Waiting for a line…"),
+    h("p", controller ? button(`Stop the ${noun}`, stop) : button(`Follow the ${noun}`, start)),
+    (controller || text) && h("pre", { key: "log" }, format(text) || "Waiting for a line…"),
+  ];
+}
+
+/** Turns the complete lines of the query log into text for people, the latest first. */
+function queryLines(text) {
+  const describe = (line) => {
+    if (!/^\{"(Time|Lost)".*\}$/.test(line)) return line.endsWith("}") || line.startsWith("{") ? "" : line;
+    const { Lost, Time, Client, Name, Type, Status, Records, Microseconds, Errors = [] } = JSON.parse(line);
+    if (Lost) return `${several(Lost, "answer")} missing here`;
+    const notes = [several(Records, "record"), `${Microseconds} µs`, ...Errors.map((it) => `EDE ${it.join(" ")}`)];
+    return `${Time.slice(11, 23)} ${Client} ${Name} ${Type} ${Status} ${notes.join(", ")}`;
+  };
+  return text.split("\n").slice(0, -1).map(describe).filter(Boolean).reverse().join("\n");
+}
+
+/** Lists the clients that have asked DNS for a name. */
+export function callerRows(visit, { Callers, Agents, Since, Incomplete }) {
+  if (!Agents) return h("p.dim", "No agent counts its callers (dns_config.callers.enabled).");
+  const row = ({ Name, Client, Node, Services, Queries, LastSeen }) =>
+    h(
+      "li",
+      { key: `${Name} ${Client} ${Node}` },
+      h("span.text", Name),
+      h("span", Client),
+      h("span", Node && link("nodes", Node)),
+      h("span", several(Queries, "lookup")),
+      h("span.dim", `${age(LastSeen)} ago`),
+      h("span.why", joined(Services.map((it) => link("services", it)))),
+    );
+  return [
+    someRows(visit, "callers", Callers, row),
+    h("p.dim", !Callers.length && "None. ", `Counted by ${several(Agents, "agent")}, for at least ${age(Since)}.`),
+    Incomplete && h("p", "Callers may be missing, because there were too many."),
   ];
 }
 
@@ -217,6 +250,7 @@ export function dnsPage(visit) {
   const question = () => ({
     name: visit.query.name?.trim() || (agent.value && nameOf("consul", agent.value)),
     type: visit.query.type || "A",
+    client: visit.query.client?.trim(),
   });
   // Any change of health may change the answer.
   visit.follow("internal/ui/overview");
@@ -224,6 +258,9 @@ export function dnsPage(visit) {
   const isUnknown = () => explanation.value?.Answers[0].Status === "NXDOMAIN";
   const services = visit.once(() => isUnknown() && "catalog/services");
   const metrics = readMetrics(visit);
+  const missing = visit.every(10, "dns/callers?missing");
+  const path = () => withQuery("agent/dns/queries", { name: visit.query.name?.trim() });
+  const queries = logOf(visit, { path, noun: "queries", format: queryLines });
 
   const explained = (value) => {
     const meant = agent.value && services.value && nearest(value.Name, Object.keys(services.value));
@@ -263,12 +300,15 @@ export function dnsPage(visit) {
         "div.filters",
         field(visit, "name", "Name", { placeholder: question().name, size: 40, spellcheck: "false" }),
         choice(visit, "type", "Type", TYPES),
+        field(visit, "client", "Client", { placeholder: "127.0.0.1", size: 15, spellcheck: "false" }),
       ),
       h("div", shown(question().name ? explanation : agent, explained)),
       section(
         "This agent now",
         shown(metrics, () => traffic(metrics)),
+        queries(),
       ),
+      missing.value && section("Names that do not exist", callerRows(visit, missing.value)),
     ],
     command: question().name && herald("explain", operand(question().name), question().type),
   });

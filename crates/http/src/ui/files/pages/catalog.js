@@ -32,7 +32,7 @@ import {
   someRows,
   statusOfNode,
 } from "../widgets.js";
-import { answerRows, roundTrip, ttlOf, versionOf } from "./agent.js";
+import { answerRows, callerRows, roundTrip, ttlOf, versionOf } from "./agent.js";
 
 export const servicesPage = (visit) => (visit.name ? oneService(visit) : allServices(visit));
 
@@ -96,6 +96,7 @@ function oneService(visit) {
     () => agent.value && withQuery("dns/explain", { name: nameOf(name, agent.value, visit), type: type() }),
   );
   const changes = visit.along(withQuery("internal/ui/history", { service: name, limit: 200 }));
+  const callers = visit.every(10, withQuery("dns/callers", { service: name }));
 
   const row = (instance) => {
     const {
@@ -107,7 +108,7 @@ function oneService(visit) {
     return instanceRow(visit, agent.value, instance, { other: link("nodes", Node), report, time });
   };
   const dns = (value) => [
-    value.Notes.map((note) => note.includes("dns-failover") && h("p", note)),
+    value.Notes.map((note) => /dns-(failover|ttl|locality|min-healthy)|^locality:/.test(note) && h("p", note)),
     h("p", copyable(dig(agent.value, value.Name, type()))),
     answerRows(value),
     h(
@@ -132,6 +133,7 @@ function oneService(visit) {
         h("div.filters", choice(visit, "type", "Type", ["SRV", "A", "AAAA", "TXT"])),
         shown(agent.error ? agent : explanation, dns),
       ),
+      callers.value && section("Callers", callerRows(visit, callers.value)),
       section("Changes", shown(changes, past)),
     ],
     command: curl(`${path}?pretty`),

@@ -1,0 +1,119 @@
+//! Applies the guard and zone-aware answers to the instances that a name matches. The store's `Routes`
+//! has the rules.
+//!
+//! **Invariant**: locality never empties an answer.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use herald_store::catalog::index::{RouteKey, Routes, Subset};
+use herald_types::LocalityMode;
+
+use super::lookup::{Candidates, NoMatch, ServiceMatch};
+use super::select::RecordKind;
+use crate::answer::state::{Context, WorkerState};
+use crate::handler::LocalityStep;
+use crate::wire::encode::rtype;
+
+/// Building the routes of an instance takes as long as scanning this many.
+const BUILD_COST: usize = 8;
+
+/// Narrows or widens the candidates of `found`. They may then borrow from `routes`.
+///
+/// # Errors
+/// [`NoMatch::TooExpensive`] if the routes must first be built on the slow path.
+#[inline]
+pub(crate) fn apply<'v>(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    found: &mut ServiceMatch<'v>,
+    routes: &'v mut Option<Arc<Routes>>,
+) -> Result<(), NoMatch> {
+    let hints = &found.view.routing.hints;
+    let mode = hints.locality.unwrap_or(context.settings.routing.mode);
+    if mode == LocalityMode::Off && !hints.has_guard() {
+        return Ok(());
+    }
+    route(context, state, found, routes, mode)
+}
+
+#[inline(never)]
+fn route<'v>(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    found: &mut ServiceMatch<'v>,
+    routes: &'v mut Option<Arc<Routes>>,
+    mode: LocalityMode,
+) -> Result<(), NoMatch> {
+    let (settings, view) = (context.settings, found.view);
+    let needed = if context.qtype == rtype::SRV {
+        LocalityMode::ZoneAndSrv
+    } else {
+        LocalityMode::Zone
+    };
+    let is_zone_aware = mode >= needed && !settings.is_remote;
+    if !is_zone_aware && (view.all.critical == 0 || !view.routing.hints.has_guard()) {
+        return Ok(());
+    }
+    let subset = found.candidates.whole_subset();
+    let key = subset.map_or_else(|| RouteKey::tags(&found.tags()), RouteKey::subset);
+    let routes: &Routes = routes.insert(match view.routes(key, &settings.route_policy) {
+        Some(saved) => saved,
+        None if view.all.registered() > context.max_scan / BUILD_COST => {
+            return Err(NoMatch::TooExpensive);
+        }
+        None => view.build_routes(key, &found.tags(), settings.route_policy),
+    });
+    if let Some(guard) = &routes.guard {
+        found.candidates = Candidates::new(context, &guard.subset, None);
+        state.query.guard = Some(guard.reason);
+    }
+    if is_zone_aware {
+        let (step, near) = nearest(context, state, routes, &found.candidates);
+        found.candidates = near.unwrap_or(found.candidates);
+        state.query.step = Some(step);
+    }
+    Ok(())
+}
+
+/// Returns the instances of the client's zone or region, if either can answer the query alone.
+fn nearest<'v>(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    routes: &'v Routes,
+    all: &Candidates<'_>,
+) -> (LocalityStep, Option<Candidates<'v>>) {
+    let client = client_address(context, state);
+    let Some(locality) = state
+        .localities
+        .get(client, &context.settings.routing, &state.catalog)
+    else {
+        return (LocalityStep::Unknown, None);
+    };
+    let kind = match context.qtype {
+        rtype::A => RecordKind::V4,
+        rtype::AAAA => RecordKind::V6,
+        _ => RecordKind::Target,
+    };
+    // Instances with host names answer only if none has an address.
+    let has_only_hosts = || !all.has(context, RecordKind::V4) && !all.has(context, RecordKind::V6);
+    let can_answer = |near: &Candidates<'_>| near.has(context, kind) || has_only_hosts();
+    let answering =
+        |subset: &'v Subset| Some(Candidates::new(context, subset, None)).filter(can_answer);
+    if let Some(zone) = routes.zone(locality).and_then(answering) {
+        return (LocalityStep::Zone, Some(zone));
+    }
+    match routes.region(locality).and_then(answering) {
+        Some(region) => (LocalityStep::Region, Some(region)),
+        None => (LocalityStep::All, None),
+    }
+}
+
+/// Returns the client subnet if a trusted resolver has sent one, and otherwise the source address.
+fn client_address(context: &Context<'_>, state: &mut WorkerState) -> IpAddr {
+    let ((source, edns), trusted) = (context.origin, &context.settings.routing.trusted_resolvers);
+    let subnet = edns.and_then(|it| it.subnet.as_ref()?.address());
+    let subnet = subnet.filter(|_| trusted.iter().any(|it| it.contains(source.ip())));
+    state.query.is_scoped = subnet.is_some();
+    subnet.unwrap_or(source.ip())
+}

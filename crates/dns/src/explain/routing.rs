@@ -1,0 +1,131 @@
+//! Explains the guard and zone-aware answers, and says which service a name calls.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use herald_store::catalog::index::{GuardReason, InstanceView};
+use herald_tap::Called;
+use herald_types::{NodeName, ServiceId, ServiceName};
+
+use super::{Explainer, dotted};
+use crate::answer::instances::{lookup, routing};
+use crate::answer::prepared::prepared_query_name;
+use crate::answer::query_name::{DatacenterMatch, QueryName};
+use crate::answer::state::{Context, WorkerState};
+use crate::config::settings::ZoneMatch;
+use crate::handler::LocalityStep;
+use crate::wire::name::Name;
+
+/// What routing does to the answer for one name.
+#[derive(Debug, Default)]
+pub(super) struct Routed {
+    pub(super) notes: Vec<String>,
+    /// The critical instances that the guard has added.
+    pub(super) added: Vec<Arc<InstanceView>>,
+    /// The instances near the client, if it gets only those.
+    pub(super) near: Option<HashSet<(NodeName, ServiceId)>>,
+}
+
+/// Routes the name of a service as the answering code does.
+pub(super) fn find(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    name: &Name,
+    labels: usize,
+) -> Option<Routed> {
+    let routed = lookup::resolve(context, state, name, labels, |state, found| {
+        let (mut routes, mut found) = (None, found);
+        routing::apply(context, state, &mut found, &mut routes).ok()?;
+        let mut effects = Routed {
+            notes: found.view.routing.hints.problems().collect(),
+            ..Routed::default()
+        };
+        if let Some(step) = state.query.step {
+            let client = context.origin.0.ip();
+            let locality = state
+                .localities
+                .get(client, &context.settings.routing, &state.catalog);
+            let locality = locality.map_or("an unknown locality".to_owned(), ToString::to_string);
+            let result = match step {
+                LocalityStep::Zone => "the instances of its zone",
+                LocalityStep::Region => {
+                    "the instances of its region, since its zone has too few healthy ones"
+                }
+                LocalityStep::All => {
+                    "all instances, since its zone and its region have too few healthy ones"
+                }
+                LocalityStep::Unknown => "all instances",
+            };
+            effects.notes.push(format!(
+                "locality: the client {client} is in {locality}, and gets {result}"
+            ));
+            let near = found
+                .candidates
+                .whole_subset()
+                .filter(|_| matches!(step, LocalityStep::Zone | LocalityStep::Region));
+            effects.near = near.map(|it| {
+                it.views()
+                    .map(|it| (it.node.name.clone(), it.id.clone()))
+                    .collect()
+            });
+        }
+        if let Some(guard) = routes.as_ref().and_then(|it| it.guard.as_ref()) {
+            effects.notes.push(format!(
+                "guard: {}, and dns-min-healthy keeps {} of them",
+                guard.reason,
+                guard.added.len()
+            ));
+            effects.added.clone_from(&guard.added);
+        }
+        Some(effects)
+    });
+    routed.ok()?
+}
+
+impl Explainer {
+    /// Returns the services to whose answers the guard adds instances. A client agent knows only the
+    /// services that it has cached.
+    pub fn guarded(&self) -> Vec<(ServiceName, GuardReason)> {
+        let (policy, views) = (
+            self.sources.settings.load().route_policy,
+            self.sources.catalog.dns().service_views(),
+        );
+        views
+            .iter()
+            .filter_map(|it| Some((it.name.clone(), it.guard(policy)?)))
+            .collect()
+    }
+
+    /// Returns the tap that gets this agent's answers.
+    pub fn tap(&self) -> &herald_tap::Tap {
+        &self.sources.tap
+    }
+
+    /// Returns what a query for the name `wire` asks for, or `None` if the name is not one of the catalog.
+    pub fn classify(&self, wire: &[u8]) -> Option<Called> {
+        let (settings, mut name) = (self.sources.settings.load(), Name::default());
+        name.parse(wire)?;
+        let ZoneMatch::Catalog(zone) = settings.match_zone(&name) else {
+            return None;
+        };
+        let zone_start = name.label_count() - zone.label_count;
+        Some(match QueryName::parse(&name, zone_start, &settings) {
+            // Resolvers with a search list ask for such names all the time.
+            _ if settings.repeats_zone(&name, zone_start) => return None,
+            (_, DatacenterMatch::Remote) => Called::Service(dotted(name.wire(0, zone_start))),
+            (QueryName::Service { labels, .. }, _) if labels > 0 => Called::Service(
+                lookup::split_service_name(&name, labels)
+                    .0
+                    .escape_ascii()
+                    .to_string(),
+            ),
+            (QueryName::PreparedQuery { labels }, _) => Called::Service(format!(
+                "{}.query",
+                prepared_query_name(&name, labels)?
+                    .as_bytes()
+                    .escape_ascii()
+            )),
+            _ => Called::Other,
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! What DNS is asked and what it does: the live query log, the callers of services, and the guard.
+
+use std::collections::BTreeMap;
+
+use axum::extract::Extension;
+use axum::response::{IntoResponse, Response};
+
+use herald_acl::{Access, Resource};
+use herald_dns::Explainer;
+use herald_tap::Filter;
+use herald_tap::callers::List;
+
+use super::agent::monitor;
+use crate::App;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Call, ClientAddr, LocalCall};
+use crate::json::Json;
+use crate::routes::Routes;
+
+/// Adds this group's routes.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .read("/v1/agent/dns/queries", queries)
+        .read("/v1/agent/dns/guarded", guarded)
+        .read("/v1/dns/callers", callers)
+}
+
+fn explainer(app: &App) -> ApiResult<&Explainer> {
+    app.explainer
+        .as_ref()
+        .ok_or_else(|| ApiError::not_found("this agent does not answer DNS (ports.dns)"))
+}
+
+/// `GET /v1/agent/dns/queries`: Streams this agent's DNS answers, each as a line of JSON.
+///
+/// The stream ends when the client disconnects or the agent stops. If a client reads too slowly, lines are
+/// dropped, and a line with the field `Lost` reports how many.
+///
+/// - `name`: Selects the names that match this pattern, which may have `*` and `?`.
+/// - `client`: Selects the clients with this address, or in this network.
+/// - `status`: Selects the answers with this status, such as `nxdomain`.
+///
+/// Answer: text.
+///
+/// # Errors
+/// 400: a parameter is invalid. 404: DNS is disabled on this agent. 429: too many clients are streaming a
+/// log.
+async fn queries(
+    LocalCall(call): LocalCall,
+    Extension(ClientAddr(peer)): Extension<ClientAddr>,
+) -> ApiResult<Response> {
+    call.authorize_agent(Access::Read).await?;
+    let [name, client, status] =
+        ["name", "client", "status"].map(|it| call.query.get(it).unwrap_or_default());
+    let filter = Filter::parse(name, client, status)
+        .map_err(|it| ApiError::bad_request(format!("query parameter {it}")))?;
+    let permit = monitor::acquire(&call.app, peer)?;
+    let mut tail = explainer(&call.app)?.tap().tail(filter);
+    Ok(monitor::stream(call, permit, move |context| {
+        tail.poll_lines(context).map(|it| it.map(Into::into))
+    }))
+}
+
+/// `GET /v1/agent/dns/guarded`: Lists the services whose critical instances this agent keeps in DNS answers.
+///
+/// The response maps the name of each service to the reason. A client agent knows only the services that it
+/// has been asked for.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 404: DNS is disabled on this agent.
+async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
+    let viewer = call.viewer().await?;
+    let all = explainer(&call.app)?.guarded().into_iter();
+    let visible = all.filter(|(name, _)| viewer.allows(Resource::Service.read(name.as_str())));
+    let reasons: BTreeMap<_, _> = visible
+        .map(|(name, reason)| (name.to_string(), reason.to_string()))
+        .collect();
+    Ok(Json(reasons).into_response())
+}
+
+/// `GET /v1/dns/callers`: Lists the clients that have asked DNS for services, across the datacenter.
+///
+/// Only agents with `dns_config.callers.enabled` count them, and the response has the counts of those agents
+/// whose log the token may read. It has the 1,000 most recent callers.
+///
+/// - `service`: Selects the callers of this service.
+/// - `missing`: Lists the names that were asked for and do not exist instead.
+///
+/// Answer: object.
+async fn callers(call: Call) -> ApiResult<Response> {
+    call.authorize_agent(Access::Read).await?;
+    let service = call.query.get("service").unwrap_or_default().to_owned();
+    let list = List {
+        service,
+        is_missing: call.query.flag("missing")?,
+    };
+    if let Some(explainer) = &call.app.explainer {
+        // This agent's own counts are then current. The periodic report logs a failure.
+        drop(Box::pin(explainer.tap().report_callers()).await);
+    }
+    Ok(Json(Box::pin(call.app.api.write(&call.context, list)).await?).into_response())
+}

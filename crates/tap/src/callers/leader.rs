@@ -1,0 +1,329 @@
+//! The leader's table of all agents' callers, and the RPC methods that write and read it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use quick_cache::unsync::Cache;
+use tokio::sync::Mutex;
+
+use herald_api::{
+    MethodEntry, MethodError, Permission, Permissions, Resource, Server, Write, write,
+};
+use herald_base::clock;
+use herald_base::sort::OrderSlice as _;
+use herald_store::State;
+use herald_store::catalog::state::{AddressOwner, Catalog};
+use herald_types::{NodeName, RequestContext, is_localhost};
+use herald_wire::{decode, encode, record};
+
+use super::Table;
+
+/// The methods, for `RpcService::extensions`.
+pub const METHODS: &[MethodEntry] = &[write::<Report>(), write::<List>()];
+
+/// Maximum number of rows in one report, and of agents, callers and listed callers on the leader.
+pub(super) const MAX_REPORT_ROWS: usize = 500;
+const MAX_AGENTS: usize = 16_384;
+const MAX_CALLERS: usize = 131_072;
+const MAX_LISTED: usize = 1_000;
+
+const MAX_LIFETIME_MILLIS: u64 = 3_600_000;
+/// Maximum size of a name, each byte of which may be escaped as four.
+const MAX_NAME_BYTES: usize = 1_024;
+
+/// Maximum number of services that are named for one caller.
+const MAX_SERVICES: usize = 8;
+
+record! {
+    /// Some of an agent's totals. Times are milliseconds since the Unix epoch.
+    Report {
+        "Node" node: String,
+        "Since" since: u64,
+        // How long the agent counts as reporting without another report, in milliseconds.
+        "Lifetime" lifetime: u64,
+        "Incomplete" is_incomplete: bool,
+        "Rows" rows: Vec<Reported>,
+    }
+
+    /// How often one client has asked one agent for one name.
+    Reported {
+        "Name" name: String,
+        "Client" client: String,
+        "Missing" is_missing: bool,
+        "Queries" queries: u64,
+        "LastSeen" last_seen: u64,
+    }
+
+    /// Asks for the callers of a service or of all services, or for those of names that do not exist.
+    List {
+        "Service" service: String,
+        "Missing" is_missing: bool,
+    }
+
+    /// The callers that the agents have counted, the most recent first.
+    CallerList {
+        "Callers" callers: Vec<Caller>,
+        // How many more there are.
+        "Omitted" omitted: u64,
+        // Whether callers may be missing, because a table was full.
+        "Incomplete" is_incomplete: bool,
+        // The agents that are reporting, and when the last of them began to count.
+        "Agents" agents: u64,
+        "Since" since: u64 => time,
+    }
+
+    /// One client's queries for one name, at all agents. The node and the services are those that have its
+    /// address.
+    Caller {
+        "Name" name: String,
+        "Client" client: String,
+        "Node" node: String,
+        "Services" services: Vec<String>,
+        "Queries" queries: u64,
+        "LastSeen" last_seen: u64 => time,
+    }
+}
+
+/// What the agents have reported to this server.
+#[derive(Debug)]
+struct Totals {
+    /// Tells agents whether this is the table that has their earlier reports. Never 0.
+    id: u64,
+    agents: Cache<NodeName, Reporter>,
+    /// The queries and the time of the last one, by name, client and agent.
+    callers: Table<(String, IpAddr, NodeName), (u64, u64)>,
+}
+
+/// An agent that counts. Times are milliseconds since the Unix epoch.
+#[derive(Debug)]
+struct Reporter {
+    since: u64,
+    expires: u64,
+    is_incomplete: bool,
+}
+
+impl Default for Totals {
+    fn default() -> Self {
+        Self {
+            id: rand::random_range(1..1 << 62),
+            agents: Cache::new(MAX_AGENTS),
+            callers: Table::new(MAX_CALLERS),
+        }
+    }
+}
+
+impl Write for Report {
+    const METHOD: &'static str = "Callers.Report";
+    const CHANGES_STATE: bool = false;
+
+    type Request<'a> = Self;
+    type Reply = u64;
+
+    fn new(report: Self) -> Result<Self, MethodError> {
+        let is_valid = |it: &Reported| {
+            it.name.len() <= MAX_NAME_BYTES
+                && it
+                    .name
+                    .bytes()
+                    .all(|it| it.is_ascii() && !it.is_ascii_control())
+        };
+        let is_valid = report.rows.len() <= MAX_REPORT_ROWS && report.rows.iter().all(is_valid);
+        is_valid.then_some(report).ok_or_else(|| {
+            MethodError::Invalid(
+                "Invalid report: too many rows, or a name that is not escaped".to_owned(),
+            )
+        })
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        vec![Resource::Node.write(&self.node)]
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<u64, MethodError> {
+        if let Some(reply) = server
+            .call_leader(context, Self::METHOD, || encode(&self))
+            .await?
+        {
+            return Ok(decode(&reply)?);
+        }
+        let node: NodeName = self
+            .node
+            .parse()
+            .map_err(|it| MethodError::Invalid(format!("Invalid report: {it}")))?;
+        let totals = server.unreplicated_state::<Mutex<Totals>>();
+        let (mut totals, now) = (totals.lock().await, clock::timestamp().0);
+        let expires = now + self.lifetime.min(MAX_LIFETIME_MILLIS);
+        totals.agents.insert(
+            node.clone(),
+            Reporter {
+                since: self.since.min(now),
+                expires,
+                is_incomplete: self.is_incomplete,
+            },
+        );
+        for row in self.rows {
+            if let Ok(client) = row.client.parse() {
+                totals.callers.part(row.is_missing).insert(
+                    (row.name, client, node.clone()),
+                    (row.queries, row.last_seen.min(now)),
+                );
+            }
+        }
+        Ok(totals.id)
+    }
+}
+
+impl Write for List {
+    const METHOD: &'static str = "Callers.List";
+    const CHANGES_STATE: bool = false;
+
+    type Request<'a> = Self;
+    type Reply = CallerList;
+
+    fn new(request: Self) -> Result<Self, MethodError> {
+        Ok(request)
+    }
+
+    fn encode_request(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
+        Vec::new()
+    }
+
+    async fn run(
+        self,
+        server: &Server,
+        context: &RequestContext,
+    ) -> Result<CallerList, MethodError> {
+        if let Some(reply) = server
+            .call_leader(context, Self::METHOD, || encode(&self))
+            .await?
+        {
+            return Ok(decode(&reply)?);
+        }
+        let (permissions, catalog) = (
+            server.authorize(context, &[]).await?,
+            server.reader.catalog(),
+        );
+        // Lists take turns, so that many of them cannot occupy many threads.
+        let mut totals = server
+            .unreplicated_state::<Mutex<Totals>>()
+            .lock_owned()
+            .await;
+        let list = herald_base::task::spawn_blocking(move || {
+            self.list(&mut totals, &catalog, &permissions)
+        });
+        // This fails only while the server is stopping.
+        Ok(list.await.unwrap_or_default())
+    }
+}
+
+impl List {
+    /// Adds up the counts of those agents whose log the caller may read.
+    fn list(
+        &self,
+        totals: &mut Totals,
+        catalog: &Catalog,
+        permissions: &Permissions,
+    ) -> CallerList {
+        let may_read = |agent: &NodeName| permissions.allows(Resource::Agent.read(agent.as_str()));
+        if !totals.agents.iter().any(|(agent, _)| may_read(agent)) {
+            return CallerList::default();
+        }
+        // DNS also finds a service under its name with `-` in place of `_`.
+        let service = self.service.to_ascii_lowercase();
+        let spellings = [service.replace('_', "-"), service];
+        let mut sums = BTreeMap::<_, (u64, u64)>::new();
+        for ((name, client, agent), (queries, last_seen)) in
+            totals.callers.part(self.is_missing).iter()
+        {
+            if (self.service.is_empty() || spellings.contains(name)) && may_read(agent) {
+                // A client on loopback is a different one at each agent, unless the catalog says whose it is.
+                let is_local = client.is_loopback()
+                    && (is_localhost(*client) || catalog.owner_of(*client).is_none());
+                let sum = sums
+                    .entry((name, client, is_local.then_some(agent)))
+                    .or_default();
+                *sum = (sum.0.saturating_add(*queries), sum.1.max(*last_seen));
+            }
+        }
+        let mut sums: Vec<_> = sums.into_iter().collect();
+        sums.order_by_key(|(_, (_, last_seen))| Reverse(*last_seen));
+        let callers =
+            sums.iter()
+                .take(MAX_LISTED)
+                .map(|((name, client, agent), (queries, last_seen))| {
+                    let (node, services) = identify(catalog, **client, *agent);
+                    let services = services
+                        .into_iter()
+                        .filter(|it| permissions.allows(Resource::Service.read(it)));
+                    Caller {
+                        name: (*name).clone(),
+                        client: client.to_string(),
+                        node: node
+                            .filter(|it| permissions.allows(Resource::Node.read(it)))
+                            .unwrap_or_default(),
+                        services: services.take(MAX_SERVICES).collect(),
+                        queries: *queries,
+                        last_seen: *last_seen,
+                    }
+                });
+        let now = clock::timestamp().0;
+        let agents = || {
+            totals
+                .agents
+                .iter()
+                .filter(|(agent, it)| may_read(agent) && now < it.expires)
+        };
+        CallerList {
+            callers: callers.collect(),
+            omitted: sums.len().saturating_sub(MAX_LISTED) as u64,
+            is_incomplete: totals.callers.is_full() || agents().any(|(_, it)| it.is_incomplete),
+            agents: agents().count() as u64,
+            since: agents().map(|(_, it)| it.since).max().unwrap_or(0),
+        }
+    }
+}
+
+/// Returns the node of a client, and the services that may have sent its queries. `agent` is set for a
+/// client on that agent's own machine.
+fn identify(
+    catalog: &Catalog,
+    client: IpAddr,
+    agent: Option<&NodeName>,
+) -> (Option<String>, BTreeSet<String>) {
+    match agent
+        .cloned()
+        .map(AddressOwner::Node)
+        .or_else(|| catalog.owner_of(client))
+    {
+        Some(AddressOwner::Service(name)) => {
+            let mut instances = catalog
+                .service(&name)
+                .into_iter()
+                .flat_map(|it| it.instances());
+            let node = instances
+                .find(|it| it.service.address.ip() == Some(client))
+                .map(|it| it.node.to_string());
+            (node, [name.to_string()].into())
+        }
+        Some(AddressOwner::Node(name)) => {
+            let instances = catalog
+                .node(&name)
+                .into_iter()
+                .flat_map(|it| it.instances());
+            (
+                Some(name.to_string()),
+                instances.map(|it| it.service.name.to_string()).collect(),
+            )
+        }
+        None => (None, BTreeSet::new()),
+    }
+}

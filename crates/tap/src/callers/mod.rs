@@ -1,0 +1,208 @@
+//! Who calls whom: each agent counts its clients' queries by service, and reports the counts that have
+//! changed to the `leader`, which adds them up for the datacenter.
+//!
+//! The counts are not replicated. A report has the agent's totals, so it can be repeated, and an agent
+//! that meets a new leader reports everything again.
+
+mod leader;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
+
+use herald_api::{Api, MethodError, TokenKind};
+use herald_base::clock;
+use herald_types::NodeName;
+
+pub use self::leader::{Caller, CallerList, List, METHODS};
+use self::leader::{MAX_REPORT_ROWS, Report, Reported};
+use crate::answer::escape_name;
+use crate::buffer::Count;
+use crate::{Config, Tap};
+
+/// What a name in the catalog's domain asks for.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Called {
+    /// A service: its name in lower case, escaped. A prepared query is `NAME.query`, and a name in another
+    /// datacenter is the whole name without the domain.
+    Service(String),
+    /// Something else, such as a node.
+    Other,
+}
+
+type Classify = Box<dyn Fn(&[u8]) -> Option<Called> + Send + Sync>;
+
+/// A bounded table. Names that do not exist have a part of their own, so that no flood of them can
+/// displace a service's callers.
+#[derive(Debug)]
+struct Table<K, V>([Cache<K, V>; 2]);
+
+impl<K: Eq + std::hash::Hash, V> Table<K, V> {
+    fn new(capacity: usize) -> Self {
+        Self([capacity, capacity / 4].map(Cache::new))
+    }
+
+    /// Returns whether a service's caller may have been evicted.
+    fn is_full(&self) -> bool {
+        self.0[0].weight() >= self.0[0].capacity()
+    }
+
+    fn part(&mut self, is_missing: bool) -> &mut Cache<K, V> {
+        &mut self.0[usize::from(is_missing)]
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Total {
+    queries: u64,
+    /// Milliseconds since the Unix epoch.
+    last_seen: u64,
+    /// The round of counting that last changed it.
+    round: u64,
+}
+
+type Totals = Table<(String, IpAddr), Total>;
+
+/// The counts of this agent.
+#[derive(derive_more::Debug)]
+pub(crate) struct Callers {
+    /// The current round, and the totals by name and client.
+    totals: Mutex<(u64, Totals)>,
+    /// The ID of the leader's table, and the last round that it has.
+    reported: tokio::sync::Mutex<(u64, u64)>,
+    /// When counting began, in milliseconds since the Unix epoch.
+    since: u64,
+    report_interval: Duration,
+    api: Api,
+    node: NodeName,
+    #[debug(skip)]
+    classify: Classify,
+}
+
+impl Callers {
+    pub(crate) fn new(config: &Config, (api, node): (Api, NodeName), classify: Classify) -> Self {
+        let totals = Mutex::new((0, Table::new(config.max_callers)));
+        Self {
+            totals,
+            reported: tokio::sync::Mutex::default(),
+            since: clock::timestamp().0,
+            report_interval: config.report_interval,
+            api,
+            node,
+            classify,
+        }
+    }
+
+    /// Adds the counts of a buffer.
+    pub(crate) fn add<'a>(&self, counts: impl Iterator<Item = (&'a [u8], &'a Count)>) {
+        let (mut totals, last_seen) = (self.totals.lock(), clock::timestamp().0);
+        let (round, table) = &mut *totals;
+        *round += 1;
+        for (wire, count) in counts {
+            let name = match (self.classify)(wire) {
+                Some(_) if count.is_missing => escape_name(wire),
+                Some(Called::Service(name)) => name,
+                _ => continue,
+            };
+            let (part, key) = (table.part(count.is_missing), (name, count.client));
+            let queries = part.get(&key).map_or(0, |it| it.queries) + count.queries;
+            part.insert(
+                key,
+                Total {
+                    queries,
+                    last_seen,
+                    round: *round,
+                },
+            );
+        }
+    }
+
+    /// Returns the current round, and the totals that have changed after the round `after`.
+    fn changes(&self, after: u64) -> (u64, Vec<Reported>) {
+        let (round, table) = &*self.totals.lock();
+        let all = table
+            .0
+            .iter()
+            .zip([false, true])
+            .flat_map(|(part, is_missing)| part.iter().map(move |it| (it, is_missing)));
+        let rows = all.filter(|((_, total), _)| total.round > after).map(
+            |(((name, client), total), is_missing)| Reported {
+                name: name.clone(),
+                client: client.to_string(),
+                is_missing,
+                queries: total.queries,
+                last_seen: total.last_seen,
+            },
+        );
+        (*round, rows.collect())
+    }
+
+    async fn report(&self, has_dropped: bool) -> Result<(), MethodError> {
+        let (mut reported, context) = (
+            self.reported.lock().await,
+            self.api.own_context(TokenKind::Agent),
+        );
+        let is_incomplete = has_dropped || self.totals.lock().1.is_full();
+        // One report may fail, as during an election.
+        let lifetime = 1_000 * (3 * self.report_interval.as_secs() + 5);
+        // A second pass follows if the first finds a new leader.
+        for _ in 0..2 {
+            let ((round, rows), known) = (self.changes(reported.1), reported.0);
+            let mut is_known = true;
+            // An empty report tells the leader that this agent counts.
+            for rows in rows
+                .chunks(MAX_REPORT_ROWS)
+                .chain(rows.is_empty().then_some(&[][..]))
+            {
+                let report = Report {
+                    node: self.node.to_string(),
+                    since: self.since,
+                    lifetime,
+                    is_incomplete,
+                    rows: rows.to_vec(),
+                };
+                let table = self.api.write(&context, report).await?;
+                if table != known {
+                    (*reported, is_known) = ((table, 0), false);
+                    break;
+                }
+            }
+            if is_known {
+                reported.1 = round;
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Tap {
+    /// Reports this agent's callers to the leader, if it counts them.
+    ///
+    /// # Errors
+    /// There is no leader, it does not know the method, or the agent's token may not write its node.
+    pub async fn report_callers(&self) -> Result<(), MethodError> {
+        let Some(callers) = self.0.callers.lock().clone() else {
+            return Ok(());
+        };
+        self.drain().await;
+        callers.report(self.0.uncounted.get() > 0).await
+    }
+}
+
+pub(crate) async fn report_periodically(tap: Tap, interval: Duration) {
+    let mut has_failed = false;
+    loop {
+        tokio::time::sleep(interval).await;
+        let reported = tap.report_callers().await;
+        // Log once per outage.
+        if let (false, Err(error)) = (
+            std::mem::replace(&mut has_failed, reported.is_err()),
+            reported,
+        ) {
+            tracing::warn!("cannot report the callers of services, will retry: {error}");
+        }
+    }
+}

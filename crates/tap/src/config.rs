@@ -1,0 +1,40 @@
+//! The settings of the tap.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use herald_base::document::{Field, keys};
+
+keys! {
+    /// What is recorded of the DNS answers.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// File to which a line of JSON is appended for each DNS answer. See
+        /// [Watching queries](query-log.md). Default: none.
+        file: Option<PathBuf> => key("dns_config.query_log.file"),
+        /// Writes only one answer in this many to that file.
+        sample: u64 = 1 => integer("dns_config.query_log.sample", 1..=1_000_000),
+        /// Absolute path of the Unix socket, or `host:port`, of a dnstap reader. Default: none.
+        socket: Option<String> => key_with("dns_config.dnstap.socket", |it| socket(it).map(Some)),
+        /// The identity in dnstap's messages. Default: the node's name.
+        identity: Option<String> => key("dns_config.dnstap.identity"),
+        /// Counts which clients ask for which services, for `herald dns callers`.
+        counts_callers: bool => key("dns_config.callers.enabled"),
+        /// Maximum number of pairs of a client and a service that this agent counts. It counts a quarter as
+        /// many for names that do not exist.
+        max_callers: usize = 16_384 => integer("dns_config.callers.max_entries", 16..=1_000_000),
+        /// Time between two reports of the counts to the leader.
+        report_interval: Duration = Duration::from_secs(10)
+            => duration_within("dns_config.callers.report_interval", Duration::from_millis(100)..=Duration::from_secs(600)),
+    }
+}
+
+fn socket(field: &mut Field<'_>) -> Option<String> {
+    field.non_empty()?.parse("a string", |text| {
+        let is_address = text
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+        let valid = (text.starts_with('/') || is_address).then(|| text.to_owned());
+        valid.ok_or_else(|| format!("{text:?} is neither an absolute path nor host:port"))
+    })
+}

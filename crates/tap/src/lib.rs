@@ -1,0 +1,251 @@
+//! Observes the answers that DNS sends: for `herald dns tail`, the query log and dnstap, and to count
+//! which clients call which services.
+//!
+//! 1. After sending a batch, a DNS worker offers each answer to its [`Producer`] (`buffer`). That copies
+//!    those that an outlet wants, and counts equal questions of one client in place.
+//! 2. A task swaps the buffers for empty ones. It formats the copies for each `outlet`, and adds the
+//!    counts to the agent's [`callers`].
+//! 3. Each outlet has a bounded queue, from which an HTTP response, the file's writer or `dnstap` takes
+//!    them. The callers are reported to the leader, which adds them up.
+//!
+//! # Invariants
+//!
+//! - While nobody listens, a batch of queries costs one atomic load, and no task runs.
+//! - A worker never waits, and does not allocate once its buffers exist. What does not fit is dropped
+//!   and counted, so a reader that stalls costs no query and delays no other reader.
+//! - Names are escaped wherever they leave this crate as text.
+
+mod answer;
+mod buffer;
+pub mod callers;
+mod config;
+mod dnstap;
+mod outlet;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Notify;
+
+use herald_api::Api;
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::{Tasks, spawn_blocking};
+use herald_client::Transport;
+use herald_store::Reader;
+use herald_types::NodeName;
+
+pub use self::answer::{Filter, Line};
+pub use self::buffer::{Batch, Producer};
+use self::buffer::{Buffer, Shard};
+pub use self::callers::Called;
+use self::callers::Callers;
+pub use self::config::Config;
+pub use self::outlet::Tail;
+use self::outlet::{Format, Outlet};
+
+/// How long an answer may wait in a buffer that is not filling up, while an outlet is open.
+const OUTLET_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The same while only callers are counted.
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The tap of one agent. Clones share it. The default has no metrics, and nothing empties its buffers.
+#[derive(Clone, Debug, Default)]
+pub struct Tap(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// Whether there is an outlet, or callers are counted.
+    is_active: AtomicBool,
+    is_counting: AtomicBool,
+    outlets: ArcSwap<Vec<Arc<Outlet>>>,
+    /// One for each UDP worker.
+    shards: Mutex<Vec<Arc<Shard>>>,
+    /// For the answers that tasks send: over TCP, and from the slow path.
+    common: Shard,
+    /// The empty buffer for the next swap. Its lock is held while buffers are drained.
+    spare: Mutex<Buffer>,
+    /// Signalled when a buffer is filling up, or the outlets have changed.
+    wake: Notify,
+    callers: Mutex<Option<Arc<Callers>>>,
+    catalog: Option<Reader>,
+    dropped: Counter,
+    uncounted: Counter,
+}
+
+impl Tap {
+    /// Creates the tap for the answers from `catalog`, and starts the task that empties its buffers.
+    pub fn new(catalog: Reader, metrics: &Metrics, tasks: &Tasks) -> Self {
+        let counter = |name, help| metrics.register(name, help, Counter::default());
+        let tap = Self(Arc::new(Shared {
+            catalog: Some(catalog),
+            dropped: counter(
+                "dns_log_dropped",
+                "Answers that the query log, dnstap or a tail lacks, because it was too slow",
+            ),
+            uncounted: counter(
+                "dns_callers_dropped",
+                "Queries whose caller was not counted, because too many different ones came at once",
+            ),
+            ..Shared::default()
+        }));
+        tasks.spawn(tap.clone().run());
+        tap
+    }
+
+    /// Opens the configured outlets, and counts callers if that is configured. `classify` tells what the
+    /// name of a question in wire format asks for.
+    ///
+    /// # Errors
+    /// The query log cannot be opened.
+    pub fn start(
+        &self,
+        config: &Config,
+        (api, node): (Api, NodeName),
+        classify: impl Fn(&[u8]) -> Option<Called> + Send + Sync + 'static,
+        tasks: &Tasks,
+    ) -> std::io::Result<()> {
+        if let Some(path) = config.file.clone() {
+            outlet::open_log(&path).map_err(|it| {
+                std::io::Error::other(format!(
+                    "dns_config.query_log.file {}: {it}",
+                    path.display()
+                ))
+            })?;
+            tasks.spawn(outlet::write_log(
+                self.open(Filter::default(), Format::Json, config.sample),
+                path,
+            ));
+        }
+        if let Some(socket) = config.socket.clone() {
+            let identity = config.identity.clone().unwrap_or_else(|| node.to_string());
+            tasks.spawn(dnstap::send(
+                self.open(Filter::default(), Format::Dnstap(identity), 1),
+                socket,
+            ));
+        }
+        if config.counts_callers {
+            *self.0.callers.lock() = Some(Arc::new(Callers::new(
+                config,
+                (api, node),
+                Box::new(classify),
+            )));
+            self.count_callers();
+            tasks.spawn(callers::report_periodically(
+                self.clone(),
+                config.report_interval,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Makes the producers count callers.
+    pub fn count_callers(&self) {
+        self.0.is_counting.store(true, Ordering::Relaxed);
+        self.change_outlets(|_| {});
+    }
+
+    /// Returns whether anything must see each answer.
+    #[inline]
+    pub fn is_active(&self) -> bool {
+        self.0.is_active.load(Ordering::Relaxed)
+    }
+
+    /// Returns the producer for a thread that must never wait.
+    pub fn producer(&self) -> Producer {
+        let shard = Arc::<Shard>::default();
+        self.0.shards.lock().push(Arc::clone(&shard));
+        Producer::new(self.clone(), shard)
+    }
+
+    /// Records an answer that a task has just sent to `client`.
+    #[inline]
+    pub fn record(
+        &self,
+        answer: &[u8],
+        client: SocketAddr,
+        transport: Transport,
+        latency: Duration,
+    ) {
+        if self.is_active() {
+            Batch::wait_for(&self.0, &self.0.common).record(answer, &client, transport, || {
+                let now = clock::since_epoch();
+                (now.saturating_sub(latency), now)
+            });
+        }
+    }
+
+    /// Returns a stream of the answers that `filter` selects, as lines of JSON.
+    pub fn tail(&self, filter: Filter) -> Tail {
+        self.open(filter, Format::Json, 1)
+    }
+
+    fn open(&self, filter: Filter, format: Format, sample: u64) -> Tail {
+        let (outlet, tail) = Outlet::new(self.clone(), filter, format, sample);
+        self.change_outlets(|all| all.push(outlet));
+        tail
+    }
+
+    fn change_outlets(&self, change: impl FnOnce(&mut Vec<Arc<Outlet>>)) {
+        let shared = &self.0;
+        let apply = || {
+            // This lock keeps two changes apart.
+            let _shards = shared.shards.lock();
+            let mut outlets = Vec::clone(&shared.outlets.load());
+            change(&mut outlets);
+            let is_active = !outlets.is_empty() || shared.is_counting.load(Ordering::Relaxed);
+            shared.outlets.store(Arc::new(outlets));
+            shared.is_active.store(is_active, Ordering::Relaxed);
+        };
+        // The answers that the kernel sends would be missing.
+        match shared.catalog.as_ref().and_then(|it| it.dns().copies.get()) {
+            Some(copies) => copies.invalidate(None, Box::new(apply)),
+            None => apply(),
+        }
+        shared.wake.notify_one();
+    }
+
+    async fn run(self) {
+        loop {
+            let interval = match (self.is_active(), self.0.outlets.load().is_empty()) {
+                (false, _) => Duration::MAX,
+                (true, true) => COUNT_INTERVAL,
+                (true, false) => OUTLET_INTERVAL,
+            };
+            drop(tokio::time::timeout(interval, self.0.wake.notified()).await);
+            self.drain().await;
+        }
+    }
+
+    /// Passes everything that has been recorded to the outlets and the callers.
+    async fn drain(&self) {
+        let shared = Arc::clone(&self.0);
+        let drain = move || {
+            let mut spare = shared.spare.lock();
+            let (shards, callers) = (shared.shards.lock().clone(), shared.callers.lock().clone());
+            for shard in shards.iter().map(Arc::as_ref).chain([&shared.common]) {
+                shard.drain(&mut spare, |buffer| {
+                    for outlet in shared.outlets.load().iter() {
+                        outlet.send(buffer.answers(), buffer.lost, &shared.dropped);
+                    }
+                    if let Some(callers) = &callers {
+                        callers.add(buffer.counts());
+                    }
+                    shared.uncounted.inc_by(buffer.uncounted);
+                });
+            }
+            // A loss is reported even if no answer follows it.
+            for outlet in shared.outlets.load().iter() {
+                outlet.send(std::iter::empty(), 0, &shared.dropped);
+            }
+        };
+        // This fails only while the agent is stopping.
+        drop(spawn_blocking(drain).await);
+    }
+}

@@ -1,0 +1,170 @@
+//! An outlet formats the answers that it selects, and queues them for its reader.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::mpsc;
+
+use herald_base::task::spawn_blocking;
+
+use crate::answer::{Answer, Filter, Line};
+use crate::{Tap, dnstap};
+
+/// The size from which a chunk of formatted answers is queued, and the number of chunks in a queue.
+const CHUNK_BYTES: usize = 64 << 10;
+const MAX_CHUNKS: usize = 64;
+
+/// How an outlet writes an answer.
+#[derive(Debug)]
+pub(crate) enum Format {
+    /// As a [`Line`]. Answers that were lost are reported as `{"Lost": COUNT}`.
+    Json,
+    /// As a frame of dnstap, with this identity.
+    Dnstap(String),
+}
+
+/// Some formatted answers.
+#[derive(Debug, Default)]
+pub(crate) struct Chunk {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) answers: u64,
+}
+
+/// The writing end of an outlet. Only the tap's task uses its counters.
+#[derive(Debug)]
+pub(crate) struct Outlet {
+    pub(crate) filter: Filter,
+    format: Format,
+    sample: u64,
+    selected: AtomicU64,
+    /// Lost answers that the reader has not been told of.
+    unreported: AtomicU64,
+    queue: mpsc::Sender<Chunk>,
+}
+
+/// The reading end of an outlet, which closes when this is dropped.
+#[derive(Debug)]
+pub struct Tail {
+    tap: Tap,
+    queue: mpsc::Receiver<Chunk>,
+}
+
+impl Outlet {
+    pub(crate) fn new(tap: Tap, filter: Filter, format: Format, sample: u64) -> (Arc<Self>, Tail) {
+        let (sender, queue) = mpsc::channel(MAX_CHUNKS);
+        let outlet = Self {
+            filter,
+            format,
+            sample,
+            selected: 0.into(),
+            unreported: 0.into(),
+            queue: sender,
+        };
+        (Arc::new(outlet), Tail { tap, queue })
+    }
+
+    /// Queues those of `answers` that the outlet selects. `lost` more did not fit into their buffer.
+    pub(crate) fn send<'a>(
+        &self,
+        answers: impl Iterator<Item = Answer<'a>>,
+        lost: u64,
+        dropped: &Counter,
+    ) {
+        let selected = answers.filter(|it| self.filter.selects(it.message, it.client.ip()));
+        let mut sampled = selected
+            .filter(|_| {
+                self.selected
+                    .fetch_add(1, Ordering::Relaxed)
+                    .is_multiple_of(self.sample)
+            })
+            .peekable();
+        let mut encoder = dnstap::Encoder::default();
+        // Nothing is formatted for a queue that is full.
+        let has_loss =
+            || matches!(self.format, Format::Json) && self.unreported.load(Ordering::Relaxed) > 0;
+        while (sampled.peek().is_some() || has_loss())
+            && let Ok(place) = self.queue.try_reserve()
+        {
+            let mut chunk = Chunk::default();
+            // Writing to a vector cannot fail.
+            if let (Format::Json, lost @ 1..) =
+                (&self.format, self.unreported.swap(0, Ordering::Relaxed))
+            {
+                drop(writeln!(chunk.bytes, r#"{{"Lost":{lost}}}"#));
+            }
+            while let Some(answer) = sampled.next_if(|_| chunk.bytes.len() < CHUNK_BYTES) {
+                chunk.answers += 1;
+                match &self.format {
+                    Format::Json => {
+                        drop(serde_json::to_writer(&mut chunk.bytes, &Line::from(answer)));
+                        chunk.bytes.push(b'\n');
+                    }
+                    Format::Dnstap(identity) => encoder.write(identity, answer, &mut chunk.bytes),
+                }
+            }
+            place.send(chunk);
+        }
+        let lost = lost + sampled.count() as u64;
+        self.unreported.fetch_add(lost, Ordering::Relaxed);
+        dropped.inc_by(lost);
+    }
+}
+
+impl Tail {
+    /// Polls for the next lines.
+    pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
+        self.queue.poll_recv(context).map(|it| Some(it?.bytes))
+    }
+
+    pub(crate) async fn next(&mut self) -> Chunk {
+        // The tap keeps the sender for as long as this exists.
+        self.queue.recv().await.unwrap_or_default()
+    }
+
+    /// Counts answers that were taken from the queue, but could not be delivered.
+    pub(crate) fn count_lost(&self, answers: u64) {
+        self.tap.0.dropped.inc_by(answers);
+    }
+}
+
+impl Drop for Tail {
+    fn drop(&mut self) {
+        self.queue.close();
+        self.tap
+            .change_outlets(|all| all.retain(|it| !it.queue.is_closed()));
+    }
+}
+
+/// Opens the query log. It tells who has asked for what, so only the owner may read a new file.
+pub(crate) fn open_log(path: &Path) -> io::Result<File> {
+    OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)
+}
+
+/// Appends the lines of `tail` to a file. It is opened for each write, so it can be rotated by renaming.
+pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
+    let mut has_failed = false;
+    loop {
+        let (Chunk { bytes, answers }, file) = (tail.next().await, path.clone());
+        let written = spawn_blocking(move || open_log(&file)?.write_all(&bytes))
+            .await
+            .unwrap_or(Ok(()));
+        if let Err(error) = &written {
+            tail.count_lost(answers);
+            // Log once per outage.
+            if !has_failed {
+                tracing::warn!("cannot write the query log {}: {error}", path.display());
+            }
+        }
+        has_failed = written.is_err();
+    }
+}

@@ -1,0 +1,230 @@
+//! What a registration says about how DNS serves its service, and where instances and clients are.
+//!
+//! The hints are keys of a service's metadata, which passes through Consul's agents and every client
+//! library. An invalid value never fails a registration.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+use super::Meta;
+use super::duration::{self, SignedDuration};
+
+/// A region and a zone in it, written `eu/eu-1a`. Either may be empty, but not both.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Locality {
+    /// The region, such as `eu`.
+    pub region: Box<str>,
+    /// The zone, such as `eu-1a`.
+    pub zone: Box<str>,
+}
+
+impl Locality {
+    /// The keys of a node's metadata that hold its region and its zone.
+    pub const META_KEYS: [&str; 2] = ["region", "zone"];
+
+    /// Returns `None` if both parts are empty.
+    pub fn new(region: &str, zone: &str) -> Option<Self> {
+        (!region.is_empty() || !zone.is_empty()).then(|| Self {
+            region: region.into(),
+            zone: zone.into(),
+        })
+    }
+
+    /// Returns the locality of a node with this metadata.
+    pub fn from_meta(meta: &Meta) -> Option<Self> {
+        let [region, zone] = Self::META_KEYS.map(|key| meta.get(key).unwrap_or_default());
+        Self::new(region, zone)
+    }
+
+    /// Returns `meta` with this locality in place of the one that it has.
+    pub fn add_to(&self, meta: &Meta) -> Meta {
+        let others = meta
+            .iter()
+            .filter(|(key, _)| !Self::META_KEYS.contains(key));
+        let own = Self::META_KEYS
+            .into_iter()
+            .zip([&*self.region, &*self.zone])
+            .filter(|(_, it)| !it.is_empty());
+        Meta::from_pairs(
+            others
+                .chain(own)
+                .map(|(key, value)| (key.to_owned(), value.to_owned())),
+        )
+    }
+}
+
+impl fmt::Display for Locality {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.region, self.zone)
+    }
+}
+
+impl FromStr for Locality {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let locality = text
+            .split_once('/')
+            .and_then(|(region, zone)| Self::new(region, zone));
+        locality.ok_or_else(|| format!("{text:?} is not of the form REGION/ZONE"))
+    }
+}
+
+/// Returns whether `ip` is `127.0.0.1` or `::1`. Instances on any node may have registered such an address, so
+/// the catalog cannot tell whose it is.
+pub fn is_localhost(ip: IpAddr) -> bool {
+    ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
+}
+
+/// Which answers are limited to the client's zone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LocalityMode {
+    /// None (`off`).
+    #[default]
+    Off,
+    /// Those with addresses (`zone`).
+    Zone,
+    /// Those with SRV records too (`zone+srv`).
+    ZoneAndSrv,
+}
+
+impl FromStr for LocalityMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "off" => Ok(Self::Off),
+            "zone" => Ok(Self::Zone),
+            "zone+srv" => Ok(Self::ZoneAndSrv),
+            _ => Err(format!("{text:?} is not zone, zone+srv or off")),
+        }
+    }
+}
+
+/// The hints of one instance, or of all instances of a service together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RoutingHints {
+    /// `dns-ttl`, in seconds.
+    pub ttl: Option<u32>,
+    /// `dns-locality`.
+    pub locality: Option<LocalityMode>,
+    /// `dns-min-healthy`, if it is a number of instances.
+    min_healthy: u32,
+    /// `dns-min-healthy`, if it is a percentage.
+    min_healthy_percent: u8,
+    /// For each of [`KEYS`], whether its value is invalid.
+    invalid: [bool; 3],
+}
+
+/// The keys of the hints, each with the values that it takes.
+const KEYS: [(&str, &str); 3] = [
+    ("dns-ttl", "a duration such as 30s, or a number of seconds"),
+    ("dns-locality", "zone, zone+srv or off"),
+    (
+        "dns-min-healthy",
+        "a number of instances, or a share from 0% to 100%",
+    ),
+];
+
+impl RoutingHints {
+    /// Reads the hints in a service's metadata.
+    pub fn from_meta(meta: &Meta) -> Self {
+        let values = KEYS.map(|(key, _)| meta.get(key));
+        let [ttl, locality, minimum] = values;
+        let (ttl, locality) = (
+            ttl.and_then(parse_seconds),
+            locality.and_then(|it| it.parse().ok()),
+        );
+        let count = minimum.and_then(|it| it.parse().ok());
+        let percent = minimum
+            .and_then(|it| it.strip_suffix('%')?.parse().ok())
+            .filter(|it| *it <= 100);
+        let is_valid = [
+            ttl.is_some(),
+            locality.is_some(),
+            count.is_some() || percent.is_some(),
+        ];
+        Self {
+            ttl,
+            locality,
+            min_healthy: count.unwrap_or(0),
+            min_healthy_percent: percent.unwrap_or(0),
+            invalid: std::array::from_fn(|it| values[it].is_some() && !is_valid[it]),
+        }
+    }
+
+    /// Combines the hints of two instances: the shorter TTL wins, and the stronger of the others.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            ttl: self.ttl.into_iter().chain(other.ttl).min(),
+            locality: self.locality.max(other.locality),
+            min_healthy: self.min_healthy.max(other.min_healthy),
+            min_healthy_percent: self.min_healthy_percent.max(other.min_healthy_percent),
+            invalid: std::array::from_fn(|it| self.invalid[it] || other.invalid[it]),
+        }
+    }
+
+    /// Returns whether the service asks for the guard.
+    #[inline]
+    pub fn has_guard(&self) -> bool {
+        self.min_healthy > 0 || self.min_healthy_percent > 0
+    }
+
+    /// Returns how many of `instances` the guard keeps in an answer.
+    pub fn min_healthy(&self, instances: usize) -> usize {
+        let share = (instances * usize::from(self.min_healthy_percent)).div_ceil(100);
+        share.max(self.min_healthy as usize)
+    }
+
+    /// Describes each key with an invalid value.
+    pub fn problems(self) -> impl Iterator<Item = String> {
+        let invalid = KEYS
+            .into_iter()
+            .zip(self.invalid)
+            .filter(|(_, is_invalid)| *is_invalid);
+        invalid.map(|((key, expected), _)| {
+            format!("an instance's {key} is ignored, because it is not {expected}")
+        })
+    }
+}
+
+fn parse_seconds(text: &str) -> Option<u32> {
+    let seconds = match (text.parse::<u64>(), duration::parse(text)) {
+        (Ok(seconds), _) => seconds,
+        (_, Ok(SignedDuration::NonNegative(duration))) => duration.as_secs(),
+        _ => return None,
+    };
+    Some(seconds.try_into().unwrap_or(u32::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hints(key: &str, value: &str) -> RoutingHints {
+        RoutingHints::from_meta(&Meta::from_pairs([(key.to_owned(), value.to_owned())]))
+    }
+
+    #[test]
+    fn valid_values_are_read() {
+        let ttls =
+            ["30s", "30", "1m0.9s", "0", "99999999999"].map(|it| hints("dns-ttl", it).ttl.unwrap());
+        assert_eq!(ttls, [30, 30, 60, 0, u32::MAX]);
+        let minimums =
+            ["2", "50%", "100%", "0%"].map(|it| hints("dns-min-healthy", it).min_healthy(5));
+        assert_eq!(minimums, [2, 3, 5, 0]);
+    }
+
+    #[test]
+    fn invalid_values_are_ignored_and_named() {
+        for (key, _) in KEYS {
+            for value in ["", "-1", "-1s", "101%", "1.5", "Zone", "soon"] {
+                let hints = hints(key, value);
+                assert!(hints.ttl.is_none() && hints.locality.is_none() && !hints.has_guard());
+                assert_eq!(hints.problems().filter(|it| it.contains(key)).count(), 1);
+            }
+        }
+    }
+}
