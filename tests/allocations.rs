@@ -247,12 +247,10 @@ fn tap_does_not_allocate() {
             53,
         )
             .into();
-        producer.batch().unwrap().record(
-            &answer,
-            &client,
-            herald_client::Transport::Udp,
-            Default::default,
-        );
+        producer
+            .batch()
+            .unwrap()
+            .record((&answer, &client, Duration::ZERO), Duration::ZERO);
     };
     record(0);
     let region = Region::new(ALLOCATOR);

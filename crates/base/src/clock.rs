@@ -6,9 +6,10 @@
 
 #![expect(clippy::disallowed_methods, reason = "this module wraps the clocks")]
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat};
+use nix::time::ClockId;
 
 use herald_types::Timestamp;
 
@@ -24,9 +25,12 @@ pub fn monotonic() -> std::time::Instant {
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.
 pub fn since_epoch() -> Duration {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
+    // A DNS worker reads this twice for each batch, and `SystemTime` would add a checked subtraction.
+    let now = ClockId::CLOCK_REALTIME
+        .now()
+        .ok()
+        .filter(|it| it.tv_sec() >= 0);
+    now.map_or(Duration::ZERO, Duration::from)
 }
 
 /// Reads the wall clock.

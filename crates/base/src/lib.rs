@@ -21,6 +21,7 @@ pub mod metrics;
 pub mod msgpack;
 pub mod priority;
 pub mod private_file;
+pub mod random;
 pub mod rate_limit;
 pub mod sort;
 pub mod task;

@@ -7,17 +7,15 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use arc_swap::Guard;
 use parking_lot::{Mutex, MutexGuard};
 
 use herald_client::Transport;
 
-use crate::answer::{Answer, is_authoritative, question_name, rcode};
-use crate::outlet::Outlet;
+use crate::answer::{Answer, HEADER_BYTES, is_authoritative, question_name, rcode};
 use crate::{Shared, Tap};
 
 /// Maximum size of the messages and names in a buffer, and maximum number of its answers and counts. The
@@ -30,7 +28,14 @@ const MAX_COUNTS: usize = 7_168;
 const NXDOMAIN: u8 = 3;
 
 /// Keeps clients from choosing questions whose counts would be mixed up.
-static SEED: LazyLock<u64> = LazyLock::new(rand::random);
+#[derive(Debug)]
+pub(crate) struct Seed(u64);
+
+impl Default for Seed {
+    fn default() -> Self {
+        Self(rand::random())
+    }
+}
 
 /// What has been recorded since the last swap.
 #[derive(Debug, Default)]
@@ -97,7 +102,33 @@ impl Buffer {
     }
 
     #[inline(never)]
-    fn copy(&mut self, message: &[u8], answer: Answer<'static>) {
+    fn copy(
+        &mut self,
+        tap: &Shared,
+        (message, client, arrived): Sent<'_>,
+        transport: Transport,
+        time: Duration,
+    ) {
+        if !tap
+            .outlets
+            .load()
+            .iter()
+            .any(|it| it.filter.selects(message, client.ip()))
+        {
+            return;
+        }
+        let micros = time
+            .saturating_sub(arrived)
+            .as_micros()
+            .try_into()
+            .unwrap_or(u32::MAX);
+        let answer = Answer {
+            message: &[],
+            client: *client,
+            transport,
+            time,
+            micros,
+        };
         // The last quarter of the bytes is reserved for the names of counts.
         match (self.answers.len() < MAX_ANSWERS && self.bytes.len() < MAX_BYTES / 4 * 3)
             .then(|| self.store(message))
@@ -109,10 +140,18 @@ impl Buffer {
             }
             None => self.lost += 1,
         }
+        self.wake_if_filling(tap);
     }
 
     #[cold]
-    fn add_count(&mut self, key: u64, name: &[u8], client: IpAddr, is_missing: bool) {
+    fn add_count(
+        &mut self,
+        tap: &Shared,
+        key: u64,
+        (message, is_missing): (&[u8], bool),
+        client: &SocketAddr,
+    ) {
+        let (name, client) = (question_name(message), client.ip().to_canonical());
         // A flood of missing names must leave space for the callers of services.
         let limit = if is_missing {
             MAX_COUNTS / 2
@@ -137,6 +176,40 @@ impl Buffer {
             }
             None => self.uncounted += u64::from(!is_missing),
         }
+        self.wake_if_filling(tap);
+    }
+
+    /// Counts an answer that was sent at `time`, and copies it if an outlet wants it.
+    #[inline(always)]
+    #[expect(
+        clippy::inline_always,
+        reason = "a call would add a third to the cost of counting"
+    )]
+    pub(crate) fn record(
+        &mut self,
+        tap: &Shared,
+        sent: Sent<'_>,
+        transport: Transport,
+        time: Duration,
+    ) {
+        let (message, client, _) = sent;
+        if tap.is_counting.load(Ordering::Relaxed) && is_authoritative(message) {
+            let is_missing = rcode(message) == NXDOMAIN;
+            let key = hash(tap.seed.0 ^ u64::from(is_missing), client, message);
+            match self.counts.get_mut(&key) {
+                Some(count) => count.queries += 1,
+                None => self.add_count(tap, key, (message, is_missing), client),
+            }
+        }
+        if tap.has_outlets.load(Ordering::Relaxed) {
+            self.copy(tap, sent, transport, time);
+        }
+    }
+
+    fn wake_if_filling(&self, tap: &Shared) {
+        if self.is_filling() {
+            tap.wake.notify_one();
+        }
     }
 
     fn is_filling(&self) -> bool {
@@ -148,7 +221,7 @@ impl Buffer {
 
 /// The buffers of one producer.
 #[derive(Debug, Default)]
-pub(crate) struct Shard([Mutex<Buffer>; 2]);
+pub(crate) struct Shard(pub(crate) [Mutex<Buffer>; 2]);
 
 impl Shard {
     /// Passes each buffer that is not empty to `read`. `spare` is empty before and afterwards.
@@ -186,15 +259,19 @@ impl Producer {
         if !self.tap.is_active() {
             return None;
         }
-        // The task may move from the first buffer to the second between two attempts.
-        let buffer = self
-            .shard
-            .0
-            .iter()
-            .cycle()
-            .take(4)
-            .find_map(Mutex::try_lock)?;
-        Some(Batch::new(&self.tap.0, buffer))
+        let buffer = self.shard.0[0].try_lock().or_else(|| self.lock_any())?;
+        Some(Batch {
+            tap: &self.tap.0,
+            buffer,
+        })
+    }
+
+    #[cold]
+    fn lock_any(&self) -> Option<MutexGuard<'_, Buffer>> {
+        // The task may move from one buffer to the other between two attempts.
+        [1, 0, 1]
+            .into_iter()
+            .find_map(|it| self.shard.0[it].try_lock())
     }
 }
 
@@ -203,88 +280,26 @@ impl Producer {
 pub struct Batch<'a> {
     tap: &'a Shared,
     buffer: MutexGuard<'a, Buffer>,
-    outlets: Guard<Arc<Vec<Arc<Outlet>>>>,
-    /// Set if callers are counted.
-    seed: Option<u64>,
 }
 
-impl<'a> Batch<'a> {
+impl Batch<'_> {
+    /// Records an answer that was sent over UDP at `time`. Times are since the Unix epoch.
     #[inline]
-    fn new(tap: &'a Shared, buffer: MutexGuard<'a, Buffer>) -> Self {
-        let seed = tap.is_counting.load(Ordering::Relaxed).then(|| *SEED);
-        Self {
-            tap,
-            buffer,
-            outlets: tap.outlets.load(),
-            seed,
-        }
-    }
-
-    pub(crate) fn wait_for(tap: &'a Shared, shard: &'a Shard) -> Self {
-        Self::new(tap, shard.0[0].lock())
-    }
-
-    /// Records an answer. `times` returns when its query arrived and when it was sent, since the Unix epoch.
-    #[inline]
-    pub fn record(
-        &mut self,
-        message: &[u8],
-        client: &SocketAddr,
-        transport: Transport,
-        times: impl FnOnce() -> (Duration, Duration),
-    ) {
-        if let Some(seed) = self.seed
-            && is_authoritative(message)
-        {
-            let (name, is_missing) = (question_name(message), rcode(message) == NXDOMAIN);
-            let key = hash(seed ^ u64::from(is_missing), client, name);
-            match self.buffer.counts.get_mut(&key) {
-                Some(count) => count.queries += 1,
-                None => self
-                    .buffer
-                    .add_count(key, name, client.ip().to_canonical(), is_missing),
-            }
-        }
-        if self
-            .outlets
-            .iter()
-            .any(|it| it.filter.selects(message, client.ip()))
-        {
-            let (arrived, time) = times();
-            let micros = time
-                .saturating_sub(arrived)
-                .as_micros()
-                .try_into()
-                .unwrap_or(u32::MAX);
-            self.buffer.copy(
-                message,
-                Answer {
-                    message: &[],
-                    client: *client,
-                    transport,
-                    time,
-                    micros,
-                },
-            );
-        }
+    pub fn record(&mut self, sent: Sent<'_>, time: Duration) {
+        self.buffer.record(self.tap, sent, Transport::Udp, time);
     }
 }
 
-impl Drop for Batch<'_> {
-    #[inline]
-    fn drop(&mut self) {
-        if self.buffer.is_filling() {
-            self.tap.wake.notify_one();
-        }
-    }
-}
+/// An answer, its client, and when its query arrived.
+pub type Sent<'a> = (&'a [u8], &'a SocketAddr, Duration);
 
-/// Hashes a client's address and a name. Names that differ only in case hash alike, since some resolvers
+/// Hashes a client's address and the name in a question. Names that differ only in case hash alike, since some resolvers
 /// randomize it.
 #[inline]
 #[expect(clippy::cast_possible_truncation, reason = "both halves are used")]
-fn hash(seed: u64, client: &SocketAddr, name: &[u8]) -> u64 {
-    const LOWER_CASE: u64 = 0x2020_2020_2020_2020;
+fn hash(seed: u64, client: &SocketAddr, message: &[u8]) -> u64 {
+    const ONES: u64 = u64::from_ne_bytes([1; 8]);
+    const LOWER_CASE: u64 = 0x20 * ONES;
     let mix = |state: u64, word: u64| {
         // The multiplier is 2^64 divided by the golden ratio.
         let product = u128::from(state ^ word) * 0x9e37_79b9_7f4a_7c15;
@@ -297,14 +312,18 @@ fn hash(seed: u64, client: &SocketAddr, name: &[u8]) -> u64 {
             (it.ip().to_bits() >> 64) as u64,
         ),
     };
-    // The last word overlaps the one before, which is cheaper than a loop over the remaining bytes.
-    let (words, _) = name.as_chunks();
-    match name.last_chunk() {
-        Some(last) => words.iter().chain([last]).fold(state, |state, word| {
-            mix(state, u64::from_ne_bytes(*word) | LOWER_CASE)
-        }),
-        None => name.iter().fold(state, |state, byte| {
-            mix(state, u64::from(*byte) | LOWER_CASE)
-        }),
+    // The name ends at the first zero byte. One with such a byte in a label does not exist anyway.
+    let (mut state, (words, _)) = (
+        state,
+        message.get(HEADER_BYTES..).unwrap_or_default().as_chunks(),
+    );
+    for word in words.iter().map(|it| u64::from_le_bytes(*it)) {
+        // The lowest set bit of this is the top bit of the word's first zero byte.
+        let zeros = word.wrapping_sub(ONES) & !word & (ONES << 7);
+        if zeros != 0 {
+            return mix(state, word & (zeros ^ (zeros - 1)) | LOWER_CASE);
+        }
+        state = mix(state, word | LOWER_CASE);
     }
+    state
 }

@@ -41,8 +41,8 @@ use herald_store::Reader;
 use herald_types::NodeName;
 
 pub use self::answer::{Filter, Line};
-pub use self::buffer::{Batch, Producer};
-use self::buffer::{Buffer, Shard};
+pub use self::buffer::{Batch, Producer, Sent};
+use self::buffer::{Buffer, Seed, Shard};
 pub use self::callers::Called;
 use self::callers::Callers;
 pub use self::config::Config;
@@ -64,6 +64,9 @@ struct Shared {
     /// Whether there is an outlet, or callers are counted.
     is_active: AtomicBool,
     is_counting: AtomicBool,
+    /// Spares a worker that only counts the load of `outlets`.
+    has_outlets: AtomicBool,
+    seed: Seed,
     outlets: ArcSwap<Vec<Arc<Outlet>>>,
     /// One for each UDP worker.
     shards: Mutex<Vec<Arc<Shard>>>,
@@ -174,10 +177,13 @@ impl Tap {
         latency: Duration,
     ) {
         if self.is_active() {
-            Batch::wait_for(&self.0, &self.0.common).record(answer, &client, transport, || {
-                let now = clock::since_epoch();
-                (now.saturating_sub(latency), now)
-            });
+            let now = clock::since_epoch();
+            self.0.common.0[0].lock().record(
+                &self.0,
+                (answer, &client, now.saturating_sub(latency)),
+                transport,
+                now,
+            );
         }
     }
 
@@ -200,6 +206,9 @@ impl Tap {
             let mut outlets = Vec::clone(&shared.outlets.load());
             change(&mut outlets);
             let is_active = !outlets.is_empty() || shared.is_counting.load(Ordering::Relaxed);
+            shared
+                .has_outlets
+                .store(!outlets.is_empty(), Ordering::Relaxed);
             shared.outlets.store(Arc::new(outlets));
             shared.is_active.store(is_active, Ordering::Relaxed);
         };

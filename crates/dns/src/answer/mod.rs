@@ -308,6 +308,23 @@ impl Exchange<'_> {
         action
     }
 
+    /// Finishes an answer that depends on the client's subnet, so that resolvers cache it for that subnet only.
+    #[cold]
+    fn finish_scoped(
+        &self,
+        state: &mut WorkerState,
+        message: &mut Message<'_>,
+        outcome: Outcome,
+        age: Duration,
+    ) -> Action {
+        let edns = self.edns.copied().map(Edns::scoped);
+        Exchange {
+            edns: edns.as_ref(),
+            ..*self
+        }
+        .finish(state, message, outcome, age)
+    }
+
     /// Answers from the catalog in `state`. Returns [`Action::FailOver`] only if
     /// `state.query.when_empty` allows it.
     fn answer_local(
@@ -338,15 +355,8 @@ impl Exchange<'_> {
         let mut message = self.message(buffer, zone);
         message.reuse_question(self.name, zone_start);
         match self.answer_name(state, &mut message, query_name) {
-            Some(outcome)
-                if state.query.is_scoped
-                    || matches!(query_name, QueryName::PreparedQuery { .. }) =>
-            {
-                // The result may depend on the client's subnet, so tell resolvers to cache the
-                // answer for that subnet only.
-                let edns = self.edns.copied().map(Edns::scoped);
-                let edns = edns.as_ref();
-                Exchange { edns, ..*self }.finish(state, &mut message, outcome, age)
+            Some(outcome) if state.query.is_scoped => {
+                self.finish_scoped(state, &mut message, outcome, age)
             }
             Some(outcome) if outcome.rcode == Rcode::NxDomain && query.is_some() => {
                 self.withhold_denial(state, buffer, zone, &query.unwrap_or_default())

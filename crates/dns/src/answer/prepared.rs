@@ -52,6 +52,8 @@ pub(crate) fn answer(
         state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(call)));
         return None;
     }
+    // `Near` may sort the result by the client's address.
+    state.query.is_scoped = true;
     // A query without instances is answered like one that does not exist.
     let selected = results.query.as_ref().filter(|it| !it.views.is_empty());
     let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {

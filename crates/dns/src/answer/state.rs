@@ -15,6 +15,7 @@ use std::sync::Arc;
 use prometheus_client::metrics::counter::Counter;
 
 use herald_api::{AbsentNames, Presence, ViewKey};
+use herald_base::random::Random;
 use herald_store::Reader;
 use herald_store::catalog::index::{GuardReason, NodeView, ServiceView};
 use herald_store::catalog::state::AddressOwner;
@@ -22,7 +23,6 @@ use herald_types::{Datacenter, Failover};
 
 use super::cache::{Found, SlotCache, View};
 use super::instances::locality::LocalityCache;
-use super::instances::random::Random;
 use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
 use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
@@ -98,7 +98,7 @@ pub(crate) struct QueryState {
     pub(crate) failed_over: Option<Datacenter>,
     /// How near to the client the instances are, if the answer is zone-aware.
     pub(crate) step: Option<LocalityStep>,
-    /// Whether the client subnet had a say in that.
+    /// Whether the answer depends on the client subnet.
     pub(crate) is_scoped: bool,
     /// Set if the guard has added critical instances.
     pub(crate) guard: Option<GuardReason>,
@@ -271,7 +271,9 @@ impl WorkerState {
         folded: &[u8],
         settings: &Settings,
     ) -> Option<(View<ServiceView>, u32)> {
-        if folded.contains(&b'.') {
+        // Names are short, and `contains` would call a function that is made for long ones.
+        #[expect(clippy::manual_contains, reason = "see above")]
+        if folded.iter().any(|it| *it == b'.') {
             return None;
         }
         // In an outdated catalog even a cached name is unusable until a server has confirmed it.

@@ -2,7 +2,6 @@
 
 pub(crate) mod locality;
 pub(crate) mod lookup;
-pub(crate) mod random;
 pub(crate) mod routing;
 pub(crate) mod select;
 pub(crate) mod tags;

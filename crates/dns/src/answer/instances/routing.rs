@@ -18,32 +18,31 @@ use crate::wire::encode::rtype;
 /// Building the routes of an instance takes as long as scanning this many.
 const BUILD_COST: usize = 8;
 
+/// Returns whether [`apply`] may change anything.
+#[inline]
+pub(crate) fn applies(context: &Context<'_>, found: &ServiceMatch<'_>) -> bool {
+    mode(context, found) != LocalityMode::Off || found.view.routing.hints.has_guard()
+}
+
+#[inline]
+fn mode(context: &Context<'_>, found: &ServiceMatch<'_>) -> LocalityMode {
+    found
+        .view
+        .routing
+        .hints
+        .locality
+        .unwrap_or(context.settings.routing.mode)
+}
+
 /// Narrows or widens the candidates of `found`. They may then borrow from `routes`.
 ///
 /// # Errors
 /// [`NoMatch::TooExpensive`] if the routes must first be built on the slow path.
-#[inline]
 pub(crate) fn apply<'v>(
     context: &Context<'_>,
     state: &mut WorkerState,
     found: &mut ServiceMatch<'v>,
     routes: &'v mut Option<Arc<Routes>>,
-) -> Result<(), NoMatch> {
-    let hints = &found.view.routing.hints;
-    let mode = hints.locality.unwrap_or(context.settings.routing.mode);
-    if mode == LocalityMode::Off && !hints.has_guard() {
-        return Ok(());
-    }
-    route(context, state, found, routes, mode)
-}
-
-#[inline(never)]
-fn route<'v>(
-    context: &Context<'_>,
-    state: &mut WorkerState,
-    found: &mut ServiceMatch<'v>,
-    routes: &'v mut Option<Arc<Routes>>,
-    mode: LocalityMode,
 ) -> Result<(), NoMatch> {
     let (settings, view) = (context.settings, found.view);
     let needed = if context.qtype == rtype::SRV {
@@ -51,7 +50,7 @@ fn route<'v>(
     } else {
         LocalityMode::Zone
     };
-    let is_zone_aware = mode >= needed && !settings.is_remote;
+    let is_zone_aware = mode(context, found) >= needed && !settings.is_remote;
     if !is_zone_aware && (view.all.critical == 0 || !view.routing.hints.has_guard()) {
         return Ok(());
     }

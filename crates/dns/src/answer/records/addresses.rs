@@ -60,7 +60,8 @@ pub(crate) fn write_service_addresses(
         }
         // `capacity` is an upper bound on the number of records that fit. The selection chooses its
         // algorithm by it.
-        let capacity = message.remaining() / MIN_ADDRESS_RECORD_BYTES;
+        let capacity = (message.remaining() / MIN_ADDRESS_RECORD_BYTES)
+            .min(context.max_answers.saturating_add(1));
         let selection = candidates.select(context, state, kind, capacity);
         if selection.has_remaining() {
             let (answered, limit) = write_addresses(context, message, destination, kind, selection);

@@ -27,17 +27,10 @@ pub(crate) fn answer(
     implied: bool,
 ) -> Option<Outcome> {
     let outcome = lookup::resolve(context, state, name, labels, |state, found| {
-        let (mut routes, mut found) = (None, found);
-        routing::apply(context, state, &mut found, &mut routes)?;
-        // Every eligible instance has an SRV record, so this counts them all.
-        if found.candidates.count(context, state, RecordKind::Target) == 0 {
-            state.query.exclusions = found.exclusions(state);
-            state.query.has_no_instance = true;
-            return Ok(None);
+        if routing::applies(context, &found) {
+            return write_routed(context, state, message, &found, implied);
         }
-        Ok(Some(write_records(
-            context, state, message, &found, implied,
-        )))
+        Ok(write_any(context, state, message, &found, implied))
     });
     let outcome = outcome.flatten();
     // `try_defer` leaves the query to a failover datacenter. That also applies to a service that is
@@ -61,6 +54,39 @@ pub(crate) fn answer(
         Err(NoMatch::Address(ip)) => zone::answer_address(context, message, name, ip),
         Err(NoMatch::TooExpensive) => return None,
     })
+}
+
+/// Like [`write_any`], for a service with the guard or with zone-aware answers.
+#[cold]
+#[inline(never)]
+fn write_routed(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    message: &mut Message<'_>,
+    found: &ServiceMatch<'_>,
+    implied: bool,
+) -> Result<Option<bool>, NoMatch> {
+    let (mut routes, mut found) = (None, *found);
+    routing::apply(context, state, &mut found, &mut routes)?;
+    Ok(write_any(context, state, message, &found, implied))
+}
+
+/// Like [`write_records`], but returns `None` if no instance is eligible.
+#[inline]
+fn write_any(
+    context: &Context<'_>,
+    state: &mut WorkerState,
+    message: &mut Message<'_>,
+    found: &ServiceMatch<'_>,
+    implied: bool,
+) -> Option<bool> {
+    // Every eligible instance has an SRV record, so this counts them all.
+    if found.candidates.count(context, state, RecordKind::Target) == 0 {
+        state.query.exclusions = found.exclusions(state);
+        state.query.has_no_instance = true;
+        return None;
+    }
+    Some(write_records(context, state, message, found, implied))
 }
 
 /// Writes the records of a service that has eligible instances. Returns whether any were omitted

@@ -74,7 +74,8 @@ fn write_srv_records(
     let truncated = if let Some(instance) = candidates.single(context, RecordKind::Target) {
         writer.write_instance(0, instance).is_break()
     } else {
-        let capacity = writer.message.remaining() / MIN_SRV_RECORD_BYTES;
+        let capacity = (writer.message.remaining() / MIN_SRV_RECORD_BYTES)
+            .min(context.max_answers.saturating_add(1));
         let mut selection = candidates.select(context, state, RecordKind::Target, capacity);
         selection.any(|(position, instance)| writer.write_instance(position, instance).is_break())
     };

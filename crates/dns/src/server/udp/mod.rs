@@ -217,20 +217,18 @@ impl<H: Handler> WorkerLoop<'_, H> {
         let end = clock::since_epoch();
         self.shard.send_errors.add(entry.io.send(batch));
         // Record after sending, which zeroes the length of each reply that the kernel rejected.
+        let mut tap = self.tap.batch();
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
             self.shard
                 .record_answer(bytes, end.saturating_sub(slot.received), ShardCounter::add);
-        }
-        if let Some(mut tap) = self.tap.batch() {
-            for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
+            if let Some(tap) = &mut tap {
                 tap.record(
-                    &bytes[..slot.reply_length],
-                    &slot.source,
-                    Transport::Udp,
-                    || (slot.received, end),
+                    (&bytes[..slot.reply_length], &slot.source, slot.received),
+                    end,
                 );
             }
         }
+        drop(tap);
         if let Some(bytes) = decision.resize
             && let Err(error) = entry.socket.set_receive_buffer(bytes)
         {

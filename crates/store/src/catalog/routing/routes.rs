@@ -62,8 +62,9 @@ pub struct Guard {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{critical} of {instances} instances are critical")]
 pub struct GuardReason {
-    critical: usize,
-    instances: usize,
+    // Every query resets one of these, so it is small.
+    critical: u32,
+    instances: u32,
 }
 
 /// Maximum number of names of one service whose routes are saved.
@@ -159,9 +160,11 @@ impl Routes {
         let passes = |view: &InstanceView| !(policy.only_passing && view.warning);
 
         let critical = excluded.iter().filter(|it| !it.is_in_maintenance).count();
+        let counts = [critical, eligible.len() + critical];
+        let [critical, instances] = counts.map(|it| it.try_into().unwrap_or(u32::MAX));
         let reason = GuardReason {
             critical,
-            instances: eligible.len() + critical,
+            instances,
         };
         let healthy = eligible.iter().filter(|it| passes(it)).count();
         let now = clock::monotonic();
@@ -175,12 +178,7 @@ impl Routes {
         held.order_by_key(|(until, view)| {
             (Reverse(*until), view.id.clone(), view.node.name.clone())
         });
-        held.truncate(
-            routing
-                .hints
-                .min_healthy(reason.instances)
-                .saturating_sub(healthy),
-        );
+        held.truncate(routing.hints.min_healthy(counts[1]).saturating_sub(healthy));
         let added: Vec<_> = held.iter().map(|(_, view)| Arc::clone(view)).collect();
 
         let mut places = Places::new();

@@ -16,9 +16,8 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
+use herald_base::random::Random;
 use herald_store::catalog::index::{Eligible, Family, InstanceView, Sequence, Target};
-
-use super::random::Random;
 
 /// Maximum number of draws for which [`DrawMethod::Few`] is used.
 const MAX_FEW_DRAWS: usize = 128;
