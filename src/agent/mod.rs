@@ -591,6 +591,10 @@ async fn start_local(
         alive.count()
     });
     let local = local::start_with_storage(registrations, local_config, api, metrics, tasks)?;
+    // This comes first, so that no sync finds the instances of an earlier boot passing.
+    let ip = config.identity.serf_lan.ip();
+    let containers =
+        herald_docker::Containers::restore(config.docker.clone(), local.clone(), ip).await;
     elections::sync_on_election(lan, &local, tasks);
     if !config.identity.server {
         client::sync_on_server_change(config, lan, &local, tasks);
@@ -599,6 +603,7 @@ async fn start_local(
     // persisted registrations.
     let limits = config.local.limits.clone();
     local.load(&config.definitions, limits).await?;
+    containers.start(tasks);
     Ok(local)
 }
 

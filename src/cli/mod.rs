@@ -47,6 +47,7 @@ mod services;
 mod snapshot;
 mod status;
 mod suggestion;
+mod sync;
 mod table;
 mod text;
 mod tls;
@@ -135,7 +136,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 40] = commands! {
+const COMMANDS: [Command; 41] = commands! {
     "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
     "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
     "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
@@ -178,6 +179,7 @@ const COMMANDS: [Command; 40] = commands! {
     "snapshot" => [snapshot::COMMANDS, "Saves, checks and restores backups of the servers' state."]:
         "Saves, checks and restores backups",
     "status" => status::run(status::Options): "Shows what is down, why, and since when",
+    "sync" => [sync::COMMANDS, "Keeps the catalog equal to another system."]: "Registers the Services of Kubernetes",
     "tls" => [tls::COMMANDS, "Creates a certificate authority and certificates."]:
         "Creates a certificate authority and certificates",
     "validate" => validate::run(validate::Options): "Validates configuration files",

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use data_encoding::BASE64;
 use http_body_util::{Full, StreamBody};
 pub use hyper::Method;
@@ -27,6 +28,7 @@ use herald_base::tls::TlsClient;
 const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum size of the error body of a streaming request.
 const MAX_ERROR_BODY_BYTES: usize = 64 * 1024;
+const MAX_LINE_BYTES: usize = 8 << 20;
 /// Buffer size of an in-process connection, per direction.
 const PIPE_BUFFER_BYTES: usize = 64 * 1024;
 
@@ -85,6 +87,9 @@ pub struct HttpClient {
     /// User and password (RFC 7617).
     #[debug(skip)]
     pub credentials: Option<(String, String)>,
+    /// A bearer token for another API than herald's (RFC 6750).
+    #[debug(skip)]
+    pub bearer: Option<String>,
     /// Required if the address uses TLS.
     pub tls: Option<TlsClient>,
     /// Timeout of a single request.
@@ -100,6 +105,7 @@ impl HttpClient {
             address,
             token,
             credentials: None,
+            bearer: None,
             tls: None,
             timeout,
             pipes: None,
@@ -216,6 +222,22 @@ impl HttpClient {
         path: &str,
         mut on_chunk: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), RequestError> {
+        let Lines {
+            mut body, label, ..
+        } = self.lines(path).await?;
+        while let Some(bytes) = body.next().await.map_err(exchange_error(&label))? {
+            if on_chunk(&bytes).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a GET for `path`, and returns once the response has started. The timeout applies only until then.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn lines(&self, path: &str) -> Result<Lines, RequestError> {
         let label = &RequestLabel(Method::GET, self.address.url(path));
         let request = self.build_request(label, path, Bytes::new())?;
         let stream = self.with_timeout(label, self.connect(label)).await??;
@@ -223,17 +245,19 @@ impl HttpClient {
         let response = self.with_timeout(label, response).await?;
         let response = response.map_err(exchange_error(label))?;
         if response.status() != StatusCode::OK {
-            // The body of an error is its reason, so it goes into the error and not to `on_chunk`.
+            // The body of an error is its reason.
             let error_body = collect(label, response, MAX_ERROR_BODY_BYTES);
-            return require_ok(self.with_timeout(label, error_body).await??).map(drop);
+            let response = self.with_timeout(label, error_body).await??;
+            return Err(RequestError::Status {
+                status: response.status,
+                text: response.text(),
+            });
         }
-        let mut body = response.into_body();
-        while let Some(bytes) = body.next().await.map_err(exchange_error(label))? {
-            if on_chunk(&bytes).is_break() {
-                break;
-            }
-        }
-        Ok(())
+        Ok(Lines {
+            body: response.into_body(),
+            label: label.clone(),
+            pending: BytesMut::new(),
+        })
     }
 
     /// Sends `chunks` as the body of a PUT, taking each when the connection has room for it. The
@@ -324,6 +348,9 @@ impl HttpClient {
             let credentials = BASE64.encode(format!("{user}:{password}").as_bytes());
             request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
         }
+        if let Some(token) = &self.bearer {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
         if let Some(token) = &self.token {
             let reason = "the token contains characters that are not valid in a header";
             let value = HeaderValue::from_str(token).map_err(|_| invalid(reason.to_owned()))?;
@@ -331,6 +358,45 @@ impl HttpClient {
         }
         let request = request.body(Full::new(body));
         request.map_err(|error| invalid(error.to_string()))
+    }
+}
+
+/// A streamed body that has one JSON value on each line.
+#[derive(derive_more::Debug)]
+pub struct Lines {
+    #[debug(skip)]
+    body: Body,
+    label: RequestLabel,
+    /// What has been received, but not yet returned.
+    #[debug(skip)]
+    pending: BytesMut,
+}
+
+impl Lines {
+    /// Returns the next value, or `None` at the end of the body. Cancelling this loses nothing.
+    ///
+    /// # Errors
+    /// The connection failed, or a line is not such a value or is longer than 8 MiB.
+    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, RequestError> {
+        loop {
+            if let Some(end) = self.pending.iter().position(|it| *it == b'\n') {
+                let line = self.pending.split_to(end + 1);
+                return serde_json::from_slice(&line)
+                    .map(Some)
+                    .map_err(|it| RequestError::Json(self.label.clone(), it));
+            } else if self.pending.len() > MAX_LINE_BYTES {
+                return Err(exchange_error(&self.label)("a line is too long".to_owned()));
+            }
+            match self
+                .body
+                .next()
+                .await
+                .map_err(exchange_error(&self.label))?
+            {
+                Some(bytes) => self.pending.extend_from_slice(&bytes),
+                None => return Ok(None),
+            }
+        }
     }
 }
 

@@ -33,6 +33,7 @@ pub mod exchange;
 pub mod explanation;
 pub mod http;
 pub mod kv;
+pub mod response;
 pub mod session;
 
 /// The transport of a DNS query.

@@ -84,7 +84,8 @@ fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
     if words.any(|word| word.starts_with("provider=")) {
         return Err(format!(
             "cloud auto-join (provider=…) is not built in: list host names or addresses, or write \
-             \"{EXEC_PREFIX}PROGRAM ARGUMENT…\" for a program that prints them, such as go-discover or your cloud's CLI"
+             \"{EXEC_PREFIX}PROGRAM ARGUMENT…\" for a program that prints them, such as go-discover or your cloud's CLI; \
+             in Kubernetes, write the name of the servers' headless Service"
         ));
     }
     let validated = |target: &str| validate_target(target).map(|()| target.to_owned());

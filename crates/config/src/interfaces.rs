@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
+use procfs_core::FromRead as _;
+use procfs_core::net::RouteEntries;
 
 use herald_base::sort::OrderIterator as _;
 use herald_types as types;
@@ -72,7 +74,10 @@ fn prefix_length(mask: IpAddr) -> u8 {
 
 /// Returns the interface of the IPv4 default route, from the Linux routing table.
 fn default_interface() -> Option<String> {
-    let mut routes = procfs::net::route().ok()?.into_iter();
+    let mut routes = RouteEntries::from_file("/proc/net/route")
+        .ok()?
+        .0
+        .into_iter();
     let default = routes.find(|route| route.destination.is_unspecified())?;
     Some(default.iface)
 }

@@ -127,6 +127,8 @@ keys! {
         metrics: metrics::Naming => nested(),
         /// Where metrics are pushed to.
         statsd: statsd::Config => nested(),
+        /// The registration of containers.
+        docker: herald_docker::Config => nested(),
         /// The query log, dnstap, and the counting of callers.
         tap: herald_tap::Config => nested(),
         /// Reloads the configuration by itself, within two seconds after a configuration file has

@@ -3,21 +3,20 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use procfs::ProcessCGroup;
-use procfs::process::Process;
+use procfs_core::{FromRead as _, ProcessCGroup, ProcessCGroups};
 
 /// Returns the available memory in bytes, or `None` if it cannot be determined.
 pub(super) fn available_bytes() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = parse_mem_total(&read(Path::new("/proc/meminfo")));
-    let groups = Process::myself().and_then(|process| process.cgroups());
+    let groups = ProcessCGroups::from_file("/proc/self/cgroup");
     let files = groups.iter().flatten().flat_map(limit_files);
     // A cgroup without a limit reports "max", or a number larger than physical memory.
     let limits = files.filter_map(|file| read(&file).trim().parse::<u64>().ok());
     machine.into_iter().chain(limits).min()
 }
 
-/// Parses `MemTotal`, which is in KiB, and returns it in bytes. `procfs::Meminfo` is not used,
+/// Parses `MemTotal`, which is in KiB, and returns it in bytes. `procfs_core::Meminfo` is not used,
 /// because it fails if any one of many unrelated lines is missing.
 fn parse_mem_total(meminfo: &str) -> Option<u64> {
     let mut lines = meminfo.lines();
@@ -43,8 +42,6 @@ fn limit_files(group: &ProcessCGroup) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use procfs::{FromRead as _, ProcessCGroups};
-
     use super::*;
 
     #[test]

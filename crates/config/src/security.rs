@@ -1,6 +1,6 @@
 //! The settings of a closed cluster, and the choice of where the certificate for RPC comes from.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use herald_base::document::{Field, Node, Problem, keys};
 use herald_pki::{JoinSecret, Role, Store};
@@ -18,6 +18,12 @@ keys! {
         /// `@path` of a file with the join secret of a closed cluster, as named by
         /// `herald join-secret`, or the secret itself. Default: none.
         secret: Option<JoinSecret> => key_with("join_secret", |it| Some(join_secret(it))),
+        /// With `secure`, the certificate of a CA for the new cluster, instead of one that the server creates.
+        /// Servers that are given the same CA belong to one cluster, so none of them needs a join secret.
+        /// Default: none.
+        ca_file: Option<PathBuf> => key("secure_ca.cert_file"),
+        /// The key of that CA. Default: none.
+        ca_key_file: Option<PathBuf> => key("secure_ca.key_file"),
         /// Where the certificate for RPC comes from.
         source: CertificateSource,
     }
@@ -106,6 +112,13 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
     let is_requested = *secure || secret.is_some();
     let key = if *secure { "secure" } else { "join_secret" };
     let reject = |message| Err(tree.problem(key, message));
+    let has_files = [&config.security.ca_file, &config.security.ca_key_file].map(Option::is_some);
+    if has_files != [false; 2] && (has_files != [true; 2] || !secure || secret.is_some()) {
+        return Err(tree.problem(
+            "secure_ca",
+            "needs cert_file, key_file and secure, and no join_secret",
+        ));
+    }
     let store = config
         .identity
         .data_dir

@@ -135,8 +135,15 @@ fn enforce_reserve(config: Config, (free, total): (u64, u64), api: &Api, metrics
 }
 
 /// Returns the available and the total bytes of the file system that holds `path`.
+#[allow(
+    clippy::useless_conversion,
+    reason = "the counts have 32 bits on macOS"
+)]
 fn space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-    Ok((bytes(disk.blocks_available()), bytes(disk.blocks())))
+    Ok((
+        bytes(disk.blocks_available().into()),
+        bytes(disk.blocks().into()),
+    ))
 }

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
-use procfs::{FromRead as _, Uptime};
+use procfs_core::{FromRead as _, MountEntry, Uptime};
 use serde_json::{Map, Value, json};
 
 use herald_base::clock;
@@ -137,7 +137,7 @@ fn system(read_errors: &mut ReadErrors) -> Value {
         "hostname": read_errors.read("/proc/sys/kernel/hostname").trim(),
         "uptime": uptime.map_or(0, |uptime| uptime.uptime_duration().as_secs()),
         "bootTime": boot.and_then(|boot| boot.parse::<u64>().ok()).unwrap_or(0),
-        "procs": procfs::process::all_processes().map_or(0, Iterator::count),
+        "procs": process_count(),
         "os": std::env::consts::OS,
         "platform": release("ID="),
         "platformFamily": release("ID_LIKE=").split(' ').next().filter(|family| !family.is_empty())
@@ -152,6 +152,17 @@ fn system(read_errors: &mut ReadErrors) -> Value {
     })
 }
 
+fn process_count() -> usize {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries
+        .filter(|it| it.file_name().to_string_lossy().parse::<u32>().is_ok())
+        .count()
+}
+
+#[allow(
+    clippy::useless_conversion,
+    reason = "the counts have 32 bits on macOS"
+)]
 fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     // A directory that does not exist yet will be on the file system of its nearest ancestor.
     let existing_ancestor = path.ancestors().find(|path| path.exists());
@@ -163,14 +174,14 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
         return json!({"path": path.display().to_string()});
     };
     let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
-    let used = bytes(stat.blocks().saturating_sub(stat.blocks_free()));
+    let used = bytes(stat.blocks().saturating_sub(stat.blocks_free()).into());
     // Unlike `blocks_free`, this excludes the blocks reserved for root.
-    let free = bytes(stat.blocks_available());
+    let free = bytes(stat.blocks_available().into());
     let inodes_used = stat.files().saturating_sub(stat.files_free());
     json!({
         "path": path.display().to_string(),
         "fstype": file_system(path),
-        "total": bytes(stat.blocks()),
+        "total": bytes(stat.blocks().into()),
         "free": free,
         "used": used,
         // This is relative to the space available to programs, since some is reserved for root.
@@ -178,14 +189,14 @@ fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
         "inodesTotal": stat.files(),
         "inodesUsed": inodes_used,
         "inodesFree": stat.files_free(),
-        "inodesUsedPercent": percent(inodes_used, stat.files()),
+        "inodesUsedPercent": percent(inodes_used.into(), stat.files().into()),
     })
 }
 
 /// Returns the type of the file system that contains `path`.
 fn file_system(path: &Path) -> String {
     let path = fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
-    let mut mounts = procfs::mounts().unwrap_or_default();
+    let mut mounts = Vec::<MountEntry>::from_file("/proc/mounts").unwrap_or_default();
     mounts.retain(|mount| path.starts_with(&mount.fs_file));
     // Of two mounts at the same point, the later one hides the other.
     let depth = |mount_point: &str| Path::new(mount_point).components().count();

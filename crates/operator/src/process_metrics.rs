@@ -1,22 +1,25 @@
 //! Standard process metrics and build information. Values are read from `/proc` at scrape time, and
 //! are not exported if there is no `/proc`. A value that cannot be read is `NaN`.
 
-use procfs::process::{LimitValue, Process, Stat};
-use procfs::{ProcResult, WithCurrentSystemInfo as _, ticks_per_second};
+use nix::unistd::{SysconfVar, sysconf};
+use procfs_core::process::{LimitValue, Limits, Stat};
+use procfs_core::{FromRead as _, ProcResult};
 
 use herald_base::metrics::Metrics;
+
+const STAT: &str = "/proc/self/stat";
 
 /// Registers all process metrics.
 pub fn register(metrics: &Metrics, version: &'static str, revision: &'static str) {
     let build = [("version", version), ("revision", revision)];
     metrics.register_info("build", "Version and revision of this build", build);
-    if Process::myself().is_err() {
+    if Stat::from_file(STAT).is_err() {
         return;
     }
     metrics.register_standard_gauge(
         "process_resident_memory_bytes",
         "Resident memory size in bytes",
-        || from_stat(|stat| stat.rss_bytes().get()),
+        resident_bytes,
     );
     metrics.register_standard_gauge(
         "process_virtual_memory_bytes",
@@ -52,13 +55,12 @@ fn sample(value: ProcResult<u64>) -> f64 {
 
 /// Reads one value from this process's `/proc/self/stat`.
 fn from_stat(read: fn(Stat) -> u64) -> f64 {
-    let stat = Process::myself().and_then(|process| process.stat());
-    sample(stat.map(read))
+    sample(Stat::from_file(STAT).map(read))
 }
 
 /// Returns the current soft limit on open file descriptors.
 fn max_descriptors() -> f64 {
-    let limits = Process::myself().and_then(|process| process.limits());
+    let limits = Limits::from_file("/proc/self/limits");
     sample(limits.map(|limits| match limits.max_open_files.soft_limit {
         LimitValue::Value(limit) => limit,
         LimitValue::Unlimited => u64::MAX,
@@ -72,13 +74,29 @@ fn open_descriptors() -> f64 {
     sample(entries.map(|entries| entries.count() as u64)) - 1.0
 }
 
+fn constant(name: SysconfVar) -> f64 {
+    let value = sysconf(name)
+        .ok()
+        .flatten()
+        .and_then(|it| u32::try_from(it).ok());
+    value.map_or(f64::NAN, f64::from)
+}
+
+fn resident_bytes() -> f64 {
+    from_stat(|stat| stat.rss) * constant(SysconfVar::PAGE_SIZE)
+}
+
 fn cpu_seconds() -> f64 {
-    from_stat(|stat| stat.utime + stat.stime) / sample(Ok(ticks_per_second()))
+    from_stat(|stat| stat.utime + stat.stime) / constant(SysconfVar::CLK_TCK)
 }
 
 fn start_seconds() -> f64 {
-    let since_boot = from_stat(|stat| stat.starttime) / sample(Ok(ticks_per_second()));
-    sample(procfs::boot_time_secs()) + since_boot
+    let since_boot = from_stat(|stat| stat.starttime) / constant(SysconfVar::CLK_TCK);
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let boot = stat
+        .lines()
+        .find_map(|it| it.strip_prefix("btime ")?.parse().ok());
+    boot.unwrap_or(f64::NAN) + since_boot
 }
 
 #[cfg(test)]
@@ -97,7 +115,7 @@ mod tests {
         }
         // The families are the build information and seven process metrics.
         assert_eq!(metrics.families().len(), 8);
-        assert!(from_stat(|stat| stat.rss_bytes().get()) > 100_000.0);
+        assert!(resident_bytes() > 100_000.0);
         let now = herald_base::clock::since_epoch().as_secs_f64();
         let age = now - start_seconds();
         // The boot time is in whole seconds, so the computed age may be slightly negative.

@@ -84,6 +84,23 @@ impl Store {
         self.write(&self.ca_file(), &certificate.pem())
     }
 
+    /// Makes the CA in two PEM files that of a new cluster.
+    ///
+    /// # Errors
+    /// [`PkiError`]. If the files are not a CA with its key, nothing is written.
+    pub fn adopt_authority(
+        &self,
+        certificate_file: &Path,
+        key_file: &Path,
+    ) -> Result<(), PkiError> {
+        Authority::read(certificate_file, key_file)?;
+        self.save_authority(&read_text(key_file)?, 0)?;
+        self.write(
+            &self.ca_file(),
+            &certificate_pem(&read_pem("certificate", certificate_file)?),
+        )
+    }
+
     /// Saves the CA's key, and the generation without which the key would admit old secrets.
     pub(crate) fn save_authority(&self, key: &str, generation: u32) -> Result<(), PkiError> {
         self.write(&self.generation_file(), &format!("{generation}\n"))?;

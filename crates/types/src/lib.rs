@@ -33,6 +33,7 @@ mod passthrough;
 mod pattern;
 mod routing;
 mod service;
+pub mod source;
 mod timestamp;
 mod wan;
 

@@ -69,7 +69,10 @@ pub(in crate::agent) fn prepare(config: &mut Config) -> Result<bool, Credentials
             }
         }
     } else if is_new {
-        store.create_authority()?;
+        match (&config.security.ca_file, &config.security.ca_key_file) {
+            (Some(certificate), Some(key)) => store.adopt_authority(certificate, key)?,
+            _ => store.create_authority()?,
+        }
     }
     let mut key = store
         .saved_gossip_key()

@@ -97,6 +97,10 @@ flags! {
     "disable-keyring-file" Boolean => "disable_keyring_file",
     /// Port for DNS; -1 disables it, 0 lets the system choose. Default 8600.
     "dns-port" Number("port") => "ports.dns",
+    /// Register the containers of the local Docker or Podman engine that have the label `SERVICE_NAME`.
+    "docker" Boolean => "docker.enabled",
+    /// Register containers with their addresses in this network, instead of their published ports.
+    "docker-network" Text("name") => "docker.network",
     /// DNS domain to serve. Default `consul`.
     "domain" Text("domain") => "domain",
     /// Allow script checks defined in this agent's configuration files.

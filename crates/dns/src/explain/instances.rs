@@ -125,6 +125,13 @@ impl Candidate<'_> {
                 "unreachable: {UNREACHABLE_REASON}, but no other instance is available"
             ));
         }
+        parts.extend(
+            self.instance
+                .service
+                .meta
+                .get(herald_types::source::META_KEY)
+                .map(|it| format!("from {it}")),
+        );
         parts.join(", ")
     }
 

@@ -239,6 +239,10 @@ impl DnsSocket {
         Self::new(socket.into(), address, config)
     }
 
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(unused_variables, reason = "see the field")
+    )]
     fn new(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
         // The timeouts let a blocked worker notice the stop signal.
         socket.set_read_timeout(Some(POLL_TIMEOUT))?;

@@ -7,6 +7,8 @@ use std::process::Command;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 
 /// A process group, identified by the process ID of its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +39,8 @@ impl ProcessGroup {
     /// the parent of a process is notified of a stop, so this reads `/proc`. Returns `false` if
     /// `/proc` is unavailable.
     pub(super) fn waits_for_terminal(self) -> bool {
-        let processes = procfs::process::all_processes().into_iter().flatten();
-        let mut stats = processes.flat_map(|process| process?.stat());
+        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let mut stats = processes.flat_map(|it| Stat::from_file(it.path().join("stat")));
         // State `T` means stopped. For a stopped process, `exit_code` holds the signal that stopped
         // it, or 0 if the kernel does not report it. A stop by SIGSTOP was not caused by the
         // terminal.

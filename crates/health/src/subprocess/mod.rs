@@ -23,8 +23,8 @@ use std::io;
 use std::process::{ExitStatus, Stdio};
 
 use nix::sys::signal::Signal;
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
@@ -221,12 +221,11 @@ fn kill_if_stopped_by_terminal(child: &Child) -> bool {
         return false;
     };
     // Without `WEXITED` this reports only stops, and leaves reaping to tokio.
-    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG;
-    let status = waitid(Id::Pid(group.0), flags);
-    let is_stopped = matches!(
-        status,
-        Ok(WaitStatus::Stopped(_, Signal::SIGTTIN | Signal::SIGTTOU))
-    );
+    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
+    let status =
+        Pid::from_raw(group.0.as_raw()).and_then(|it| waitid(WaitId::Pid(it), options).ok()?);
+    let signal = status.and_then(|it| Signal::try_from(it.stopping_signal()?).ok());
+    let is_stopped = matches!(signal, Some(Signal::SIGTTIN | Signal::SIGTTOU));
     if is_stopped {
         group.signal(Signal::SIGKILL);
     }

@@ -7,7 +7,6 @@ use std::io;
 use std::process::{Child, Command};
 use std::task::Poll;
 
-use nix::sys::prctl::set_child_subreaper;
 use nix::sys::signal::Signal::{
     SIGBUS, SIGCHLD, SIGCONT, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGPIPE, SIGSEGV, SIGSTOP, SIGSYS,
     SIGTERM, SIGTRAP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH,
@@ -50,7 +49,8 @@ impl Signals {
         // A child's process group exists until its orphans are reaped, which a container's init
         // process may never do. So adopt the orphans, to reap them here. If this call fails, the
         // end of a group is merely noticed later.
-        let _ = set_child_subreaper(true);
+        #[cfg(target_os = "linux")]
+        let _ = nix::sys::prctl::set_child_subreaper(true);
         Ok(Self(listeners))
     }
 
@@ -113,6 +113,7 @@ pub(super) fn suspend() {
 /// Returns the ignored signals as a bit mask, with signal 1 in the lowest bit. Reads `/proc`,
 /// because `sigaction` would need unsafe code.
 fn ignored_mask() -> Option<u64> {
-    let process = procfs::process::Process::myself().ok()?;
-    Some(process.status().ok()?.sigign)
+    let status: procfs_core::process::Status =
+        procfs_core::FromRead::from_file("/proc/self/status").ok()?;
+    Some(status.sigign)
 }

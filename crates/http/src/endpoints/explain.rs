@@ -10,6 +10,7 @@ use herald_api::methods::health::ServiceNodes;
 use herald_api::wire::ServiceRequest;
 use herald_api::wire::json::time;
 use herald_dns::explain::{Explanation, Question};
+use herald_types::source::SKIPPED_SERVICE;
 use herald_types::{Consistency, RequestContext};
 
 use crate::App;
@@ -18,8 +19,9 @@ use crate::extract::Call;
 use crate::json::Json;
 use crate::routes::Routes;
 
-/// How long a client agent waits for a server to report when each failing check started to fail.
-const CHECK_TIMES_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_SKIPPED_NOTES: usize = 10;
+/// How long an agent waits for each optional read from a server.
+const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -61,14 +63,50 @@ async fn explain(call: Call) -> ApiResult<Response> {
         runtime.block_on(explainer.explain(&question))
     });
     let mut explanation = job.await?;
+    let skipped = add_skipped(&app, context.clone(), &mut explanation);
+    drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, skipped).await);
     // `known_servers` is `Some` only on a client agent. On a server, the explanation already has
     // the timestamps from the catalog.
     if app.api.known_servers().is_some() {
         // The timestamps are optional: explaining must also work while no server responds.
         let annotate = add_check_times(&app, context, &mut explanation);
-        drop(tokio::time::timeout(CHECK_TIMES_TIMEOUT, annotate).await);
+        drop(tokio::time::timeout(OPTIONAL_READ_TIMEOUT, annotate).await);
     }
     Ok(Json(explanation).into_response())
+}
+
+/// Adds a note for each container or Kubernetes Service that should have had a label of the name as its
+/// service, but was skipped.
+async fn add_skipped(
+    app: &App,
+    context: RequestContext,
+    explanation: &mut Explanation,
+) -> Option<()> {
+    let request = ServiceRequest {
+        service_name: SKIPPED_SERVICE.into(),
+        ..ServiceRequest::default()
+    };
+    let context = RequestContext {
+        consistency: Consistency::Stale,
+        index: None,
+        ..context
+    };
+    let name = explanation.name.clone();
+    let result = app.api.read::<ServiceNodes>(&context, &request).await;
+    let notes = result.ok()?.encode(&app.encode_limiter, move |rows| {
+        let is_label = |tag: &str| {
+            name.split('.')
+                .any(|it| it.trim_start_matches('_').eq_ignore_ascii_case(tag))
+        };
+        let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
+        let checks = checks.filter(|it| it.service_tags.iter().flatten().any(|it| is_label(it)));
+        checks
+            .take(MAX_SKIPPED_NOTES)
+            .map(|it| format!("skipped on {}: {}", it.node, it.output))
+            .collect::<Vec<_>>()
+    });
+    explanation.notes.extend(notes.await.ok()?);
+    Some(())
 }
 
 /// Adds to each failing check the time at which it started to fail. The times are fetched from a

@@ -11,7 +11,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::RwLock;
 use redb::{
     Builder, Database, ReadTransaction, ReadableDatabase, ReadableTable, Table, TableDefinition,
@@ -150,8 +149,14 @@ impl LogDatabase {
         let reopened = catch_panic(|| {
             drop(failed_database);
             // After a failed sync, the page cache may hold data that is not on the disk.
-            let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
-            posix_fadvise(File::open(&self.path)?, 0, 0, advice).map_err(io::Error::from)?;
+            #[cfg(target_os = "linux")]
+            nix::fcntl::posix_fadvise(
+                File::open(&self.path)?,
+                0,
+                0,
+                nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+            )
+            .map_err(io::Error::from)?;
             Ok(database_builder().open(&self.path))
         });
         match reopened? {

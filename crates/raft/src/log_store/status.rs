@@ -44,8 +44,9 @@ pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// `statvfs` failed.
+#[allow(clippy::useless_conversion, reason = "the count has 32 bits on macOS")]
 pub(crate) fn free_space(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
     // Count available blocks rather than free ones, which include those reserved for root.
-    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+    Ok(u64::from(disk.blocks_available()).saturating_mul(disk.fragment_size()))
 }

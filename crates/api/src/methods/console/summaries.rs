@@ -10,9 +10,6 @@ use herald_types::Status;
 
 use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
 
-/// The service metadata key that names the system which registered the service.
-const EXTERNAL_SOURCE: &str = "external-source";
-
 // In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
 // the JSON if it is zero or empty.
 record! {
@@ -66,7 +63,8 @@ impl<'a> ServiceSummary<'a> {
             accumulator.nodes.push(node.node);
             accumulator.tags.extend(service.tags.into_iter().flatten());
             let meta = service.meta.into_iter().flat_map(|meta| meta.0);
-            let sources = meta.filter(|(key, value)| key == EXTERNAL_SOURCE && !value.is_empty());
+            let sources = meta
+                .filter(|(key, value)| key == herald_types::source::META_KEY && !value.is_empty());
             accumulator.sources.extend(sources.map(|(_, value)| value));
             for check in row.checks.iter().flatten() {
                 accumulator.checks.add(check.status());

@@ -108,7 +108,7 @@ function oneService(visit) {
     return instanceRow(visit, agent.value, instance, { other: link("nodes", Node), report, time });
   };
   const dns = (value) => [
-    value.Notes.map((note) => /dns-(failover|ttl|locality|min-healthy)|^locality:/.test(note) && h("p", note)),
+    value.Notes.map((note) => /dns-(failover|ttl|locality|min-healthy)|^(locality:|skipped on)/.test(note) && h("p", note)),
     h("p", copyable(dig(agent.value, value.Name, type()))),
     answerRows(value),
     h(
@@ -362,6 +362,7 @@ function instanceRow(visit, agent, instance, { other, report = undefined, time }
   const details = () => [
     facts([
       ["Runs as", [Service.Service === other.children[0] ? "an instance of " : "an instance on ", other]],
+      ["Comes from", Service.Meta?.["external-source"]],
       ["Address", copyable(address)],
       ["DNS", report?.Reason],
       ["Tags", Service.Tags?.join(", ")],

@@ -1,0 +1,197 @@
+use super::*;
+
+/// Maps the container `c` of the image `docker.example/shop/api:2`, which publishes port 80 as 8080. `changes`
+/// replaces parts of it, by their JSON pointers.
+fn map_with(
+    config: &Config,
+    labels: &Value,
+    changes: &[(&str, Value)],
+) -> Result<Vec<ServiceDefinition>, Skip> {
+    let mut container = json!({
+        "Name": "/c",
+        "Config": {"Image": "docker.example/shop/api:2", "Labels": labels, "Env": null, "ExposedPorts": {"80/tcp": {}, "9/tcp": {}}},
+        "HostConfig": {"NetworkMode": "default"},
+        "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "", "HostPort": "8080"}], "9/tcp": null}, "Networks": {"back": {"IPAddress": "172.18.0.2"}}},
+    });
+    for (pointer, value) in changes {
+        *container.pointer_mut(pointer).unwrap() = value.clone();
+    }
+    instances(
+        &serde_json::from_value(container).unwrap(),
+        config,
+        &Host {
+            name: "n1".into(),
+            ip: [10, 0, 0, 1].into(),
+        },
+    )
+}
+
+fn map(labels: &Value, changes: &[(&str, Value)]) -> Result<Vec<ServiceDefinition>, Skip> {
+    map_with(&Config::default(), labels, changes)
+}
+
+fn describe(definitions: Result<Vec<ServiceDefinition>, Skip>) -> Vec<String> {
+    let services = definitions.unwrap().into_iter().map(|it| it.service);
+    services
+        .map(|it| {
+            format!(
+                "{} {} {}:{} {}",
+                it.name,
+                it.id,
+                it.address,
+                it.port,
+                it.tags.join("+")
+            )
+        })
+        .collect()
+}
+
+#[test]
+fn only_containers_that_ask_are_taken() {
+    let all = Config {
+        all: true,
+        ..Config::default()
+    };
+    assert_eq!(describe(map(&json!({}), &[])), [""; 0]);
+    assert_eq!(
+        describe(map_with(&all, &json!({}), &[])),
+        ["api n1:c:80 :8080 "]
+    );
+    for key in [
+        "SERVICE_IGNORE",
+        "SERVICE_80_IGNORE",
+        "com.docker.compose.oneoff",
+    ] {
+        assert_eq!(
+            describe(map(&json!({"SERVICE_NAME": "web", key: "True"}), &[])),
+            [""; 0],
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn each_port_is_an_instance() {
+    let ports = json!({"53/udp": [{"HostIp": "10.0.0.9", "HostPort": "5353"}], "80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}]});
+    let labels = json!({"SERVICE_NAME": "web", "SERVICE_TAGS": r"a,b\,c", "SERVICE_80_NAME": "ui", "SERVICE_80_ID": "ui-1", "SERVICE_80_TAGS": "d"});
+
+    let found = describe(map(&labels, &[("/NetworkSettings/Ports", ports)]));
+
+    assert_eq!(
+        found,
+        [
+            "web-53 n1:c:53:udp 10.0.0.9:5353 a+b,c+udp",
+            "ui ui-1 :8080 d"
+        ]
+    );
+}
+
+#[test]
+fn address_depends_on_the_network() {
+    let (labels, back) = (
+        json!({"SERVICE_80_NAME": "web"}),
+        Config {
+            network: Some("back".into()),
+            ..Config::default()
+        },
+    );
+    assert_eq!(
+        describe(map_with(&back, &labels, &[])),
+        ["web n1:c:80 172.18.0.2:80 "]
+    );
+    let host = [
+        ("/HostConfig/NetworkMode", json!("host")),
+        ("/NetworkSettings/Ports", json!({})),
+    ];
+    assert_eq!(describe(map(&labels, &host)), ["web n1:c:80 :80 "]);
+}
+
+#[test]
+fn labels_win_and_variables_never_become_metadata() {
+    let variables = json!([
+        "SERVICE_NAME=old",
+        "SERVICE_TAGS=v1",
+        "SERVICE_PASSWORD=secret"
+    ]);
+    let labels =
+        json!({"SERVICE_NAME": "web", "SERVICE_DNS-TTL": "5s", "SERVICE_EXTERNAL-SOURCE": "other"});
+
+    let found = map(&labels, &[("/Config/Env", variables)]);
+
+    let meta = found.clone().unwrap().remove(0).service.meta;
+    assert_eq!(
+        meta.iter().collect_vec(),
+        [("dns-ttl", "5s"), ("external-source", "docker")]
+    );
+    assert_eq!(describe(found), ["web n1:c:80 :8080 v1"]);
+}
+
+#[test]
+fn checks_go_to_the_address_that_clients_use() {
+    let labels = json!({"SERVICE_NAME": "web", "SERVICE_CHECK_HTTP": "/up", "SERVICE_CHECK_TCP": "true", "SERVICE_CHECK_TTL": "9s", "SERVICE_CHECK_GRPC": "false"});
+
+    let checks = map(&labels, &[]).unwrap().remove(0).checks;
+
+    let text = format!("{checks:?}");
+    assert!(
+        checks.len() == 3
+            && text.contains("\"http://10.0.0.1:8080/up\"")
+            && text.contains("\"10.0.0.1:8080\""),
+        "{text}"
+    );
+}
+
+#[test]
+fn bad_setting_skips_the_container_with_a_reason() {
+    for (key, value, reason) in [
+        (
+            "SERVICE_CHECK_SCRIPT",
+            "true",
+            "SERVICE_CHECK_SCRIPT is refused",
+        ),
+        (
+            "SERVICE_80_CHECK_CMD",
+            "true",
+            "SERVICE_CHECK_CMD is refused",
+        ),
+        ("SERVICE_CHECK_HTTP", "health", "must be a path"),
+        ("SERVICE_CHECK_HTPP", "/", "is not known"),
+        ("SERVICE_CHECK_TTL", "soon", "soon"),
+        ("SERVICE_8080_NAME", "web", "exposes no port 8080"),
+        ("SERVICE_9_NAME", "web", "9/tcp is not published"),
+    ] {
+        let skip = map(&json!({"SERVICE_NAME": "web", key: value}), &[]).unwrap_err();
+        assert!(
+            skip.service == "web" && skip.reason.contains(reason),
+            "{skip:?}"
+        );
+    }
+    let local = [(
+        "/NetworkSettings/Ports/80~1tcp/0/HostIp",
+        json!("127.0.0.1"),
+    )];
+    assert!(
+        map(&json!({"SERVICE_NAME": "web"}), &local)
+            .unwrap_err()
+            .reason
+            .contains("only on loopback")
+    );
+}
+
+#[test]
+fn stop_signal_is_a_name_or_a_number() {
+    for (own, stops) in [
+        (json!(null), "15"),
+        (json!("SIGQUIT"), "3"),
+        (json!("winch"), "28"),
+        (json!(10), "10"),
+        (json!("SIGRTMIN+3"), "37"),
+    ] {
+        let container: Container =
+            serde_json::from_value(json!({"Config": {"StopSignal": own}})).unwrap();
+        assert!(
+            container.stops_on(stops) && container.stops_on("9") && !container.stops_on("1"),
+            "{own}"
+        );
+    }
+}

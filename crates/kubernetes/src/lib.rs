@@ -1,0 +1,230 @@
+//! Syncs the Services of a Kubernetes cluster into the catalog, for `herald sync kubernetes`.
+//!
+//! Replicas compete for a lock. Its holder keeps a copy of the `cluster`, turns each Service into instances
+//! (`mapping`), and has the `writer` send the difference to the `catalog`.
+//!
+//! # Invariants
+//!
+//! - The sync owns one node, which is named after its cluster, and touches no other.
+//! - Each write checks the lock, so a replica that has lost it changes nothing.
+//! - While Kubernetes or herald is away, nothing is removed.
+
+mod catalog;
+mod cluster;
+mod mapping;
+mod objects;
+mod writer;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_client::http::{HttpClient, RequestError};
+use herald_client::kv::{BlockingQuery, Condition, KvClient};
+use herald_client::session::SessionClient;
+use herald_types::{NameError, NodeName};
+
+use self::catalog::{Catalog, WriteError};
+pub use self::cluster::ApiServer;
+use self::cluster::Cluster;
+use self::writer::Writer;
+
+/// The TTL of the lock's session. Another replica takes over from a killed one after at most twice this.
+const TTL: Duration = Duration::from_secs(10);
+/// How long a replica that cannot read Kubernetes keeps the lock.
+const MAX_BLIND_TIME: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// One replica of the sync of one cluster.
+#[derive(Debug)]
+pub struct Replica {
+    herald: HttpClient,
+    node: NodeName,
+    lock: String,
+    cluster: Arc<Cluster>,
+    is_active: Arc<AtomicBool>,
+    session: Mutex<Option<String>>,
+}
+
+impl Replica {
+    /// Creates a replica for the cluster `name`.
+    ///
+    /// # Errors
+    /// `name` cannot be part of a node's name.
+    pub fn new(herald: HttpClient, name: &str) -> Result<Self, NameError> {
+        let node: NodeName = format!("k8s-sync-{name}").parse()?;
+        // Node names ignore case, so their locks must too.
+        let lock = format!("herald/sync/{}", node.as_str().to_ascii_lowercase());
+        Ok(Self {
+            herald,
+            node,
+            lock,
+            cluster: Arc::default(),
+            is_active: Arc::default(),
+            session: Mutex::default(),
+        })
+    }
+
+    /// Syncs whenever this replica has the lock. With `takes_all`, Services need no annotation. Errors are logged
+    /// and retried.
+    pub async fn run(&self, api: &ApiServer, takes_all: bool) -> Infallible {
+        // A standby follows the cluster too, so that it is ready and its metrics tell of trouble.
+        let lead = async {
+            let mut logged = String::new();
+            loop {
+                let Err(error) = Box::pin(self.lead(takes_all)).await;
+                if self.is_active.swap(false, Ordering::Relaxed) || logged != error {
+                    tracing::warn!("not syncing, will retry: {error}");
+                }
+                logged = error;
+                self.release().await;
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        tokio::select! {
+            never = self.cluster.follow(api) => never,
+            never = lead => never,
+        }
+    }
+
+    /// Gives up the lock, so that another replica takes over at once.
+    pub async fn release(&self) {
+        let session = self.session.lock().clone();
+        if let Some(session) = session {
+            // If this fails, the session expires.
+            drop(timeout(TTL / 2, self.sessions().destroy(&session)).await);
+        }
+        *self.session.lock() = None;
+    }
+
+    /// Removes the cluster's node with all its instances.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn purge(&self) -> Result<(), RequestError> {
+        self.herald
+            .put(
+                "/v1/catalog/deregister",
+                &json!({"Node": self.node.as_str()}),
+            )
+            .await
+            .map(drop)
+    }
+
+    /// Serves the metrics in Prometheus's format, at any path.
+    pub async fn serve_metrics(&self, listener: TcpListener) -> Infallible {
+        let (metrics, started) = (Metrics::new(), clock::now());
+        let (cluster, is_active) = (Arc::clone(&self.cluster), Arc::clone(&self.is_active));
+        let help = "Time since the oldest of the lists of Services, slices and nodes, which are repeated every five minutes";
+        metrics.register_gauge_fn("sync_list_age_seconds", help, move || {
+            let objects = cluster.objects.lock();
+            objects
+                .listed
+                .values()
+                .min()
+                .filter(|_| objects.listed.len() == cluster::KINDS.len())
+                .unwrap_or(&started)
+                .elapsed()
+                .as_secs_f64()
+        });
+        metrics.register_gauge_fn("sync_active", "1 if this replica has the lock", move || {
+            is_active.load(Ordering::Relaxed).into()
+        });
+        let respond = |_| std::future::ready(Ok::<_, Infallible>(metrics_response(&metrics)));
+        loop {
+            // Scrapes are rare, so they take turns, and a failed one is the client's to repeat.
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let connection = hyper::server::conn::http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(stream), service_fn(respond));
+            drop(timeout(RETRY_DELAY, connection).await);
+        }
+    }
+
+    fn sessions(&self) -> SessionClient {
+        SessionClient::new(self.herald.clone(), Vec::new())
+    }
+
+    /// Waits for the lock, and syncs until it is lost.
+    async fn lead(&self, takes_all: bool) -> Result<Infallible, String> {
+        // A replica that cannot read Kubernetes must leave the lock to one that can.
+        self.cluster
+            .wait_until_complete_is(true, Duration::ZERO)
+            .await;
+        // Writes check the lock, so no lock-delay is needed, and the health of an agent does not matter.
+        let body = json!({"Name": self.node.as_str(), "TTL": format!("{}s", TTL.as_secs()), "LockDelay": "1ms", "NodeChecks": []});
+        let (sessions, text) = (self.sessions(), |it: RequestError| it.to_string());
+        let session = sessions.create_from(&body, TTL).await.map_err(text)?;
+        *self.session.lock() = Some(session.id.clone());
+        let catalog = Catalog {
+            client: self.herald.clone(),
+            node: self.node.to_string(),
+            lock: self.lock.clone(),
+            session: session.id.clone(),
+        };
+        let sync = async {
+            self.acquire(&session.id).await.map_err(text)?;
+            self.cluster.refresh();
+            self.is_active.store(true, Ordering::Relaxed);
+            tracing::info!("syncing to the node {}", self.node);
+            loop {
+                // A new writer reads the catalog, which settles an unknown outcome.
+                match Writer::new(&catalog, &self.cluster, takes_all).run().await {
+                    error @ WriteError::LockLost(_) => return Err(error.to_string()),
+                    error => tracing::warn!("cannot write to the catalog, will retry: {error}"),
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        tokio::select! {
+            ended = sync => ended,
+            () = self.cluster.wait_until_complete_is(false, MAX_BLIND_TIME) => Err("Kubernetes cannot be read".to_owned()),
+            lost = sessions.keep_alive(&session) => lost.map_err(|it| it.to_string()),
+        }
+    }
+
+    async fn acquire(&self, session: &str) -> Result<(), RequestError> {
+        let (kv, mut blocking) = (KvClient::new(self.herald.clone(), Vec::new()), None);
+        loop {
+            let read = kv.get(&self.lock, blocking).await?;
+            let is_free = read.content.is_none_or(|it| it.session.is_none());
+            if is_free
+                && kv
+                    .put(&self.lock, b"", 0, Condition::Acquire(session))
+                    .await?
+            {
+                return Ok(());
+            } else if blocking.is_none() {
+                tracing::info!("another replica is syncing, so this one stands by");
+            }
+            blocking = Some(BlockingQuery {
+                index: read.index,
+                wait: RETRY_DELAY,
+            });
+        }
+    }
+}
+
+fn metrics_response(metrics: &Metrics) -> hyper::Response<Full<Bytes>> {
+    let mut response = hyper::Response::new(metrics.to_prometheus().into());
+    response.headers_mut().insert(
+        hyper::header::CONTENT_TYPE,
+        hyper::header::HeaderValue::from_static("text/plain; version=0.0.4"),
+    );
+    response
+}

@@ -1,0 +1,77 @@
+//! The parts of Kubernetes objects that the sync reads. Every field may be missing or `null`.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use herald_client::responses;
+
+/// The prefix of the annotations, which are those of consul-k8s.
+pub(crate) const PREFIX: &str = "consul.hashicorp.com/service-";
+
+responses! {
+    Metadata {
+        "namespace" namespace: String,
+        "name" name: String,
+        "labels" labels: Labels,
+        "annotations" annotations: Annotations,
+    }
+    Labels { "kubernetes.io/service-name" service: String, "endpointslice.kubernetes.io/managed-by" manager: String, }
+
+    Service { "metadata" metadata: Metadata, "spec" spec: ServiceSpec, "status" status: ServiceStatus, }
+    ServiceSpec {
+        "type" kind: String,
+        "ports" ports: Vec<Port>,
+        "selector" selector: BTreeMap<String, String>,
+        "externalName" external_name: String,
+    }
+    /// A port of a Service or of a slice.
+    Port { "name" name: String, "port" number: PortNumber, "nodePort" on_nodes: PortNumber, }
+    ServiceStatus { "loadBalancer" balancer: Balancer, }
+    Balancer { "ingress" ingress: Vec<Ingress>, }
+    Ingress { "ip" ip: String, "hostname" hostname: String, }
+
+    /// An `EndpointSlice`.
+    Slice { "metadata" metadata: Metadata, "endpoints" endpoints: Vec<Endpoint>, "ports" ports: Vec<Port>, }
+    Endpoint { "addresses" addresses: Vec<String>, "conditions" conditions: Conditions, "nodeName" node: String, }
+    Conditions { "ready" ready: Option<bool>, "serving" serving: Option<bool>, "terminating" terminating: bool, }
+
+    Node { "metadata" metadata: Metadata, "status" status: NodeStatus, }
+    NodeStatus { "addresses" addresses: Vec<NodeAddress>, }
+    NodeAddress { "type" kind: String, "address" address: String, }
+}
+
+/// The annotations with [`PREFIX`], without it. The others can be large.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "BTreeMap<String, String>")]
+pub(crate) struct Annotations(pub(crate) BTreeMap<String, String>);
+
+impl From<BTreeMap<String, String>> for Annotations {
+    fn from(all: BTreeMap<String, String>) -> Self {
+        Self(
+            all.into_iter()
+                .filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_owned(), value)))
+                .collect(),
+        )
+    }
+}
+
+/// A port's number, or 0 if it has none in range. One odd object must not make a whole list unreadable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "i64")]
+pub(crate) struct PortNumber(pub(crate) u16);
+
+impl From<i64> for PortNumber {
+    fn from(number: i64) -> Self {
+        Self(number.try_into().unwrap_or(0))
+    }
+}
+
+/// The namespace and the name of an object.
+pub(crate) type Key = (String, String);
+
+impl Metadata {
+    pub(crate) fn key(&self) -> Key {
+        (self.namespace.clone(), self.name.clone())
+    }
+}

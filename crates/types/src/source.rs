@@ -1,0 +1,32 @@
+//! Conventions of the components that register instances on behalf of another system, such as a container
+//! engine.
+
+/// The key of a service's metadata that names the system from which it came.
+pub const META_KEY: &str = "external-source";
+
+/// The service with an instance for each container or Kubernetes Service that could not be registered. The
+/// instance has the intended service as its tag, and a check with a warning whose output is the reason.
+pub const SKIPPED_SERVICE: &str = "herald-skipped";
+
+/// Splits a list of tags at commas. `\,` stands for a comma in a tag.
+pub fn split_tags(list: &str) -> Vec<String> {
+    let mut tags: Vec<String> = Vec::new();
+    for part in list.split(',') {
+        match tags.last_mut().filter(|it| it.ends_with('\\')) {
+            Some(tag) => tag.replace_range(tag.len() - 1.., &format!(",{part}")),
+            None => tags.push(part.to_owned()),
+        }
+    }
+    tags.iter()
+        .map(|it| it.trim().to_owned())
+        .filter(|it| !it.is_empty())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn escaped_comma_stays_in_its_tag() {
+        assert_eq!(super::split_tags(r"a, b\,c\,,,d"), ["a", "b,c,", "d"]);
+    }
+}
