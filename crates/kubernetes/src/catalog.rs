@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use herald_client::http::{HttpClient, Method, RequestError, encode};
+use herald_client::response::or_default;
 use herald_client::responses;
 use herald_types::{Status, source};
 
@@ -21,7 +23,6 @@ const WAIT: Duration = Duration::from_secs(60);
 pub(crate) type Change = (String, Option<Instance>);
 
 responses! {
-    NodeServices { "Services" services: BTreeMap<String, ServiceRow>, }
     ServiceRow {
         "Service" name: String,
         "Tags" tags: Vec<String>,
@@ -34,6 +35,13 @@ responses! {
     CheckRow { "CheckID" id: String, "Status" status: String, "Output" output: String, }
     Failure { "Errors" errors: Vec<FailedOperation>, }
     FailedOperation { "OpIndex" index: usize, "What" what: String, }
+}
+
+/// The rows are parsed one at a time, since all their maps together would double the memory of the sync.
+#[derive(serde::Deserialize)]
+struct NodeServices {
+    #[serde(rename = "Services", default, deserialize_with = "or_default")]
+    services: BTreeMap<String, Box<RawValue>>,
 }
 
 /// Why a transaction has failed.
@@ -77,18 +85,16 @@ impl Catalog {
             BTreeMap::<Key, Instances>::new(),
             Arc::<Template>::default(),
         );
-        for (
-            id,
-            ServiceRow {
+        for (id, row) in services {
+            // A row that cannot be read differs from every wanted one, so it is replaced.
+            let ServiceRow {
                 name,
                 tags,
                 meta,
                 weights,
                 address,
                 port,
-            },
-        ) in services
-        {
+            } = serde_json::from_str(row.get()).unwrap_or_default();
             // Instances of one Service are adjacent, and share their template.
             let template = Template {
                 name,
