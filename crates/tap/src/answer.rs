@@ -31,11 +31,13 @@ pub(crate) struct Answer<'a> {
 }
 
 /// Returns the RCODE in the header of `message`.
+#[inline]
 pub(crate) fn rcode(message: &[u8]) -> u8 {
     message.get(3).map_or(0, |it| it & 0x0f)
 }
 
 /// Returns whether `message` has the flag AA, as the answers from herald's own zones do.
+#[inline]
 pub(crate) fn is_authoritative(message: &[u8]) -> bool {
     message.get(2).is_some_and(|it| it & 0x04 != 0)
 }

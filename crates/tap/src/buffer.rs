@@ -24,6 +24,7 @@ const MAX_BYTES: usize = 2 << 20;
 const MAX_ANSWERS: usize = 16_384;
 const MAX_COUNTS: usize = 7_168;
 
+const RECENT: usize = 256;
 /// The RCODE of a name that does not exist.
 const NXDOMAIN: u8 = 3;
 
@@ -38,13 +39,17 @@ impl Default for Seed {
 }
 
 /// What has been recorded since the last swap.
-#[derive(Debug, Default)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct Buffer {
     /// The messages of `answers`, and the names of `counts`.
     bytes: Vec<u8>,
     answers: Vec<(Range<usize>, Answer<'static>)>,
     /// By the hash of the client, the name, and whether that exists.
     counts: HashMap<u64, Count, BuildHasherDefault<Identity>>,
+    /// Recent keys of `counts`, at the position of their top bits, each with the queries that are yet to be
+    /// added there. A lookup here costs a quarter of one in the map.
+    #[default([(0, 0); RECENT])]
+    recent: [(u64, u64); RECENT],
     /// Answers that did not fit.
     pub(crate) lost: u64,
     /// Queries for existing names whose count did not fit.
@@ -105,8 +110,10 @@ impl Buffer {
     fn copy(
         &mut self,
         tap: &Shared,
-        (message, client, arrived): Sent<'_>,
+        message: &[u8],
+        client: &SocketAddr,
         transport: Transport,
+        arrived: Duration,
         time: Duration,
     ) {
         if !tap
@@ -143,14 +150,29 @@ impl Buffer {
         self.wake_if_filling(tap);
     }
 
+    /// Counts a query whose key is not among the recent ones, and makes it one of them.
+    #[inline(never)]
+    fn count_other(&mut self, tap: &Shared, key: u64, message: &[u8], client: &SocketAddr) {
+        match self.counts.get_mut(&key) {
+            Some(count) => count.queries += 1,
+            None => self.add_count(tap, key, message, client),
+        }
+        if self.counts.contains_key(&key) {
+            self.settle(position(key), key);
+        }
+    }
+
+    /// Moves the queries at a position of `recent` to their count, and gives the position to `key`.
+    fn settle(&mut self, position: usize, key: u64) {
+        let (old, queries) = std::mem::replace(&mut self.recent[position], (key, 0));
+        if let Some(count) = self.counts.get_mut(&old) {
+            count.queries += queries;
+        }
+    }
+
     #[cold]
-    fn add_count(
-        &mut self,
-        tap: &Shared,
-        key: u64,
-        (message, is_missing): (&[u8], bool),
-        client: &SocketAddr,
-    ) {
+    fn add_count(&mut self, tap: &Shared, key: u64, message: &[u8], client: &SocketAddr) {
+        let is_missing = rcode(message) == NXDOMAIN;
         let (name, client) = (question_name(message), client.ip().to_canonical());
         // A flood of missing names must leave space for the callers of services.
         let limit = if is_missing {
@@ -192,17 +214,23 @@ impl Buffer {
         transport: Transport,
         time: Duration,
     ) {
-        let (message, client, _) = sent;
-        if tap.is_counting.load(Ordering::Relaxed) && is_authoritative(message) {
-            let is_missing = rcode(message) == NXDOMAIN;
-            let key = hash(tap.seed.0 ^ u64::from(is_missing), client, message);
-            match self.counts.get_mut(&key) {
-                Some(count) => count.queries += 1,
-                None => self.add_count(tap, key, (message, is_missing), client),
+        let (message, client, arrived) = sent;
+        if tap.is_counting.load(Ordering::Relaxed)
+            && let Some((header, question)) = message.split_first_chunk::<HEADER_BYTES>()
+            && is_authoritative(header)
+        {
+            let key = hash(
+                tap.seed.0 ^ u64::from(rcode(header) == NXDOMAIN),
+                client,
+                question,
+            );
+            match &mut self.recent[position(key)] {
+                (recent, queries) if *recent == key => *queries += 1,
+                _ => self.count_other(tap, key, message, client),
             }
         }
         if tap.has_outlets.load(Ordering::Relaxed) {
-            self.copy(tap, sent, transport, time);
+            self.copy(tap, message, client, transport, arrived, time);
         }
     }
 
@@ -231,6 +259,7 @@ impl Shard {
             if !buffer.bytes.is_empty() {
                 std::mem::swap(&mut *buffer, spare);
                 drop(buffer);
+                (0..RECENT).for_each(|it| spare.settle(it, 0));
                 read(spare);
                 spare.bytes.clear();
                 spare.answers.clear();
@@ -293,11 +322,17 @@ impl Batch<'_> {
 /// An answer, its client, and when its query arrived.
 pub type Sent<'a> = (&'a [u8], &'a SocketAddr, Duration);
 
+/// Returns the position of a key among the recent ones.
+#[inline]
+fn position(key: u64) -> usize {
+    usize::from(key.to_be_bytes()[0])
+}
+
 /// Hashes a client's address and the name in a question. Names that differ only in case hash alike, since some resolvers
 /// randomize it.
 #[inline]
 #[expect(clippy::cast_possible_truncation, reason = "both halves are used")]
-fn hash(seed: u64, client: &SocketAddr, message: &[u8]) -> u64 {
+fn hash(seed: u64, client: &SocketAddr, question: &[u8]) -> u64 {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     const LOWER_CASE: u64 = 0x20 * ONES;
     let mix = |state: u64, word: u64| {
@@ -313,10 +348,7 @@ fn hash(seed: u64, client: &SocketAddr, message: &[u8]) -> u64 {
         ),
     };
     // The name ends at the first zero byte. One with such a byte in a label does not exist anyway.
-    let (mut state, (words, _)) = (
-        state,
-        message.get(HEADER_BYTES..).unwrap_or_default().as_chunks(),
-    );
+    let (mut state, (words, _)) = (state, question.as_chunks());
     for word in words.iter().map(|it| u64::from_le_bytes(*it)) {
         // The lowest set bit of this is the top bit of the word's first zero byte.
         let zeros = word.wrapping_sub(ONES) & !word & (ONES << 7);
@@ -326,4 +358,34 @@ fn hash(seed: u64, client: &SocketAddr, message: &[u8]) -> u64 {
         state = mix(state, word | LOWER_CASE);
     }
     state
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_are_exact_with_more_clients_than_recent_keys() {
+        let (tap, answer) = (
+            Tap::default(),
+            *b"\0\0\x84\0\0\x01\0\0\0\0\0\0\x03web\x06consul\0\0\x01\0\x01",
+        );
+        tap.count_callers();
+        let producer = tap.producer();
+        for _ in 0..2 {
+            for client in (0..1_000).cycle().take(3_000).flat_map(|it| [it; 2]) {
+                let client = (std::net::Ipv4Addr::from_bits(client), 53).into();
+                producer
+                    .batch()
+                    .unwrap()
+                    .record((&answer, &client, Duration::ZERO), Duration::ZERO);
+            }
+
+            let counts = Mutex::new(Vec::new());
+            producer.shard.drain(&mut Buffer::default(), |it| {
+                counts.lock().extend(it.counts().map(|(_, it)| it.queries));
+            });
+            assert_eq!(counts.into_inner(), [6; 1_000]);
+        }
+    }
 }
