@@ -130,7 +130,12 @@ async fn each_tail_has_its_own_filter_and_names_are_escaped() {
     for (tail, label) in &mut tails {
         assert_eq!(tail.next().await["Name"], format!("{label}.service.consul"));
     }
-    for filter in ["status=bad", "client=10.0.0.0/33"] {
+    for filter in [
+        "status=bad",
+        "client=10.0.0.0/33",
+        "status=a%0d%0aX-Injected:%201",
+        &format!("name={}", "a".repeat(256)),
+    ] {
         assert_eq!(
             get(
                 agent.http_address(),

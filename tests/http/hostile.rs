@@ -20,7 +20,12 @@ const ODD_VALUES: [&str; 9] = [
     "a%0d%0aX-Injected:%201%0d%0a%0d%0a%3Cb%3E",
 ];
 /// Endpoints that stop the agent, connect to other machines or never finish their response.
-const SKIPPED: [&str; 3] = ["/v1/agent/leave", "/v1/agent/join/", "/v1/agent/monitor"];
+const SKIPPED: [&str; 4] = [
+    "/v1/agent/leave",
+    "/v1/agent/join/",
+    "/v1/agent/monitor",
+    "/v1/agent/dns/queries",
+];
 
 /// Returns the targets that put `value` into the path of an operation, and into each of its query
 /// parameters in turn.

@@ -144,7 +144,8 @@ fn invalid_gossip_keys_and_join_addresses_are_rejected_with_location() {
             r#""retry_join": ["a", "provider=aws tag_key=x"]"#,
             "retry_join.item 2: cloud auto-join (provider=…) is not built in: list host names or \
              addresses, or write \"exec=PROGRAM ARGUMENT…\" for a program that prints them, such as \
-             go-discover or your cloud's CLI",
+             go-discover or your cloud's CLI; in Kubernetes, write the name of the servers' \
+             headless Service",
         ),
         (
             r#""retry_join": ["a b"]"#,
@@ -225,7 +226,8 @@ fn repeated_flags_extend_a_list_from_a_file() {
         error.to_string(),
         "flag -retry-join: retry_join.item 3: cloud auto-join (provider=…) is not built in: list host names or \
              addresses, or write \"exec=PROGRAM ARGUMENT…\" for a program that prints them, such as \
-             go-discover or your cloud's CLI"
+             go-discover or your cloud's CLI; in Kubernetes, write the name of the servers' \
+             headless Service"
     );
 }
 
