@@ -14,6 +14,7 @@ use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
 
+use herald::agent::GREETING;
 use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::{HttpClient, RequestError};
 use herald_client::{Transport, dig};
@@ -231,9 +232,21 @@ impl Server {
     }
 
     /// Returns the server's output, across all restarts.
+    ///
+    /// An agent holds back its log until its banner is printed, and may answer requests before that.
+    /// So if the agent is starting, this waits for the banner, for at most 5 s.
     pub(crate) fn log(&self) -> String {
-        let bytes = std::fs::read(self.log_path()).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
+        let deadline = herald_base::clock::monotonic() + Duration::from_secs(5);
+        loop {
+            let bytes = std::fs::read(self.log_path()).unwrap_or_default();
+            let log = String::from_utf8_lossy(&bytes).into_owned();
+            let is_starting = log.rfind(GREETING) > log.rfind("==> herald agent running!")
+                && self.process.as_ref().is_some_and(Process::is_running);
+            if !is_starting || herald_base::clock::monotonic() >= deadline {
+                return log;
+            }
+            std::thread::yield_now();
+        }
     }
 
     fn log_path(&self) -> PathBuf {
