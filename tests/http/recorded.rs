@@ -37,7 +37,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r#"(?i)(index"?[:= ])[1-9]\d*"#, "${1}N"),
         (r"127\.\d+\.\d+\.", "127.x.x."),
         (
-            r#""(ContentHash|build|herald[^"]*)":"[^"]*""#,
+            r#""(ContentHash|build|impl|herald[^"]*)":"[^"]*""#,
             r#""$1":"…""#,
         ),
         // Remove the coordinates of the two agents, which each agent reports at a random time.
