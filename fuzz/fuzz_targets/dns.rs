@@ -34,6 +34,7 @@ static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
             datacenters,
             settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
             freshness: Arc::new(Freshness::fresh()),
+            tap: Default::default(),
             unencodable: Default::default(),
             partial_answer_log: None,
         }
