@@ -3,7 +3,7 @@ services:
   herald:
     image: herald
     command: agent -dev -client 0.0.0.0 -docker -docker-network shop
-    user: root # for the engine's socket
+    user: "0" # root, for the engine's socket
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
   web:
     image: busybox:1.36
