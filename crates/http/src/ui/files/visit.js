@@ -104,6 +104,11 @@ export class Visit {
     );
   }
 
+  /** Navigates after a write, unless the user has left this page while the write was in flight. */
+  go(hash) {
+    if (!this.ended.aborted) location.hash = hash;
+  }
+
   /** Reads a path that seldom changes. */
   once(path) {
     return this.every(3600, path);

@@ -233,7 +233,7 @@ function oneObject(visit, page, kind) {
   const read = visit.follow(() => !isNew && identity.hasAcls !== false && path);
   const choices = new Map(fields.map((it) => [it, it.page && visit.once(() => base && `acl/${it.page}`)]));
   const editable = fields.filter((it) => it.input && (isNew || !it.isFixed));
-  const leave = () => (location.hash = href(page));
+  const leave = () => visit.go(href(page));
   const edit = (object) => {
     base = object;
     visit.redraw();

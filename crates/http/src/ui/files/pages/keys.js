@@ -200,7 +200,7 @@ function editor(visit, path, entry = undefined) {
     close();
     if (draft.text !== typed)
       drafts.set(href("kv", key), { base: { ...saved, Value: valueOf(text) }, text: draft.text, isChanged: true });
-    if (isNew && !visit.ended.aborted) location.hash = href("kv", key);
+    if (isNew) visit.go(href("kv", key));
     done(`Saved ${key}.`, () => transact(visit, [base ? write(key, base, saved.ModifyIndex) : erase(saved)]));
   };
   const oninput = ({ target }) => Object.assign(draft, { text: target.value, isChanged: true });
@@ -325,7 +325,7 @@ function folderButtons(visit, folder) {
       write(nameOf(entry), entry, 0),
       ...(verb === "Move" ? [erase(entry)] : []),
     ]);
-    location.hash = href("kv", target);
+    visit.go(href("kv", target));
     done(`${target || "The root"} has the ${several(entries.length, "key")} now.`);
   };
   const remove = async () => {

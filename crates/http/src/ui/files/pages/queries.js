@@ -63,7 +63,7 @@ function oneQuery(visit) {
     const { ID, CreateIndex, ModifyIndex, ...definition } = query();
     if ((await ask("Delete query", `Lookups of ${titleOf(query())} fail from then on.`)) === null) return;
     await send(visit.here(path), { method: "DELETE" });
-    location.hash = href("queries");
+    visit.go(href("queries"));
     // A hidden token could not be put back.
     const undo = () => send(visit.here("query"), { method: "POST", body: JSON.stringify(definition) });
     done("The query is deleted.", definition.Token !== "<hidden>" && undo);
