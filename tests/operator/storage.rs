@@ -27,7 +27,16 @@ async fn large_log_shrinks_once_the_server_is_idle() {
             .unwrap();
     }
     assert!(size() > 16_000_000, "{}", size());
-    wait_until(async || size() < 3_000_000).await;
+    // No real cluster is completely idle: agents report their coordinates and the output of checks.
+    let mut polls = 0;
+    wait_until(async || {
+        polls += 1;
+        if polls % 10 == 0 {
+            server.put("/v1/kv/b", &json!(polls)).await.unwrap();
+        }
+        size() < 3_000_000
+    })
+    .await;
     succeeds(server, "kv put a b").await;
 }
 

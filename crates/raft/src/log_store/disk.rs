@@ -12,6 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -41,6 +42,8 @@ pub(super) struct Disk {
     /// A separate file that holds the commit index until the log records it. A power failure may
     /// lose its content.
     pub(super) commit_file: CommitFile,
+    /// Whether the next write should start a new segment, if the last one is large.
+    pub(super) wants_segment: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -106,6 +109,7 @@ impl Disk {
                 directory,
                 open,
                 commit_file,
+                wants_segment: AtomicBool::new(false),
             },
             window,
         ))
@@ -125,7 +129,12 @@ impl Disk {
     ) -> io::Result<bool> {
         match &*self.files()? {
             Files::Database(database) => database.write(changes, keep_from, max_removals),
-            Files::Segments(segments) => segments.write(changes).map(|()| false),
+            Files::Segments(segments) => {
+                if self.wants_segment.swap(false, Ordering::Relaxed) {
+                    segments.rotate_if_large();
+                }
+                segments.write(changes).map(|()| false)
+            }
         }
     }
 

@@ -143,6 +143,13 @@ impl LogStore {
         self.shared().request_conversion();
     }
 
+    /// Returns a function that separates the entries so far from later ones, so that purging them
+    /// frees their space. Unlike a clone, it does not keep the log open.
+    pub(super) fn end_segment_fn(&self) -> impl Fn() + Send + use<> {
+        let shared = Arc::clone(&self.handle.0);
+        move || shared.request_segment()
+    }
+
     /// Returns the leader's lease, which ends whenever this log stores a vote.
     pub(super) fn lease(&self) -> Arc<Lease> {
         Arc::clone(&self.lease)

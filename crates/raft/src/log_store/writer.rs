@@ -18,6 +18,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
@@ -274,6 +275,13 @@ impl Shared {
     pub(super) fn request_conversion(&self) {
         self.state.lock().convert_at = Some(clock::monotonic());
         self.work_available.notify_one();
+    }
+
+    /// Has the next write start a new segment, if the last one is large.
+    pub(super) fn request_segment(&self) {
+        if let Some(disk) = &self.disk {
+            disk.wants_segment.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Closes the log: queued changes are written, then the file is closed.

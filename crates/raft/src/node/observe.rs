@@ -68,6 +68,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
     let (mut format, log) = (progress.format.subscribe(), log.clone());
+    let end_segment = log.end_segment_fn();
     drop(handle.spawn(async move {
         // Until then, this server may go back to a release that cannot read segments.
         if format
@@ -78,7 +79,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
             log.convert_to_segments();
         }
     }));
-    drop(handle.spawn(compact_by_size(core.clone(), progress)));
+    drop(handle.spawn(compact_by_size(core.clone(), progress, end_segment)));
     drop(handle.spawn(step_down_while_disk_full(core.clone())));
 }
 
@@ -101,7 +102,7 @@ async fn step_down_while_disk_full(core: Core) {
 
 /// Triggers snapshots and log purges based on the number of bytes applied. openraft itself triggers
 /// them only based on the number of entries. Also empties a large log once it is idle.
-async fn compact_by_size(core: Core, progress: ApplyProgress) {
+async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl Fn()) {
     let raft = &core.openraft;
     loop {
         let (total, checked) = (
@@ -114,6 +115,8 @@ async fn compact_by_size(core: Core, progress: ApplyProgress) {
                 .then(|| progress.applied_bytes().take_idle_index(total))
                 .flatten();
             if let Some(index) = idle_index {
+                // Otherwise one small write after the snapshot would keep the whole last segment.
+                end_segment();
                 purge_all(&core, index).await;
             }
         } else {
@@ -133,22 +136,19 @@ async fn compact_by_size(core: Core, progress: ApplyProgress) {
     }
 }
 
-/// Takes a snapshot, and then purges the log up to `index`. Otherwise the entries that the log retains
-/// would occupy the disk for as long as the cluster is quiet.
+/// Takes a snapshot, and then purges the log up to it, which is at least up to `index`. Otherwise the
+/// entries that the log retains would occupy the disk for as long as the cluster is quiet.
 async fn purge_all(core: &Core, index: Index) {
     let raft = &core.openraft;
     // After any failure, the usual compaction purges these entries later.
     drop(raft.trigger().snapshot().await);
     let wait = raft.wait(Some(SNAPSHOT_WAIT));
-    if wait
-        .metrics(
-            |it| it.snapshot.as_ref().is_some_and(|it| it.index() >= index.0),
-            "snapshot",
-        )
-        .await
-        .is_ok()
-    {
-        drop(raft.trigger().purge_log(index.0).await);
+    let metrics = wait.metrics(
+        |it| it.snapshot.as_ref().is_some_and(|it| it.index() >= index.0),
+        "snapshot",
+    );
+    if let Some(snapshot) = metrics.await.ok().and_then(|it| it.snapshot) {
+        drop(raft.trigger().purge_log(snapshot.index()).await);
     }
 }
 

@@ -194,12 +194,19 @@ impl Segments {
         Ok(())
     }
 
+    /// Starts a new segment if the last one is large, so that later entries do not keep it on the disk.
+    pub(super) fn rotate_if_large(&self) {
+        let tail = &mut *self.tail.lock();
+        if tail.is_large() && !tail.has_failed_batch {
+            // The next write continues the segment, or reports the error if it cannot.
+            drop(self.rotate(tail));
+        }
+    }
+
     /// Replaces the last segment with an empty one if it is large and has only purged entries.
     pub(super) fn shrink(&self) -> io::Result<()> {
         let tail = &mut *self.tail.lock();
-        if tail.end > FIRST_BATCH_OFFSET as u64 + 4 * EXTENT_BYTES
-            && self.contents.lock().oldest_segment().is_none()
-        {
+        if tail.is_large() && self.contents.lock().oldest_segment().is_none() {
             self.rotate(tail)?;
         }
         self.remove_purged(tail);
@@ -272,6 +279,11 @@ impl Segments {
 }
 
 impl Tail {
+    /// Returns whether the segment is worth replacing to free its space.
+    fn is_large(&self) -> bool {
+        self.end > FIRST_BATCH_OFFSET as u64 + 4 * EXTENT_BYTES
+    }
+
     /// Creates a segment whose first batch is `metadata`. It gets its name only once it is complete.
     fn create(
         folder: &Path,
