@@ -43,12 +43,14 @@ impl TestAgent {
     }
 
     /// Waits until the catalog has the agent's node, with its `consul` service and its `serfHealth`
-    /// check.
+    /// check. The leader writes those, and the agent then adds the node's metadata in a write of its own.
     pub(crate) async fn wait_until_registered(&self) {
         eventually(async || {
             let node = get(self.http_address(), "/v1/catalog/node/n1?stale=").await;
             let checks = get(self.http_address(), "/v1/health/node/n1?stale=").await;
-            node.json()["Services"]["consul"].is_object() && checks.json()[0].is_object()
+            node.json()["Services"]["consul"].is_object()
+                && node.json()["Node"]["Meta"]["consul-network-segment"].is_string()
+                && checks.json()[0].is_object()
         })
         .await;
     }
