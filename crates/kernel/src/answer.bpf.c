@@ -3,7 +3,8 @@
 //
 // The program includes no kernel header: the few definitions below belong to the kernel's stable ABI
 // (include/uapi/linux/bpf.h). It touches packets only through helpers and initialises every
-// buffer, so that CAP_BPF and CAP_NET_ADMIN are enough to load it.
+// buffer, so that CAP_BPF and CAP_NET_ADMIN are enough to load it. Direct writes would also make the
+// kernel unshare every cloned packet on the interface, DNS or not.
 
 #include <stdint.h>
 
@@ -16,6 +17,7 @@
 #else
 #define NETWORK16(value) (value)
 #endif
+#define SWAP(left, right) ({ __auto_type first = left; left = right; right = first; })
 
 struct skb {
     uint32_t len, pkt_type, mark, queue_mapping, protocol, vlan_present, vlan_tci, vlan_proto, priority;
@@ -32,7 +34,6 @@ static void *(*map_lookup)(void *map, const void *key) = (void *)1;
 static long (*map_update)(void *map, const void *key, const void *value, uint64_t flags) = (void *)2;
 static uint32_t (*random32)(void) = (void *)7;
 static long (*store_bytes)(struct skb *, uint32_t at, const void *from, uint32_t length, uint64_t) = (void *)9;
-static long (*l3_csum_replace)(struct skb *, uint32_t at, uint64_t from, uint64_t to, uint64_t size) = (void *)10;
 static long (*l4_csum_replace)(struct skb *, uint32_t at, uint64_t from, uint64_t to, uint64_t flags) = (void *)11;
 static long (*redirect)(uint32_t interface, uint64_t flags) = (void *)23;
 static long (*load_bytes)(struct skb *, uint32_t at, void *to, uint32_t length) = (void *)26;
@@ -42,8 +43,8 @@ static struct sock *(*find_udp_socket)(struct skb *, void *tuple, uint32_t, uint
 static long (*release_socket)(struct sock *) = (void *)86;
 static uint64_t (*boot_nanoseconds)(void) = (void *)125;
 
-enum { LINK_BYTES = 14, UDP_BYTES = 8, HEADER_BYTES = 12, OPT_BYTES = 11 };
-enum { MAX_NAME_BYTES = 120, MAX_QUERY_BYTES = 192, MAX_ANSWER_BYTES = 512, ORDERS = 16, QUERY_TYPES = 3 };
+enum { LINK_BYTES = 14, HEADER_BYTES = 12, OPT_BYTES = 11, UDP = 17, HOP_LIMIT = 64 };
+enum { MAX_NAME_BYTES = 120, MAX_OPT_BYTES = 60, MAX_ANSWER_BYTES = 512, ORDERS = 16, QUERY_TYPES = 3 };
 
 // Everything in a query that its answer depends on, with the name in lower case.
 struct question {
@@ -52,12 +53,12 @@ struct question {
     uint8_t has_edns, edns_flags;
 };
 
-// Whole messages, whose header ID and question are zeros, as is everything after their end.
+// Messages without their question section. Everything after their end is zeros.
 struct answers {
     uint64_t expires_at;
     uint32_t query_type, unused;
     uint16_t lengths[ORDERS];
-    uint8_t messages[ORDERS][MAX_ANSWER_BYTES];
+    uint16_t messages[ORDERS][MAX_ANSWER_BYTES / 2];
 };
 
 // An address and port of the agent. An IPv4 address is mapped to IPv6.
@@ -72,16 +73,35 @@ SECTION("maps") struct map demand = {HASH, sizeof(struct question), sizeof(uint3
 SECTION("maps") struct map listeners = {HASH, sizeof(struct listener), sizeof(uint32_t), 256, 0};
 SECTION("maps") struct map answered = {PER_CPU_ARRAY, sizeof(uint32_t), sizeof(uint64_t), QUERY_TYPES, 0};
 
-// Addresses and ports in the order of the packet, which is also that of a socket lookup.
-union endpoints {
-    struct { uint32_t source, target; uint16_t source_port, target_port; } v4;
-    struct { uint32_t source[4], target[4]; uint16_t source_port, target_port; } v6;
+struct ipv4 {
+    uint8_t version_and_length, service;
+    uint16_t length, id, fragment, ttl_and_protocol, checksum;
+    uint32_t source, target;
 };
-
-struct datagram {
-    union endpoints reply;
-    struct listener listener;
-    uint32_t is_v6, udp_at, payload_bytes;
+struct ipv6 {
+    uint32_t version_and_flow;
+    uint16_t payload_length;
+    uint8_t protocol, hop_limit;
+    uint32_t source[4], target[4];
+};
+// The headers of UDP and DNS.
+struct transport {
+    uint16_t source_port, target_port, length, checksum;
+    uint16_t id, flags, counts[4];
+};
+// The start of a packet, from `target_mac` on. It is read and written with one helper call each, because
+// those calls are the largest cost of the program.
+struct headers {
+    uint16_t padding, target_mac[3], source_mac[3], ether_type;
+    union {
+        struct { struct ipv4 v4; struct transport v4_transport; };
+        struct { struct ipv6 v6; struct transport v6_transport; };
+    };
+};
+// What follows the name in a query.
+struct trailer {
+    uint16_t type, class;
+    uint8_t opt[MAX_OPT_BYTES];
 };
 
 // Other clients are subject to the rate limit, and may get other flags. See `is_private` in the DNS crate.
@@ -95,129 +115,152 @@ INLINE int is_private(const uint8_t *ip, int is_v6, int is_via_loopback) {
            (ip[0] == 192 && ip[1] == 168) || (ip[0] == 169 && ip[1] == 254) || (ip[0] == 100 && (ip[1] & 0xc0) == 64);
 }
 
+// `is_v6` is a constant wherever these functions are inlined, and so is every offset.
+INLINE struct transport *transport_of(struct headers *it, int is_v6) { return is_v6 ? &it->v6_transport : &it->v4_transport; }
+INLINE uint32_t udp_offset(int is_v6) { return LINK_BYTES + (is_v6 ? sizeof(struct ipv6) : sizeof(struct ipv4)); }
+INLINE uint32_t name_offset(int is_v6) { return udp_offset(is_v6) + sizeof(struct transport); }
+
 // Accepts a whole UDP datagram from a private client to the agent, without IP options or extension headers.
-INLINE int read_datagram(struct skb *skb, struct datagram *it) {
-    union { uint8_t bytes[48]; uint16_t halves[24]; uint32_t words[12]; } ip = {};
-    uint32_t udp_bytes, ip_payload_bytes;
-    it->is_v6 = skb->protocol == NETWORK16(0x86dd);
-    it->listener.is_via_loopback = skb->ifindex == LOOPBACK_INTERFACE;
-    if (it->is_v6) {
-        if (load_bytes(skb, LINK_BYTES, &ip, 48) || ip.bytes[6] != 17) return 0;
-        for (int word = 0; word < 4; word++) {
-            it->reply.v6.target[word] = ip.words[2 + word];
-            it->reply.v6.source[word] = it->listener.address[word] = ip.words[6 + word];
-        }
-        it->reply.v6.target_port = ip.halves[20];
-        it->reply.v6.source_port = it->listener.port = ip.halves[21];
-        it->udp_at = LINK_BYTES + 40, ip_payload_bytes = NETWORK16(ip.halves[2]), udp_bytes = NETWORK16(ip.halves[22]);
-        if (!ip.halves[20] || !ip.halves[23] || !map_lookup(&listeners, &it->listener)) return 0;
-        if (!is_private(ip.bytes + 8, 1, it->listener.is_via_loopback)) return 0;
+INLINE int read_headers(struct skb *skb, struct headers *it, int is_v6) {
+    if (load_bytes(skb, 0, it->target_mac, name_offset(is_v6))) return 0;
+    struct transport *udp = transport_of(it, is_v6);
+    struct listener listener = {.port = udp->target_port, .is_via_loopback = skb->ifindex == LOOPBACK_INTERFACE};
+    uint32_t udp_bytes = NETWORK16(udp->length);
+    if (is_v6) {
+        if (it->v6.protocol != UDP || it->v6.payload_length != udp->length || !udp->checksum) return 0;
+        __builtin_memcpy(listener.address, it->v6.target, sizeof listener.address);
     } else {
-        if (skb->protocol != NETWORK16(0x0800) || load_bytes(skb, LINK_BYTES, &ip, 28)) return 0;
-        if (ip.bytes[0] != 0x45 || ip.bytes[9] != 17 || ip.halves[3] & NETWORK16(0x3fff)) return 0;
-        it->reply.v4.target = ip.words[3], it->reply.v4.target_port = ip.halves[10];
-        it->reply.v4.source = it->listener.address[3] = ip.words[4];
-        it->reply.v4.source_port = it->listener.port = ip.halves[11];
-        ((uint16_t *)it->listener.address)[5] = 0xffff;
-        it->udp_at = LINK_BYTES + 20, ip_payload_bytes = NETWORK16(ip.halves[1]) - 20, udp_bytes = NETWORK16(ip.halves[12]);
-        if (!ip.halves[10] || !map_lookup(&listeners, &it->listener)) return 0;
-        if (!is_private(ip.bytes + 12, 0, it->listener.is_via_loopback)) return 0;
+        if (it->v4.version_and_length != 0x45 || it->v4.fragment & NETWORK16(0x3fff)) return 0;
+        if ((NETWORK16(it->v4.ttl_and_protocol) & 0xff) != UDP || NETWORK16(it->v4.length) != sizeof it->v4 + udp_bytes) return 0;
+        ((uint16_t *)listener.address)[5] = 0xffff, listener.address[3] = it->v4.target;
     }
-    it->payload_bytes = udp_bytes - UDP_BYTES;
-    return udp_bytes == ip_payload_bytes && it->udp_at + udp_bytes == skb->len;
+    const void *client = is_v6 ? it->v6.source : &it->v4.source;
+    return udp->source_port && udp_offset(is_v6) + udp_bytes == skb->len && map_lookup(&listeners, &listener) &&
+           is_private(client, is_v6, listener.is_via_loopback);
 }
 
-// Accepts an OPT record at `at` that ends the packet, with no option but a cookie, which the agent ignores.
-INLINE int read_opt(struct skb *skb, uint32_t at, struct question *question) {
-    uint8_t opt[OPT_BYTES] = {}, option[4] = {};
-    // The root name, type 41, any size, no extended RCODE, and version 0.
-    if (load_bytes(skb, at, opt, OPT_BYTES) || opt[0] | opt[1] | opt[5] | opt[6] | opt[8] | opt[9] || opt[2] != 41) return 0;
-    question->has_edns = 1, question->edns_flags = opt[7];
-    if (at + OPT_BYTES + opt[10] != skb->len) return 0;
-    if (!opt[10]) return 1;
-    return !load_bytes(skb, at + OPT_BYTES, option, 4) && !(option[0] | option[2]) && option[1] == 10 && option[3] + 4 == opt[10];
-}
-
-// Returns where the question of `query` ends, or 0 if the message is not a plain query.
-INLINE uint64_t read_question(struct skb *skb, uint32_t at, const uint8_t *query, struct question *question) {
-    const uint16_t *header = (const uint16_t *)query;
-    // Neither a response nor another opcode. One question, and at most one additional record.
-    if (query[2] & 0xf8 || header[2] != NETWORK16(1) || header[3] | header[4] | query[10] || query[11] > 1) return 0;
-    question->flags = header[1];
+// Returns the length of the name at `at`, with its root label, or 0 if it is too long.
+INLINE uint64_t read_name(struct skb *skb, uint32_t at, struct question *question) {
+    uint8_t name[MAX_NAME_BYTES] __attribute__((aligned(8))) = {};
+    uint64_t available = skb->len - at;
+    OPAQUE(available);
+    if (available > sizeof name) available = sizeof name;
+    if (!available || load_bytes(skb, at, name, available)) return 0;
     // A zero byte within a label ends the name early. The table has no such name.
-    uint64_t length = 0;
-    for (;; length++) {
-        if (length == MAX_NAME_BYTES) return 0;
-        int64_t byte = query[HEADER_BYTES + length];
-        if (!byte) break;
+    for (uint64_t length = 0; length < MAX_NAME_BYTES; length++) {
+        int64_t byte = name[length];
+        if (!byte) return length + 1;
         // This sets bit 5 of a capital letter without a branch, of which the verifier would follow both sides.
         int64_t is_capital = ('A' - 1 - byte) & (byte - 'Z' - 1);
         OPAQUE(is_capital);
         question->name[length] = byte | (is_capital >> 8 & 32);
     }
-    uint64_t end = HEADER_BYTES + length + 5;
-    if (load_bytes(skb, at + end - 4, &question->type, 4)) return 0;
-    return (query[11] ? read_opt(skb, at + end, question) : at + end == skb->len) ? end : 0;
+    return 0;
+}
+
+// Accepts an OPT record of `bytes` with no option but a cookie, which the agent ignores.
+INLINE int is_plain_opt(const uint8_t *opt, uint64_t bytes) {
+    const uint8_t *option = opt + OPT_BYTES;
+    // The root name, type 41, any size, no extended RCODE, and version 0.
+    if (opt[0] | opt[1] | opt[5] | opt[6] | opt[8] | opt[9] || opt[2] != 41 || OPT_BYTES + opt[10] != bytes) return 0;
+    return !opt[10] || (!(option[0] | option[2]) && option[1] == 10 && option[3] + 4 == opt[10]);
+}
+
+// Accepts a plain query, and reads what follows its name into `trailer` and `question`.
+INLINE int read_trailer(struct skb *skb, uint32_t at, const struct transport *dns, struct trailer *trailer, struct question *question) {
+    // Neither a response nor another opcode. One question, and at most one additional record.
+    if (dns->flags & NETWORK16(0xf800) || dns->counts[0] != NETWORK16(1) || dns->counts[1] | dns->counts[2]) return 0;
+    if (NETWORK16(dns->counts[3]) > 1) return 0;
+    uint64_t rest = (uint64_t)skb->len - at;
+    OPAQUE(rest);
+    if (rest < 4 || rest > sizeof *trailer || load_bytes(skb, at, trailer, rest)) return 0;
+    question->type = trailer->type, question->class = trailer->class, question->flags = dns->flags;
+    question->has_edns = NETWORK16(dns->counts[3]), question->edns_flags = trailer->opt[7];
+    return question->has_edns ? is_plain_opt(trailer->opt, rest - 4) : rest == 4;
+}
+
+INLINE void swap_endpoints(struct headers *it, int is_v6) {
+    struct transport *udp = transport_of(it, is_v6);
+    for (int half = 0; half < 3; half++) SWAP(it->source_mac[half], it->target_mac[half]);
+    for (int word = 0; is_v6 && word < 4; word++) SWAP(it->v6.source[word], it->v6.target[word]);
+    if (!is_v6) SWAP(it->v4.source, it->v4.target);
+    SWAP(udp->source_port, udp->target_port);
 }
 
 // On loopback, NAT may have redirected the query to the agent's port, and only the socket's answer would be
 // translated back. A client that is connected to that very port has not been redirected.
-INLINE int is_client_connected(struct skb *skb, struct datagram *it) {
-    struct sock *client = it->is_v6 ? find_udp_socket(skb, &it->reply, sizeof it->reply.v6, CURRENT_NAMESPACE, 0)
-                                    : find_udp_socket(skb, &it->reply, sizeof it->reply.v4, CURRENT_NAMESPACE, 0);
+INLINE int is_client_connected(struct skb *skb, struct headers *reply, int is_v6) {
+    // A socket lookup takes both addresses and then both ports, as they stand in a packet.
+    void *tuple = is_v6 ? reply->v6.source : &reply->v4.source;
+    struct sock *client = find_udp_socket(skb, tuple, 2 * (is_v6 ? 16 : 4) + 4, CURRENT_NAMESPACE, 0);
     if (!client) return 0;
     int is_connected = client->dst_port != 0;
     release_socket(client);
     return is_connected;
 }
 
-// Swaps the endpoints, and sets the lengths and checksums. `sum_change` is that of the payload.
+// Folds a sum into 16 bits, in one's complement (RFC 1071).
+INLINE uint16_t fold(uint32_t sum) {
+    sum = (sum & 0xffff) + (sum >> 16);
+    return sum + (sum >> 16);
+}
+
+// Sets `field` to `value`, and returns by how much that changes a checksum (RFC 1624).
+INLINE uint32_t replace(uint16_t *field, uint16_t value) {
+    uint32_t change = (uint16_t)~*field + value;
+    *field = value;
+    return change;
+}
+
+// Turns the query into the answer `message`. The ID and the question stay as the client wrote them.
 //
 // The checksums are updated rather than computed. That suits a packet whose checksum is still left to the
 // hardware, and makes the client drop the answer to a corrupted query.
-INLINE long turn_around(struct skb *skb, struct datagram *it, uint32_t answer_bytes, uint32_t sum_change) {
-    uint16_t before = NETWORK16(UDP_BYTES + it->payload_bytes), after = NETWORK16(UDP_BYTES + answer_bytes);
-    uint32_t checksum_at = it->udp_at + 6;
-    uint8_t link[12] = {};
-    long failed = load_bytes(skb, 0, link + 6, 6) | load_bytes(skb, 6, link, 6);
-    failed |= store_bytes(skb, 0, link, sizeof link, 0);
-    if (it->is_v6) {
-        // The payload length, UDP, and a hop limit of 64.
-        uint16_t fields[2] = {after, NETWORK16(17 << 8 | 64)};
-        failed |= store_bytes(skb, LINK_BYTES + 4, fields, sizeof fields, 0);
-        failed |= store_bytes(skb, LINK_BYTES + 8, &it->reply, sizeof it->reply.v6, 0);
+INLINE int write_answer(struct skb *skb, struct headers *it, int is_v6, uint32_t question_bytes, struct trailer *trailer,
+                        uint16_t *message, uint64_t record_bytes) {
+    struct transport *udp = transport_of(it, is_v6);
+    uint16_t *records = message + HEADER_BYTES / 2;
+    uint32_t udp_bytes = sizeof *udp + question_bytes + record_bytes, records_at = name_offset(is_v6) + question_bytes;
+    uint16_t before = udp->length, after = NETWORK16(udp_bytes);
+    if (change_tail(skb, records_at + record_bytes, 0)) return TCX_NEXT;
+
+    // The records take the place of the query's OPT record. Both are padded with zeros to whole words.
+    uint32_t change = udp->counts[3] ? csum_diff(trailer->opt, MAX_OPT_BYTES, 0, 0, 0) : 0;
+    change = fold(csum_diff(0, 0, records, (record_bytes + 3) / 4 * 4, change));
+    // At an odd offset, each byte counts in the other half of the sum.
+    if (question_bytes % 2) change = __builtin_bswap16(change);
+    change += replace(&udp->length, after) + replace(&udp->flags, message[1]);
+    for (int section = 0; section < 4; section++) change += replace(&udp->counts[section], message[2 + section]);
+    if (is_v6) {
+        it->v6.payload_length = after, it->v6.hop_limit = HOP_LIMIT;
     } else {
-        // The total length, no ID, "don't fragment", a TTL of 64, and UDP.
-        uint16_t old[4] = {}, fields[4] = {NETWORK16(20 + UDP_BYTES + answer_bytes), 0, NETWORK16(0x4000), NETWORK16(64 << 8 | 17)};
-        failed |= load_bytes(skb, LINK_BYTES + 2, old, sizeof old);
-        failed |= store_bytes(skb, LINK_BYTES + 2, fields, sizeof fields, 0);
-        failed |= l3_csum_replace(skb, LINK_BYTES + 10, 0, csum_diff(old, sizeof old, fields, sizeof fields, 0), 0);
-        failed |= store_bytes(skb, LINK_BYTES + 12, &it->reply, sizeof it->reply.v4, 0);
+        struct ipv4 *ip = &it->v4;
+        uint32_t sum = (uint16_t)~ip->checksum + replace(&ip->length, NETWORK16(sizeof *ip + udp_bytes));
+        // A packet that must not be fragmented needs no ID.
+        sum += replace(&ip->id, 0) + replace(&ip->fragment, NETWORK16(0x4000));
+        ip->checksum = ~fold(sum + replace(&ip->ttl_and_protocol, NETWORK16(HOP_LIMIT << 8 | UDP)));
     }
-    failed |= store_bytes(skb, it->udp_at + 4, &after, 2, 0);
-    failed |= l4_csum_replace(skb, checksum_at, 0, sum_change, MANGLED_ZERO);
-    // The length counts twice: in the UDP header, and in the pseudo-header.
-    failed |= l4_csum_replace(skb, checksum_at, before, after, MANGLED_ZERO | 2);
-    return failed | l4_csum_replace(skb, checksum_at, before, after, MANGLED_ZERO | PSEUDO_HEADER | 2);
+    uint32_t checksum_at = udp_offset(is_v6) + __builtin_offsetof(struct transport, checksum);
+    if (store_bytes(skb, 0, it->target_mac, name_offset(is_v6), 0) || store_bytes(skb, records_at, records, record_bytes, 0) ||
+        l4_csum_replace(skb, checksum_at, 0, change, MANGLED_ZERO) ||
+        // The length counts a second time, in the pseudo-header.
+        l4_csum_replace(skb, checksum_at, before, after, MANGLED_ZERO | PSEUDO_HEADER | 2))
+        return TCX_DROP;
+    return TCX_PASS;
 }
 
-// Checksums are computed over 32-bit words. The buffers are padded with zeros.
-INLINE uint64_t whole_words(uint64_t bytes) { return (bytes + 3) / 4 * 4; }
+INLINE int answer_over(struct skb *skb, int is_v6) {
+    struct headers headers __attribute__((aligned(8))) = {};
+    if (!read_headers(skb, &headers, is_v6)) return TCX_NEXT;
 
-SECTION("classifier") int answer(struct skb *skb) {
-    struct datagram it = {};
-    // Only a single, untagged packet that is addressed to this host.
-    if (skb->pkt_type || skb->vlan_present || skb->gso_size || !read_datagram(skb, &it)) return TCX_NEXT;
-
-    uint8_t query[MAX_QUERY_BYTES] __attribute__((aligned(8))) = {};
     struct question question __attribute__((aligned(8))) = {};
-    uint64_t query_bytes = it.payload_bytes, at = it.udp_at + UDP_BYTES;
-    OPAQUE(query_bytes);
-    if (query_bytes <= HEADER_BYTES || query_bytes > sizeof query || load_bytes(skb, at, query, query_bytes)) return TCX_NEXT;
-    uint64_t question_end = read_question(skb, at, query, &question);
-    OPAQUE(question_end);
-    if (question_end <= HEADER_BYTES || question_end > sizeof query) return TCX_NEXT;
-    if (it.listener.is_via_loopback && !is_client_connected(skb, &it)) return TCX_NEXT;
+    uint32_t name_bytes = read_name(skb, name_offset(is_v6), &question);
+    struct trailer trailer __attribute__((aligned(8))) = {};
+    if (!name_bytes || !read_trailer(skb, name_offset(is_v6) + name_bytes, transport_of(&headers, is_v6), &trailer, &question))
+        return TCX_NEXT;
+    swap_endpoints(&headers, is_v6);
+    int is_via_loopback = skb->ifindex == LOOPBACK_INTERFACE;
+    if (is_via_loopback && !is_client_connected(skb, &headers, is_v6)) return TCX_NEXT;
 
     struct answers *found = map_lookup(&answers, &question);
     uint32_t random = random32(), one = 1;
@@ -230,27 +273,22 @@ SECTION("classifier") int answer(struct skb *skb) {
     if (!found || boot_nanoseconds() >= found->expires_at) return TCX_NEXT;
 
     uint32_t order = random % ORDERS, query_type = found->query_type;
-    uint8_t *message = found->messages[order];
-    uint64_t answer_bytes = found->lengths[order];
-    OPAQUE(answer_bytes);
-    if (answer_bytes <= HEADER_BYTES || answer_bytes > MAX_ANSWER_BYTES) return TCX_NEXT;
-    // Reduce the query to what the answer takes from it: the ID, and the question as the client spelled it.
-    uint32_t sum_change = csum_diff(query, whole_words(query_bytes), 0, 0, 0);
-    __builtin_memset(query + HEADER_BYTES, 0, sizeof query - HEADER_BYTES);
-    if (load_bytes(skb, at, query, question_end)) return TCX_NEXT;
-    __builtin_memset(query + 2, 0, HEADER_BYTES - 2);
-    sum_change = csum_diff(0, 0, query, whole_words(question_end), sum_change);
-    sum_change = csum_diff(0, 0, message, whole_words(answer_bytes), sum_change);
-    __builtin_memcpy(query + 2, message + 2, HEADER_BYTES - 2);
-
-    if (change_tail(skb, at + answer_bytes, 0)) return TCX_NEXT;
-    if (store_bytes(skb, at, message, answer_bytes, 0) || store_bytes(skb, at, query, question_end, 0) ||
-        turn_around(skb, &it, answer_bytes, sum_change))
-        return TCX_DROP;
+    uint64_t record_bytes = found->lengths[order] - HEADER_BYTES;
+    OPAQUE(record_bytes);
+    if (!record_bytes || record_bytes > MAX_ANSWER_BYTES - HEADER_BYTES) return TCX_NEXT;
+    int verdict = write_answer(skb, &headers, is_v6, name_bytes + 4, &trailer, found->messages[order], record_bytes);
+    if (verdict != TCX_PASS) return verdict;
     uint64_t *total = map_lookup(&answered, &query_type);
     if (total) ++*total;
     // On loopback, the packet is already on its way to a local socket.
-    return it.listener.is_via_loopback ? TCX_PASS : redirect(skb->ifindex, 0);
+    return is_via_loopback ? TCX_PASS : redirect(skb->ifindex, 0);
+}
+
+SECTION("classifier") int answer(struct skb *skb) {
+    // Only a single, untagged packet that is addressed to this host.
+    if (skb->pkt_type || skb->vlan_present || skb->gso_size) return TCX_NEXT;
+    if (skb->protocol == NETWORK16(0x0800)) return answer_over(skb, 0);
+    return skb->protocol == NETWORK16(0x86dd) ? answer_over(skb, 1) : TCX_NEXT;
 }
 
 SECTION("license") char program_license[] = "Dual MIT/GPL";

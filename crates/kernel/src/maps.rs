@@ -230,11 +230,18 @@ impl Query {
         order: usize,
         message: &[u8],
     ) -> Option<()> {
-        let stored = answers[MESSAGES_OFFSET + order * MAX_ANSWER_BYTES..][..MAX_ANSWER_BYTES]
-            .get_mut(..message.len())?;
-        stored.copy_from_slice(message);
-        stored.get_mut(HEADER_BYTES..self.question_end)?.fill(0);
-        let length = u16::try_from(message.len()).ok()?;
+        if message.len() > MAX_ANSWER_BYTES {
+            return None;
+        }
+        // The program leaves the query's own question in the packet.
+        let stored = [
+            message.get(..HEADER_BYTES)?,
+            message.get(self.question_end..)?,
+        ]
+        .concat();
+        answers[MESSAGES_OFFSET + order * MAX_ANSWER_BYTES..][..stored.len()]
+            .copy_from_slice(&stored);
+        let length = u16::try_from(stored.len()).ok()?;
         answers[LENGTHS_OFFSET + 2 * order..][..2].copy_from_slice(&length.to_ne_bytes());
         Some(())
     }
