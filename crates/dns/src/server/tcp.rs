@@ -402,7 +402,8 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         });
         match next_step {
             NextStep::Nothing => return Ok(false),
-            NextStep::Transfer(query) => self.transfer(&query, &received, start).await?,
+            // Box the large future, or every connection would have to allocate and copy it.
+            NextStep::Transfer(query) => Box::pin(self.transfer(&query, &received, start)).await?,
             NextStep::Answered => {}
             NextStep::Wait(mut answer) => match timeout(IN_ORDER_WAIT, &mut answer).await {
                 Ok(answer) => self.push(answer.ok().as_deref(), start),
