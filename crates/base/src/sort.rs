@@ -56,6 +56,13 @@ pub trait OrderIterator: Iterator + Sized {
         items.order();
         items.into_iter()
     }
+
+    /// Like [`Iterator::collect`] into a `BTreeMap`, which would compile another sort for each call site.
+    fn collect_map<M: Default + Extend<Self::Item>>(self) -> M {
+        let mut map = M::default();
+        map.extend(self);
+        map
+    }
 }
 
 impl<I: Iterator> OrderIterator for I {}

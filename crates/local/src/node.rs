@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use herald_base::sort::OrderIterator as _;
 use herald_types::{Address, Meta, Node, NodeId, NodeName};
 
 /// Builds this node's entry. Its address is `lan`. Both `lan` and `wan` are also added as tagged
@@ -22,7 +23,7 @@ pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &M
         id: Some(id),
         name,
         address: lan.into(),
-        tagged_addresses: tagged.collect(),
+        tagged_addresses: tagged.collect_map(),
         meta: Meta::from_pairs(pairs.chain([segment])),
     }
 }

@@ -12,6 +12,7 @@
 mod server;
 mod tls;
 
+use herald_base::sort::OrderIterator as _;
 use herald_types::{Datacenter, Member, NodeId, NodeName};
 
 use super::node::Tags;
@@ -139,7 +140,8 @@ impl AgentTags {
         ];
         let protocol = PROTOCOL.map(|(name, value)| (name, value.to_owned()));
         let all = base.into_iter().chain(protocol);
-        all.map(|(name, value)| (name.to_owned(), value)).collect()
+        all.map(|(name, value)| (name.to_owned(), value))
+            .collect_map()
     }
 
     fn server_tags(&self, server: &ServerTags) -> Tags {

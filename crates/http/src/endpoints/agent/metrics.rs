@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use herald_base::clock;
 use herald_base::metrics::{Family, Kind, Sample};
+use herald_base::sort::OrderIterator as _;
 
 use crate::app::run_blocking;
 use crate::error::{ApiError, ApiResult};
@@ -154,7 +155,7 @@ impl Summary {
                     summary.gauges.extend(samples.map(|sample| Gauge {
                         name: format!("{}{}", family.name, sample.suffix),
                         value: sample.value,
-                        labels: sample.labels.iter().cloned().collect(),
+                        labels: sample.labels.iter().cloned().collect_map(),
                     }));
                 }
             }

@@ -28,6 +28,7 @@ use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
+use herald_base::sort::OrderIterator as _;
 use herald_gossip::tags;
 use herald_local::{
     ChangeError, CheckKind, PersistError, RegisterError, UnknownCheck, UnknownService,
@@ -164,7 +165,7 @@ async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
             .filter(|service| filter.is_none_or(|filter| filter.matches(&ServiceRow(service))));
         let response: BTreeMap<_, _> = matching
             .map(|service| (service.id.as_str(), AgentService::new(service, &datacenter)))
-            .collect();
+            .collect_map();
         visible_rows(response, &viewer)
     })
     .await
@@ -191,7 +192,7 @@ async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
         });
         let response: BTreeMap<_, _> = matching
             .map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry)))
-            .collect();
+            .collect_map();
         visible_rows(response, &viewer)
     })
     .await
