@@ -10,6 +10,7 @@ use itertools::Itertools as _;
 use serde_json::{Value, json};
 
 use herald_base::document::{self, Dialect, quote_truncated};
+use herald_base::sort::OrderIterator as _;
 use herald_local::{RawService, ServiceDefinition};
 use herald_types::source;
 
@@ -50,36 +51,14 @@ struct Settings<'a>(BTreeMap<String, (&'a str, bool)>);
 
 impl<'a> Settings<'a> {
     fn of(container: &'a Container, port: &str) -> Self {
-        let variables = container
-            .config
-            .variables
-            .iter()
-            .filter_map(|it| it.split_once('='));
-        let labels = container
-            .config
-            .labels
-            .iter()
-            .map(|(key, value)| ((key.as_str(), value.as_str()), true));
-        let all =
-            variables
-                .map(|it| (it, false))
-                .chain(labels)
-                .filter_map(|((key, value), is_label)| {
-                    let key = key.strip_prefix(PREFIX)?;
-                    let (number, key) = key
-                        .split_once('_')
-                        .filter(|(number, _)| number.parse::<u16>().is_ok())
-                        .unwrap_or(("", key));
-                    Some((number, key.to_ascii_lowercase(), (value, is_label)))
-                });
         // Later ones win: labels over variables, and those of the port over the general ones.
-        let (own, others): (Vec<_>, Vec<_>) = all.partition(|it| it.0 == port);
+        let (own, others): (Vec<_>, Vec<_>) = entries(container).partition(|it| it.0 == port);
         let general = others.into_iter().filter(|it| it.0.is_empty());
         Self(
             general
                 .chain(own)
                 .map(|(_, key, value)| (key, value))
-                .collect(),
+                .collect_map(),
         )
     }
 
@@ -207,28 +186,29 @@ pub(crate) fn skipped(
     )
 }
 
+/// Returns the container's `SERVICE_` variables and then its labels. Each has its port, which is empty for all
+/// ports, the rest of its key in lower case, and its value with whether it is a label.
+fn entries(container: &Container) -> impl Iterator<Item = (&str, String, (&str, bool))> {
+    let config = &container.config;
+    let variables = config.variables.iter().filter_map(|it| it.split_once('='));
+    let variables = variables.map(|(key, value)| (key, (value, false)));
+    let labels = config.labels.iter();
+    let labels = labels.map(|(key, value)| (key.as_str(), (value.as_str(), true)));
+    variables.chain(labels).filter_map(|(key, value)| {
+        let key = key.strip_prefix(PREFIX)?;
+        let (port, key) = key
+            .split_once('_')
+            .filter(|(number, _)| number.parse::<u16>().is_ok())
+            .unwrap_or(("", key));
+        Some((port, key.to_ascii_lowercase(), value))
+    })
+}
+
 /// Returns the names of services that the container states, each with its port, which is empty for all ports.
 fn stated_names(container: &Container) -> impl Iterator<Item = (&str, &str)> {
-    let variables = container
-        .config
-        .variables
-        .iter()
-        .filter_map(|it| it.split_once('='));
-    let labels = container
-        .config
-        .labels
-        .iter()
-        .map(|(key, value)| (key.as_str(), value.as_str()));
-    labels
-        .chain(variables)
-        .filter(|(_, name)| !name.is_empty())
-        .filter_map(|(key, name)| {
-            let port = key.strip_prefix(PREFIX)?.strip_suffix("NAME")?;
-            let number = port
-                .strip_suffix('_')
-                .filter(|it| it.parse::<u16>().is_ok());
-            Some((number.or(port.is_empty().then_some(""))?, name))
-        })
+    entries(container)
+        .filter(|(_, key, (name, _))| key == "name" && !name.is_empty())
+        .map(|(port, _, (name, _))| (port, name))
 }
 
 /// Fails if the container names a service for a port that it does not have.
@@ -320,7 +300,7 @@ fn meta<'a>(settings: &'a Settings<'_>) -> BTreeMap<&'a str, &'a str> {
     labels
         .map(|(key, (value, _))| (key.as_str(), *value))
         .chain([(source::META_KEY, SOURCE)])
-        .collect()
+        .collect_map()
 }
 
 /// Returns the checks that the settings ask for, as in a request body.
