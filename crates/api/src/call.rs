@@ -4,11 +4,13 @@
 //! This file is long because reads, writes and lookups share these steps and must keep them in the
 //! same order.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use itertools::Itertools as _;
 
 use herald_acl::{Permission, Permissions, Viewer};
@@ -29,8 +31,8 @@ use super::config::{Config, Limits};
 use super::datacenters::{PRIMARY_TIMEOUT, WanRouter};
 use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
-use super::method::{AnyRead, Enforcement, Lookup, Read, Write};
-use super::response::ReadResponse;
+use super::method::{AnyRead, AnyWrite, Enforcement, Lookup, Read, Write};
+use super::response::{AnyResponse, ReadResponse};
 use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
 use super::wire::{decode, encode};
@@ -64,6 +66,47 @@ enum Role {
 pub(super) enum Route<'a> {
     Local(&'a Server),
     Forward(Arc<Forwarder>),
+}
+
+/// A validated read, ready for [`Api::execute`]. It does not borrow its request.
+pub struct PreparedRead<'a> {
+    method: Box<dyn AnyRead>,
+    route: Result<Route<'a>, MethodError>,
+    /// A datacenter to try first.
+    primary: Option<&'a Datacenter>,
+    /// The encoded request, if it may be forwarded.
+    request: Vec<u8>,
+}
+
+/// What became of a write before it runs.
+#[expect(clippy::large_enum_variant, reason = "it is never stored")]
+enum Dispatched<'a> {
+    /// This server runs it, with this context, and then completes the audit entry.
+    Local(&'a Server, Cow<'a, RequestContext>, Option<AuditEntry>),
+    /// Another server has run it, and sent this reply.
+    Forwarded(Vec<u8>),
+}
+
+/// What the audit log says about a write, apart from its outcome.
+struct AuditEntry {
+    method: &'static str,
+    subject: String,
+    permissions: Vec<String>,
+}
+
+impl AuditEntry {
+    /// Writes the entry. `outcome` is the ID of what was created, or the error.
+    async fn write(self, server: &Server, context: &RequestContext, outcome: Result<&str, String>) {
+        let subject = format!(
+            "{} {}",
+            self.subject,
+            outcome.as_deref().unwrap_or_default()
+        );
+        let (operation, error) = ((self.method, subject.trim()), outcome.err());
+        server
+            .audit(context, operation, &self.permissions, error.as_deref())
+            .await;
+    }
 }
 
 impl Api {
@@ -147,32 +190,45 @@ impl Api {
         context: &'a RequestContext,
         request: &M::Request<'_>,
     ) -> impl Future<Output = Result<ReadResponse<M>, MethodError>> + use<'a, M> {
-        let (method, route) = (M::new(request), self.route(context));
-        let primary = match (&method, &route) {
-            (Ok(method), Ok(Route::Local(server))) if !context.crossed_wan => {
+        let read = self.prepare::<M>(context, request);
+        self.execute(context, read).map_ok(ReadResponse::new)
+    }
+
+    /// Validates and routes a read: the part of [`Api::read`] that depends on the method's type.
+    ///
+    /// # Errors
+    /// The request is invalid.
+    pub fn prepare<M: Read>(
+        &self,
+        context: &RequestContext,
+        request: &M::Request<'_>,
+    ) -> Result<PreparedRead<'_>, MethodError> {
+        Ok(self.route_read(context, Box::new(M::new(request)?), &|| encode(request)))
+    }
+
+    fn route_read(
+        &self,
+        context: &RequestContext,
+        method: Box<dyn AnyRead>,
+        encode_request: &dyn Fn() -> Vec<u8>,
+    ) -> PreparedRead<'_> {
+        let route = self.route(context);
+        let primary = match &route {
+            Ok(Route::Local(server)) if !context.crossed_wan => {
                 let primary = self.access().remote_primary();
-                primary.filter(|_| server.reader.peek(|state| method.needs_primary(state)))
+                primary.filter(|_| server.reader.peek(|state| method.is_for_primary(state)))
             }
             _ => None,
         };
-        // Encode before the async block, so that the future does not borrow `request`.
-        let encoded_request = match (&route, primary) {
+        let request = match (&route, primary) {
             (Ok(Route::Local(_)), None) => Vec::new(),
-            _ => encode(request),
+            _ => encode_request(),
         };
-        async move {
-            let mut method = method?;
-            let fetched = self.fetch((route, primary), context, &method, encoded_request);
-            let (rows, meta) = fetched.await?;
-            if let RowSource::State(state) = &rows.source {
-                method.check_state(state, &rows.viewer)?;
-            }
-            Ok(ReadResponse {
-                meta,
-                method,
-                rows,
-                translate_addresses: false,
-            })
+        PreparedRead {
+            method,
+            route,
+            primary,
+            request,
         }
     }
 
@@ -194,54 +250,74 @@ impl Api {
         cache.get(form, &permissions, &server.reader, context.index, meta)
     }
 
-    /// Obtains what the rows of a read are made from. `primary` is a datacenter to try first. This
-    /// function is not generic, so that it is compiled once rather than for each method.
-    async fn fetch(
-        &self,
-        (route, primary): (Result<Route<'_>, MethodError>, Option<&Datacenter>),
-        context: &RequestContext,
-        method: &dyn AnyRead,
-        request: Vec<u8>,
-    ) -> Result<(Rows, ReadMeta), MethodError> {
-        // Box the futures of remote reads. They are large, and would otherwise increase the memory
-        // of every blocking query on a server.
-        let from_primary = match primary {
-            Some(primary) => Box::pin(self.read_primary(primary, context, method, &request)).await,
-            None => None,
-        };
-        let read_remote =
-            |forwarder| Box::pin(self.read_remote(forwarder, context, method, &request));
-        let ((mut source, meta), local) = match (from_primary, route) {
-            (Some(found), _) => (found, None),
-            (None, Ok(Route::Local(server))) => {
-                let (found, local) = self.read_local(server, context, method).await?;
-                (found, Some(local))
+    /// Executes what [`Api::prepare`] has returned: the rest of [`Api::read`].
+    ///
+    /// # Errors
+    /// As [`Api::read`].
+    pub fn execute<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        read: Result<PreparedRead<'a>, MethodError>,
+    ) -> BoxFuture<'a, Result<AnyResponse, MethodError>> {
+        // An `async fn` would be compiled again in each crate that calls it.
+        Box::pin(async move {
+            let PreparedRead {
+                method: mut boxed,
+                route,
+                primary,
+                request,
+            } = read?;
+            let method = &*boxed;
+            // Box the futures of remote reads. They are large, and would otherwise increase the memory
+            // of every blocking query on a server.
+            let from_primary = match primary {
+                Some(primary) => {
+                    Box::pin(self.read_primary(primary, context, method, &request)).await
+                }
+                None => None,
+            };
+            let read_remote =
+                |forwarder| Box::pin(self.read_remote(forwarder, context, method, &request));
+            let ((mut source, meta), local) = match (from_primary, route) {
+                (Some(found), _) => (found, None),
+                (None, Ok(Route::Local(server))) => {
+                    let (found, local) = self.read_local(server, context, method).await?;
+                    (found, Some(local))
+                }
+                (None, Ok(Route::Forward(forwarder))) => (read_remote(Ok(forwarder)).await?, None),
+                (None, Err(error)) => (read_remote(Err(error)).await?, None),
+            };
+            let (permissions, mut origin) = match local {
+                Some((permissions, scopes)) => (permissions, Some(Origin::Local(scopes))),
+                // The server that produces a forwarded response also authorizes and redacts it.
+                None => (
+                    Arc::clone(&self.access().unrestricted),
+                    Some(Origin::Remote {
+                        token: context.token.clone(),
+                        is_shared: context.index > Some(Index::ZERO),
+                    }),
+                ),
+            };
+            if context.peer.is_some() {
+                // herald has no cluster peering, and must not return its own rows as those of a peer.
+                (source, origin) = (RowSource::State(Arc::default()), None);
             }
-            (None, Ok(Route::Forward(forwarder))) => (read_remote(Ok(forwarder)).await?, None),
-            (None, Err(error)) => (read_remote(Err(error)).await?, None),
-        };
-        let (permissions, mut origin) = match local {
-            Some((permissions, scopes)) => (permissions, Some(Origin::Local(scopes))),
-            // The server that produces a forwarded response also authorizes and redacts it.
-            None => (
-                Arc::clone(&self.access().unrestricted),
-                Some(Origin::Remote {
-                    token: context.token.clone(),
-                    is_shared: context.index > Some(Index::ZERO),
-                }),
-            ),
-        };
-        if context.peer.is_some() {
-            // herald has no cluster peering, and must not return its own rows as those of a peer.
-            (source, origin) = (RowSource::State(Arc::default()), None);
-        }
-        let rows = Rows {
-            source,
-            origin,
-            datacenter: self.config.target_datacenter(context).clone(),
-            viewer: Viewer::new(permissions),
-        };
-        Ok((rows, meta))
+            let rows = Rows {
+                source,
+                origin,
+                datacenter: self.config.target_datacenter(context).clone(),
+                viewer: Viewer::new(permissions),
+            };
+            if let RowSource::State(state) = &rows.source {
+                boxed.check(state, &rows.viewer)?;
+            }
+            Ok(AnyResponse {
+                meta,
+                method: boxed,
+                rows,
+                translate_addresses: false,
+            })
+        })
     }
 
     /// Authorizes a read on a server, and waits for the state to answer it from. Also returns the
@@ -340,42 +416,66 @@ impl Api {
     /// # Errors
     /// The write is denied or rejected, or it cannot be forwarded or committed. After a timeout or
     /// a lost reply, it may still have been applied.
-    pub async fn write<M: Write>(
-        &self,
-        context: &RequestContext,
+    #[inline(never)]
+    pub fn write<'a, M: Write>(
+        &'a self,
+        context: &'a RequestContext,
         method: M,
-    ) -> Result<M::Reply, MethodError> {
-        let (access, route) = (self.access(), self.route(context)?);
-        if let Route::Local(server) = route {
-            // The import would undo the write, or it would find no session to renew.
-            server.wait_for_import().await?;
-        }
-        match route {
-            Route::Local(server) if !access.config.enabled && access.audit.is_none() => {
-                method.run(server, context).await
+    ) -> BoxFuture<'a, Result<M::Reply, MethodError>> {
+        // An `async fn`, or an inlined one, would be compiled again in each crate that calls it.
+        Box::pin(async move {
+            let (server, context, audit) = match self.dispatch_write(context, &method).await? {
+                Dispatched::Local(server, context, audit) => (server, context, audit),
+                Dispatched::Forwarded(reply) => return Ok(decode(&reply)?),
+            };
+            let result = method.run(server, &context).await;
+            if let Some(audit) = audit {
+                let outcome = result
+                    .as_ref()
+                    .map_err(ToString::to_string)
+                    .and_then(M::outcome);
+                Box::pin(audit.write(server, &context, outcome)).await;
             }
-            Route::Local(server) => Box::pin(self.write_controlled(server, context, method)).await,
-            Route::Forward(forwarder) => {
-                Box::pin(forward_write(&forwarder, context, &method)).await
-            }
-        }
+            result
+        })
     }
 
-    /// Executes a write on a server that has ACLs or an audit log.
-    async fn write_controlled<M: Write>(
+    /// Forwards a write, or authorizes it to run on this server.
+    async fn dispatch_write<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        method: &dyn AnyWrite,
+    ) -> Result<Dispatched<'a>, MethodError> {
+        let server = match self.route(context)? {
+            Route::Local(server) => server,
+            Route::Forward(forwarder) => {
+                return Box::pin(forward_write(&forwarder, context, method)).await;
+            }
+        };
+        // The import would undo the write, or it would find no session to renew.
+        server.wait_for_import().await?;
+        let access = self.access();
+        if !access.config.enabled && access.audit.is_none() {
+            return Ok(Dispatched::Local(server, Cow::Borrowed(context), None));
+        }
+        Box::pin(self.dispatch_controlled(server, context, method)).await
+    }
+
+    /// Dispatches a write on a server that has ACLs or an audit log.
+    async fn dispatch_controlled<'a>(
         &self,
-        server: &Server,
+        server: &'a Server,
         context: &RequestContext,
-        method: M,
-    ) -> Result<M::Reply, MethodError> {
-        if M::CHANGES_STATE {
+        method: &dyn AnyWrite,
+    ) -> Result<Dispatched<'a>, MethodError> {
+        if method.changes_state() {
             server.catch_up_for_write().await;
         }
         let state = server.reader.state();
         if let Some(primary) = self
             .access()
             .remote_primary()
-            .filter(|_| method.needs_primary(&state))
+            .filter(|_| method.is_for_primary(&state))
         {
             if context.crossed_wan {
                 let text = format!(
@@ -387,41 +487,32 @@ impl Api {
                 datacenter: Some(primary.clone()),
                 ..context.clone()
             };
-            return forward_write(&*server.remote(primary)?, &context, &method).await;
+            return forward_write(&*server.remote(primary)?, &context, method).await;
         }
-        let needed = method.required_permissions(&state);
-        let audit = self.access().audit.as_ref().filter(|_| M::CHANGES_STATE);
-        let described = audit.map(|_| (method.subject(&state), describe(&needed)));
-        let authorized = match M::ENFORCEMENT {
+        let needed = method.permissions(&state);
+        let is_audited = self.access().audit.is_some() && method.changes_state();
+        let audit = is_audited.then(|| AuditEntry {
+            method: method.name(),
+            subject: method.audit_subject(&state),
+            permissions: describe(&needed),
+        });
+        let authorized = match method.enforcement() {
             Enforcement::Call => server.authorize(context, &needed).await,
             Enforcement::Reply => server.authorize(context, &[]).await,
             Enforcement::None => Ok(Arc::clone(&self.access().unrestricted)),
         };
-        drop(state);
-        let context = &authorized
-            .as_ref()
-            .map_or_else(|_| context.clone(), |it| with_author(context, it));
-        let result = match authorized {
-            Ok(_) => method.run(server, context).await,
-            Err(error) => Err(error),
-        };
-        if let Some((subject, needed)) = described {
-            let outcome = result
-                .as_ref()
-                .map_err(ToString::to_string)
-                .and_then(M::outcome);
-            let subject = format!("{subject} {}", outcome.as_deref().unwrap_or_default());
-            let error = outcome.err();
-            server
-                .audit(
-                    context,
-                    (M::METHOD, subject.trim()),
-                    &needed,
-                    error.as_deref(),
-                )
-                .await;
+        match authorized {
+            Ok(permissions) => {
+                let context = with_author(context, &permissions);
+                Ok(Dispatched::Local(server, Cow::Owned(context), audit))
+            }
+            Err(error) => {
+                if let Some(audit) = audit {
+                    audit.write(server, context, Err(error.to_string())).await;
+                }
+                Err(error)
+            }
         }
-        result
     }
 
     /// Executes a lookup: a method without arguments, such as `Status.Leader`, that any server
@@ -682,15 +773,15 @@ pub(super) fn describe(needed: &[Permission<'_>]) -> Vec<String> {
     needed.iter().map(describe).unique().collect()
 }
 
-async fn forward_write<M: Write>(
+async fn forward_write(
     forwarder: &Forwarder,
     context: &RequestContext,
-    method: &M,
-) -> Result<M::Reply, MethodError> {
+    method: &dyn AnyWrite,
+) -> Result<Dispatched<'static>, MethodError> {
     let reply = forwarder
-        .write(context, M::METHOD, &method.encode_request())
+        .write(context, method.name(), &method.request())
         .await?;
-    Ok(decode(&reply)?)
+    Ok(Dispatched::Forwarded(reply))
 }
 
 async fn forward_read(

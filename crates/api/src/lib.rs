@@ -66,7 +66,7 @@ mod server;
 pub mod views;
 
 pub use self::authorize::DnsPermissions;
-pub use self::call::Api;
+pub use self::call::{Api, PreparedRead};
 pub use self::config::{Config, Limits};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};
 pub use self::event::broadcast_error_message;
@@ -76,7 +76,7 @@ pub use self::keyring::{
 };
 pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
-pub use self::response::{ReadResponse, RowIter};
+pub use self::response::{AnyResponse, Encoder, ReadResponse, RowIter, encoder};
 pub use self::rpc::{MethodEntry, RpcService, write};
 pub use self::selection::HealthFilter;
 pub use self::server::Server;

@@ -1,6 +1,8 @@
 //! The three kinds of method: reads and writes of the replicated state, and lookups that any server
 //! can answer.
 
+use std::any::Any;
+
 use serde::Serialize;
 
 use herald_acl::{Permission, Resource, Viewer};
@@ -91,11 +93,17 @@ pub trait Read: Sized + Send + Sync + 'static {
     }
 }
 
-/// The part of [`Read`] that does not depend on the type of its rows.
-pub(super) trait AnyRead: Sync {
+/// The part of [`Read`] that does not depend on the type of its rows. Code that uses only this is
+/// compiled once rather than for each method.
+pub(super) trait AnyRead: Any + Send + Sync {
     fn name(&self) -> &'static str;
+    fn field(&self) -> &'static str;
     fn permissions(&self) -> Vec<Permission<'_>>;
+    fn is_for_primary(&self, state: &State) -> bool;
     fn all_scopes(&self, state: &State) -> Vec<Scope>;
+    fn shared_resources(&self) -> Option<&'static [Resource]>;
+    fn check(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError>;
+    fn row_estimate(&self, state: &State) -> usize;
     fn needs_full_catalog(&self) -> bool;
 }
 
@@ -104,12 +112,32 @@ impl<M: Read> AnyRead for M {
         M::METHOD
     }
 
+    fn field(&self) -> &'static str {
+        M::FIELD
+    }
+
     fn permissions(&self) -> Vec<Permission<'_>> {
         self.required_permissions()
     }
 
+    fn is_for_primary(&self, state: &State) -> bool {
+        self.needs_primary(state)
+    }
+
     fn all_scopes(&self, state: &State) -> Vec<Scope> {
         self.scopes(state).into_iter().map(Into::into).collect()
+    }
+
+    fn shared_resources(&self) -> Option<&'static [Resource]> {
+        self.shared_by()
+    }
+
+    fn check(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError> {
+        self.check_state(state, viewer)
+    }
+
+    fn row_estimate(&self, state: &State) -> usize {
+        self.estimated_rows(state)
     }
 
     fn needs_full_catalog(&self) -> bool {
@@ -192,6 +220,47 @@ pub trait Write: Sized + Send + Sync + 'static {
         server: &Server,
         context: &RequestContext,
     ) -> impl Future<Output = Result<Self::Reply, MethodError>> + Send;
+}
+
+/// The part of [`Write`] that does not depend on the type of its reply.
+pub(super) trait AnyWrite: Sync {
+    fn name(&self) -> &'static str;
+    fn enforcement(&self) -> Enforcement;
+    fn changes_state(&self) -> bool;
+    fn request(&self) -> Vec<u8>;
+    fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
+    fn is_for_primary(&self, state: &State) -> bool;
+    fn audit_subject(&self, state: &State) -> String;
+}
+
+impl<M: Write> AnyWrite for M {
+    fn name(&self) -> &'static str {
+        M::METHOD
+    }
+
+    fn enforcement(&self) -> Enforcement {
+        M::ENFORCEMENT
+    }
+
+    fn changes_state(&self) -> bool {
+        M::CHANGES_STATE
+    }
+
+    fn request(&self) -> Vec<u8> {
+        self.encode_request()
+    }
+
+    fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
+        self.required_permissions(state)
+    }
+
+    fn is_for_primary(&self, state: &State) -> bool {
+        self.needs_primary(state)
+    }
+
+    fn audit_subject(&self, state: &State) -> String {
+        self.subject(state)
+    }
 }
 
 /// A method without arguments that any server answers by itself, even without a leader.

@@ -1,15 +1,18 @@
 //! The response to a read: rows that are redacted on their way to an encoder.
 
+use std::any::Any;
 use std::cell::Cell;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
+use derive_more::Deref;
 use futures_util::TryFutureExt as _;
 
 use herald_response::{Cacheable, Encoding, Identity, ResponseCache, RowSource, Rows};
 
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::MethodError;
-use super::method::{Read, Row as _};
+use super::method::{AnyRead, Read, Row as _};
 use super::server::ReadMeta;
 use super::wire::{Decode as _, DecodeError, check_length, response_field};
 
@@ -24,85 +27,115 @@ impl<'a, M: Read> Iterator for RowIter<'a, M> {
     }
 }
 
-/// The response to a read, with its rows not yet encoded.
-pub struct ReadResponse<M> {
+/// The response to a read of any method, with its rows not yet encoded.
+pub struct AnyResponse {
     /// The metadata of the read, such as its Raft index.
     pub meta: ReadMeta,
-    pub(super) method: M,
+    pub(super) method: Box<dyn AnyRead>,
     pub(super) rows: Rows,
     /// Whether to replace addresses with WAN addresses. Set only by the agent that received the
     /// client's request.
     pub translate_addresses: bool,
 }
 
+/// The response to a read of the method `M`.
+#[derive(Deref)]
+pub struct ReadResponse<M>(#[deref] AnyResponse, PhantomData<M>);
+
+/// Encodes the rows of a response.
+pub type Encoder<T> = Box<dyn FnOnce(&AnyResponse) -> Result<T, DecodeError> + Send>;
+
+/// Returns an encoder that passes the rows to `encode`. It must only be given responses of `M`.
+pub fn encoder<M: Read, T>(
+    encode: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
+) -> Encoder<T> {
+    Box::new(|response| response.encode_rows(encode))
+}
+
 impl<M: Read> ReadResponse<M> {
-    /// Passes the rows to `encoder`. A large response first waits for a permit from the limiter.
+    /// Wraps a response, which must be one of `M`.
+    pub fn new(response: AnyResponse) -> Self {
+        Self(response, PhantomData)
+    }
+
+    /// Returns the response without its type.
+    pub fn into_any(self) -> AnyResponse {
+        self.0
+    }
+
+    /// Passes the rows to `encode`. A large response first waits for a permit from the limiter.
     ///
     /// # Errors
     /// Fails if no permit becomes available in time, or if a server's rows cannot be decoded.
     pub fn encode<T: Send + 'static, E>(
         self,
         limiter: &EncodeLimiter,
-        encoder: E,
+        encode: E,
     ) -> impl Future<Output = Result<T, MethodError>> + use<'_, M, T, E>
     where
         E: FnOnce(RowIter<'_, M>) -> T + Send + 'static,
     {
-        self.encoding(encoder).run(limiter).err_into()
+        self.0.encoding(encoder(encode)).run(limiter).err_into()
     }
 
+    /// Passes the rows to `encode` on the current thread, without waiting for a permit.
+    pub(super) fn encode_now<T>(
+        &self,
+        encode: impl FnOnce(RowIter<'_, M>) -> T,
+    ) -> Result<T, DecodeError> {
+        self.encode_rows(encode)
+    }
+}
+
+impl AnyResponse {
     /// Like [`ReadResponse::encode`], but shares the result with equal reads through `cache`. `form`
     /// must identify the request and the encoder. Also returns the metadata to report, whose index
     /// may be newer than that of this response.
     ///
     /// # Errors
     /// As [`ReadResponse::encode`].
-    pub fn encode_shared<'a, T: Cacheable, E>(
+    pub fn encode_shared<'a, T: Cacheable>(
         mut self,
         cache: &'a ResponseCache<T>,
         form: &[u8],
         limiter: &'a EncodeLimiter,
-        encoder: E,
-    ) -> impl Future<Output = Result<(Arc<T>, ReadMeta), MethodError>> + use<'a, M, T, E>
-    where
-        E: FnOnce(RowIter<'_, M>) -> T + Send + 'static,
-    {
+        encoder: Encoder<T>,
+    ) -> impl Future<Output = Result<(Arc<T>, ReadMeta), MethodError>> + use<'a, T> {
         let origin = self.rows.origin.take();
-        let identity = origin
-            .zip(self.method.shared_by())
-            .and_then(|(origin, resources)| {
-                let needed = self.method.required_permissions();
-                Identity::new(form, origin, &self.rows, (M::FIELD, resources, &needed))
-            });
+        let identity =
+            origin
+                .zip(self.method.shared_resources())
+                .and_then(|(origin, resources)| {
+                    let (field, needed) = (self.method.field(), self.method.permissions());
+                    Identity::new(form, origin, &self.rows, (field, resources, &needed))
+                });
         let (meta, viewer) = (self.meta, self.rows.viewer.clone());
         cache
             .get_or_encode(identity, (meta, viewer), self.encoding(encoder), limiter)
             .err_into()
     }
 
-    fn encoding<T>(
-        self,
-        encoder: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
-    ) -> Encoding<T> {
+    fn encoding<T: 'static>(self, encoder: Encoder<T>) -> Encoding<T> {
         let (estimated_rows, forwarded_bytes) = match &self.rows.source {
-            RowSource::State(state) => (self.method.estimated_rows(state), 0),
+            RowSource::State(state) => (self.method.row_estimate(state), 0),
             RowSource::Forwarded(bytes) => (bytes.len() / TYPICAL_ROW_BYTES, bytes.len()),
         };
         Encoding {
             estimated_rows,
             forwarded_bytes,
-            encode: Box::new(move || self.encode_now(encoder)),
+            encode: Box::new(move || encoder(&self)),
         }
     }
 
-    /// Passes the rows to `encoder` on the current thread, without waiting for a permit.
-    pub(super) fn encode_now<T>(
+    fn encode_rows<M: Read, T>(
         &self,
         encoder: impl FnOnce(RowIter<'_, M>) -> T,
     ) -> Result<T, DecodeError> {
+        let method: &dyn Any = &*self.method;
+        let method: &M = method.downcast_ref().expect("the response is one of `M`");
         let bytes = match &self.rows.source {
             RowSource::State(state) => {
-                let rows = self.method.rows(state, &self.rows.datacenter);
+                let rows = method.rows(state, &self.rows.datacenter);
                 return Ok(encoder(self.redact(rows)));
             }
             RowSource::Forwarded(bytes) => bytes,
@@ -119,11 +152,14 @@ impl<M: Read> ReadResponse<M> {
         let failure = Cell::new(None);
         let rows = (0..count).map(move |_| M::Row::read(&mut reader));
         let rows = rows.map_while(|row| row.map_err(|error| failure.set(Some(error))).ok());
-        let output = encoder(self.redact(rows.filter(|row| self.method.retain_forwarded(row))));
+        let output = encoder(self.redact(rows.filter(|row| method.retain_forwarded(row))));
         failure.take().map_or(Ok(output), Err)
     }
 
-    fn redact<'a>(&'a self, rows: impl Iterator<Item = M::Row<'a>> + 'a) -> RowIter<'a, M> {
+    fn redact<'a, M: Read>(
+        &'a self,
+        rows: impl Iterator<Item = M::Row<'a>> + 'a,
+    ) -> RowIter<'a, M> {
         let visible = rows.filter_map(|mut row| {
             if self.translate_addresses {
                 row.translate();

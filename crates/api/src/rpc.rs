@@ -11,11 +11,11 @@ use herald_response::ResponseCache;
 use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
 use herald_types::{RequestContext, TokenSecret};
 
-use super::call::Api;
+use super::call::{Api, PreparedRead};
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::{MethodError, UNREACHABLE_PREFIX};
 use super::method::{Lookup, Read, Write};
-use super::response::RowIter;
+use super::response::{Encoder, RowIter, encoder};
 use super::server::ReadMeta;
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, QueryOptions, encode};
 
@@ -83,24 +83,38 @@ impl RpcService {
 /// Returns the table entry for a read.
 pub(super) const fn read<M: Read>() -> MethodEntry {
     (M::METHOD, |service, call| {
-        Box::pin(async move {
-            // The future that `read` returns does not borrow the request, so the request is freed
-            // at the end of this block, before a blocking query starts to wait.
-            let context;
-            let response = {
-                let request = decode(call)?;
-                context = service.context(call)?;
-                service.api.read::<M>(&context, &request)
-            };
-            let encoded = {
-                let response = response.await?;
-                let form = response_form(call, &context)?;
-                response.encode_shared(&service.responses, &form, &service.limiter, encode_rows)
-            };
-            let (rows, meta) = encoded.await?;
-            Ok(reply(call, meta, M::FIELD, &rows))
-        })
+        // The request is freed here, before a blocking query starts to wait.
+        let prepared = decode(call).and_then(|request| {
+            let context = service.context(call)?;
+            Ok((service.api.prepare::<M>(&context, &request), context))
+        });
+        Box::pin(serve_read(
+            service,
+            call,
+            prepared,
+            encoder(encode_rows::<M>),
+        ))
     })
+}
+
+/// Executes a read and builds its reply.
+async fn serve_read(
+    service: &RpcService,
+    call: Call<'_>,
+    prepared: Result<(Result<PreparedRead<'_>, MethodError>, RequestContext), ServiceError>,
+    encoder: Encoder<SharedBytes>,
+) -> CallResult {
+    let (read, context) = prepared?;
+    let (field, shared) = {
+        let response = service.api.execute(&context, read).await?;
+        let (field, form) = (response.method.field(), response_form(call, &context)?);
+        (
+            field,
+            response.encode_shared(&service.responses, &form, &service.limiter, encoder),
+        )
+    };
+    let (rows, meta) = shared.await?;
+    Ok(reply(call, meta, field, &rows))
 }
 
 /// Returns what identifies the rows of a read: its method and its request, without the fields that

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use data_encoding::BASE64;
+use futures_util::future::BoxFuture;
 use http_body_util::{Full, StreamBody};
 pub use hyper::Method;
 use hyper::body::{Bytes, Frame};
@@ -195,21 +196,24 @@ impl HttpClient {
     ///
     /// # Errors
     /// [`RequestError`], but not `Status`.
-    pub async fn send(
-        &self,
+    pub fn send<'a>(
+        &'a self,
         method: Method,
-        path: &str,
+        path: &'a str,
         body: Bytes,
-    ) -> Result<HttpResponse, RequestError> {
-        let label = &RequestLabel(method, self.address.url(path));
-        let request = self.build_request(label, path, body)?;
-        let exchange = async {
-            let response = exchange::send(self.connect(label).await?, request, None).await;
-            let response = response.map_err(exchange_error(label))?;
-            collect(label, response, MAX_BODY_BYTES).await
-        };
-        // One timeout covers connecting, sending and reading the whole body.
-        self.with_timeout(label, exchange).await?
+    ) -> BoxFuture<'a, Result<HttpResponse, RequestError>> {
+        // An `async fn` would be compiled again in each crate that calls it.
+        Box::pin(async move {
+            let label = &RequestLabel(method, self.address.url(path));
+            let request = self.build_request(label, path, body)?;
+            let exchange = async {
+                let response = exchange::send(self.connect(label).await?, request, None).await;
+                let response = response.map_err(exchange_error(label))?;
+                collect(label, response, MAX_BODY_BYTES).await
+            };
+            // One timeout covers connecting, sending and reading the whole body.
+            self.with_timeout(label, exchange).await?
+        })
     }
 
     /// Sends a GET for `path` and passes each chunk of the body to `on_chunk` as it arrives, until

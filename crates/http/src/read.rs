@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use axum::http::header::HeaderValue;
 use axum::response::{IntoResponse as _, Response};
+use futures_util::TryFutureExt as _;
 
 use herald_api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
 };
-use herald_api::{HealthFilter, Lookup, Read, ReadMeta, ReadResponse, RowIter};
+use herald_api::{
+    AnyResponse, Encoder, HealthFilter, Lookup, MethodError, PreparedRead, Read, ReadMeta,
+    ReadResponse, RowIter,
+};
 use herald_base::metrics::GaugeGuard;
 use herald_types::{CachePolicy, Consistency, Index};
 
@@ -116,12 +120,9 @@ impl Get {
         request: &M::Request<'_>,
         encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
     ) -> impl Future<Output = ApiResult<Response>> + use<'a, M> {
-        // Create the read outside the async block, so that the future does not borrow `request`.
-        let read = self.read::<M>(request);
-        async move {
-            let respond = move |rows: RowIter<'_, M>| encoder(rows).map(json::body_response);
-            self.respond(read.await?, respond).await
-        }
+        let respond = move |rows: RowIter<'_, M>| encoder(rows).map(json::body_response);
+        let read = self.app.api.prepare::<M>(&self.context, request);
+        self.serve_any(read, herald_api::encoder(respond))
     }
 
     /// Executes a read. A blocking query fails when the agent stops.
@@ -129,24 +130,8 @@ impl Get {
         &'a self,
         request: &M::Request<'_>,
     ) -> impl Future<Output = ApiResult<ReadResponse<M>>> + use<'a, M> {
-        let (app, context) = (&self.app, &self.context);
-        let read = app.api.read::<M>(context, request);
-        async move {
-            // Index 0 never blocks, so it does not count as a blocking query.
-            let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
-            let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
-            // Stop waiting when the agent stops. Otherwise a blocking query would hold up shutdown
-            // and then be cut off without a response.
-            let Some(result) = app.stopping.run_until_cancelled(read).await else {
-                let error = ApiError::stopping().with_connection_close();
-                return Err(error.with_index_headers());
-            };
-            let mut result = result.map_err(ApiError::from_read)?;
-            // Addresses are translated to WAN addresses only for reads of a remote datacenter.
-            result.translate_addresses =
-                app.api.translates_wan_addresses() && app.api.is_remote(context);
-            Ok(result)
-        }
+        let read = self.app.api.prepare::<M>(&self.context, request);
+        self.read_any(read).map_ok(ReadResponse::new)
     }
 
     /// Encodes the rows with `encoder`, unless an equal read has done so, and adds the read headers.
@@ -159,6 +144,47 @@ impl Get {
     where
         E: FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
     {
+        self.respond_any(result.into_any(), herald_api::encoder(encoder))
+    }
+
+    // The next three functions are not generic, so that they are compiled once rather than for each method.
+
+    async fn serve_any(
+        &self,
+        read: Result<PreparedRead<'_>, MethodError>,
+        encoder: Encoder<serde_json::Result<Response>>,
+    ) -> ApiResult<Response> {
+        let responding = self.respond_any(self.read_any(read).await?, encoder);
+        responding.await
+    }
+
+    async fn read_any(
+        &self,
+        read: Result<PreparedRead<'_>, MethodError>,
+    ) -> ApiResult<AnyResponse> {
+        let (app, context) = (&self.app, &self.context);
+        // Index 0 never blocks, so it does not count as a blocking query.
+        let is_blocking = context.index.is_some_and(|index| index > Index::ZERO);
+        let _blocked = is_blocking.then(|| GaugeGuard::new(&app.http_metrics.blocking_queries));
+        // Stop waiting when the agent stops. Otherwise a blocking query would hold up shutdown
+        // and then be cut off without a response.
+        let read = app.api.execute(context, read);
+        let Some(result) = app.stopping.run_until_cancelled(read).await else {
+            let error = ApiError::stopping().with_connection_close();
+            return Err(error.with_index_headers());
+        };
+        let mut result = result.map_err(ApiError::from_read)?;
+        // Addresses are translated to WAN addresses only for reads of a remote datacenter.
+        result.translate_addresses =
+            app.api.translates_wan_addresses() && app.api.is_remote(context);
+        Ok(result)
+    }
+
+    fn respond_any(
+        &self,
+        result: AnyResponse,
+        encoder: Encoder<serde_json::Result<Response>>,
+    ) -> impl Future<Output = ApiResult<Response>> + use<'_> {
         let (app, presentation) = (&self.app, self.presentation);
         let options = HeaderOptions {
             consistency: self.reports_consistency,
@@ -167,10 +193,10 @@ impl Get {
                 .iter()
                 .any(|it| self.query.has(it)),
         };
-        let encode = move |rows: RowIter<'_, M>| {
-            let response = encoder(rows).unwrap_or_else(|it| ApiError::from(it).into_response());
-            EncodedResponse::new(response, presentation, options)
-        };
+        let encode = Box::new(move |result: &AnyResponse| {
+            let response = encoder(result)?.unwrap_or_else(|it| ApiError::from(it).into_response());
+            Ok(EncodedResponse::new(response, presentation, options))
+        });
         let form = response_form(self.uri.path(), &self.query, presentation);
         let shared = result.encode_shared(&app.responses, &form, &app.encode_limiter, encode);
         async move {

@@ -26,7 +26,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 
 pub use self::catalog_fetch::CatalogSubset;
 use self::coalesce::SharedQueries;
@@ -98,38 +98,41 @@ impl Forwarder {
     }
 
     /// Forwards a read, as a blocking query if the context has a Raft index to wait for.
-    pub(super) async fn read(
-        &self,
-        context: &RequestContext,
-        method: &str,
-        request: &[u8],
-    ) -> Result<Vec<u8>, MethodError> {
-        let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
-        // The number of open RPC streams is limited, and a blocking query holds one for minutes.
-        // Blocking queries therefore use a separate `Caller`, with its own limit, so that they
-        // cannot starve short calls.
-        let wait = self.config.wait_time(context);
-        let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
-            Some(_) if is_stale => (&servers.blocking_queries, wait),
-            Some(_) => (&servers.consistent_blocking_queries, wait),
-            None => (&servers.calls, Duration::ZERO),
-        };
-        // Look up the target server before the call, because the order of the servers may change
-        // during the wait.
-        let target = servers.rotation.first();
-        let response = self
-            .send_hedged(caller, context, wait, method, request)
-            .await?;
-        // A server without a leader sees no changes, so make the next query go to another server.
-        // This does not apply if the local server only relayed the call to another datacenter,
-        // because the response then describes a server in that datacenter.
-        if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
-            && servers.path != ServerPath::Relayed
-            && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
-        {
-            servers.rotation.mark_failed(server);
-        }
-        Ok(response)
+    pub(super) fn read<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        method: &'a str,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Vec<u8>, MethodError>> {
+        // An `async fn` would be compiled again in each crate that calls it.
+        Box::pin(async move {
+            let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
+            // The number of open RPC streams is limited, and a blocking query holds one for minutes.
+            // Blocking queries therefore use a separate `Caller`, with its own limit, so that they
+            // cannot starve short calls.
+            let wait = self.config.wait_time(context);
+            let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
+                Some(_) if is_stale => (&servers.blocking_queries, wait),
+                Some(_) => (&servers.consistent_blocking_queries, wait),
+                None => (&servers.calls, Duration::ZERO),
+            };
+            // Look up the target server before the call, because the order of the servers may change
+            // during the wait.
+            let target = servers.rotation.first();
+            let response = self
+                .send_hedged(caller, context, wait, method, request)
+                .await?;
+            // A server without a leader sees no changes, so make the next query go to another server.
+            // This does not apply if the local server only relayed the call to another datacenter,
+            // because the response then describes a server in that datacenter.
+            if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
+                && servers.path != ServerPath::Relayed
+                && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
+            {
+                servers.rotation.mark_failed(server);
+            }
+            Ok(response)
+        })
     }
 
     /// Sends a read to one specific server, without failing over.

@@ -34,8 +34,10 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type FetchKey = (ViewKey, bool);
 
 /// The state that all watchers share.
-#[derive(Clone, Debug)]
+#[derive(Clone, derive_more::Debug)]
 pub(super) struct Shared {
+    // If the source had to be `Debug`, its vtable would link that of the whole store.
+    #[debug(skip)]
     pub(super) source: Arc<dyn ViewSource>,
     pub(super) config: Config,
     pub(super) reports: mpsc::Sender<ReadReport>,

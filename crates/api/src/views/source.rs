@@ -1,7 +1,6 @@
 //! The source of views (an agent's cached copies of catalog entries and API responses): reads from
 //! the servers, each about one name, and the updates that these reads return.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,7 +72,7 @@ impl ViewUpdate {
 pub(crate) type UpdateFuture<'a> = BoxFuture<'a, Result<ViewUpdate, MethodError>>;
 
 /// The servers that views read from, or a fake in tests.
-pub(crate) trait ViewSource: Debug + Send + Sync + 'static {
+pub(crate) trait ViewSource: Send + Sync + 'static {
     /// Reads one name.
     fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a>;
 

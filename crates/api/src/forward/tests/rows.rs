@@ -19,9 +19,9 @@ fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, 
         health_filter: health as i64,
         ..ServiceRequest::default()
     });
-    let response = ReadResponse {
+    let response = ReadResponse::<M>::new(crate::AnyResponse {
         meta: QueryMeta::default().into(),
-        method: M::new(&decode(&request)?).unwrap(),
+        method: Box::new(M::new(&decode(&request)?).unwrap()),
         rows: Rows {
             origin: None,
             source: RowSource::Forwarded(response.to_vec().into()),
@@ -29,7 +29,7 @@ fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, 
             viewer: Viewer::new(Arc::new(Permissions::unrestricted())),
         },
         translate_addresses: false,
-    };
+    });
     response.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())
 }
 
