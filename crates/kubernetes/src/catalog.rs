@@ -94,7 +94,7 @@ impl Catalog {
                 weights,
                 address,
                 port,
-            } = serde_json::from_str(row.get()).unwrap_or_default();
+            } = serde_json::from_slice(row.get().as_bytes()).unwrap_or_default();
             // Instances of one Service are adjacent, and share their template.
             let template = Template {
                 name,
@@ -182,7 +182,7 @@ impl Catalog {
                 if matches!(status.as_u16(), 400 | 403 | 409 | 413) =>
             {
                 Err(
-                    match serde_json::from_str::<Failure>(&text)
+                    match serde_json::from_slice::<Failure>(text.as_bytes())
                         .unwrap_or_default()
                         .errors
                         .into_iter()

@@ -309,13 +309,13 @@ impl Cluster {
         );
         let mut events = api.authorized()?.lines(&path).await?;
         while let Some(Event { kind, object }) = events.next().await? {
-            let versioned: Versioned = serde_json::from_str(object.get())?;
+            let versioned: Versioned = serde_json::from_slice(object.get().as_bytes())?;
             match &*kind {
                 // A version that is too old gets status 200, and then this.
                 "ERROR" => return Err(ReadError::Watch(versioned.message)),
                 "BOOKMARK" => {}
                 _ => {
-                    let object: K = serde_json::from_str(object.get())?;
+                    let object: K = serde_json::from_slice(object.get().as_bytes())?;
                     K::put(
                         &mut self.objects.lock(),
                         object.metadata().key(),
