@@ -15,7 +15,10 @@ fn main() {
     let status = Command::new(var_os("CLANG").unwrap_or_else(|| "clang".into()))
         .args(["-target", if is_big_endian { "bpfeb" } else { "bpfel" }])
         .args([
+            // Later instruction sets let the compiler make 32-bit writes to the stack; see `SET`.
+            "-mcpu=v2",
             "-O2",
+            "-fno-strict-aliasing",
             "-Wall",
             "-Werror",
             "-ffreestanding",

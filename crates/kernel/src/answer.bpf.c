@@ -9,15 +9,36 @@
 #include <stdint.h>
 
 #define SECTION(name) __attribute__((section(name), used))
+#define UNROLLED _Pragma("unroll")
 #define INLINE static inline __attribute__((always_inline))
-// Keeps the compiler from moving a bounds check to a copy of the value, where the verifier misses it.
-#define OPAQUE(value) asm volatile("" : "+r"(value))
 #if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
 #define NETWORK16(value) __builtin_bswap16(value)
+#define LITTLE64(value) (value)
 #else
 #define NETWORK16(value) (value)
+#define LITTLE64(value) __builtin_bswap64(value)
 #endif
-#define SWAP(left, right) ({ __auto_type first = left; left = right; right = first; })
+
+// Clamps `size` to the range from 1 to `max`, right where the verifier needs to know. Older ones forget
+// the bounds of a value that the compiler has put on the stack before checking it.
+#define CLAMP(size, max) ({ \
+    uint64_t clamped = size; \
+    asm volatile("if %0 >= 1 goto +1; %0 = 1; if %0 <= %1 goto +1; %0 = %1" : "+r"(clamped) : "i"(max)); \
+    clamped; })
+
+// The alignment of a struct that `SET` writes to.
+#define WORDS __attribute__((aligned(8)))
+// Assigns to `field` of the struct at `base` by writing the whole 64-bit word around it. Without CAP_PERFMON,
+// older verifiers reject a narrower write to the stack as a corruption of what was there.
+#define SET(base, field, value) ({ \
+    uint32_t offset = (char *)&(field) - (char *)(base); \
+    volatile uint64_t *word = (uint64_t *)(base) + offset / 8; \
+    union { uint64_t whole; __typeof__(field) parts[8 / sizeof(field)]; } copy = {*word}; \
+    copy.parts[offset % 8 / sizeof(field)] = value; \
+    *word = copy.whole; })
+#define SWAP(base, left, right) ({ __auto_type first = left; SET(base, left, right); SET(base, right, first); })
+// Like `SET`, and returns by how much that changes a checksum (RFC 1624).
+#define REPLACE(base, field, value) ({ uint16_t old = field; SET(base, field, value); (uint16_t)~old + (field); })
 
 struct skb {
     uint32_t len, pkt_type, mark, queue_mapping, protocol, vlan_present, vlan_tci, vlan_proto, priority;
@@ -45,10 +66,11 @@ static uint64_t (*boot_nanoseconds)(void) = (void *)125;
 
 enum { LINK_BYTES = 14, HEADER_BYTES = 12, OPT_BYTES = 11, UDP = 17, HOP_LIMIT = 64 };
 enum { MAX_NAME_BYTES = 120, MAX_OPT_BYTES = 60, MAX_ANSWER_BYTES = 512, ORDERS = 16, QUERY_TYPES = 3 };
+enum { MAX_RECORD_BYTES = MAX_ANSWER_BYTES - HEADER_BYTES };
 
 // Everything in a query that its answer depends on, with the name in lower case.
 struct question {
-    uint8_t name[MAX_NAME_BYTES];
+    uint64_t name[MAX_NAME_BYTES / 8];
     uint16_t type, class, flags;
     uint8_t has_edns, edns_flags;
 };
@@ -62,9 +84,8 @@ struct answers {
 };
 
 // An address and port of the agent. An IPv4 address is mapped to IPv6.
-struct listener {
-    uint32_t address[4];
-    uint16_t port, is_via_loopback;
+struct WORDS listener {
+    uint32_t address[4], port, is_via_loopback;
 };
 
 SECTION("maps") struct map answers = {HASH, sizeof(struct question), sizeof(struct answers), 512, NO_PREALLOC};
@@ -91,7 +112,7 @@ struct transport {
 };
 // The start of a packet, from `target_mac` on. It is read and written with one helper call each, because
 // those calls are the largest cost of the program.
-struct headers {
+struct WORDS headers {
     uint16_t padding, target_mac[3], source_mac[3], ether_type;
     union {
         struct { struct ipv4 v4; struct transport v4_transport; };
@@ -99,7 +120,7 @@ struct headers {
     };
 };
 // What follows the name in a query.
-struct trailer {
+struct WORDS trailer {
     uint16_t type, class;
     uint8_t opt[MAX_OPT_BYTES];
 };
@@ -116,7 +137,9 @@ INLINE int is_private(const uint8_t *ip, int is_v6, int is_via_loopback) {
 }
 
 // `is_v6` is a constant wherever these functions are inlined, and so is every offset.
-INLINE struct transport *transport_of(struct headers *it, int is_v6) { return is_v6 ? &it->v6_transport : &it->v4_transport; }
+INLINE struct transport *transport_of(struct headers *it, int is_v6) {
+    return is_v6 ? &it->v6_transport : &it->v4_transport;
+}
 INLINE uint32_t udp_offset(int is_v6) { return LINK_BYTES + (is_v6 ? sizeof(struct ipv6) : sizeof(struct ipv4)); }
 INLINE uint32_t name_offset(int is_v6) { return udp_offset(is_v6) + sizeof(struct transport); }
 
@@ -124,38 +147,45 @@ INLINE uint32_t name_offset(int is_v6) { return udp_offset(is_v6) + sizeof(struc
 INLINE int read_headers(struct skb *skb, struct headers *it, int is_v6) {
     if (load_bytes(skb, 0, it->target_mac, name_offset(is_v6))) return 0;
     struct transport *udp = transport_of(it, is_v6);
-    struct listener listener = {.port = udp->target_port, .is_via_loopback = skb->ifindex == LOOPBACK_INTERFACE};
+    struct listener listener = {};
+    SET(&listener, listener.port, NETWORK16(udp->target_port));
+    SET(&listener, listener.is_via_loopback, skb->ifindex == LOOPBACK_INTERFACE);
     uint32_t udp_bytes = NETWORK16(udp->length);
     if (is_v6) {
         if (it->v6.protocol != UDP || it->v6.payload_length != udp->length || !udp->checksum) return 0;
-        __builtin_memcpy(listener.address, it->v6.target, sizeof listener.address);
+        UNROLLED for (int part = 0; part < 4; part++) SET(&listener, listener.address[part], it->v6.target[part]);
     } else {
         if (it->v4.version_and_length != 0x45 || it->v4.fragment & NETWORK16(0x3fff)) return 0;
-        if ((NETWORK16(it->v4.ttl_and_protocol) & 0xff) != UDP || NETWORK16(it->v4.length) != sizeof it->v4 + udp_bytes) return 0;
-        ((uint16_t *)listener.address)[5] = 0xffff, listener.address[3] = it->v4.target;
+        if ((NETWORK16(it->v4.ttl_and_protocol) & 0xff) != UDP) return 0;
+        if (NETWORK16(it->v4.length) != sizeof it->v4 + udp_bytes) return 0;
+        SET(&listener, ((uint16_t *)listener.address)[5], 0xffff);
+        SET(&listener, listener.address[3], it->v4.target);
     }
     const void *client = is_v6 ? it->v6.source : &it->v4.source;
     return udp->source_port && udp_offset(is_v6) + udp_bytes == skb->len && map_lookup(&listeners, &listener) &&
            is_private(client, is_v6, listener.is_via_loopback);
 }
 
-// Returns the length of the name at `at`, with its root label, or 0 if it is too long.
+// Reads the name at `at` in lower case. Returns its length with the root label, or 0 if it is too long.
 INLINE uint64_t read_name(struct skb *skb, uint32_t at, struct question *question) {
-    uint8_t name[MAX_NAME_BYTES] __attribute__((aligned(8))) = {};
-    uint64_t available = skb->len - at;
-    OPAQUE(available);
-    if (available > sizeof name) available = sizeof name;
-    if (!available || load_bytes(skb, at, name, available)) return 0;
-    // A zero byte within a label ends the name early. The table has no such name.
-    for (uint64_t length = 0; length < MAX_NAME_BYTES; length++) {
-        int64_t byte = name[length];
-        if (!byte) return length + 1;
-        // This sets bit 5 of a capital letter without a branch, of which the verifier would follow both sides.
-        int64_t is_capital = ('A' - 1 - byte) & (byte - 'Z' - 1);
-        OPAQUE(is_capital);
-        question->name[length] = byte | (is_capital >> 8 & 32);
+    const uint64_t ones = 0x0101010101010101, top_bits = ones << 7;
+    uint64_t *name = question->name, available = skb->len - at, length = 0;
+    if (!available || load_bytes(skb, at, name, CLAMP(available, MAX_NAME_BYTES))) return 0;
+    UNROLLED for (int index = 0; index < MAX_NAME_BYTES / 8; index++) {
+        if (length) {
+            name[index] = 0;
+            continue;
+        }
+        // Each byte of these words has its top bit set if the byte is zero, or a capital letter.
+        uint64_t word = LITTLE64(name[index]), low_bits = word & ~top_bits;
+        uint64_t zeros = ~((low_bits + ones * 127) | word) & top_bits;
+        uint64_t capitals = ((low_bits + ones * (128 - 'A')) ^ (low_bits + ones * (127 - 'Z'))) & ~word & top_bits;
+        // The bytes up to the first zero. One within a label ends the name early, and the table has no such name.
+        uint64_t used = zeros ^ (zeros - 1);
+        name[index] = LITTLE64((word | capitals >> 2) & used);
+        if (zeros) length = 8 * index + ((used & ones) * ones >> 56);
     }
-    return 0;
+    return length;
 }
 
 // Accepts an OPT record of `bytes` with no option but a cookie, which the agent ignores.
@@ -167,24 +197,27 @@ INLINE int is_plain_opt(const uint8_t *opt, uint64_t bytes) {
 }
 
 // Accepts a plain query, and reads what follows its name into `trailer` and `question`.
-INLINE int read_trailer(struct skb *skb, uint32_t at, const struct transport *dns, struct trailer *trailer, struct question *question) {
+INLINE int read_trailer(struct skb *skb, uint32_t at, const struct transport *dns, struct trailer *trailer,
+                        struct question *question) {
     // Neither a response nor another opcode. One question, and at most one additional record.
     if (dns->flags & NETWORK16(0xf800) || dns->counts[0] != NETWORK16(1) || dns->counts[1] | dns->counts[2]) return 0;
     if (NETWORK16(dns->counts[3]) > 1) return 0;
     uint64_t rest = (uint64_t)skb->len - at;
-    OPAQUE(rest);
-    if (rest < 4 || rest > sizeof *trailer || load_bytes(skb, at, trailer, rest)) return 0;
-    question->type = trailer->type, question->class = trailer->class, question->flags = dns->flags;
-    question->has_edns = NETWORK16(dns->counts[3]), question->edns_flags = trailer->opt[7];
+    if (rest < 4 || rest > sizeof *trailer || load_bytes(skb, at, trailer, CLAMP(rest, sizeof *trailer))) return 0;
+    SET(question, question->type, trailer->type);
+    SET(question, question->class, trailer->class);
+    SET(question, question->flags, dns->flags);
+    SET(question, question->has_edns, NETWORK16(dns->counts[3]));
+    SET(question, question->edns_flags, trailer->opt[7]);
     return question->has_edns ? is_plain_opt(trailer->opt, rest - 4) : rest == 4;
 }
 
 INLINE void swap_endpoints(struct headers *it, int is_v6) {
     struct transport *udp = transport_of(it, is_v6);
-    for (int half = 0; half < 3; half++) SWAP(it->source_mac[half], it->target_mac[half]);
-    for (int word = 0; is_v6 && word < 4; word++) SWAP(it->v6.source[word], it->v6.target[word]);
-    if (!is_v6) SWAP(it->v4.source, it->v4.target);
-    SWAP(udp->source_port, udp->target_port);
+    UNROLLED for (int half = 0; half < 3; half++) SWAP(it, it->source_mac[half], it->target_mac[half]);
+    UNROLLED for (int part = 0; is_v6 && part < 4; part++) SWAP(it, it->v6.source[part], it->v6.target[part]);
+    if (!is_v6) SWAP(it, it->v4.source, it->v4.target);
+    SWAP(it, udp->source_port, udp->target_port);
 }
 
 // On loopback, NAT may have redirected the query to the agent's port, and only the socket's answer would be
@@ -205,13 +238,6 @@ INLINE uint16_t fold(uint32_t sum) {
     return sum + (sum >> 16);
 }
 
-// Sets `field` to `value`, and returns by how much that changes a checksum (RFC 1624).
-INLINE uint32_t replace(uint16_t *field, uint16_t value) {
-    uint32_t change = (uint16_t)~*field + value;
-    *field = value;
-    return change;
-}
-
 // Turns the query into the answer `message`. The ID and the question stay as the client wrote them.
 //
 // The checksums are updated rather than computed. That suits a packet whose checksum is still left to the
@@ -226,22 +252,28 @@ INLINE int write_answer(struct skb *skb, struct headers *it, int is_v6, uint32_t
 
     // The records take the place of the query's OPT record. Both are padded with zeros to whole words.
     uint32_t change = udp->counts[3] ? csum_diff(trailer->opt, MAX_OPT_BYTES, 0, 0, 0) : 0;
-    change = fold(csum_diff(0, 0, records, (record_bytes + 3) / 4 * 4, change));
+    change = fold(csum_diff(0, 0, records, CLAMP((record_bytes + 3) / 4 * 4, MAX_RECORD_BYTES), change));
     // At an odd offset, each byte counts in the other half of the sum.
     if (question_bytes % 2) change = __builtin_bswap16(change);
-    change += replace(&udp->length, after) + replace(&udp->flags, message[1]);
-    for (int section = 0; section < 4; section++) change += replace(&udp->counts[section], message[2 + section]);
+    change += REPLACE(it, udp->length, after);
+    change += REPLACE(it, udp->flags, message[1]);
+    UNROLLED for (int section = 0; section < 4; section++) change += REPLACE(it, udp->counts[section], message[2 + section]);
     if (is_v6) {
-        it->v6.payload_length = after, it->v6.hop_limit = HOP_LIMIT;
+        SET(it, it->v6.payload_length, after);
+        SET(it, it->v6.hop_limit, HOP_LIMIT);
     } else {
         struct ipv4 *ip = &it->v4;
-        uint32_t sum = (uint16_t)~ip->checksum + replace(&ip->length, NETWORK16(sizeof *ip + udp_bytes));
+        uint32_t sum = (uint16_t)~ip->checksum;
+        sum += REPLACE(it, ip->length, NETWORK16(sizeof *ip + udp_bytes));
         // A packet that must not be fragmented needs no ID.
-        sum += replace(&ip->id, 0) + replace(&ip->fragment, NETWORK16(0x4000));
-        ip->checksum = ~fold(sum + replace(&ip->ttl_and_protocol, NETWORK16(HOP_LIMIT << 8 | UDP)));
+        sum += REPLACE(it, ip->id, 0);
+        sum += REPLACE(it, ip->fragment, NETWORK16(0x4000));
+        sum += REPLACE(it, ip->ttl_and_protocol, NETWORK16(HOP_LIMIT << 8 | UDP));
+        SET(it, ip->checksum, ~fold(sum));
     }
     uint32_t checksum_at = udp_offset(is_v6) + __builtin_offsetof(struct transport, checksum);
-    if (store_bytes(skb, 0, it->target_mac, name_offset(is_v6), 0) || store_bytes(skb, records_at, records, record_bytes, 0) ||
+    if (store_bytes(skb, 0, it->target_mac, name_offset(is_v6), 0) ||
+        store_bytes(skb, records_at, records, CLAMP(record_bytes, MAX_RECORD_BYTES), 0) ||
         l4_csum_replace(skb, checksum_at, 0, change, MANGLED_ZERO) ||
         // The length counts a second time, in the pseudo-header.
         l4_csum_replace(skb, checksum_at, before, after, MANGLED_ZERO | PSEUDO_HEADER | 2))
@@ -249,13 +281,21 @@ INLINE int write_answer(struct skb *skb, struct headers *it, int is_v6, uint32_t
     return TCX_PASS;
 }
 
+INLINE void count_demand(const struct question *question) {
+    // A count of 1 in either byte order, as a whole word.
+    uint64_t one = 1ull << 32 | 1;
+    uint32_t *count = map_lookup(&demand, question);
+    if (!count) map_update(&demand, question, &one, NO_EXIST);
+    else if (*count < 255) ++*count;
+}
+
 INLINE int answer_over(struct skb *skb, int is_v6) {
-    struct headers headers __attribute__((aligned(8))) = {};
+    struct headers headers = {};
     if (!read_headers(skb, &headers, is_v6)) return TCX_NEXT;
 
-    struct question question __attribute__((aligned(8))) = {};
+    struct question question = {};
     uint32_t name_bytes = read_name(skb, name_offset(is_v6), &question);
-    struct trailer trailer __attribute__((aligned(8))) = {};
+    struct trailer trailer = {};
     if (!name_bytes || !read_trailer(skb, name_offset(is_v6) + name_bytes, transport_of(&headers, is_v6), &trailer, &question))
         return TCX_NEXT;
     swap_endpoints(&headers, is_v6);
@@ -263,22 +303,19 @@ INLINE int answer_over(struct skb *skb, int is_v6) {
     if (is_via_loopback && !is_client_connected(skb, &headers, is_v6)) return TCX_NEXT;
 
     struct answers *found = map_lookup(&answers, &question);
-    uint32_t random = random32(), one = 1;
+    // Test this only once. Without CAP_PERFMON, the verifier also follows a second test the wrong way.
+    if (!found) return count_demand(&question), TCX_NEXT;
+    uint32_t random = random32();
     // A sample is enough to keep a question in the table.
-    if (!found || random / ORDERS % 4 == 0) {
-        uint32_t *count = map_lookup(&demand, &question);
-        if (!count) map_update(&demand, &question, &one, NO_EXIST);
-        else if (*count < 255) ++*count;
-    }
-    if (!found || boot_nanoseconds() >= found->expires_at) return TCX_NEXT;
+    if (random / ORDERS % 4 == 0) count_demand(&question);
+    if (boot_nanoseconds() >= found->expires_at) return TCX_NEXT;
 
-    uint32_t order = random % ORDERS, query_type = found->query_type;
+    uint32_t order = random % ORDERS;
     uint64_t record_bytes = found->lengths[order] - HEADER_BYTES;
-    OPAQUE(record_bytes);
-    if (!record_bytes || record_bytes > MAX_ANSWER_BYTES - HEADER_BYTES) return TCX_NEXT;
+    if (!record_bytes || record_bytes > MAX_RECORD_BYTES) return TCX_NEXT;
     int verdict = write_answer(skb, &headers, is_v6, name_bytes + 4, &trailer, found->messages[order], record_bytes);
     if (verdict != TCX_PASS) return verdict;
-    uint64_t *total = map_lookup(&answered, &query_type);
+    uint64_t *total = map_lookup(&answered, &found->query_type);
     if (total) ++*total;
     // On loopback, the packet is already on its way to a local socket.
     return is_via_loopback ? TCX_PASS : redirect(skb->ifindex, 0);

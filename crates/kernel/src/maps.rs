@@ -32,7 +32,7 @@ pub(crate) type Question = [u8; MAX_NAME_BYTES + 8];
 /// `struct answers`.
 pub(crate) type Answers = [u8; MESSAGES_OFFSET + ORDERS * MAX_ANSWER_BYTES];
 /// `struct listener`.
-pub(crate) type Listener = [u8; 20];
+pub(crate) type Listener = [u8; 24];
 
 /// The attached program, which is detached when this is dropped, and its maps.
 pub(crate) struct Program {
@@ -141,10 +141,10 @@ pub(crate) fn listeners(addresses: &[SocketAddr]) -> Vec<Listener> {
                 IpAddr::V6(ip) => ip,
             };
             // A loopback address is not reachable through other interfaces.
-            for is_via_loopback in u16::from(ip.is_loopback())..=1 {
+            for is_via_loopback in u32::from(ip.is_loopback())..=1 {
                 let parts = [
                     &mapped.octets()[..],
-                    &address.port().to_be_bytes(),
+                    &u32::from(address.port()).to_ne_bytes(),
                     &is_via_loopback.to_ne_bytes(),
                 ];
                 keys.push(parts.concat().try_into().expect("the parts fill a key"));
