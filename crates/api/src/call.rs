@@ -501,6 +501,7 @@ impl Api {
             Enforcement::Reply => server.authorize(context, &[]).await,
             Enforcement::None => Ok(Arc::clone(&self.access().unrestricted)),
         };
+        drop(state);
         match authorized {
             Ok(permissions) => {
                 let context = with_author(context, &permissions);

@@ -45,7 +45,7 @@ pub struct ReadResponse<M>(#[deref] AnyResponse, PhantomData<M>);
 /// Encodes the rows of a response.
 pub type Encoder<T> = Box<dyn FnOnce(&AnyResponse) -> Result<T, DecodeError> + Send>;
 
-/// Returns an encoder that passes the rows to `encode`. It must only be given responses of `M`.
+/// Returns an encoder that passes the rows to `encode`. It panics if the response is not one of `M`.
 pub fn encoder<M: Read, T>(
     encode: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
 ) -> Encoder<T> {
@@ -53,7 +53,7 @@ pub fn encoder<M: Read, T>(
 }
 
 impl<M: Read> ReadResponse<M> {
-    /// Wraps a response, which must be one of `M`.
+    /// Wraps a response of `M`. Encoding panics if it is that of another method.
     pub fn new(response: AnyResponse) -> Self {
         Self(response, PhantomData)
     }
