@@ -87,6 +87,13 @@ fn each_port_is_an_instance() {
 }
 
 #[test]
+fn name_of_a_port_may_be_in_lower_case() {
+    let labels = json!({"SERVICE_NAME": "web", "SERVICE_80_name": "ui"});
+    assert_eq!(describe(map(&labels, &[])), ["ui n1:c:80 :8080 "]);
+    assert!(map(&json!({"SERVICE_81_name": "ui"}), &[]).is_err());
+}
+
+#[test]
 fn address_depends_on_the_network() {
     let (labels, back) = (
         json!({"SERVICE_80_NAME": "web"}),
