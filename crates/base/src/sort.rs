@@ -58,6 +58,7 @@ pub trait OrderIterator: Iterator + Sized {
     }
 
     /// Like [`Iterator::collect`] into a `BTreeMap`, which would compile another sort for each call site.
+    /// Of equal keys, the first key and the last value stay.
     fn collect_map<M: Default + Extend<Self::Item>>(self) -> M {
         let mut map = M::default();
         map.extend(self);
