@@ -19,6 +19,7 @@ pub mod document;
 pub mod log;
 pub mod metrics;
 pub mod msgpack;
+pub mod negative_cache;
 pub mod priority;
 pub mod private_file;
 pub mod random;

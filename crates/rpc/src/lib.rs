@@ -41,6 +41,7 @@ mod drain;
 mod listener;
 mod metrics;
 mod pool;
+mod retries;
 mod rotation;
 mod serve;
 mod snapshot;
@@ -60,6 +61,7 @@ pub use self::dial::dial;
 pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
+pub use self::retries::RetryBudget;
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
 pub use self::snapshot::{Archive, SnapshotClient, Upload, copy};
 

@@ -15,7 +15,6 @@
 
 mod catalog_fetch;
 mod coalesce;
-mod retries;
 mod servers;
 #[cfg(test)]
 mod tests;
@@ -30,14 +29,13 @@ use futures_util::future::{BoxFuture, Either, select};
 
 pub use self::catalog_fetch::CatalogSubset;
 use self::coalesce::SharedQueries;
-use self::retries::RetryBudget;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
 use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
 use herald_base::clock;
-use herald_rpc::{CallError, Caller, CallerError, SnapshotClient};
+use herald_rpc::{CallError, Caller, CallerError, RetryBudget, SnapshotClient};
 use herald_store::Reader;
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 

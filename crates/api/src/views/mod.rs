@@ -7,12 +7,12 @@
 //! owns. The first request for a name causes one stale read, which all concurrent callers share. A
 //! name that exists becomes a view. A blocking query keeps the view up to date (see the submodule
 //! `watcher`) until the view has been unused for ten minutes. A name that does not exist is
-//! remembered for one second (see `negative_cache`). One task (see `task`) makes all these
+//! remembered for one second (see `NegativeCache`). One task (see `task`) makes all these
 //! decisions, and the submodule `catalog` merges the servers' updates into the local copy.
 //!
 //! The view of the `consul` service always exists, and its heartbeats (see `heartbeat`) show
 //! whether servers are reachable. The response to a `?cached` read is also a view (see
-//! `responses`). The submodule `failovers` caches the list of services that fail over to other
+//! `ForwardedResponses`). The submodule `failovers` caches the list of services that fail over to other
 //! datacenters.
 //!
 //! **Invariant**: a name that is not cached is reported missing only after a server has said so.
@@ -23,12 +23,11 @@
 //!
 //! **Invariant**: while no server is reachable, no view expires for being unused.
 
+mod absent_names;
 mod catalog;
 mod failovers;
 mod fetch_limiter;
 mod heartbeat;
-mod negative_cache;
-mod responses;
 mod shared;
 mod source;
 mod task;
@@ -51,15 +50,15 @@ use herald_types::{NodeName, ServiceName};
 
 use super::MethodError;
 
+pub use self::absent_names::AbsentNames;
 pub use self::failovers::Failovers;
-pub use self::negative_cache::AbsentNames;
-pub use self::responses::CachedRead;
-use self::responses::ResponseCache;
 pub(super) use self::shared::MIN_READ_INTERVAL;
 pub(super) use self::source::{
     MAX_LAST_CONTACT, ReadOptions, UpdateFuture, ViewContent, ViewSource, ViewUpdate,
 };
 use self::task::{RequestKind, ViewRequest, ViewTask};
+pub use herald_response::CachedRead;
+use herald_response::ForwardedResponses;
 
 /// Capacity of the view task's request queue.
 const MAX_QUEUED_REQUESTS: usize = 4_096;
@@ -174,7 +173,7 @@ pub struct Views {
     wakeup: watch::Sender<()>,
     count: Arc<AtomicUsize>,
     absent: AbsentNames,
-    pub(super) responses: ResponseCache,
+    pub(super) responses: ForwardedResponses,
 }
 
 impl Views {

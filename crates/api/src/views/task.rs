@@ -17,15 +17,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
+use herald_base::negative_cache::NegativeCache;
 use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
+use herald_response::{CachedResponse, ForwardedResponses};
 use herald_store::Reader;
 use herald_types::{Consistency, Index, SERVERS_SERVICE};
 
+use super::absent_names::AbsentNames;
 use super::catalog::{UpdateError, ViewCatalog};
 use super::fetch_limiter::FetchLimiter;
-use super::negative_cache::{AbsentNames, NegativeCache};
-use super::responses::{CachedResponse, ResponseCache};
 use super::shared::{
     FetchKey, HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport,
     Shared,
@@ -144,7 +145,7 @@ pub(super) struct ViewTask {
     /// The fetches in flight.
     fetches: HashMap<FetchKey, Waiters>,
     /// Names that servers recently reported as missing.
-    missing: NegativeCache,
+    missing: NegativeCache<ViewKey>,
     /// The number of names in `missing`, for its gauge.
     missing_count: Arc<AtomicUsize>,
     /// Names that retain their view even while they do not exist. Each has a view or a fetch in
@@ -152,7 +153,7 @@ pub(super) struct ViewTask {
     watched: HashSet<ViewKey>,
     /// The names in `watched` that do not exist, published for DNS.
     absent: AbsentNames,
-    responses: ResponseCache,
+    responses: ForwardedResponses,
     limiter: FetchLimiter,
     shared: Shared,
     reports: mpsc::Receiver<ReadReport>,
@@ -204,7 +205,7 @@ impl ViewTask {
             missing_count,
             watched: HashSet::new(),
             absent: AbsentNames::default(),
-            responses: ResponseCache::default(),
+            responses: ForwardedResponses::default(),
             limiter: FetchLimiter::new(FETCHES_PER_SECOND, MAX_FETCHES, now),
             shared,
             reports,

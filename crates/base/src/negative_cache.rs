@@ -2,53 +2,26 @@
 //! their own limit, so that a flood of them cannot evict names that exist.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
+use std::hash::Hash;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use tokio::time::Instant;
-
-use super::ViewKey;
-
-/// The names that do not exist, but that the agent keeps watching with a blocking query. Unlike the
-/// entries of `NegativeCache`, they have no TTL. DNS workers read the set without a lock.
-#[derive(Clone, Debug, Default)]
-pub struct AbsentNames(Arc<ArcSwap<imbl::HashSet<ViewKey>>>);
-
-impl AbsentNames {
-    /// Returns whether the name is known not to exist. The answer is as current as the latest
-    /// response to the name's blocking query.
-    pub fn contains(&self, key: &ViewKey) -> bool {
-        self.0.load().contains(key)
-    }
-
-    /// Adds or removes a name. Only one task calls this, so no concurrent update can be lost.
-    pub(super) fn set(&self, key: &ViewKey, is_absent: bool) {
-        // Copy the set only if it changes, because this runs on every update.
-        let names = self.0.load();
-        match (names.contains(key), is_absent) {
-            (false, true) => self.0.store(Arc::new(names.update(key.clone()))),
-            (true, false) => self.0.store(Arc::new(names.without(key))),
-            _ => {}
-        }
-    }
-}
 
 /// A bounded set of missing names, each with an expiry.
 #[derive(Debug)]
-pub(super) struct NegativeCache {
+pub struct NegativeCache<K> {
     /// The expiry of each entry.
-    expiries: HashMap<ViewKey, Instant>,
+    expiries: HashMap<K, Instant>,
     /// The entries in order of expiry. An entry whose time differs from the one in `expiries` is
     /// obsolete.
-    order: VecDeque<(Instant, ViewKey)>,
+    order: VecDeque<(Instant, K)>,
     max_entries: usize,
     ttl: Duration,
 }
 
-impl NegativeCache {
+impl<K: Clone + Eq + Hash> NegativeCache<K> {
     /// Creates an empty cache with the given capacity and TTL.
-    pub(super) fn new(max_entries: usize, ttl: Duration) -> Self {
+    pub fn new(max_entries: usize, ttl: Duration) -> Self {
         Self {
             expiries: HashMap::new(),
             order: VecDeque::new(),
@@ -58,12 +31,12 @@ impl NegativeCache {
     }
 
     /// Returns whether the name is known not to exist.
-    pub(super) fn contains(&self, key: &ViewKey, now: Instant) -> bool {
+    pub fn contains(&self, key: &K, now: Instant) -> bool {
         self.expiries.get(key).is_some_and(|expiry| *expiry > now)
     }
 
     /// Records that a name does not exist, evicting the oldest entry if the cache is full.
-    pub(super) fn put(&mut self, key: ViewKey, now: Instant) {
+    pub fn put(&mut self, key: K, now: Instant) {
         self.sweep(now);
         let expiry = now + self.ttl;
         // A second queue entry with the same expiry would be indistinguishable from the first.
@@ -79,19 +52,20 @@ impl NegativeCache {
     }
 
     /// Forgets a name that now exists.
-    pub(super) fn remove(&mut self, key: &ViewKey) {
+    pub fn remove(&mut self, key: &K) {
         self.expiries.remove(key);
     }
 
     /// Removes expired entries.
-    pub(super) fn sweep(&mut self, now: Instant) {
+    pub fn sweep(&mut self, now: Instant) {
         while self.order.front().is_some_and(|(expiry, _)| *expiry <= now) {
             self.pop();
         }
     }
 
     /// Returns the number of entries.
-    pub(super) fn len(&self) -> usize {
+    #[expect(clippy::len_without_is_empty, reason = "it is only read for a metric")]
+    pub fn len(&self) -> usize {
         self.expiries.len()
     }
 
@@ -109,10 +83,10 @@ impl NegativeCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use herald_base::clock;
+    use crate::clock;
 
-    fn name(number: usize) -> ViewKey {
-        ViewKey::Service(format!("n{number}").parse().unwrap())
+    fn name(number: usize) -> String {
+        format!("n{number}")
     }
 
     #[tokio::test(start_paused = true)]

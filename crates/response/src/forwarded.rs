@@ -26,29 +26,33 @@ const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 /// A read as it is sent to the servers. Callers with different tokens never share a response.
 #[derive(derive_more::Debug, PartialEq, Eq, Hash)]
 pub struct CachedRead {
-    pub(crate) method: &'static str,
+    /// The name of the RPC method.
+    pub method: &'static str,
+    /// The request, in msgpack.
     #[debug(skip)]
-    pub(crate) request: Vec<u8>,
+    pub request: Vec<u8>,
+    /// The caller's token.
     #[debug(skip)]
-    pub(crate) token: Option<TokenSecret>,
+    pub token: Option<TokenSecret>,
     /// Whether the read is repeated every few seconds, because its method cannot block.
-    pub(crate) is_polled: bool,
+    pub is_polled: bool,
 }
 
 /// The latest response to a read.
 #[derive(Clone, Debug)]
-pub(crate) struct CachedResponse {
+pub struct CachedResponse {
     /// The response, in msgpack.
-    pub(crate) body: Bytes,
-    pub(crate) index: Index,
+    pub body: Bytes,
+    /// Its Raft index.
+    pub index: Index,
     /// When the responding server had last heard from the leader.
-    pub(super) current_at: Instant,
+    pub current_at: Instant,
 }
 
 /// The cached responses of one datacenter. Clones share them, but only the task that manages the
 /// views changes them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ResponseCache(Arc<Mutex<Inner>>);
+pub struct ForwardedResponses(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -57,16 +61,16 @@ struct Inner {
     contact_at: Option<Instant>,
 }
 
-impl ResponseCache {
+impl ForwardedResponses {
     /// Subscribes to the cached response of `read`, and to its later versions. Returns `None` if
     /// the read has no view.
-    pub(crate) fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<CachedResponse>> {
+    pub fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<CachedResponse>> {
         let inner = self.0.lock();
         inner.by_read.get(read).map(watch::Sender::subscribe)
     }
 
     /// Returns the response's age: the time during which a change may have been missed.
-    pub(crate) fn age(&self, read: &CachedRead, response: &CachedResponse) -> Duration {
+    pub fn age(&self, read: &CachedRead, response: &CachedResponse) -> Duration {
         let time_since = |time| clock::now().saturating_duration_since(time);
         let inner = self.0.lock();
         // While the servers were responding, the blocking query would have reported any change.
@@ -77,7 +81,8 @@ impl ResponseCache {
         }
     }
 
-    pub(super) fn put(&self, read: &Arc<CachedRead>, response: CachedResponse) {
+    /// Stores the latest response to `read`, and notifies its subscribers.
+    pub fn put(&self, read: &Arc<CachedRead>, response: CachedResponse) {
         let by_read = &mut self.0.lock().by_read;
         match by_read.get(read) {
             Some(sender) => drop(sender.send_replace(response)),
@@ -85,26 +90,27 @@ impl ResponseCache {
         }
     }
 
-    pub(super) fn remove(&self, read: &CachedRead) {
+    /// Forgets the response to `read`.
+    pub fn remove(&self, read: &CachedRead) {
         self.0.lock().by_read.remove(read);
     }
 
     /// Records a response from a server. `last_contact` is how long ago that server last heard from
     /// the leader.
-    pub(super) fn record_contact(&self, last_contact: Duration) {
+    pub fn record_contact(&self, last_contact: Duration) {
         let contact_at = &mut self.0.lock().contact_at;
         // A late response from a lagging server must not move the time backwards.
         *contact_at = clock::now().checked_sub(last_contact).max(*contact_at);
     }
 
     /// Returns whether the cache exceeds its count or size limit.
-    pub(super) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         let (count, bytes) = self.size();
         count > MAX_RESPONSES || bytes > MAX_BYTES
     }
 
     /// Returns whether another response is likely to fit without an eviction.
-    pub(crate) fn has_capacity(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         let (count, bytes) = self.size();
         count < MAX_RESPONSES && bytes < MAX_BYTES / 2
     }

@@ -14,7 +14,7 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
 /// Counts the broken connections of one read since it last reached a healthy server.
 #[derive(Debug, Default)]
-pub(super) struct RetryBudget {
+pub struct RetryBudget {
     count: usize,
     first_failure: Option<Instant>,
 }
@@ -22,12 +22,7 @@ pub(super) struct RetryBudget {
 impl RetryBudget {
     /// Records a call that was sent at `sent_at` and has failed at `now`. Returns whether to retry
     /// on another server.
-    pub(super) fn should_retry(
-        &mut self,
-        server_count: usize,
-        sent_at: Instant,
-        now: Instant,
-    ) -> bool {
+    pub fn should_retry(&mut self, server_count: usize, sent_at: Instant, now: Instant) -> bool {
         // The earlier failures belong to a past outage, so start counting again.
         if now > sent_at + HEALTHY_AFTER {
             *self = Self::default();
