@@ -76,6 +76,8 @@ async fn callers(agent: &TestAgent, query: &str) -> Vec<String> {
         .as_array()
         .unwrap()
         .iter()
+        // The setup polls from this address for names that may not exist yet.
+        .filter(|it| it["Client"] != "127.0.0.1")
         .map(describe)
         .collect();
     rows.sort();
