@@ -11,7 +11,8 @@ use herald_store::State;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Index, NodeId, NodeName, RequestContext};
 
-use super::call::{Api, Route, describe, with_author};
+use super::call::write::{describe, with_author};
+use super::call::{Api, Route};
 use super::error::MethodError;
 use super::forward::CatalogSubset;
 use super::methods::register::{

@@ -86,7 +86,7 @@ pub(super) const fn read<M: Read>() -> MethodEntry {
         // The request is freed here, before a blocking query starts to wait.
         let prepared = decode(call).and_then(|request| {
             let context = service.context(call)?;
-            Ok((service.api.prepare::<M>(&context, &request), context))
+            Ok((service.api.prepare::<M>(&context, &request)?, context))
         });
         Box::pin(serve_read(
             service,
@@ -101,12 +101,12 @@ pub(super) const fn read<M: Read>() -> MethodEntry {
 async fn serve_read(
     service: &RpcService,
     call: Call<'_>,
-    prepared: Result<(Result<PreparedRead<'_>, MethodError>, RequestContext), ServiceError>,
+    prepared: Result<(PreparedRead<'_>, RequestContext), ServiceError>,
     encoder: Encoder<SharedBytes>,
 ) -> CallResult {
     let (read, context) = prepared?;
     let (field, shared) = {
-        let response = service.api.execute(&context, read).await?;
+        let response = service.api.execute(&context, Ok(read)).await?;
         let (field, form) = (response.method.field(), response_form(call, &context)?);
         (
             field,

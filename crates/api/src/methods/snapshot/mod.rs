@@ -23,7 +23,8 @@ use herald_store::cluster::{self, Operation};
 use herald_store::{Phase, State, snapshot};
 use herald_types::{Consistency, Index, RequestContext};
 
-use crate::call::{Route, describe};
+use crate::call::Route;
+use crate::call::write::describe;
 use crate::forward::Forwarder;
 use crate::rpc::RpcService;
 use crate::server::{ReadMeta, Server};

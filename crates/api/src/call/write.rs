@@ -1,0 +1,190 @@
+//! The steps of a write: forwarding, authorization and the audit log.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use herald_acl::{Permission, Permissions};
+use herald_rpc::BoxFuture;
+use herald_types::RequestContext;
+
+use super::{Api, Route};
+use crate::error::MethodError;
+use crate::forward::Forwarder;
+use crate::method::{AnyWrite, Enforcement, Write};
+use crate::server::Server;
+use crate::wire::decode;
+
+/// What became of a write before it runs.
+#[expect(clippy::large_enum_variant, reason = "it is never stored")]
+enum Dispatched<'a> {
+    /// This server runs it, with this context, and then completes the audit entry.
+    Local(&'a Server, Cow<'a, RequestContext>, Option<AuditEntry>),
+    /// Another server has run it, and sent this reply.
+    Forwarded(Vec<u8>),
+}
+
+/// What the audit log says about a write, apart from its outcome.
+struct AuditEntry {
+    method: &'static str,
+    subject: String,
+    permissions: Vec<String>,
+}
+
+impl AuditEntry {
+    /// Writes the entry. `outcome` is the ID of what was created, or the error.
+    async fn write(self, server: &Server, context: &RequestContext, outcome: Result<&str, String>) {
+        let subject = format!(
+            "{} {}",
+            self.subject,
+            outcome.as_deref().unwrap_or_default()
+        );
+        let (operation, error) = ((self.method, subject.trim()), outcome.err());
+        server
+            .audit(context, operation, &self.permissions, error.as_deref())
+            .await;
+    }
+}
+
+impl Api {
+    /// Executes a write. A forwarded write is authorized by the server, because the required
+    /// permissions depend on the state.
+    ///
+    /// # Errors
+    /// The write is denied or rejected, or it cannot be forwarded or committed. After a timeout or
+    /// a lost reply, it may still have been applied.
+    #[inline(never)]
+    pub fn write<'a, M: Write>(
+        &'a self,
+        context: &'a RequestContext,
+        method: M,
+    ) -> BoxFuture<'a, Result<M::Reply, MethodError>> {
+        // An `async fn`, or an inlined one, would be compiled again in each crate that calls it.
+        Box::pin(async move {
+            let (server, context, audit) = match self.dispatch_write(context, &method).await? {
+                Dispatched::Local(server, context, audit) => (server, context, audit),
+                Dispatched::Forwarded(reply) => return Ok(decode(&reply)?),
+            };
+            let result = method.run(server, &context).await;
+            if let Some(audit) = audit {
+                let outcome = result
+                    .as_ref()
+                    .map_err(ToString::to_string)
+                    .and_then(M::outcome);
+                Box::pin(audit.write(server, &context, outcome)).await;
+            }
+            result
+        })
+    }
+
+    /// Forwards a write, or authorizes it to run on this server.
+    async fn dispatch_write<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        method: &dyn AnyWrite,
+    ) -> Result<Dispatched<'a>, MethodError> {
+        let server = match self.route(context)? {
+            Route::Local(server) => server,
+            Route::Forward(forwarder) => {
+                return Box::pin(forward_write(&forwarder, context, method)).await;
+            }
+        };
+        // The import would undo the write, or it would find no session to renew.
+        server.wait_for_import().await?;
+        let access = self.access();
+        if !access.config.enabled && access.audit.is_none() {
+            return Ok(Dispatched::Local(server, Cow::Borrowed(context), None));
+        }
+        Box::pin(self.dispatch_controlled(server, context, method)).await
+    }
+
+    /// Dispatches a write on a server that has ACLs or an audit log.
+    async fn dispatch_controlled<'a>(
+        &self,
+        server: &'a Server,
+        context: &RequestContext,
+        method: &dyn AnyWrite,
+    ) -> Result<Dispatched<'a>, MethodError> {
+        if method.changes_state() {
+            server.catch_up_for_write().await;
+        }
+        let state = server.reader.state();
+        if let Some(primary) = self
+            .access()
+            .remote_primary()
+            .filter(|_| method.is_for_primary(&state))
+        {
+            if context.crossed_wan {
+                let text = format!(
+                    "Invalid datacenter: send this request to the primary datacenter, {primary}"
+                );
+                return Err(MethodError::Invalid(text));
+            }
+            let context = RequestContext {
+                datacenter: Some(primary.clone()),
+                ..context.clone()
+            };
+            return forward_write(&*server.remote(primary)?, &context, method).await;
+        }
+        let needed = method.permissions(&state);
+        let is_audited = self.access().audit.is_some() && method.changes_state();
+        let audit = is_audited.then(|| AuditEntry {
+            method: method.name(),
+            subject: method.audit_subject(&state),
+            permissions: describe(&needed),
+        });
+        let authorized = match method.enforcement() {
+            Enforcement::Call => server.authorize(context, &needed).await,
+            Enforcement::Reply => server.authorize(context, &[]).await,
+            Enforcement::None => Ok(Arc::clone(&self.access().unrestricted)),
+        };
+        drop(state);
+        match authorized {
+            Ok(permissions) => {
+                let context = with_author(context, &permissions);
+                Ok(Dispatched::Local(server, Cow::Owned(context), audit))
+            }
+            Err(error) => {
+                if let Some(audit) = audit {
+                    audit.write(server, context, Err(error.to_string())).await;
+                }
+                Err(error)
+            }
+        }
+    }
+}
+
+/// Returns `context` with the accessor ID of its token, whose `permissions` these are.
+pub(crate) fn with_author(context: &RequestContext, permissions: &Permissions) -> RequestContext {
+    RequestContext {
+        author: permissions.accessor.clone(),
+        ..context.clone()
+    }
+}
+
+/// Formats permissions for the audit log, such as `key:write app/1`.
+pub(crate) fn describe(needed: &[Permission<'_>]) -> Vec<String> {
+    let describe = |it: &Permission<'_>| {
+        let text = format!(
+            "{}:{} {}{}",
+            it.resource,
+            it.access,
+            it.name,
+            if it.is_tree { "*" } else { "" }
+        );
+        text.trim_end().to_owned()
+    };
+    needed.iter().map(describe).unique().collect()
+}
+
+async fn forward_write(
+    forwarder: &Forwarder,
+    context: &RequestContext,
+    method: &dyn AnyWrite,
+) -> Result<Dispatched<'static>, MethodError> {
+    let reply = forwarder
+        .write(context, method.name(), &method.request())
+        .await?;
+    Ok(Dispatched::Forwarded(reply))
+}
