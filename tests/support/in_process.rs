@@ -111,14 +111,20 @@ impl InProcessApi {
     /// Starts with a custom configuration, optionally in development mode.
     pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
         let event_receiver = broadcast::channel(1).1;
-        Self::start_inner(config, development, None, event_receiver).await
+        Box::pin(Self::start_inner(config, development, None, event_receiver)).await
     }
 
     /// Starts with the defaults, as a member of the gossip pools in `membership`. The node is a
     /// server if `membership` includes a WAN pool.
     pub(crate) async fn with_membership(membership: Membership) -> Self {
         let event_receiver = membership.lan.subscribe_events();
-        Self::start_inner(config(), false, Some(membership), event_receiver).await
+        Box::pin(Self::start_inner(
+            config(),
+            false,
+            Some(membership),
+            event_receiver,
+        ))
+        .await
     }
 
     async fn start_inner(

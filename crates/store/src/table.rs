@@ -26,12 +26,15 @@ const ROW_OVERHEAD_BYTES: u64 = 192;
 
 /// Values by name. `NUMBER` identifies the table in snapshots and in scopes (the names that a
 /// blocking query watches), and is never reused.
-#[derive(Clone, Debug, SmartDefault)]
+#[derive(Clone, derive_more::Debug, SmartDefault)]
 pub struct Table<const NUMBER: u16, V, const MAX_TOMBSTONES: usize = 0> {
     rows: OrdMap<Arc<str>, Arc<Row<V>>>,
     tombstones: OrdMap<Arc<str>, Index>,
     /// Index of the last change.
     pub(super) last_change: Index,
+    /// The name that was changed last. It only saves scans, so snapshots do not store it.
+    #[debug(skip)]
+    last_changed_name: Option<Arc<str>>,
     /// Index of the last removal that has no tombstone.
     pub(super) last_pruned: Index,
     bytes: u64,
@@ -108,7 +111,8 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
         if self.tombstones.contains_key(name) {
             self.tombstones.remove(name);
         }
-        self.restore(name, value, ctx.index);
+        let name = Arc::from(name);
+        self.restore(Arc::clone(&name), value, ctx.index);
         self.record_change(name, ctx);
     }
 
@@ -118,7 +122,7 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
             return;
         };
         self.bytes -= row_bytes(name.len() + row.value.heap_bytes());
-        self.record_change(&name, ctx);
+        self.record_change(Arc::clone(&name), ctx);
         self.tombstones.insert(name, ctx.index);
         if self.tombstones.len() > MAX_TOMBSTONES {
             self.prune_tombstones();
@@ -126,14 +130,16 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
     }
 
     /// Inserts a row without recording a change, as when loading a snapshot.
-    pub(super) fn restore(&mut self, name: &str, value: V, modify_index: Index) {
-        self.bytes += row_bytes(name.len() + value.heap_bytes());
+    pub(super) fn restore(&mut self, name: impl Into<Arc<str>>, value: V, modify_index: Index) {
+        let name = name.into();
+        let name_bytes = name.len();
+        self.bytes += row_bytes(name_bytes + value.heap_bytes());
         let row = Row {
             value,
             modify_index,
         };
-        if let Some(old) = self.rows.insert(name.into(), Arc::new(row)) {
-            self.bytes -= row_bytes(name.len() + old.value.heap_bytes());
+        if let Some(old) = self.rows.insert(name, Arc::new(row)) {
+            self.bytes -= row_bytes(name_bytes + old.value.heap_bytes());
         }
     }
 
@@ -158,9 +164,9 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
         self.tombstones = all.filter(|(_, index)| *index > self.last_pruned).collect();
     }
 
-    fn record_change(&mut self, name: &str, ctx: &mut ApplyContext<'_>) {
-        self.last_change = ctx.index;
-        ctx.changed.push(Self::name_scope(name));
+    fn record_change(&mut self, name: Arc<str>, ctx: &mut ApplyContext<'_>) {
+        ctx.changed.push(Self::name_scope(&name));
+        (self.last_change, self.last_changed_name) = (ctx.index, Some(name));
     }
 }
 
@@ -222,8 +228,10 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
             let changed = modified.or_else(|| self.tombstones.get(name).copied());
             return changed.unwrap_or(self.last_pruned);
         }
-        // The empty prefix covers the whole table, so no scan is needed.
-        if name.is_empty() {
+        // A prefix that covers the last change needs no scan. That is the usual case for a blocking
+        // query that has just been woken. If the name is unknown, only the empty prefix is sure to.
+        let last_changed_name = self.last_changed_name.as_deref().unwrap_or_default();
+        if last_changed_name.starts_with(name) {
             return self.last_change;
         }
         // Removals count too, or deleting the newest row would move the index backwards.
@@ -360,10 +368,31 @@ mod tests {
         ) {
             let mut table = Numbers::default();
             for name in &names {
-                table.restore(name, 0, Index(1));
+                table.restore(name.as_str(), 0, Index(1));
             }
             let expected = names.iter().filter(|name| name.starts_with(&prefix));
             assert!(table.list(&prefix).map(|(name, _)| name).eq(expected));
+        }
+
+        // A server that has loaded a snapshot must report the same indexes as one that has not.
+        #[test]
+        fn prefix_index_is_the_same_with_and_without_a_scan(
+            changes in proptest::collection::vec(("[ab]{1,3}", proptest::bool::ANY), 0..40),
+            prefix in "[ab]{0,3}",
+        ) {
+            type WithTombstones = Table<16, u64, 2>;
+            let (mut table, scope) = (WithTombstones::default(), WithTombstones::prefix_scope(&prefix));
+            for (number, (name, is_put)) in (2..).zip(changes) {
+                // Every index makes two changes, as a transaction does.
+                let ctx = &mut ApplyContext { index: Index(number / 2), changed: &mut Vec::new() };
+                if is_put {
+                    table.put(&name, 0, ctx);
+                } else {
+                    table.remove(&name, ctx);
+                }
+                let loaded = WithTombstones { last_changed_name: None, ..table.clone() };
+                assert_eq!(table.index_of(&scope), loaded.index_of(&scope));
+            }
         }
     }
 

@@ -113,7 +113,7 @@ impl NodeExtension for Coordinates {
     fn decode_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
         if let Some((coordinate, index)) = fields.field()? {
             let node = node.clone();
-            self.restore(&key(&node), NodeCoordinate { node, coordinate }, index);
+            self.restore(&*key(&node), NodeCoordinate { node, coordinate }, index);
         }
         Ok(())
     }
