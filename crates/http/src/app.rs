@@ -1,6 +1,7 @@
 //! State shared by all HTTP handlers.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use axum::http::Uri;
@@ -55,6 +56,8 @@ pub(crate) struct App {
     pub(crate) encode_limiter: EncodeLimiter,
     /// The encoded responses that callers share.
     pub(crate) responses: ResponseCache<EncodedResponse>,
+    /// The size of the last large list of keys, as a hint for the next.
+    pub(crate) key_list_bytes: AtomicUsize,
     /// Rate-limited log of rejected registrations and check updates.
     pub(crate) rejection_log: rejection_log::RejectionLog,
     /// Cancelled when the agent stops, which ends blocking queries and log streams.

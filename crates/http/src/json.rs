@@ -5,6 +5,7 @@
 //! afterwards.
 
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
@@ -25,6 +26,8 @@ pub(crate) const EMPTY_LIST: &[u8] = b"[]";
 const INDENT: &[u8] = b"    ";
 /// Number of three-byte groups that are base64-encoded at a time.
 const BASE64_GROUPS: usize = 64;
+/// Size from which the buffer of a list is grown in one step.
+const LARGE_LIST_BYTES: usize = 64 << 10;
 
 /// A JSON response with status 200. Middleware indents it for `?pretty` and in development mode.
 #[derive(Debug)]
@@ -73,12 +76,23 @@ pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<
 
 /// Like [`list`], but faster for small records. Each must have a field that is never omitted.
 ///
+/// `size_hint` holds the size in bytes of the last large list. A watched list is encoded again after
+/// each change, at nearly the same size.
+///
 /// # Errors
 /// As [`to_vec`].
-pub(crate) fn record_list(records: impl Iterator<Item: JsonRecord>) -> serde_json::Result<Vec<u8>> {
-    let mut out = RecordWriter(b"[".to_vec());
+pub(crate) fn record_list(
+    records: impl Iterator<Item: JsonRecord>,
+    size_hint: &AtomicUsize,
+) -> serde_json::Result<Vec<u8>> {
+    let (mut out, mut is_large) = (RecordWriter(b"[".to_vec()), false);
     for record in records {
         let start = out.0.len();
+        // A buffer that grows by doubling copies each byte once more.
+        if !is_large && start > LARGE_LIST_BYTES {
+            is_large = true;
+            out.0.reserve(size_hint.load(Ordering::Relaxed));
+        }
         record.write_fields(&mut out)?;
         // The first field has no predecessor to be separated from.
         out.0[start] = b'{';
@@ -86,6 +100,9 @@ pub(crate) fn record_list(records: impl Iterator<Item: JsonRecord>) -> serde_jso
     }
     out.0.pop_if(|last| *last == b',');
     out.0.push(b']');
+    if is_large {
+        size_hint.store(out.0.len(), Ordering::Relaxed);
+    }
     Ok(out.0)
 }
 
@@ -256,6 +273,8 @@ fn escape(character: char) -> Option<&'static str> {
 mod tests {
     use proptest::prelude::*;
 
+    use herald_api::methods::kv::KeyRecord;
+
     use super::*;
 
     fn encode(value: &serde_json::Value) -> String {
@@ -305,6 +324,21 @@ mod tests {
             expected
         );
         assert_eq!(indent(b"true"), b"true\n");
+    }
+
+    #[test]
+    fn size_hint_follows_large_lists_and_does_not_affect_the_output() {
+        let records = |count| std::iter::repeat_with(KeyRecord::default).take(count);
+        let large = list(records(2_000)).unwrap();
+        for start in [0, large.len() / 2, large.len() * 2] {
+            let hint = AtomicUsize::new(start);
+            assert_eq!(record_list(records(2_000), &hint).unwrap(), large);
+            assert_eq!(
+                record_list(records(2), &hint).unwrap(),
+                list(records(2)).unwrap()
+            );
+            assert_eq!(hint.into_inner(), large.len());
+        }
     }
 
     proptest! {

@@ -42,6 +42,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use axum::http::header::{self, HeaderName, HeaderValue};
@@ -304,6 +305,7 @@ pub async fn start(
         log_subscribers: ConnectionLimiter::new(monitor::MAX_SUBSCRIBERS, subscribers_per_address),
         encode_limiter: EncodeLimiter::default(),
         responses: ResponseCache::new("http", metrics),
+        key_list_bytes: AtomicUsize::new(0),
         rejection_log: rejection_log::RejectionLog::new(),
         stopping: tasks.stopping(),
     });

@@ -1,6 +1,8 @@
 //! `/v1/kv`: the KV store and its locks.
 
 use std::iter::Peekable;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -69,8 +71,13 @@ async fn read(get: Get) -> ApiResult<Response> {
         .await
     } else if query.has("recurse") {
         let result = get.read::<kv::List>(&request).await?;
-        get.respond(result, |rows| list_response(rows, false, json::record_list))
-            .await
+        let app = Arc::clone(&get.app);
+        get.respond(result, move |rows| {
+            list_response(rows, false, |rows| {
+                json::record_list(rows, &app.key_list_bytes)
+            })
+        })
+        .await
     } else {
         get.required_tail("key name")?;
         let (result, is_raw) = (get.read::<kv::Get>(&request).await?, query.has("raw"));
@@ -78,7 +85,9 @@ async fn read(get: Get) -> ApiResult<Response> {
             if is_raw {
                 Ok(raw_response(rows))
             } else {
-                list_response(rows, false, json::record_list)
+                list_response(rows, false, |rows| {
+                    json::record_list(rows, &AtomicUsize::new(0))
+                })
             }
         };
         get.respond(result, encode).await
@@ -90,7 +99,7 @@ async fn read(get: Get) -> ApiResult<Response> {
 fn list_response<I: Iterator>(
     rows: I,
     may_be_empty: bool,
-    encode: fn(Peekable<I>) -> serde_json::Result<Vec<u8>>,
+    encode: impl FnOnce(Peekable<I>) -> serde_json::Result<Vec<u8>>,
 ) -> serde_json::Result<Response> {
     let mut rows = rows.peekable();
     // Consul returns 404 rather than an empty list.
