@@ -66,6 +66,8 @@ run_steps() {
         [[ ${result[$name]-} == FAILED ]] || continue
         printf '\n=== the end of %s\n' "$logs/$name.log"
         tail -n 40 "$logs/$name.log"
+        # `cargo test --no-fail-fast` goes on long after a failed test.
+        grep --text --max-count 5 --after-context 3 ' panicked at ' "$logs/$name.log" || true
     done
     printf '\n%-16s %6s %6s  %s\n' step start took result
     for name in "${steps[@]}"; do
