@@ -93,15 +93,13 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     })
     .await;
     wait_for_output(first, "operator autopilot state", "Failure Tolerance:  0").await;
-    let peers = wait_for_output(first, "operator raft list-peers", "Trails Leader By")
-        .await
-        .out;
-    assert!(
-        peers
-            .lines()
-            .any(|it| it.starts_with("s3") && it.contains(" failed ")),
-        "{peers}"
-    );
+    // The health comes from the leader, but this column from the gossip of the agent that is asked.
+    wait_until(async || {
+        let peers = cli(first, "operator raft list-peers").await.out;
+        let is_failed = |line: &str| line.starts_with("s3") && line.contains(" failed ");
+        peers.contains("Trails Leader By") && peers.lines().any(is_failed)
+    })
+    .await;
     fails(
         first,
         "status -wait -timeout=0s",
