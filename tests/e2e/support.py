@@ -19,7 +19,7 @@ TIME_SCALE = float(os.environ.get("HERALD_TIME_SCALE", 1))
 def run(*command, **options):
     """Runs a program and returns its output. Fails with that output unless the program exits with 0."""
     options = {"timeout": 300, **options}
-    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, **options)
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, errors="replace", **options)
     assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
     return done.stdout.strip()
 
