@@ -3,6 +3,8 @@
 //! A new leader fires an event in the LAN pool. Each agent then syncs its registrations with the
 //! catalog, since the new leader's state may differ from the old one's.
 
+use std::time::Duration;
+
 use tokio::sync::broadcast::error::RecvError;
 
 use herald_base::task::Tasks;
@@ -10,6 +12,10 @@ use herald_gossip::membership::NEW_LEADER_EVENT;
 use herald_gossip::pool::Pool;
 use herald_local::Local;
 use herald_raft::Raft;
+use herald_store::{Phase, Reader};
+
+/// How often the announcement is repeated. An agent of Consul syncs within 3 s of each.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Announces each election that this server wins to the LAN pool.
 pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
@@ -26,13 +32,33 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
                 Ok(status) => announced_term = Some(status.term),
                 Err(_) => return,
             }
-            let payload = lan.name().as_bytes();
-            // `false` means that this event is not coalesced with others of the same name.
-            if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, false).await {
-                tracing::warn!(target: "herald::agent", "cannot announce the new leader: {error}");
+            fire_event(&lan).await;
+        }
+    });
+}
+
+/// Repeats the leader's announcement while a new cluster waits for its agents to register.
+///
+/// An agent of Consul retries a failed sync only after 15 to 30 s. By then the servers would have
+/// stopped waiting, and would deny its services.
+pub(super) fn repeat_while_registering(lan: &Pool, raft: &Raft, reader: &Reader, tasks: &Tasks) {
+    let (lan, raft, mut phase) = (lan.clone(), raft.clone(), reader.subscribe_phase());
+    tasks.spawn(async move {
+        while phase.wait_for(|it| *it == Phase::Registering).await.is_ok() {
+            tokio::time::sleep(REPEAT_INTERVAL).await;
+            if *phase.borrow() == Phase::Registering && raft.status().is_leader() {
+                fire_event(&lan).await;
             }
         }
     });
+}
+
+async fn fire_event(lan: &Pool) {
+    let payload = lan.name().as_bytes();
+    // `false` means that this event is not coalesced with others of the same name.
+    if let Err(error) = lan.fire_event(NEW_LEADER_EVENT, payload, false).await {
+        tracing::warn!(target: "herald::agent", "cannot announce the new leader: {error}");
+    }
 }
 
 /// Triggers a sync of `local` with the catalog after each election.

@@ -151,6 +151,7 @@ pub(super) async fn open(
     servers::start(config, lan, &reader, &raft, tasks).await;
     servers::track_supported_kinds(lan, &raft, &api, tasks);
     elections::announce(lan, &raft, tasks);
+    elections::repeat_while_registering(lan, &raft, &reader, tasks);
     Ok(StateHandles {
         api,
         reader,
