@@ -4,8 +4,11 @@
 # `run_steps "$@"`. Steps start in the order of their declaration, once their dependencies have
 # finished and enough slots are free. Slots limit concurrency: there are four, and a step occupies its
 # declared number of them while it runs. A failed step does not stop the others. Logs are kept in target/ci/.
+#
+# Two words can stand for SLOTS. A step that is `alone` runs while no other does. A `background` step takes no slot
+# and has a low priority, so a long build uses the CPU time that the tests leave. Three of those run at a time.
 
-SLOTS=4
+SLOTS=4 BACKGROUND_STEPS=3
 steps=()
 declare -A slots=() needs=() wanted=() result=() started=() took=()
 
@@ -27,10 +30,27 @@ is_ready() {
     for needed in ${needs[$1]}; do [[ -v result[$needed] ]] || return 1; done
 }
 
+# Returns whether a step may start beside the ones that are running.
+fits() {
+    local name taken=0 background=0
+    for name in "${!running[@]}"; do
+        case ${slots[$name]} in
+            alone) return 1 ;;
+            background) background=$((background + 1)) ;;
+            *) taken=$((taken + slots[$name])) ;;
+        esac
+    done
+    case ${slots[$1]} in
+        alone) ((${#running[@]} == 0)) ;;
+        background) ((background < BACKGROUND_STEPS)) ;;
+        *) ((taken + slots[$1] <= SLOTS)) ;;
+    esac
+}
+
 minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
 run_steps() {
-    local name status ended free=$SLOTS failed=0 logs=target/ci/${0##*/}
+    local name status ended failed=0 logs=target/ci/${0##*/}
     local -A running=()
     [[ ${1-} != --list ]] || { printf '%s\n' "${steps[@]}"; return; }
     for name in "${@:-${steps[@]}}"; do want "$name"; done
@@ -43,19 +63,20 @@ run_steps() {
     trap 'kill -- "${running[@]/#/-}"; exit 130' INT TERM HUP
     while ((${#result[@]} < ${#wanted[@]})); do
         for name in "${steps[@]}"; do
-            if [[ -v wanted[$name] && ! -v started[$name] ]] && ((slots[$name] <= free)) && is_ready "$name"; then
+            if [[ -v wanted[$name] && ! -v started[$name] ]] && fits "$name" && is_ready "$name"; then
                 (
                     set +em
+                    [[ ${slots[$name]} != background ]] || renice --priority 12 --pid $BASHPID >/dev/null
                     (set -e; "step_$name") </dev/null &>"$logs/$name.log" {ended}>&-
                     echo "$name $?" >&"$ended"
                 ) &
-                running[$name]=$! started[$name]=$SECONDS free=$((free - slots[$name]))
+                running[$name]=$! started[$name]=$SECONDS
                 echo "=== $name starts at $(minutes $SECONDS)"
             fi
         done
         read -r name status <&"$ended"
         unset "running[$name]"
-        result[$name]=passed took[$name]=$((SECONDS - started[$name])) free=$((free + slots[$name]))
+        result[$name]=passed took[$name]=$((SECONDS - started[$name]))
         ((status == 0)) || result[$name]=FAILED failed=$((failed + 1))
         echo "=== $name ${result[$name]} after $(minutes "${took[$name]}")"
         cat "$logs/$name.log"
