@@ -245,16 +245,17 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     let old_leader = cluster.wait_for_leader().await;
     let (returning, third) = ((old_leader + 1) % 3, (old_leader + 2) % 3);
+    let count_members = async |status: u8| {
+        let members = cluster.servers[returning].get("/v1/agent/members").await;
+        let members = members.unwrap().as_array().unwrap().clone();
+        members.iter().filter(|it| it["Status"] == status).count()
+    };
+    let (alive, failed) = (1, 4);
+    wait_until(async || count_members(alive).await == 4).await;
     // `returning` will become the next leader. Cut off only its gossip, so that it keeps a complete
     // Raft log, but considers all other members failed.
     network.partition(returning, Partition::Gossip);
-    wait_until(async || {
-        let members = cluster.servers[returning].get("/v1/agent/members").await;
-        let members = members.unwrap().as_array().unwrap().clone();
-        // Member status 4 is failed.
-        members.iter().filter(|item| item["Status"] == 4).count() == 3
-    })
-    .await;
+    wait_until(async || count_members(failed).await == 3).await;
     // The third server misses a write, and so cannot win the election.
     network.partition_raft(third, &[cluster.servers[old_leader].ip]);
     wait_until(async || {
