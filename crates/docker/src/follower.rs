@@ -2,6 +2,8 @@
 //!
 //! An event only means "inspect the container again". The exception is the signal that asks it to stop: the
 //! engine calls it healthy until it has exited, but it must get no more clients.
+//!
+//! An inspection can hang, so an event that announces a failure also takes effect until the next one has succeeded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +35,7 @@ pub(crate) struct Mailbox {
     mail: Mutex<Option<Mail>>,
     arrived: Notify,
     /// Interrupts an inspection.
-    signalled: Notify,
+    urgent: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +45,8 @@ struct Mail {
     is_missing: bool,
     /// The signals since it last died.
     signals: Vec<String>,
+    /// The last failure that an event has announced, as a word for the check's output.
+    failure: Option<&'static str>,
 }
 
 impl Mailbox {
@@ -50,17 +54,25 @@ impl Mailbox {
     pub(crate) fn post(&self, action: &str, signal: &str) {
         let mut mail = self.mail.lock();
         let mail = mail.get_or_insert_default();
-        if action == "die" {
-            *mail = Mail {
-                has_died: true,
-                is_missing: true,
-                signals: Vec::new(),
-            };
-        } else if action == "kill" && !mail.signals.iter().any(|it| it == signal) {
-            mail.signals.push(signal.to_owned());
-            self.signalled.notify_waiters();
+        match action {
+            "die" => {
+                *mail = Mail {
+                    has_died: true,
+                    is_missing: true,
+                    ..Mail::default()
+                };
+            }
+            "kill" if !mail.signals.iter().any(|it| it == signal) => {
+                mail.signals.push(signal.to_owned());
+            }
+            "pause" => mail.failure = Some("paused"),
+            "health_status: unhealthy" => mail.failure = Some("unhealthy"),
+            MISSING => mail.is_missing = true,
+            _ => {}
         }
-        mail.is_missing |= action == MISSING;
+        if mail.failure.is_some() || !mail.signals.is_empty() {
+            self.urgent.notify_waiters();
+        }
         self.arrived.notify_one();
     }
 
@@ -79,6 +91,8 @@ pub(crate) struct Follower<'a> {
     signals: Vec<String>,
     /// Until when the container counts as stopping.
     stopping: Option<Instant>,
+    /// A failure that an event has announced since the last inspection.
+    failure: Option<&'static str>,
     /// Its instances, or the one that says why it is skipped.
     registered: Vec<ServiceId>,
     skip: Option<Skip>,
@@ -96,6 +110,7 @@ impl<'a> Follower<'a> {
             container: None,
             signals: Vec::new(),
             stopping: None,
+            failure: None,
             registered: Vec::new(),
             skip: None,
             has_conflict: false,
@@ -110,18 +125,19 @@ impl<'a> Follower<'a> {
             format!("/containers/{}/json", encode(&self.id)),
         );
         loop {
-            let signalled = mailbox.signalled.notified();
+            let urgent = mailbox.urgent.notified();
             let mail = mailbox.mail.lock().take().unwrap_or_default();
             if mail.has_died {
-                (self.stopping, self.signals) = (None, Vec::new());
+                (self.stopping, self.failure, self.signals) = (None, None, Vec::new());
             }
             self.signals.extend(mail.signals);
-            if self.note_signals() {
+            self.failure = mail.failure.or(self.failure);
+            if self.note_signals() || mail.failure.is_some() {
                 self.report().await;
             }
             let inspected = tokio::select! {
                 inspected = self.shared.inspect(&path) => inspected,
-                () = signalled => continue,
+                () = urgent => continue,
             };
             let wake_at = match inspected {
                 Ok(container) => self.update(container).await,
@@ -185,7 +201,7 @@ impl<'a> Follower<'a> {
             Phase::Changing => None,
             Phase::Ended => Some(Ok(Vec::new())),
         };
-        self.container = Some(container);
+        (self.container, self.failure) = (Some(container), None);
         self.note_signals();
         // An old address must not turn passing, nor a new one inherit that status.
         if self.result().0 != Status::Passing {
@@ -294,9 +310,8 @@ impl<'a> Follower<'a> {
         let Some(container) = &self.container else {
             return (Status::Critical, String::new());
         };
-        let (status, word) = self
-            .stopping
-            .map_or(container.health(), |_| (Status::Critical, "stopping"));
+        let failure = self.stopping.map(|_| "stopping").or(self.failure);
+        let (status, word) = failure.map_or(container.health(), |word| (Status::Critical, word));
         match word {
             "" => (status, "The container is gone".to_owned()),
             word => (status, format!("Container {} is {word}", container.name())),
