@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -143,3 +144,14 @@ def browser_cpu_seconds():
     stats = [stat.read_text() for stat in Path("/proc").glob("[0-9]*/stat")]
     fields = [stat.rpartition(")")[2].split() for stat in stats if "(chrom" in stat]
     return sum(int(it[11]) + int(it[12]) for it in fields) / os.sysconf("SC_CLK_TCK")
+
+
+def wait_until_idle():
+    """Waits until chromium uses less than a tenth of a core."""
+
+    def is_idle(seconds=0.3):
+        before = browser_cpu_seconds()
+        time.sleep(seconds)
+        return browser_cpu_seconds() - before < seconds / 10
+
+    eventually("the browser is idle", is_idle)
