@@ -35,6 +35,8 @@ const menu = () =>
 const PULSE_SECONDS = 3;
 /** Seconds between redraws that update the displayed ages. */
 const AGE_SECONDS = 10;
+/** How long the first page's reads have the browser to themselves. Drawing "Loading…" would delay their result. */
+const HEAD_START_MILLISECONDS = 150;
 /** Scrolling this far redraws a long list. Its spare rows cover twice this distance. */
 const SCROLL_PIXELS = 400;
 
@@ -69,9 +71,10 @@ async function open() {
   if (own !== visit) return;
   view = openPage(visit, menu);
   visit.restart();
+  if (isFirst) return;
   draw();
   // Keep the focus while the user types in the search field.
-  if (!isFirst && !(page === "search" && document.activeElement.id === "search")) {
+  if (!(page === "search" && document.activeElement.id === "search")) {
     scrollTo(0, 0);
     document.querySelector("h1").focus({ preventScroll: true });
   }
@@ -263,6 +266,16 @@ async function beat() {
   setTimeout(beat, PULSE_SECONDS * 1000);
 }
 
+/** Draws the first page, even if its data has not arrived, and requests what the frame shows. */
+function completeFrame() {
+  draw();
+  beat();
+  identify().then(redraw);
+  get("catalog/datacenters")
+    .then(({ value }) => (datacenters = value))
+    .then(redraw, redraw);
+}
+
 addEventListener("hashchange", open);
 addEventListener(
   "scroll",
@@ -272,10 +285,6 @@ addEventListener("resize", redraw);
 document.addEventListener("visibilitychange", () => visit.restart());
 setInterval(redraw, AGE_SECONDS * 1000);
 listen();
-open().then(beat);
-identify().then(redraw);
-get("catalog/datacenters")
-  .then(({ value }) => (datacenters = value))
-  .then(redraw, redraw);
+open().then(() => setTimeout(completeFrame, HEAD_START_MILLISECONDS));
 // Preload the other pages, so that they open while the agent is down.
 setTimeout(() => [...PAGES.keys()].forEach(load), 1000);

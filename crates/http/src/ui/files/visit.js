@@ -10,6 +10,13 @@ export const SAMPLE_SECONDS = 5;
 /** Blocking queries allowed in a burst; the rate is then one per second. */
 const BURST = 3;
 const RETRY_SECONDS_MAX = 30;
+/** Scrolling counts as finished after this time without movement. */
+const SCROLL_REST_SECONDS = 0.15;
+
+let scrolledAt = -Infinity;
+addEventListener("scroll", () => (scrolledAt = performance.now()));
+const isScrollingLongList = () =>
+  performance.now() - scrolledAt < SCROLL_REST_SECONDS * 1000 && document.querySelector(".long");
 
 /** The latest response to one API call. A failure other than a refusal keeps the previous `value`. */
 class Read {
@@ -75,6 +82,8 @@ export class Visit {
         credit = Math.min(BURST, credit + (performance.now() - begin) / 1000) - 1;
         if (credit < 0) await sleep(-credit, signal);
         credit = Math.max(credit, 0);
+        // Parsing and sorting a long list takes several frames, which would make scrolling stutter.
+        while (isScrollingLongList() && !signal.aborted) await sleep(SCROLL_REST_SECONDS, signal);
       });
     });
     return this.followed;
