@@ -125,12 +125,15 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
     let agent =
         primary(json!({"notify": [socket.local_addr().unwrap()], "notify_interval": "500ms"}))
             .await;
-    let current = serial(&agent).await;
-    // Leave two NOTIFY messages unacknowledged: the second one shows that the agent retries.
-    let mut unanswered = 0;
-    while unanswered < 2 {
-        unanswered += usize::from(receive_notify(&socket).await.1 == current);
-    }
+    // Leave the messages unacknowledged until one repeats the zone's serial, which shows that the
+    // agent retries. A new leader may still change the zone, so the serial is read each time.
+    let mut previous = None;
+    let current = loop {
+        let announced = receive_notify(&socket).await.1;
+        if previous.replace(announced) == Some(announced) && announced == serial(&agent).await {
+            break announced;
+        }
+    };
     let (start, mut count) = (clock::now(), 0);
     let change = async {
         for port in 1..=50 {
