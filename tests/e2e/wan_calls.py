@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
-from support import eventually
+from support import HERALD, eventually
 from wan import Record
 
 serials = count(1)
@@ -119,7 +119,12 @@ def distances(agent, far):
     listed = agent.get("catalog/datacenters")
     assert listed[0] == own and far.name in listed, listed
     eventually("a coordinate of that node", lambda: agent.get(f"coordinate/node/{last}?dc={far.name}"))
-    same(agent.get(f"catalog/nodes?dc={far.name}&near={last}")[0]["Node"], last)
+    nearest = lambda asked: [node["Node"] for node in asked.get(f"catalog/nodes?dc={far.name}&near={last}")]
+    # Coordinates can change between the two reads.
+    eventually("the same order here and there", lambda: same(nearest(agent), nearest(far.server)), 3)
+    # Consul may list another node before the origin: see findings/consul-near-origin-not-first.sh.
+    if far.server.binary == HERALD:
+        same(nearest(agent)[0], last)
     ends = f"{agent.datacenter.server.name}.{own}", f"{far.server.name}.{far.name}"
     contains(eventually("coordinates of both", lambda: agent.command("rtt", "-wan", *ends)), "WAN coordinates")
 
