@@ -23,7 +23,7 @@ use super::link::{Link, PendingResponse};
 use super::message::{Request, Response};
 use super::target::Target;
 use super::{send, split};
-use crate::lease::Lease;
+use crate::lease::{Lease, MAX_ACK_ERROR};
 use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, SnapshotResponse, TransferRequest, TransferResponse,
@@ -247,6 +247,9 @@ struct SentAppend {
     last: Option<LogId>,
     bytes: usize,
     response: PendingResponse,
+    sent_at: Instant,
+    /// Whether openraft would take a success for the response to a much later request.
+    is_outdated: bool,
 }
 
 impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
@@ -282,7 +285,12 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             tokio::select! {
                 biased;
                 response = oldest_response(&mut self.in_flight), if !self.in_flight.is_empty() => {
-                    return Some(self.handle_response(response));
+                    let is_outdated = self.in_flight.front().is_some_and(|it| it.is_outdated);
+                    let outcome = self.handle_response(response);
+                    // The response to the later request confirms the same entries.
+                    if self.finished || !is_outdated {
+                        return Some(outcome);
+                    }
                 }
                 request = async { input?.next().await }, if wants_input => match request {
                     Some(request) => self.accept(request),
@@ -298,6 +306,15 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 
     /// Queues a request from openraft, or holds it back if it has nothing new but the commit index.
     fn accept(&mut self, request: AppendRequest) {
+        if request.entries.is_empty() {
+            // openraft credits a response to the newest request that ends at the same entry. After
+            // a pause of this process, an old response would thus renew an expired lease.
+            let now = clock::now();
+            for sent in &mut self.in_flight {
+                sent.is_outdated |=
+                    sent.last == request.prev_log_id && now > sent.sent_at + MAX_ACK_ERROR;
+            }
+        }
         // A held request is superseded. openraft matches responses by log ID, so it needs none.
         let due_at = self.held.take().map(|(_, at)| at);
         if request.entries.is_empty()
@@ -331,6 +348,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         let last = request.entries.last().map(RaftEntry::log_id).or(previous);
         self.lease.announce(request.leader_commit);
         self.sent = Some((last, Index(request.leader_commit.map_or(0, |it| it.index))));
+        let sent_at = clock::now();
         let sent = link.send(&Request::Append(request)).await;
         let (bytes, response) = sent.map_err(network_error)?;
         self.bytes += bytes;
@@ -339,6 +357,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             last,
             bytes,
             response,
+            sent_at,
+            is_outdated: false,
         });
         Ok(())
     }

@@ -20,6 +20,7 @@ use herald_types::{Consistency, Index};
 use super::Node;
 use crate::FreshnessError;
 use crate::core::{Core, Destination};
+use crate::lease::MAX_ACK_ERROR;
 
 /// Maximum reads waiting for a round.
 const MAX_PENDING_READS: usize = 8_192;
@@ -107,7 +108,7 @@ impl Core {
         let age = if metrics.membership_config.voter_ids().eq([self.id]) {
             Duration::ZERO
         } else {
-            metrics.last_quorum_acked?.elapsed()
+            metrics.last_quorum_acked?.elapsed() + MAX_ACK_ERROR
         };
         Some(now + self.timers.lease.checked_sub(age)?)
     }
@@ -126,11 +127,13 @@ impl Core {
         {
             return Ok(index);
         }
-        let policy = match consistency {
-            Consistency::Consistent => ReadPolicy::ReadIndex,
-            Consistency::Default | Consistency::Stale => ReadPolicy::LeaseRead,
-        };
         let (renewal, lease_end) = (self.lease.begin_renewal(), self.lease_end());
+        // openraft's own lease lasts slightly too long, so it is only asked within ours.
+        let policy = if consistency == Consistency::Consistent || lease_end.is_none() {
+            ReadPolicy::ReadIndex
+        } else {
+            ReadPolicy::LeaseRead
+        };
         let request = self.openraft.get_read_linearizer(policy);
         match timeout(self.timers.max_silence, request).await {
             Ok(Ok(linearizer)) => {

@@ -1,8 +1,9 @@
-//! Tests of when an append stream opens its connection.
+//! Tests of when an append stream opens its connection, and of which responses it passes on.
 
 use openraft::errors::RPCError;
 
 use super::*;
+use crate::lease::MAX_ACK_ERROR;
 
 /// Returns a fixture whose follower is not listening.
 async fn without_follower() -> Fixture {
@@ -34,4 +35,26 @@ async fn empty_stream_does_not_dial() {
     let nothing = futures_util::stream::empty();
     let mut results = client.stream_append(nothing, option()).await.unwrap();
     assert!(results.next().await.is_none());
+}
+
+#[tokio::test]
+async fn old_response_does_not_acknowledge_a_later_request() {
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let mut client = fixture.client().await;
+    let node = Arc::clone(&fixture.node);
+    node.unblocked.send_replace(false);
+    let commit_only = async move {
+        // The first request must be old, and still unanswered, when the second one is taken.
+        tokio::time::sleep(2 * MAX_ACK_ERROR).await;
+        node.unblocked.send_replace(true);
+        AppendEntriesRequest {
+            entries: Vec::new(),
+            ..entries(2..=2, 0)
+        }
+    };
+    let requests = futures_util::stream::iter([entries(1..=1, 0)])
+        .chain(futures_util::stream::once(Box::pin(commit_only)));
+    let results = client.stream_append(requests, option()).await.unwrap();
+    let acked = results.map(|result| result.unwrap().unwrap().unwrap().index);
+    assert_eq!(acked.collect::<Vec<_>>().await, [1]);
 }
