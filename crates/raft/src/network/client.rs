@@ -248,7 +248,7 @@ struct SentAppend {
     bytes: usize,
     response: PendingResponse,
     sent_at: Instant,
-    /// Whether openraft would take a success for the response to a much later request.
+    /// Whether openraft would credit the response to a much later request, so it must be withheld.
     is_outdated: bool,
 }
 
