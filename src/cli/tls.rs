@@ -110,7 +110,7 @@ fn create_ca(options: &CaOptions) -> Result<()> {
         permitted_subtrees: domains.map(GeneralSubtree::DnsName).collect(),
         excluded_subtrees: Vec::new(),
     });
-    let key = KeyPair::generate()?;
+    let key = herald_pki::generate_key()?;
     let files = Files::new(&ca_stem(&options.domain));
     files.save(&params.self_signed(&key)?, &key)
 }
@@ -135,7 +135,7 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
         }
         authority => authority?,
     };
-    let key = KeyPair::generate()?;
+    let key = herald_pki::generate_key()?;
     let certificate = authority.sign(&params, &key)?;
     print(&format!("==> Using {ca_file} and {ca_key_file}\n"));
     if authority.expiry() < params.not_after.unix_timestamp() {

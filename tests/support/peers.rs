@@ -44,7 +44,7 @@ impl Identity {
         let generated = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
         let certificate = generated.cert.der().clone();
         let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = herald_base::tls::crypto_provider();
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

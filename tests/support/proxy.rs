@@ -146,7 +146,7 @@ impl TestCa {
     fn server_config(&self, name: &str, client_ca: Option<&Self>) -> ServerConfig {
         let (certificate, key) = self.issue(name);
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = herald_base::tls::crypto_provider();
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .unwrap();

@@ -1,7 +1,7 @@
 //! What a caller cannot do in a closed cluster with only the gossip key, a client's join secret, a
 //! client's certificate, or a certificate that is not valid.
 
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::CertificateParams;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use herald_pki::enrolment::{Credential, enrol};
@@ -106,7 +106,7 @@ async fn invalid_certificates_are_refused_with_the_reason() {
     let cluster =
         TestCluster::start_with(1, &[&pki.config_flag("s", &pki.settings(SERVER, mutual()))]).await;
     let server = &cluster.servers[0];
-    let key = KeyPair::generate().unwrap();
+    let key = herald_pki::generate_key().unwrap();
     let mut params = CertificateParams::new(["client.dc1.consul".to_owned()]).unwrap();
     let self_signed = params.self_signed(&key).unwrap();
     params.not_after = rcgen::date_time_ymd(2_001, 1, 1);

@@ -106,7 +106,7 @@ impl Pki {
     fn client(&self, identity: Option<(&Self, &str)>) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate(CA)).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = herald_base::tls::crypto_provider();
         let builder = ClientConfig::builder_with_provider(provider);
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let builder = builder.with_root_certificates(roots);

@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn strings_are_quoted_and_escaped() {
-        let text = RData::TXT(TXT::from_bytes(vec![b"a=\"b\"", b"\xff x"]));
+        let text = RData::TXT(TXT::try_new([&b"a=\"b\""[..], b"\xff x"].into_iter()).unwrap());
         assert_eq!(format_rdata(&text), r#""a=\"b\"" "\255 x""#);
     }
 }

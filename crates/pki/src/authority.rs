@@ -203,3 +203,12 @@ pub(crate) fn read_pem<T: PemObject>(kind: &str, path: &Path) -> Result<T, PkiEr
     T::from_pem_slice(read_text(path)?.as_bytes())
         .map_err(|_| PkiError::content(path, format!("contains no {kind} in PEM format")))
 }
+
+/// Generates a key on the curve P-256, which Consul uses too. rcgen's default differs between its
+/// releases.
+///
+/// # Errors
+/// The system has no source of randomness.
+pub fn generate_key() -> Result<rcgen::KeyPair, rcgen::Error> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use rcgen::{KeyPair, PublicKeyData as _, SubjectPublicKeyInfo};
+use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::de::DeserializeOwned;
@@ -99,7 +99,7 @@ pub async fn enrol(
     credential: Credential,
     store: Store,
 ) -> Result<(), EnrolError> {
-    let key = KeyPair::generate().map_err(PkiError::from)?;
+    let key = crate::generate_key().map_err(PkiError::from)?;
     let request = Request {
         node: node.to_owned(),
         public_key: BASE64.encode(&key.subject_public_key_info()),

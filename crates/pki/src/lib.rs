@@ -29,7 +29,7 @@ mod error;
 mod secret;
 mod store;
 
-pub use self::authority::{Authority, ca_params, common_params, key_pem};
+pub use self::authority::{Authority, ca_params, common_params, generate_key, key_pem};
 pub use self::error::PkiError;
 pub use self::secret::{JoinSecret, Proof, Role, RootKey, SecretError};
 pub use self::store::Store;

@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn secret_parses_only_when_complete_and_debug_hides_it() {
-        let (root, key) = (RootKey::derive(b"one"), rcgen::KeyPair::generate().unwrap());
+        let (root, key) = (RootKey::derive(b"one"), crate::generate_key().unwrap());
         let secret = JoinSecret {
             proof: root.proof(Role::Server, 7),
             gossip_key: root.gossip_key(),

@@ -77,7 +77,7 @@ impl Store {
     /// # Errors
     /// [`PkiError`].
     pub fn create_authority(&self) -> Result<(), PkiError> {
-        let key = KeyPair::generate()?;
+        let key = crate::generate_key()?;
         let certificate = ca_params(None, None).self_signed(&key)?;
         self.save_authority(&key_pem(&key)?, 0)?;
         // This file marks the cluster as created, so it comes last.
@@ -131,7 +131,7 @@ impl Store {
     pub fn issue_own_certificate(&self, node: &str, server_name: &str) -> Result<(), PkiError> {
         let mut params = agent_params(node, server_name, None)?;
         params.insert_extended_key_usage(ExtendedKeyUsagePurpose::ServerAuth);
-        let key = KeyPair::generate()?;
+        let key = crate::generate_key()?;
         self.save_identity(&self.authority()?.sign(&params, &key)?.pem(), &key)
     }
 

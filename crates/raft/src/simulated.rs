@@ -13,8 +13,8 @@ use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -25,6 +25,7 @@ use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
 use super::lease::Lease;
+use super::network::outcome::{AppendOutcome, AppendRange};
 use super::node::{Node, Transport};
 use super::peer::{NodeFailure, PeerClient, PeerError, PeerService};
 use super::snapshots::SnapshotImage;
@@ -234,10 +235,11 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> AppendOutcome {
         self.lease.announce(request.leader_commit);
-        self.raft_call(async |node| node.append(request).await)
-            .await
+        let range = AppendRange::of(&request);
+        let response = self.raft_call(async |node| node.append(request).await);
+        range.outcome(response.await?)
     }
 
     async fn vote(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use derive_more::Display;
+use openraft::raft::AppendError;
 use serde::{Deserialize, Serialize};
 
 use herald_store::Outcome;
@@ -25,12 +26,36 @@ pub(super) type Entry = openraft::alias::EntryOf<Types>;
 pub(super) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 pub(super) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
 pub(super) type AppendRequest = openraft::raft::AppendEntriesRequest<Types>;
-pub(super) type AppendResponse = openraft::raft::AppendEntriesResponse<Types>;
+pub(super) type AppendResult = openraft::raft::AppendResult<Types>;
 pub(super) type VoteRequest = openraft::raft::VoteRequest<Types>;
 pub(super) type VoteResponse = openraft::raft::VoteResponse<Types>;
 pub(super) type TransferRequest = openraft::raft::TransferLeaderRequest<Types>;
 pub(super) type TransferResponse = openraft::raft::TransferLeaderResponse<Types>;
 pub(super) type SnapshotResponse = openraft::raft::SnapshotResponse<Types>;
+
+/// A follower's response to entries or to a heartbeat.
+///
+/// This is sent between servers, so the order of the variants is fixed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum AppendResponse {
+    /// The follower's log matches the leader's up to the request's last entry, and is durable.
+    Success,
+    /// The follower's log does not have the entry that precedes the request's entries.
+    Conflict,
+    /// The follower has seen this later vote, so the sender is no longer the leader.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult> for AppendResponse {
+    fn from(result: AppendResult) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            // Without the hint, the leader finds the last common entry by bisection.
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// A server's id in Raft, which is its node id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -10,11 +10,12 @@ use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::verify_server_name;
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+
+use crate::tls::crypto_provider;
 
 /// Accepts what `direct` accepts, and certificates signed by a server that `direct` accepts.
 #[derive(Debug)]
@@ -55,7 +56,7 @@ impl ClientCertVerifier for DelegationVerifier {
         // A trust anchor need not be a CA, unlike an intermediate certificate.
         let mut anchor = RootCertStore::empty();
         anchor.add(server.clone())?;
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(anchor.into(), provider).build();
         let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
         verifier.verify_client_cert(certificate, &[], now)

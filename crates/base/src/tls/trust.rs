@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -12,6 +12,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use super::credentials::Identity;
 use super::error::TlsError;
 use super::version::TlsVersion;
+use crate::tls::crypto_provider;
 
 /// Which server certificates a client accepts. The server must always hold the certificate's key.
 pub enum Trust {
@@ -39,7 +40,7 @@ impl Trust {
         min_version: TlsVersion,
         identity: Option<Identity<'_>>,
     ) -> Result<ClientConfig, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider();
         let algorithms = provider.signature_verification_algorithms;
         let any_name = |authorities| {
             Arc::new(AnyNameVerifier {

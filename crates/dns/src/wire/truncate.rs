@@ -154,7 +154,7 @@ mod tests {
         let text = record(
             "web.example.",
             0,
-            RData::TXT(TXT::new(vec!["x".repeat(200)])),
+            RData::TXT(TXT::try_from("x".repeat(200)).unwrap()),
         );
         let mut missing = answer(RecordType::A, Vec::new());
         missing.metadata.response_code = ResponseCode::NXDomain;

@@ -13,6 +13,7 @@ use futures_util::StreamExt;
 use itertools::Itertools as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -137,7 +138,10 @@ impl Core {
         let raft = self.openraft.clone();
         let mut collect = Box::pin(async move {
             let _reservation = reservation;
-            let Ok(mut responses) = raft.client_write_many(commands).await else {
+            let Ok(mut responses) = raft
+                .client_write_many(commands, WriteOption::default())
+                .await
+            else {
                 return vec![Err(SubmitError::Stopped); count];
             };
             let mut results = Vec::with_capacity(count);

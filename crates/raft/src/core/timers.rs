@@ -73,8 +73,6 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         // A server whose log was removed starts again from an empty log. That is safe because
         // `VoteGuard` keeps such a server from voting until it has caught up.
         allow_log_reversion: Some(true),
-        // Keep the backoff short, so that a returning server is contacted soon.
-        backoff: "50ms 100ms 200ms ...300ms".to_owned(),
         ..Config::default()
     }
 }

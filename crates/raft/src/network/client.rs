@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::entry::RaftEntry;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
-use openraft::raft::{StreamAppendError, StreamAppendResult};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use herald_base::clock;
@@ -21,13 +19,14 @@ use super::failure::{
 };
 use super::link::{Link, PendingResponse};
 use super::message::{Request, Response};
+use super::outcome::{AppendOutcome, AppendRange};
 use super::target::Target;
 use super::{send, split};
 use crate::lease::{Lease, MAX_ACK_ERROR};
 use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
-    AppendRequest, AppendResponse, LogId, SnapshotResponse, TransferRequest, TransferResponse,
-    Types, Vote, VoteRequest, VoteResponse,
+    AppendRequest, LogId, SnapshotResponse, TransferRequest, TransferResponse, Types, Vote,
+    VoteRequest, VoteResponse,
 };
 
 /// Maximum unanswered requests on one append stream.
@@ -48,9 +47,6 @@ const COMMIT_DELAY: Duration = Duration::from_millis(1);
 const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 /// The delay between all later attempts.
 const MAX_BACKOFF: Duration = Duration::from_millis(300);
-
-/// The outer error is a network failure; the inner error is a rejection by the other server.
-type AppendOutcome = Result<StreamAppendResult<Types>, RpcFailure>;
 
 /// openraft's client for one server.
 pub(crate) struct Client {
@@ -106,29 +102,23 @@ impl Client {
 impl RaftNetworkV2<Types> for Client {
     type SnapshotData = SnapshotImage;
 
-    async fn append_entries(
-        &mut self,
-        request: AppendRequest,
-        _: RPCOption,
-    ) -> Result<AppendResponse, RpcFailure> {
+    async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> AppendOutcome {
         self.lease.announce(request.leader_commit);
         let link = self.append.link().await.map_err(unreachable_error)?;
-        let mut last_response = AppendResponse::Success;
+        let mut confirmed = None;
         // A request that is too large for one message is sent in several parts.
         for part in split::split(request) {
+            let range = AppendRange::of(&part);
             let request = Request::Append(part);
             let response = link.call(&request);
-            last_response =
-                match await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await? {
-                    Response::Append(response) => response,
-                    other => return Err(unexpected_response(&other)),
-                };
-            // Each part builds on the previous one, so the rest would be rejected too.
-            if last_response != AppendResponse::Success {
-                break;
+            let response = await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await?;
+            match append_outcome(range, &response)? {
+                Ok(last) => confirmed = last,
+                // Each part builds on the previous one, so the rest would be rejected too.
+                rejected => return Ok(rejected),
             }
         }
-        Ok(last_response)
+        Ok(Ok(confirmed))
     }
 
     fn stream_append<'s, S>(
@@ -241,10 +231,7 @@ struct AppendPipeline<S> {
 }
 
 struct SentAppend {
-    /// The id of the entry that precedes the request's entries.
-    previous: Option<LogId>,
-    /// The id of the last entry that a successful response confirms.
-    last: Option<LogId>,
+    range: AppendRange,
     bytes: usize,
     response: PendingResponse,
     sent_at: Instant,
@@ -312,7 +299,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             let now = clock::now();
             for sent in &mut self.in_flight {
                 sent.is_outdated |=
-                    sent.last == request.prev_log_id && now > sent.sent_at + MAX_ACK_ERROR;
+                    sent.range.last == request.prev_log_id && now > sent.sent_at + MAX_ACK_ERROR;
             }
         }
         // A held request is superseded. openraft matches responses by log ID, so it needs none.
@@ -343,18 +330,16 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             let link = self.target.link().await.map_err(unreachable_error)?;
             self.link.insert(link)
         };
-        let previous = request.prev_log_id;
-        // A request without entries confirms the log up to its previous entry.
-        let last = request.entries.last().map(RaftEntry::log_id).or(previous);
+        let range = AppendRange::of(&request);
         self.lease.announce(request.leader_commit);
-        self.sent = Some((last, Index(request.leader_commit.map_or(0, |it| it.index))));
+        let committed = Index(request.leader_commit.map_or(0, |id| id.index));
+        self.sent = Some((range.last, committed));
         let sent_at = clock::now();
         let sent = link.send(&Request::Append(request)).await;
         let (bytes, response) = sent.map_err(network_error)?;
         self.bytes += bytes;
         self.in_flight.push_back(SentAppend {
-            previous,
-            last,
+            range,
             bytes,
             response,
             sent_at,
@@ -363,7 +348,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         Ok(())
     }
 
-    /// Interprets the response to the oldest request. Anything but a full success ends the stream.
+    /// Interprets the response to the oldest request. Anything but a success ends the stream.
     fn handle_response(&mut self, response: Result<Response, RpcFailure>) -> AppendOutcome {
         // Mark the stream as finished first, so that every early return below stops it.
         self.finished = true;
@@ -371,32 +356,16 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             return Err(network_error("a response without a request"));
         };
         self.bytes -= sent.bytes;
-        match response? {
-            Response::Append(AppendResponse::Success) => {
-                self.finished = false;
-                Ok(Ok(sent.last))
-            }
-            Response::Append(AppendResponse::PartialSuccess(acked_up_to)) => {
-                // The requests that were sent after this one assume that all of its entries were
-                // accepted.
-                self.finished = acked_up_to != sent.last;
-                if acked_up_to > sent.last {
-                    let message = "the server acknowledged more entries than were sent";
-                    return Err(network_error(message));
-                }
-                Ok(Ok(acked_up_to))
-            }
-            Response::Append(AppendResponse::Conflict) => match sent.previous {
-                Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),
-                None => Err(network_error(
-                    "a conflict for a request without a previous entry",
-                )),
-            },
-            Response::Append(AppendResponse::HigherVote(vote)) => {
-                Ok(Err(StreamAppendError::HigherVote(vote)))
-            }
-            other => Err(unexpected_response(&other)),
-        }
+        let result = append_outcome(sent.range, &response?)?;
+        self.finished = result.is_err();
+        Ok(result)
+    }
+}
+
+fn append_outcome(range: AppendRange, response: &Response) -> AppendOutcome {
+    match response {
+        Response::Append(response) => range.outcome(*response),
+        other => Err(unexpected_response(other)),
     }
 }
 

@@ -28,6 +28,7 @@ use super::metrics::NetworkMetrics;
 use super::receive::SnapshotReceiver;
 use super::validate::{validate_commands, validate_request};
 use crate::peer::{NodeFailure, PeerService};
+use crate::types::AppendResponse;
 
 /// Maximum requests in flight on one connection.
 const MAX_IN_FLIGHT: usize = 512;
@@ -188,7 +189,8 @@ impl Connection {
                 .unwrap_or_else(|NodeFailure(reason)| Response::Failed(reason));
             // A server without a cluster joins the sender's cluster only once it has accepted the
             // sender's entries, and before it acknowledges them.
-            if let Some(cluster) = joining.filter(|_| is_append_success(&body))
+            if let Some(cluster) = joining
+                && body == Response::Append(AppendResponse::Success)
                 && service.is_initialized()
                 && let Err(NodeFailure(reason)) = service.join_cluster(cluster).await
             {
@@ -267,12 +269,6 @@ impl Connection {
         self.out.clear();
         Ok(())
     }
-}
-
-/// Returns whether entries were accepted, which shows that their sender is the leader.
-fn is_append_success(response: &Response) -> bool {
-    use openraft::raft::AppendEntriesResponse::{PartialSuccess, Success};
-    matches!(response, Response::Append(Success | PartialSuccess(_)))
 }
 
 async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Response, NodeFailure> {

@@ -24,6 +24,7 @@ mod inbound;
 mod link;
 mod message;
 mod metrics;
+pub(crate) mod outcome;
 mod receive;
 mod send;
 mod server;

@@ -40,7 +40,7 @@ impl PeerService for Node {
         self.validate_entries(&request)?;
         let (vote, committed) = (request.vote, request.leader_commit);
         let response = self.core.openraft.append_entries(request).await;
-        let response = response.map_err(node_failure)?;
+        let response = AppendResponse::from(response.map_err(node_failure)?);
         // A sender with an older vote is not the leader.
         if !matches!(response, AppendResponse::HigherVote(_)) {
             *self.core.last_heard.lock() = Some(clock::now());
@@ -71,7 +71,9 @@ impl PeerService for Node {
         let raft = &self.core.openraft;
         // In a leadership transfer, servers grant their vote even while they still hear from a
         // leader. So only a voter may claim that its request is such a transfer.
-        if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
+        if request.leadership_transfer_from.is_some()
+            && !self.core.is_voter(request.vote.leader_id.node_id)
+        {
             let reason = "a leadership transfer was claimed by a server that is not a voter";
             return Err(node_failure(reason));
         }

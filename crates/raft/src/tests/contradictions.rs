@@ -80,7 +80,7 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let follower = cluster.servers.iter().find(is_follower).unwrap();
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
     let mut request = openraft::raft::VoteRequest::new(vote, Some(position(term, 1_000)));
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = Some(VoteOf::<Types>::new_committed(term, leader));
     // `false` makes this a real vote request, not a pre-vote.
     let rejected = follower.raft.node.vote(request, false).await;
     assert!(rejected.is_err(), "{rejected:?}");

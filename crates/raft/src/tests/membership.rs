@@ -197,17 +197,17 @@ async fn interrupted_change_can_be_completed() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
-    let (id, peer) = (second.id(), second.config.peer.clone());
+    // A change of a single voter needs no joint consensus, so two are promoted.
+    let third = TestServer::start(config(3, None), &network).await.unwrap();
     let leader = cluster.leader().await;
-    let added = leader
-        .raft
-        .change_membership(MembershipChange::AddLearner(id, peer))
-        .await;
-    assert_eq!(added, Ok(()));
-    // Without the second server, the first step cannot be committed, so the change stalls there.
-    network.isolate(id);
+    for learner in [&second, &third] {
+        let add = MembershipChange::AddLearner(learner.id(), learner.config.peer.clone());
+        assert_eq!(leader.raft.change_membership(add).await, Ok(()));
+    }
+    // Without the others, the first step cannot be committed, so the change stalls there.
+    network.isolate(leader.id());
     let openraft = leader.raft.node.core.openraft.clone();
-    let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+    let promote = ChangeMembers::AddVoterIds(BTreeSet::from([second.id(), third.id()]));
     tokio::select! {
         changed = openraft.change_membership(promote, true) => panic!("{changed:?}"),
         () = eventually("joint consensus begins", async || leader.status().joint_consensus) => {}
@@ -220,9 +220,9 @@ async fn interrupted_change_can_be_completed() {
             .all(|it| it.reader.applied() >= index && it.status().joint_consensus)
     })
     .await;
-    let has_two_voters = |server: &TestServer| {
+    let has_three_voters = |server: &TestServer| {
         let status = server.status();
-        !status.joint_consensus && status.servers.iter().filter(|it| it.voter).count() == 2
+        !status.joint_consensus && status.servers.iter().filter(|it| it.voter).count() == 3
     };
     let rejected = second
         .raft
@@ -236,8 +236,8 @@ async fn interrupted_change_can_be_completed() {
             .await,
         Ok(())
     );
-    eventually("joint consensus ends with two voters", async || {
-        has_two_voters(leader) && has_two_voters(&second)
+    eventually("joint consensus ends with three voters", async || {
+        has_three_voters(leader) && has_three_voters(&second)
     })
     .await;
     // With no change in progress, `LeaveJoint` has no effect.
@@ -248,7 +248,8 @@ async fn interrupted_change_can_be_completed() {
             .await,
         Ok(())
     );
-    assert!(has_two_voters(leader) && leader.write().await > index);
+    assert!(has_three_voters(leader) && leader.write().await > index);
     second.stop().await;
+    third.stop().await;
     cluster.stop().await;
 }

@@ -1,13 +1,13 @@
 //! Tests of server restarts. In these tests, `server.write()` commits a command and returns its
 //! Raft index, and `cluster.converge()` waits until all servers have applied the same index.
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogReader as _;
 
 use super::*;
 use crate::log_store::LogStore;
 use crate::peer::PeerService as _;
-use crate::types::{Proposal, Types};
+use crate::types::{AppendResponse, Proposal, Types};
 
 /// Takes a snapshot of everything applied, and purges the log up to it.
 async fn compact(server: &TestServer) {
@@ -233,7 +233,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         .node
         .append(partial_log_request(&up_to_date).await)
         .await;
-    assert_eq!(response.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(response.unwrap(), AppendResponse::Success);
     eventually("the server has part of the log", async || {
         let status = alone.status();
         status.is_initialized() && status.log_incomplete

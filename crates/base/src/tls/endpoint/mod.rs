@@ -11,7 +11,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -28,6 +27,7 @@ use super::error::{TlsError, explain_handshake_error};
 use super::trust::Trust;
 use super::version::TlsVersion;
 use crate::clock;
+use crate::tls::crypto_provider;
 
 const NOT_ISSUED: &str = "this agent has not received its certificate yet";
 
@@ -385,7 +385,7 @@ fn client_verifier(
     if !config.verify_incoming {
         return Ok(None);
     }
-    let provider = Arc::new(ring::default_provider());
+    let provider = crypto_provider();
     let direct =
         WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build()?;
     if !config.accepts_delegated {
@@ -403,7 +403,7 @@ fn build_acceptor(
     identity: Identity<'_>,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
 ) -> Result<TlsAcceptor, TlsError> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
     let builder = match verifier {

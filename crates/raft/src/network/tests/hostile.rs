@@ -211,10 +211,10 @@ async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
     let mut fixture = fixture;
     let mut client = fixture.client().await;
     let heartbeat_response = client.append_entries(heartbeat(), option()).await;
-    assert_eq!(heartbeat_response.unwrap(), AppendEntriesResponse::Success);
+    heartbeat_response.unwrap().unwrap();
     assert_eq!(fixture.node.cluster_id(), None, "there is no log yet");
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
-    assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    appended.unwrap().unwrap();
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
     // The first connection named a different cluster, so its next request closes it.
     let mut bytes = Vec::new();
@@ -308,7 +308,7 @@ async fn connections_with_made_up_ids_do_not_lock_out_members() {
     *fixture.node.is_member.lock() = true;
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
-    assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    appended.unwrap().unwrap();
     drop(connections);
 }
 

@@ -15,7 +15,7 @@ use futures_util::StreamExt as _;
 use openraft::alias::{SnapshotMetaOf, VoteOf};
 use openraft::network::{RPCOption, RaftNetworkV2 as _};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::testing::{blank_ent, log_id};
@@ -35,7 +35,7 @@ use super::*;
 use crate::peer::PeerClient as _;
 use crate::peer::{NodeFailure, PeerError, ServerInfo};
 use crate::snapshots::{PartialSnapshot, SnapshotImage};
-use crate::types::{LogPosition, Proposal};
+use crate::types::{AppendResponse, LogPosition, Proposal};
 use crate::{FreshnessError, ProposeError};
 
 mod addresses;
@@ -54,6 +54,14 @@ fn follower(address: SocketAddr) -> Peer {
     Peer {
         name: "follower".to_owned(),
         address,
+    }
+}
+
+/// Returns the rejection of a request whose previous entry has this index.
+fn conflict_at(index: u64) -> AppendError<Types> {
+    AppendError::Conflict {
+        log_id: log_id::<Types>(1, LEADER, index),
+        hint: None,
     }
 }
 
@@ -98,7 +106,7 @@ impl PeerService for MockNode {
     async fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> Result<AppendEntriesResponse<Types>, NodeFailure> {
+    ) -> Result<AppendResponse, NodeFailure> {
         if let Some(first) = request.entries.first() {
             self.appended.lock().push(first.log_id.index);
             self.appends_started.send_modify(|count| *count += 1);
@@ -106,9 +114,9 @@ impl PeerService for MockNode {
             drop(open.wait_for(|open| *open).await);
         }
         Ok(match request.prev_log_id.map(|id| id.index) {
-            Some(666) => AppendEntriesResponse::Conflict,
-            Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher_term.lock())),
-            _ => AppendEntriesResponse::Success,
+            Some(666) => AppendResponse::Conflict,
+            Some(777) => AppendResponse::HigherVote(vote(*self.higher_term.lock())),
+            _ => AppendResponse::Success,
         })
     }
 
@@ -384,12 +392,12 @@ async fn every_request_gets_its_response() {
     let failed = client.transfer_leader(transfer(LEADER), option()).await;
     assert!(failed.unwrap_err().to_string().contains("not me"));
     let appended = client.append_entries(entries(4..=6, 100), option()).await;
-    assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    assert_eq!(appended.unwrap(), Ok(Some(log_id::<Types>(1, LEADER, 6))));
     // These entries follow indexes 666 and 777, which trigger `MockNode`'s special responses.
     let conflict = client.append_entries(entries(667..=667, 0), option()).await;
-    assert_eq!(conflict.unwrap(), AppendEntriesResponse::Conflict);
+    assert_eq!(conflict.unwrap(), Err(conflict_at(666)));
     let higher = client.append_entries(entries(778..=778, 0), option()).await;
-    assert_eq!(higher.unwrap(), AppendEntriesResponse::HigherVote(vote(9)));
+    assert_eq!(higher.unwrap(), Err(AppendError::HigherVote(vote(9))));
 }
 
 #[tokio::test]
@@ -476,8 +484,7 @@ async fn a_conflict_ends_the_stream() {
     let results = client.stream_append(input, option()).await.unwrap();
     let results: Vec<_> = results.map(Result::unwrap).collect().await;
     let at = |index| log_id::<Types>(1, LEADER, index);
-    let conflict = openraft::raft::StreamAppendError::Conflict(at(666));
-    assert_eq!(results, [Ok(Some(at(665))), Err(conflict)]);
+    assert_eq!(results, [Ok(Some(at(665))), Err(conflict_at(666))]);
 }
 
 #[tokio::test]
@@ -576,6 +583,7 @@ async fn server_joins_the_cluster_by_accepting_entries() {
     client
         .append_entries(entries(1..=1, 1), option())
         .await
+        .unwrap()
         .unwrap();
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }

@@ -106,7 +106,7 @@ async fn servers_communicate_over_tls() {
     let appended = client
         .append_entries(entries(1..=3, 100_000), option())
         .await;
-    assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    appended.unwrap().unwrap();
 }
 
 #[tokio::test]

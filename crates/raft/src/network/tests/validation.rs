@@ -189,7 +189,7 @@ async fn response_with_an_implausible_term_is_rejected() {
     // `MockNode` answers entries that follow index 777 with a vote in `higher_term`.
     let higher = entries(778..=778, 0);
     let response = client.append_entries(higher.clone(), option()).await;
-    let accepted = AppendEntriesResponse::HigherVote(vote((1 << 32) + 1));
+    let accepted = Err(AppendError::HigherVote(vote((1 << 32) + 1)));
     assert_eq!(response.unwrap(), accepted);
     *fixture.node.higher_term.lock() = u64::MAX;
     assert!(client.append_entries(higher, option()).await.is_err());
@@ -217,7 +217,7 @@ async fn server_far_behind_can_catch_up() {
             request.entries.clear();
         });
         let response = send_request(&fixture, Purpose::Heartbeats, request).await;
-        let accepted = Response::Append(AppendEntriesResponse::Success);
+        let accepted = Response::Append(AppendResponse::Success);
         assert_eq!(response, Some(accepted));
     }
 }
@@ -238,7 +238,7 @@ async fn oversized_membership_is_rejected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     // A cluster has at most 64 servers.
     let response = send_request(&fixture, Purpose::Log, append_with_members(64)).await;
-    let accepted = Response::Append(AppendEntriesResponse::Success);
+    let accepted = Response::Append(AppendResponse::Success);
     assert_eq!(response, Some(accepted));
     assert_rejected(
         Purpose::Log,
@@ -346,7 +346,7 @@ async fn sender_respects_the_item_limits() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
-    assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
+    appended.unwrap().unwrap();
     // The node records the first index of each request, so the entries were sent in parts of 4,096.
     assert_eq!(*fixture.node.appended.lock(), [1, 4_097, 8_193]);
     let forwarder = fixture.network.peer_client();
