@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use herald_api::{Api, Servers, Views};
 use herald_base::metrics::Metrics;
-use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
 use herald_dns::Freshness;
 use herald_gossip::membership::Membership;
@@ -159,7 +158,7 @@ fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddres
         let servers = servers.filter(|server| server.datacenter == *datacenter);
         let mut addresses: Vec<_> = servers.map(|server| server.address).collect();
         // Sort, so that lists can be compared. A renamed server appears twice with one address.
-        addresses.order();
+        addresses.sort();
         addresses.dedup();
         addresses
     };

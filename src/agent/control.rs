@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use herald_api::Api;
 use herald_base::clock::{self, Utc};
 use herald_base::log::Monitor;
-use herald_base::sort::OrderIterator as _;
 use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
@@ -94,7 +93,7 @@ impl Control for AgentControl {
         ];
         // Omit the groups that do not apply, such as `raft` on a client agent.
         let shown = groups.into_iter().filter(|(_, stats)| !stats.is_empty());
-        shown.map(|(name, it)| (name.to_owned(), it)).collect_map()
+        shown.map(|(name, it)| (name.to_owned(), it)).collect()
     }
 
     fn diagnose(&self, context: RequestContext) -> DiagnosisFuture {

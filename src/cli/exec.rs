@@ -12,7 +12,6 @@ use itertools::Itertools;
 use serde_json::{Value, json};
 
 use herald_base::clock;
-use herald_base::sort::OrderIterator as _;
 use herald_client::http::HttpClient;
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::{Behavior, Session, SessionClient};
@@ -219,7 +218,7 @@ impl Options {
             // Sort by reply kind: in key order, an exit code would precede the output.
             let replies = unseen
                 .filter_map(|key| location.parse_reply_key(key))
-                .ordered()
+                .sorted()
                 .collect_vec();
             if replies.is_empty() && clock::now() >= deadline {
                 return Ok(progress);

@@ -11,7 +11,6 @@ use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory};
 use itertools::Itertools;
 
 use herald_base::document::closest_match;
-use herald_base::sort::OrderSlice as _;
 use herald_types::duration::{self, SignedDuration};
 
 use super::Exit;
@@ -246,7 +245,7 @@ fn usage(name: &str, command: &Command) -> String {
     let mut text = format!("Usage: herald {name} [options]{names}\n\n{about}\n");
     let is_shown = |argument: &&Arg| argument.get_long().is_some() && !argument.is_hide_set();
     let mut flags: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
-    flags.order_by_key(|argument| argument.get_long());
+    flags.sort_by_key(|argument| argument.get_long());
     for flag in flags {
         let name = flag.get_long().unwrap_or_default();
         let value = match (is_boolean(flag), flag.get_value_names()) {

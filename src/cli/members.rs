@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
+use itertools::Itertools as _;
 use serde::Deserialize;
 
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_client::address::Target;
 use herald_client::http::encode;
 use herald_gossip::tags;
@@ -73,7 +73,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     for member in &mut members {
         member.label_segment();
     }
-    members.order_by(|left, right| left.sort_key().cmp(&right.sort_key()));
+    members.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     // As in Consul, exit with code 2 if the list is empty.
     if members.is_empty() {
         return Err(Exit::Code(2));
@@ -104,7 +104,7 @@ pub(super) fn report_if_open(members: &[Member]) {
 pub(super) fn tls_mismatches(members: &[Member]) -> Vec<String> {
     let alive = members.iter().filter(|member| member.status() == "alive");
     let found = tags::tls_mismatches(alive.map(|member| (member.name.as_str(), &member.tags)));
-    found.iter().map(ToString::to_string).ordered().collect()
+    found.iter().map(ToString::to_string).sorted().collect()
 }
 
 impl Member {

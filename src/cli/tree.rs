@@ -5,7 +5,6 @@ use clap::{Arg, ArgAction};
 
 use super::flags::{is_boolean, strip_backticks};
 use super::{COMMANDS, Command, Definition, VERSION};
-use herald_base::sort::OrderSlice as _;
 
 /// Returns the definition of `herald` with all its commands.
 pub(super) fn tree() -> clap::Command {
@@ -39,7 +38,7 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
         .disable_help_flag(true)
         .arg(help());
     let mut arguments: Vec<&Arg> = command.get_arguments().collect();
-    arguments.order_by_key(|argument| argument.get_long());
+    arguments.sort_by_key(|argument| argument.get_long());
     // Position 0 is taken by `-h`.
     let ordered = arguments.into_iter().zip(1..);
     ordered.fold(leaf_command, |leaf_command, (argument, position)| {

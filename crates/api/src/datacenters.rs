@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use parking_lot::{Mutex, MutexGuard};
 
 use herald_base::metrics::Metrics;
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
@@ -181,7 +181,7 @@ fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAdd
     let listed = members.iter().filter(|it| is_listed(it));
     let servers = listed.filter_map(tags::Server::from_member);
     // Sort, so that unchanged addresses compare equal to the previous list.
-    let servers: Vec<_> = servers.ordered_by_key(|server| server.address).collect();
+    let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
     // Whether a live server now has this address.
     let is_reused = |address| {
@@ -224,7 +224,7 @@ pub(super) fn sorted_by_distance(
         .into_iter()
         .map(|(datacenter, distances)| (median(distances), datacenter))
         .collect();
-    others.order();
+    others.sort();
     // Measured distances fluctuate. Treat similar ones as equal, so that the order is stable
     // between calls.
     let mut group_distance: Option<Duration> = None;
@@ -235,14 +235,14 @@ pub(super) fn sorted_by_distance(
         *distance = *group_distance.insert(group_distance.filter(is_close).unwrap_or(*distance));
     }
     // Within a group of equal distances, this sorts by name.
-    others.order();
+    others.sort();
     let others = others.into_iter().map(|(_, datacenter)| datacenter);
     std::iter::once(local).chain(others).collect()
 }
 
 /// Returns the median, or the upper of the two middle values.
 fn median(mut distances: Vec<Duration>) -> Duration {
-    distances.order();
+    distances.sort();
     let middle = distances.get(distances.len() / 2);
     middle.copied().unwrap_or(Duration::MAX)
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64;
 use futures_util::future::join_all;
 
-use herald_base::sort::OrderIterator as _;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::{KeyReport, Pool, PoolError};
 use herald_gossip::serf::KeyOperation;
@@ -217,12 +216,12 @@ impl PoolKeys {
             let pairs = map.unwrap_or_default().0.into_iter();
             pairs
                 .map(|(key, count)| (key.into(), to_usize(count)))
-                .collect_map()
+                .collect()
         };
         let messages = response.messages.unwrap_or_default().0.into_iter();
         self.messages = messages
             .map(|(name, text)| (name.into(), text.into()))
-            .collect_map();
+            .collect();
         (self.keys, self.primary_keys) = (counts(response.keys), counts(response.primary_keys));
         self.members = to_usize(response.members);
         self.error = (!response.error.is_empty()).then(|| response.error.into());

@@ -24,6 +24,5 @@ pub mod priority;
 pub mod private_file;
 pub mod random;
 pub mod rate_limit;
-pub mod sort;
 pub mod task;
 pub mod tls;

@@ -13,7 +13,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use herald_base::clock;
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 
 use super::address::connect_udp;
 use super::{Transport, dig};
@@ -117,7 +116,7 @@ impl Answer {
         let records = self.message.answers.iter();
         let records = records.filter(|record| Some(record.record_type()) == query_type);
         let data = records.map(|it| dig::format_rdata(&it.data));
-        data.ordered().collect()
+        data.sorted().collect()
     }
 
     fn srv_records(&self) -> impl Iterator<Item = &SRV> {
@@ -129,7 +128,7 @@ impl Answer {
 
     /// Returns the ports of the SRV records in the answer section, sorted.
     pub fn ports(&self) -> Vec<u16> {
-        self.srv_records().map(|srv| srv.port).ordered().collect()
+        self.srv_records().map(|srv| srv.port).sorted().collect()
     }
 
     /// Returns the targets of the SRV records in the answer section, in message order.
@@ -255,7 +254,7 @@ pub async fn send_pipelined(
     let to_answer = |it: &Vec<u8>| decode(server, Transport::Tcp, it, started.elapsed());
     let mut answers: Vec<_> = messages.iter().map(to_answer).try_collect()?;
     // The server may answer out of order.
-    answers.order_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
+    answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first_id));
     Ok(answers)
 }
 

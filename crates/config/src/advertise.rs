@@ -6,7 +6,6 @@ use itertools::Itertools as _;
 
 use super::error::ConfigError;
 use super::interfaces;
-use herald_base::sort::OrderSlice as _;
 
 /// Returns the address to advertise, chosen as in Consul: `advertise` if set, else `bind` if it is
 /// a specific address, else the machine's only private IPv4 address (RFC 1918, RFC 6598).
@@ -49,7 +48,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
         .filter(|(address, _)| address.is_private() || is_shared(*address))
         .collect();
     // Sort, because `dedup_by_key` needs that, and so that the message is deterministic.
-    private.order();
+    private.sort();
     // One address on several interfaces is still a single candidate.
     private.dedup_by_key(|(address, _)| *address);
     let advice = "Please configure one with 'bind' and/or 'advertise'";

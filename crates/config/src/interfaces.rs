@@ -10,7 +10,6 @@ use nix::net::if_::InterfaceFlags;
 use procfs_core::FromRead as _;
 use procfs_core::net::RouteEntries;
 
-use herald_base::sort::OrderIterator as _;
 use herald_types as types;
 
 /// One address of one interface.
@@ -59,7 +58,7 @@ pub(super) fn networks() -> Vec<types::Network> {
         0 => IpNet::from(interface.address),
         _ => interface.network(),
     };
-    let networks = all().into_iter().map(network).ordered().dedup();
+    let networks = all().into_iter().map(network).sorted().dedup();
     networks.map(types::Network::from).collect()
 }
 

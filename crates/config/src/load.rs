@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use herald_base::document::{Entry, Node, Problem, SourceLocation, Value, hcl};
-use herald_base::sort::OrderSlice as _;
 
 use super::error::ConfigError;
 use super::{assemble, deprecated, unsupported};
@@ -247,7 +246,7 @@ fn find_files(
             }
         }
         // Later files win, and `read_dir` returns them in no defined order.
-        directory_files.order_by(|(left, _), (right, _)| left.cmp(right));
+        directory_files.sort_by(|(left, _), (right, _)| left.cmp(right));
         files.extend(directory_files);
     }
     Ok(files)

@@ -10,7 +10,6 @@ use itertools::Itertools as _;
 use serde_json::{Value, json};
 
 use herald_base::document::{self, Dialect, quote_truncated};
-use herald_base::sort::OrderIterator as _;
 use herald_local::{RawService, ServiceDefinition};
 use herald_types::source;
 
@@ -58,7 +57,7 @@ impl<'a> Settings<'a> {
             general
                 .chain(own)
                 .map(|(_, key, value)| (key, value))
-                .collect_map(),
+                .collect(),
         )
     }
 
@@ -300,7 +299,7 @@ fn meta<'a>(settings: &'a Settings<'_>) -> BTreeMap<&'a str, &'a str> {
     labels
         .map(|(key, (value, _))| (key.as_str(), *value))
         .chain([(source::META_KEY, SOURCE)])
-        .collect_map()
+        .collect()
 }
 
 /// Returns the checks that the settings ask for, as in a request body.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use herald_base::document::quote_truncated;
-use herald_base::sort::OrderIterator as _;
 use herald_types::{Address, Meta, ServiceId, ServiceName, Status, Weights, source};
 
 use crate::cluster::Objects;
@@ -180,7 +179,7 @@ fn template(service: &Service) -> Result<Template, String> {
     ]);
     let meta: BTreeMap<_, _> = meta
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .collect_map();
+        .collect();
     Meta::from_pairs(meta.clone())
         .validate_for_service()
         .map_err(|it| format!("{PREFIX}meta: {it}"))?;

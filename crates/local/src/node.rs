@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use herald_base::sort::OrderIterator as _;
 use herald_types::{Address, Meta, Node, NodeId, NodeName};
 
 /// Builds this node's entry. Its address is `lan`. Both `lan` and `wan` are also added as tagged
@@ -23,7 +22,7 @@ pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &M
         id: Some(id),
         name,
         address: lan.into(),
-        tagged_addresses: tagged.collect_map(),
+        tagged_addresses: tagged.collect(),
         meta: Meta::from_pairs(pairs.chain([segment])),
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use herald_base::sort::OrderSlice as _;
 use herald_health::CheckResult;
 use herald_types::{Check, CheckId, Service, ServiceId, ServiceName, Status};
 
@@ -91,7 +90,7 @@ impl LocalState {
             .chain(ids_of_node)
             .flatten()
             .collect();
-        ids.order();
+        ids.sort();
         let checks = ids.into_iter().filter_map(|id| self.checks.get(id));
         checks.collect()
     }

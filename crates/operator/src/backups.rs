@@ -25,7 +25,6 @@ use herald_base::clock::{self, Utc};
 use herald_base::document::keys;
 use herald_base::metrics::{Metrics, metrics};
 use herald_base::private_file;
-use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
 use herald_store::State;
 
@@ -202,7 +201,7 @@ impl Directory {
                 paths.push(self.path.join(name));
             }
         }
-        paths.order();
+        paths.sort();
         Ok(paths)
     }
 

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use herald_api::Api;
 use herald_api::methods::operator::{ServerReport, Summary};
 use herald_base::clock::{self, Utc};
-use herald_base::sort::OrderIterator as _;
 use herald_base::tls::{Protocol, Tls};
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::Role;
@@ -127,7 +126,7 @@ impl Doctor {
             .iter()
             .filter(|it| it.status == MemberStatus::Alive && it.name != self.lan.name());
         let others = others
-            .ordered_by_key(|it| Role::from_tags(&it.tags) != Role::Server)
+            .sorted_by_key(|it| Role::from_tags(&it.tags) != Role::Server)
             .take(MAX_PINGED)
             .collect_vec();
         let mut pings = Vec::new();
@@ -342,7 +341,7 @@ fn time_sync(directory: &Path) -> io::Result<Duration> {
     };
     let times: io::Result<Vec<_>> = (0..5).map(time_one).collect();
     fs::remove_file(path)?;
-    Ok(times?.into_iter().ordered().nth(2).unwrap_or_default())
+    Ok(times?.into_iter().sorted().nth(2).unwrap_or_default())
 }
 
 fn check_sync(time: io::Result<Duration>) -> Finding {

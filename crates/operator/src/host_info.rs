@@ -12,7 +12,6 @@ use procfs_core::{FromRead as _, MountEntry, Uptime};
 use serde_json::{Map, Value, json};
 
 use herald_base::clock;
-use herald_base::sort::OrderIterator as _;
 
 const KIB: u64 = 1_024;
 
@@ -84,7 +83,7 @@ fn memory(text: &str) -> Value {
     let mut memory: Map<String, Value> = MEMORY_FIELDS
         .into_iter()
         .map(|(key, name)| (key.to_owned(), bytes(name).into()))
-        .collect_map();
+        .collect();
     let total = bytes("MemTotal");
     // Used memory excludes buffers and reclaimable caches.
     let cached = bytes("Cached").saturating_add(bytes("SReclaimable"));

@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 
-use herald_base::sort::OrderIterator as _;
 use herald_wire::{self as wire, Map, Text};
 
 /// The topic of a service's instances.
@@ -462,5 +461,5 @@ fn map<T, U>(pairs: Option<Map<'_, T>>, convert: impl Fn(T) -> U) -> BTreeMap<St
     let pairs = pairs.into_iter().flat_map(|it| it.0);
     pairs
         .map(|(key, value)| (key.into(), convert(value)))
-        .collect_map()
+        .collect()
 }

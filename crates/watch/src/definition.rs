@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use herald_base::document::{Field, Fields, Value, headers};
-use herald_base::sort::OrderSlice as _;
 use herald_health::subprocess::shell_command;
 use herald_health::{CheckSettings, HttpCheck};
 use herald_types::TokenSecret;
@@ -147,7 +146,7 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
         }
     }
     // Sort, so that header order does not affect equality.
-    header.order();
+    header.sort();
     let timeout = or_default(settings.timeout, DEFAULT_HTTP_TIMEOUT);
     let http = HttpCheck::new(settings);
     let valid = http.validate();

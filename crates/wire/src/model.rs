@@ -8,7 +8,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::sort::OrderIterator as _;
 use herald_types::{
     self as types, Address, Check, CheckDefinition, CheckType, Meta, NameError, NodeIdError,
     StatusError, WeightsError,
@@ -87,7 +86,7 @@ impl Node<'_> {
             id: parse_non_empty(&self.id).unwrap_or_default(),
             name: self.node.parse()?,
             address: Address::from_text(&self.address),
-            tagged_addresses: tagged.collect_map(),
+            tagged_addresses: tagged.collect(),
             meta: meta(self.meta),
         })
     }

@@ -1,6 +1,5 @@
 //! Services on nodes, and rows that join a service with its node.
 
-use herald_base::sort::OrderIterator as _;
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_types::{
     self as types, Address, Datacenter, NameError, Service, Status, TaggedAddress, TaggedAddresses,
@@ -198,7 +197,7 @@ impl<'a> NodeService<'a> {
             let port = tagged_address.port.try_into().unwrap_or(0);
             (label.into(), TaggedAddress { address, port })
         });
-        let tagged: TaggedAddresses = tagged.collect_map();
+        let tagged: TaggedAddresses = tagged.collect();
         let weights = self.weights.unwrap_or_default();
         Ok(Service {
             name: self.service.parse()?,

@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
+use itertools::Itertools as _;
+
 use herald_base::msgpack::{ReadError, Reader, Writer};
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, MAX_WEIGHT};
 
 /// Maximum number of entries in a list or map of a request. Some records are a hundred times larger
@@ -347,7 +348,7 @@ impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
         if reader.entry_budget.is_some() && !pairs.is_sorted_by_key(|(key, _)| key) {
             // Only readers of responses have a budget. Go writes maps in random order, so sort the
             // keys: equal responses must produce equal JSON.
-            pairs.order_by(|(one, _), (other, _)| one.cmp(other));
+            pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
         }
         Ok(Self(pairs))
     }
@@ -364,10 +365,7 @@ impl<T: Encode> Encode for Map<'_, T> {
         if self.0.is_sorted_by_key(|(key, _)| key) {
             self.0.iter().for_each(write);
         } else {
-            self.0
-                .iter()
-                .ordered_by_key(|&(key, _)| key)
-                .for_each(write);
+            self.0.iter().sorted_by_key(|&(key, _)| key).for_each(write);
         }
     }
 }

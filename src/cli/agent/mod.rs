@@ -19,7 +19,6 @@ use crate::config::{Config, Flags, Leave, Setting, SettingValue};
 use herald_base::activation::InheritedSockets;
 use herald_base::clock;
 use herald_base::log::warn_if_unsupported;
-use herald_base::sort::OrderSlice as _;
 use herald_operator::recovery::Recovery;
 
 /// A second signal within this time counts as a duplicate of the first, because `timeout` and
@@ -75,7 +74,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         let positions = matches.indices_of(id).into_iter().flatten();
         files.extend(positions.zip(paths.iter().cloned()));
     }
-    files.order();
+    files.sort();
     // Later settings win, so flags override the environment variables.
     let mut settings = interface_settings(|name| std::env::var(name).ok())?;
     settings.extend(options::settings(&matches)?);

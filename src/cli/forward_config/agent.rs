@@ -8,7 +8,6 @@ use itertools::Itertools as _;
 use serde::Deserialize;
 
 use herald_base::document::parse_domain;
-use herald_base::sort::OrderIterator as _;
 use herald_client::http::HttpAddress;
 
 use crate::cli::block_on;
@@ -90,7 +89,7 @@ impl AgentSelf {
             );
         }
         let with_dns_port = |peer: &SocketAddr| SocketAddr::new(peer.ip(), listener.port());
-        Ok(peers.iter().map(with_dns_port).ordered().collect())
+        Ok(peers.iter().map(with_dns_port).sorted().collect())
     }
 
     /// Returns `domain`, and `alt_domain` if it is set.

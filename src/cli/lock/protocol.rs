@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use herald_base::clock;
-use herald_base::sort::OrderIterator as _;
 use herald_client::http::RequestError;
 use herald_client::kv::{BlockingQuery, Condition, Entry, Indexed, KvClient};
 
@@ -168,7 +167,7 @@ impl Lock {
         let holders = state.holders.into_iter().map(|session| (session, true));
         let value = serde_json::to_vec(&SemaphoreValue {
             limit: self.limit,
-            holders: Some(holders.collect_map()),
+            holders: Some(holders.collect()),
         })?;
         let (key, cas) = (self.key(), Condition::Cas(state.cas));
         Ok(self.kv.put(&key, &value, SEMAPHORE_FLAGS, cas).await?)

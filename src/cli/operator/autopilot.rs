@@ -6,7 +6,6 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
 
-use herald_base::sort::OrderIterator as _;
 use herald_client::http::Method;
 use herald_types::duration;
 
@@ -149,7 +148,7 @@ fn state(options: &StateOptions) -> Result<()> {
         .flat_map(|it| it.values());
     let rows = servers
         .map(|it: &Value| columns.map(|name| plain(&it[name])))
-        .ordered();
+        .sorted();
     print(&table(&[
         row!["Healthy:", state["Healthy"]],
         row!["Failure Tolerance:", state["FailureTolerance"]],

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use herald_base::document::{Fields, quote_truncated};
-use herald_base::sort::OrderIterator as _;
 use herald_filter::{Filter, RowKind};
 use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::duration;
@@ -181,7 +180,7 @@ impl Object for BindingRule {
         self.filter()?;
         // Try the name with a valid value for each claim that the method maps.
         let mapped = JwtConfig::new(&method.config)?.claim_mappings.into_iter();
-        let values = mapped.map(|(_, name)| (name, "x".to_owned())).collect_map();
+        let values = mapped.map(|(_, name)| (name, "x".to_owned())).collect();
         let name = interpolate(&self.bind_name, &values)?;
         BindType::parse(&self.bind_type)?.validate_name(&name)
     }

@@ -3,7 +3,6 @@
 use itertools::{Itertools as _, chain};
 
 use herald_base::document::{from_field, quote_truncated};
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_store::acl::{Acl, Kind};
 use herald_types::Datacenter;
 use herald_wire::{decode, record};
@@ -115,14 +114,14 @@ pub(super) fn prepare_identities(
         instance.template.render(instance.name)?;
         validate_datacenters(instance.datacenters)?;
     }
-    services.order_by(|left, right| left.name.cmp(&right.name));
+    services.sort_by(|left, right| left.name.cmp(&right.name));
     services.dedup_by(|next, kept| {
         next.name == kept.name && merge(&mut kept.datacenters, &next.datacenters)
     });
-    nodes.order_by_key(|it| (it.name.clone(), it.datacenter.clone()));
+    nodes.sort_by_key(|it| (it.name.clone(), it.datacenter.clone()));
     nodes.dedup();
     let key = |it: &TemplatedPolicy| (it.id.clone(), it.variables.clone().map(|it| it.name));
-    templated.order_by_key(key);
+    templated.sort_by_key(key);
     templated.dedup_by(|next, kept| {
         key(next) == key(kept) && merge(&mut kept.datacenters, &next.datacenters)
     });
@@ -134,7 +133,7 @@ pub(super) fn prepare_identities(
 fn merge(datacenters: &mut Vec<String>, more: &[String]) -> bool {
     let is_limited = !datacenters.is_empty() && !more.is_empty();
     let both = chain(&*datacenters, more).filter(|_| is_limited);
-    *datacenters = both.cloned().ordered().dedup().collect();
+    *datacenters = both.cloned().sorted().dedup().collect();
     true
 }
 

@@ -6,7 +6,6 @@ use itertools::{Itertools as _, chain};
 
 use herald_base::clock;
 use herald_base::document::Fields;
-use herald_base::sort::OrderIterator as _;
 use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::{Timestamp, duration};
 use herald_wire::record;
@@ -87,7 +86,7 @@ impl Token {
     /// Returns the IDs of the token's policies, including those of its `roles`.
     pub fn policy_ids(&self, roles: &[Role]) -> Vec<String> {
         let links = chain(&self.policies, roles.iter().flat_map(|it| &it.policies));
-        links.map(|it| it.id.clone()).ordered().dedup().collect()
+        links.map(|it| it.id.clone()).sorted().dedup().collect()
     }
 
     /// Returns those of the linked `policies` that apply in `datacenter`, and a policy without an ID

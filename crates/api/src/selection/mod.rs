@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use herald_base::sort::OrderIterator as _;
 use herald_store::State;
 use herald_store::catalog::{Instance, NodeEntry, WatchKey};
 use herald_types::{Datacenter, Node, NodeId, NodeName, ServiceName, Status};
@@ -180,7 +179,7 @@ impl Selection {
             service_tags.extend(instance.service.tags.iter().map(|tag| &**tag));
         }
         let tags = tags_by_service.into_iter();
-        tags.map(|(name, tags)| (name.as_str(), tags)).collect_map()
+        tags.map(|(name, tags)| (name.as_str(), tags)).collect()
     }
 
     /// Returns whether the row passes the filter, if there is one.

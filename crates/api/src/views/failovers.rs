@@ -8,7 +8,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, SetOnce};
 
-use herald_base::sort::OrderIterator as _;
 use herald_base::task::Tasks;
 use herald_store::Reader;
 use herald_types::{Consistency, Failover, Index, RequestContext};
@@ -73,7 +72,7 @@ impl Failovers {
                 let state = reader.state();
                 let policies = state.failovers.enabled();
                 let owned = policies.map(|(name, it)| (name.to_owned(), it.clone()));
-                owned.collect_map()
+                owned.collect()
             }
             Origin::Servers(replica) => BTreeMap::clone(&replica.by_name.load()),
         }
@@ -140,7 +139,7 @@ impl Replica {
         let by_name = response.encode_now(|rows| {
             // Skip a policy that cannot be parsed rather than losing the whole list.
             rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?)))
-                .collect_map()
+                .collect()
         })?;
         self.by_name.store(Arc::new(by_name));
         Ok(Some(response.meta.index))

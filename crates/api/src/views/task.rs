@@ -18,7 +18,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
 use herald_base::negative_cache::NegativeCache;
-use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
 use herald_response::{CachedResponse, ForwardedResponses};
 use herald_store::Reader;
@@ -621,7 +620,7 @@ impl ViewTask {
         let mut oldest: Vec<_> = views
             .map(|(it, view)| (view.last_used, it.clone()))
             .collect();
-        oldest.order_by_key(|(used, _)| *used);
+        oldest.sort_by_key(|(used, _)| *used);
         oldest.into_iter().map(|(_, view_key)| view_key)
     }
 

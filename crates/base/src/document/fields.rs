@@ -14,7 +14,6 @@ use super::problem::{
     Problem, ProblemKind, closest_match, escape_truncated, join_path, quote_truncated,
 };
 use super::tree::{Entry, Node, Value};
-use crate::sort::OrderSlice as _;
 
 /// Maximum items in a list of a request body, and maximum tags or checks per service. Longer lists
 /// would stall writes to the catalog.
@@ -71,7 +70,7 @@ pub fn read<T>(
     }
     // Readers visit keys in their own order, but an operator reads a file from the top.
     if dialect == Dialect::File {
-        problems.order_by_key(Problem::sort_key);
+        problems.sort_by_key(Problem::sort_key);
     }
     Err(problems)
 }

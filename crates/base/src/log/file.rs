@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use crate::clock;
 use crate::document::keys;
-use crate::sort::OrderSlice as _;
 
 /// Minimum interval between two error reports.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -196,7 +195,7 @@ fn prune_old_files(config: &FileConfig, current: &Path) {
         .filter(|path| path.file_name() != current.file_name())
         .filter_map(|path| Some((created_at(&path)?, path)))
         .collect();
-    rotated_files.order();
+    rotated_files.sort();
     let excess = rotated_files.len().saturating_sub(max_rotated);
     for (_, path) in rotated_files.into_iter().take(excess) {
         drop(fs::remove_file(path));

@@ -9,8 +9,6 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::sort::OrderSlice as _;
-
 /// A certificate, key or CA file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
@@ -144,7 +142,7 @@ pub(super) fn list_ca_files(directory: &Path) -> Result<Vec<PathBuf>, Credential
             files.push(path);
         }
     }
-    files.order();
+    files.sort();
     if files.is_empty() {
         let (kind, path) = ("files", directory.to_owned());
         return Err(CredentialsError::Empty { kind, path });

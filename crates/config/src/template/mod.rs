@@ -7,7 +7,6 @@ use std::cmp::Ordering;
 use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
 
-use herald_base::sort::OrderSlice as _;
 use herald_types::Pattern;
 
 use super::interfaces::{Interface, parse_network, rfc_networks};
@@ -206,7 +205,7 @@ fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
             && iface.is_private() == private
     };
     let mut selection: Vec<Interface> = all.iter().filter(matches).cloned().collect();
-    selection.order_by(|left, right| {
+    selection.sort_by(|left, right| {
         let by_default = left.compare_default(right);
         by_default.then_with(|| by_type_and_size(left, right))
     });
@@ -219,7 +218,7 @@ fn matching_interfaces(all: &[Interface], pattern: &str) -> Result<Vec<Interface
     let pattern = compile_regex(pattern)?;
     let matches = |iface: &&Interface| pattern.is_match(&iface.name);
     let mut selection: Vec<Interface> = all.iter().filter(matches).cloned().collect();
-    selection.order_by(by_type_and_size);
+    selection.sort_by(by_type_and_size);
     Ok(selection)
 }
 
@@ -341,7 +340,7 @@ fn sort(selection: &mut [Interface], keys: &str) -> Result<(), String> {
         };
         order.push((descending, compare));
     }
-    selection.order_by(|left, right| {
+    selection.sort_by(|left, right| {
         let parts = order.iter().map(|(descending, compare)| match descending {
             false => compare(left, right),
             true => compare(right, left),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use herald_base::sort::OrderSlice as _;
 use herald_store::zone;
 
 /// The TTLs of services, in seconds.
@@ -37,7 +36,7 @@ impl ServiceTtls {
             }
         }
         // With the longest prefix first, the first match in `entry` is the most specific.
-        prefixes.order_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
+        prefixes.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
         Self {
             exact,
             prefixes,

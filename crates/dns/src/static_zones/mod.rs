@@ -20,7 +20,6 @@ use super::handler::{Action, ReceivedQuery};
 use crate::config::settings::{Settings, ZoneMatch};
 use crate::wire::response;
 use entries::ZoneFileError;
-use herald_base::sort::OrderSlice as _;
 use zone::Zone;
 
 mod entries;
@@ -89,7 +88,7 @@ impl StaticZones {
             }
         }
         // Directory order is arbitrary; sorting makes the origins and the first error reproducible.
-        paths.order();
+        paths.sort();
         let mut zones = HashMap::new();
         let mut origins = Vec::new();
         for path in paths {

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use data_encoding::HEXLOWER;
 use itertools::Itertools as _;
 
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_store::catalog::index::{InstanceView, NodeView, Target};
 use herald_store::zone::{Serial, Settings};
 use herald_types::{Datacenter, ServiceName};
@@ -250,7 +249,7 @@ impl Origin {
     fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
         let omitted = all.len().saturating_sub(self.settings.max_records.into());
         if omitted > 0 {
-            all.order_by_key(|it| crc32c::crc32c(rdata(it)));
+            all.sort_by_key(|it| crc32c::crc32c(rdata(it)));
             all.truncate(all.len() - omitted);
         }
         (all, omitted)
@@ -338,7 +337,7 @@ fn reachable_first<'v, T: Ord>(
         let members = group.iter();
         let members = members.filter(|it| it.view.unreachable == is_unreachable);
         let values = members.filter_map(|it| value(it));
-        values.ordered().dedup().collect()
+        values.sorted().dedup().collect()
     };
     Some(values(false))
         .filter(|it| !it.is_empty())

@@ -11,7 +11,6 @@ use tokio::sync::mpsc;
 use super::shared::{QueryResponses, Shared};
 use crate::keyring::{Key, Keyring, KeyringError};
 use crate::serf::{Input, KeyOperation, KeyResponse, QueryId};
-use herald_base::sort::OrderSlice as _;
 use herald_base::task::spawn_blocking;
 
 /// The response to a keyring change when encryption is disabled. Other agents send the same text.
@@ -45,7 +44,7 @@ pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
             (from.to_string(), response)
         })
         .collect();
-    responses.order_by(|(left, _), (right, _)| left.cmp(right));
+    responses.sort_by(|(left, _), (right, _)| left.cmp(right));
     KeyReport {
         members: collected.members,
         responses,

@@ -12,7 +12,6 @@
 mod server;
 mod tls;
 
-use herald_base::sort::OrderIterator as _;
 use herald_types::{Datacenter, Member, NodeId, NodeName};
 
 use super::node::Tags;
@@ -140,8 +139,7 @@ impl AgentTags {
         ];
         let protocol = PROTOCOL.map(|(name, value)| (name, value.to_owned()));
         let all = base.into_iter().chain(protocol);
-        all.map(|(name, value)| (name.to_owned(), value))
-            .collect_map()
+        all.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     fn server_tags(&self, server: &ServerTags) -> Tags {

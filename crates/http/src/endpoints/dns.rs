@@ -6,7 +6,6 @@ use axum::extract::Extension;
 use axum::response::{IntoResponse, Response};
 
 use herald_acl::{Access, Resource};
-use herald_base::sort::OrderIterator as _;
 use herald_dns::Explainer;
 use herald_tap::Filter;
 use herald_tap::callers::List;
@@ -77,7 +76,7 @@ async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let visible = all.filter(|(name, _)| viewer.allows(Resource::Service.read(name.as_str())));
     let reasons: BTreeMap<_, _> = visible
         .map(|(name, reason)| (name.to_string(), reason.to_string()))
-        .collect_map();
+        .collect();
     Ok(Json(reasons).into_response())
 }
 

@@ -10,7 +10,6 @@ use serde::Serialize;
 use herald_acl::{Access, Resource};
 use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, keyring_errors, multi_error};
 use herald_base::document::{Dialect, Fields};
-use herald_base::sort::OrderIterator as _;
 use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
 
@@ -59,9 +58,7 @@ impl<'a> PoolResponse<'a> {
             segment: "",
             messages: &result.messages,
             keys: &result.keys,
-            primary_keys: named
-                .map(|(key, count)| (key.as_str(), *count))
-                .collect_map(),
+            primary_keys: named.map(|(key, count)| (key.as_str(), *count)).collect(),
             members: result.members,
             error: result.error.as_deref(),
         }

@@ -15,7 +15,6 @@ use itertools::Itertools as _;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_base::sort::OrderIterator as _;
 use herald_raft::{Peer, Raft, ServerId, Status};
 use herald_types::{Member, MemberStatus};
 
@@ -111,7 +110,7 @@ fn decide(
         return Decision::Wait(format!("{} to bootstrap the cluster", first.peer.name));
     }
     let others = others.into_iter().map(|other| (other.id, other.peer));
-    Decision::Bootstrap(only_this_server.into_iter().chain(others).collect_map())
+    Decision::Bootstrap(only_this_server.into_iter().chain(others).collect())
 }
 
 /// Describes a conflict between the servers' bootstrap settings, if there is one.

@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_base::sort::OrderIterator as _;
 use herald_raft::{Contact, Identity, Raft, ServerId};
 use herald_types::Index;
 
@@ -103,7 +102,7 @@ impl ProbeCache {
         let fresh = self.0.iter().filter(|(_, probe)| now < probe.expires_at);
         fresh
             .map(|(endpoint, probe)| (*endpoint, probe.result.clone()))
-            .collect_map()
+            .collect()
     }
 
     /// Probes a bounded number of these endpoints, those with the fewest failures first.

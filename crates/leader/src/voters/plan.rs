@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 
-use herald_base::sort::OrderSlice as _;
 use herald_raft::{ClusterRelation, Identity, MembershipChange, Peer, Server, ServerId};
 use herald_types::{Member, MemberStatus};
 
@@ -282,7 +281,7 @@ impl Planner<'_> {
             return None;
         }
         // Prefer servers whose machine was replaced, then those silent the longest.
-        dead.order_by_key(|it| (!self.is_replaced(it), Reverse(self.silent_for(it.id))));
+        dead.sort_by_key(|it| (!self.is_replaced(it), Reverse(self.silent_for(it.id))));
         dead.truncate(removals_needed);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
         let (verb, remaining) = (

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use herald_base::sort::OrderIterator as _;
 use herald_types::{CheckId, CheckType, Service, ServiceId, TokenSecret};
 
 use super::super::definition::{self, CheckDefinition, Checks, ServiceDefinition};
@@ -303,7 +302,7 @@ impl Core {
         let services = services.map(|(id, (service, _))| (id.clone(), Arc::clone(service)));
         let standalone_checks: BTreeSet<CheckId> = plan.checks.keys().cloned().collect();
         let files = FileEntries {
-            services: services.collect_map(),
+            services: services.collect(),
             nested_checks: defined_ids
                 .difference(&standalone_checks)
                 .cloned()

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use herald_api::TokenKind;
-use herald_base::sort::OrderIterator as _;
 use herald_types::{CheckId, ServiceId, TokenSecret};
 
 use super::Core;
@@ -36,8 +35,8 @@ impl Core {
         let service = |id: &ServiceId| Some((id.clone(), self.service_token(id)?));
         let check = |id: &CheckId| Some((id.clone(), self.check_token(id)?));
         EntryTokens {
-            services: work.services.iter().filter_map(service).collect_map(),
-            checks: work.checks.iter().filter_map(check).collect_map(),
+            services: work.services.iter().filter_map(service).collect(),
+            checks: work.checks.iter().filter_map(check).collect(),
         }
     }
 

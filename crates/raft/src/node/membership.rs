@@ -10,7 +10,6 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant as _};
 use tokio::time::timeout;
 
-use herald_base::sort::OrderIterator as _;
 use herald_types::Index;
 
 use super::Node;
@@ -136,7 +135,7 @@ impl Core {
             };
             (*id, contact)
         };
-        others.map(contact).collect_map()
+        others.map(contact).collect()
     }
 
     /// Returns whether `id` is already a member, or the cluster has fewer than `MAX_SERVERS`

@@ -19,7 +19,6 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_base::sort::OrderSlice as _;
 use herald_base::task::Tasks;
 
 use super::{CallError, Pool, RATE_LIMIT_EXCEEDED};
@@ -84,7 +83,7 @@ impl Rotation {
         let order = &mut *self.lock();
         for list in [&mut order.current, &mut order.preferred] {
             // The sort is stable, so both groups keep their relative order.
-            list.order_by_key(|server| servers.contains(server));
+            list.sort_by_key(|server| servers.contains(server));
         }
     }
 
@@ -101,7 +100,7 @@ impl Rotation {
     /// Returns all servers, sorted by address.
     pub fn all(&self) -> Vec<SocketAddr> {
         let mut all = self.lock().current.clone();
-        all.order();
+        all.sort();
         all
     }
 

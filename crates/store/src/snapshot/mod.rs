@@ -16,11 +16,11 @@ use std::panic::resume_unwind;
 use std::sync::mpsc;
 use std::thread;
 
-use herald_base::sort::OrderIterator as _;
-
 use self::chunks::{ChunkReader, ChunkWriter, END, Section};
 pub use self::error::SnapshotError;
 use self::error::{COUNT_MISMATCH, EntryError};
+use itertools::Itertools as _;
+
 use super::State;
 use super::catalog::snapshot::{self as catalog_sections, Entry, EntryDecoder, StateBuilder};
 use super::change::InvariantViolation;
@@ -40,7 +40,7 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let tables = state.tables();
     let generic_tables = tables.filter(|table| table.number() >= FIRST_TABLE_SECTION);
     // `read` requires sections in ascending order.
-    for table in generic_tables.ordered_by_key(|table| table.number()) {
+    for table in generic_tables.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
             counts.generic += 1;
             chunks.write_entry(table.number(), fill)

@@ -11,7 +11,6 @@ use herald_api::{
     MethodEntry, MethodError, Permission, Permissions, Resource, Server, Write, write,
 };
 use herald_base::clock;
-use herald_base::sort::OrderSlice as _;
 use herald_store::State;
 use herald_store::catalog::state::{AddressOwner, Catalog};
 use herald_types::{NodeName, RequestContext, is_localhost};
@@ -255,7 +254,7 @@ impl List {
             }
         }
         let mut sums: Vec<_> = sums.into_iter().collect();
-        sums.order_by_key(|(_, (_, last_seen))| Reverse(*last_seen));
+        sums.sort_by_key(|(_, (_, last_seen))| Reverse(*last_seen));
         let callers =
             sums.iter()
                 .take(MAX_LISTED)

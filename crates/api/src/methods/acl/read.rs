@@ -4,7 +4,6 @@ use std::marker::PhantomData;
 
 use herald_acl::object::{Digest, Token};
 use herald_acl::{AccessDenied, Permission, Resource, Viewer};
-use herald_base::sort::OrderSlice as _;
 use herald_store::acl::{Acl, Kind, ObjectRow};
 use herald_store::{Scope, State};
 use herald_types::Datacenter;
@@ -147,7 +146,7 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
     fn new(request: &ObjectRequest) -> Result<Self, MethodError> {
         let mut ids = std::mem::take(request.clone().ids(T::KIND));
         // Repeating an ID must not multiply the size of the response.
-        ids.order();
+        ids.sort();
         ids.dedup();
         Ok(Self(ids, PhantomData))
     }

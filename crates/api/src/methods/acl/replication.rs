@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use herald_acl::object::{HIDDEN_SECRET, Policy, Role, Time, Token};
 use herald_acl::{AccessDenied, Permission, TokenKind};
 use herald_base::clock;
-use herald_base::sort::OrderIterator as _;
 use herald_store::State;
 use herald_store::acl::{Acl, Mode, Operation};
 use herald_types::{Index, RequestContext};
@@ -200,7 +199,7 @@ async fn difference<T: Methods>(
     let hash = |row| T::from_row(acl, row).versions().2.clone();
     let mut unlisted: BTreeMap<_, _> = replicated
         .map(|row| (&*row.value.0.id, hash(row)))
-        .collect_map();
+        .collect();
     let (listed, index) = list::<T>(api, context, None).await?;
     let changed = listed.into_iter().filter_map(|mut it| {
         let known = unlisted.remove(&*it.id().to_ascii_lowercase());

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 
-use herald_base::sort::{OrderIterator as _, OrderSlice as _};
 use herald_gossip::tags;
 use herald_store::catalog::Catalog;
 use herald_store::{Scope, State};
@@ -330,7 +329,7 @@ fn unhealthy_services<'a>(
     let rows = faults.iter();
     let rows = rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog.service(name)?, it)));
     let mut rows: Vec<_> = rows.collect();
-    rows.order_by(|left, right| {
+    rows.sort_by(|left, right| {
         // Cross-multiply to compare the fractions without division.
         let by_fraction = (left.up * right.all).cmp(&(right.up * left.all));
         by_fraction.then_with(|| left.name.cmp(&right.name))
@@ -379,7 +378,7 @@ fn group_causes<'a>(
         ((status, Reverse(instances)), cause)
     });
     // The sort is stable, so causes of equal rank stay ordered by text.
-    let causes = causes.ordered_by_key(|(rank, _)| *rank);
+    let causes = causes.sorted_by_key(|(rank, _)| *rank);
     causes.map(|(_, cause)| cause).collect()
 }
 

@@ -1,6 +1,5 @@
 //! Reports which servers are voters and which of them are alive. Works without a leader.
 
-use herald_base::sort::OrderSlice as _;
 use herald_gossip::tags;
 use herald_types::{Member, MemberStatus, RequestContext};
 
@@ -67,7 +66,7 @@ impl Api {
             }
         };
         let mut voters: Vec<_> = addresses.into_iter().map(to_voter).collect();
-        voters.order_by(|left, right| left.name.cmp(&right.name));
+        voters.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(voters)
     }
 }

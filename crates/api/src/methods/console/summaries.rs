@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use herald_base::sort::OrderSlice as _;
 use herald_types::Status;
 
 use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
@@ -71,7 +70,7 @@ impl<'a> ServiceSummary<'a> {
             }
         }
         services.into_iter().map(|(name, mut accumulator)| {
-            accumulator.nodes.order();
+            accumulator.nodes.sort();
             Self {
                 name,
                 tags: non_empty(accumulator.tags.into_iter().collect()),

@@ -17,7 +17,6 @@ use crate::wire::{
 use crate::{MethodError, Permission, Resource, Viewer};
 use herald_base::document::Fields;
 use herald_base::msgpack::{Reader, Writer};
-use herald_base::sort::OrderSlice as _;
 use herald_gossip::pool::Pool;
 use herald_store::coordinate::{Coordinates, NodeCoordinate};
 use herald_store::{Scope, State};
@@ -191,7 +190,7 @@ fn by_datacenter(
     let to_datacenter_record = |datacenter: &Datacenter| {
         let servers = servers_by_datacenter.remove(datacenter.as_str());
         let mut servers = servers.unwrap_or_default();
-        servers.order_by(|left, right| left.node.cmp(&right.node));
+        servers.sort_by(|left, right| left.node.cmp(&right.node));
         DatacenterRecord {
             datacenter: datacenter.to_string(),
             area: "wan".to_owned(),

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use herald_acl::Access;
 use herald_acl::object::Time;
 use herald_base::clock;
-use herald_base::sort::OrderSlice as _;
 use herald_raft::{Contact, ServerId};
 use herald_store::cluster::Autopilot;
 use herald_types::{MemberStatus, NodeId, RequestContext, duration};
@@ -126,7 +125,7 @@ impl Server {
             }
         };
         let mut servers: Vec<_> = status.servers.iter().map(judge).collect();
-        servers.order_by(|left, right| left.name.cmp(&right.name));
+        servers.sort_by(|left, right| left.name.cmp(&right.name));
         ClusterHealth::new(servers, &gossip)
     }
 }

@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use herald_base::clock;
-use herald_base::sort::OrderSlice as _;
 use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};
 
 use super::{ClusterHealth, GetHealth, GetUpgrade, Upgrade};
@@ -185,7 +184,7 @@ impl Api {
                 report.is_outside |= !health.servers.iter().any(|it| it.name == report.name);
             }
         }
-        servers.order_by(|left, right| left.name.cmp(&right.name));
+        servers.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(Summary {
             health,
             upgrade,

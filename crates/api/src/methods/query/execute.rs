@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::seq::SliceRandom as _;
 
-use herald_base::sort::OrderSlice as _;
 use herald_rpc::{Call, CallResult};
 use herald_store::State;
 use herald_store::catalog::index::InstanceView;
@@ -356,7 +355,7 @@ impl Execution {
         let sorted = selection.sort_by_distance(state, instances.into_iter(), |(node, _)| node);
         let mut instances: Vec<_> = sorted.collect();
         // A node is nearest to itself, even before it has a coordinate.
-        instances.order_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
+        instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
         // Truncate last, so that the nearest instances remain.
         instances.truncate(self.limit.unwrap_or(usize::MAX));
         instances

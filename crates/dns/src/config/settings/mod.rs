@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald_base::rate_limit::Rate;
-use herald_base::sort::OrderSlice as _;
 use herald_store::catalog::index::RoutePolicy;
 use herald_store::zone;
 use herald_types::{Datacenter, Network, Visibility};
@@ -413,7 +412,7 @@ fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
         }
         zones.push(Zone::reverse(wire));
     }
-    zones.order_by_key(|zone| std::cmp::Reverse(zone.label_count));
+    zones.sort_by_key(|zone| std::cmp::Reverse(zone.label_count));
     Ok(zones)
 }
 

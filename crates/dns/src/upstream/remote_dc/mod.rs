@@ -36,7 +36,6 @@ use herald_api::methods::catalog::ListDatacenters;
 use herald_api::{Api, Failovers, MethodError, Presence, ViewError, ViewKey, Views};
 use herald_base::clock;
 use herald_base::metrics::Metrics;
-use herald_base::sort::OrderIterator as _;
 use herald_base::task::Tasks;
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Failover, RequestContext};
@@ -140,7 +139,7 @@ impl Datacenters {
             let mut old_entries = list.known.take().unwrap_or_default();
             // A datacenter that is still listed retains its running views.
             let entry = |name| old_entries.remove_entry(&name).unwrap_or((name, None));
-            list.known = Some(others.map(entry).collect_map());
+            list.known = Some(others.map(entry).collect());
             for removed in old_entries.into_values().flatten() {
                 removed.stop();
             }

@@ -19,7 +19,6 @@ use herald_api::methods::acl::{
     Suggest, Suggestion,
 };
 use herald_base::document::{self, Dialect, Fields, quote_truncated};
-use herald_base::sort::OrderIterator as _;
 use herald_types::TokenSecret;
 
 use crate::app::run_blocking;
@@ -261,7 +260,7 @@ async fn templates(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let all: BTreeMap<_, _> = template::ALL
         .iter()
         .map(|it| (it.name, describe(it)))
-        .collect_map();
+        .collect();
     Ok(Json(all).into_response())
 }
 

@@ -13,7 +13,6 @@ use serde::Serialize;
 
 use herald_base::clock;
 use herald_base::metrics::{Family, Kind, Sample};
-use herald_base::sort::OrderIterator as _;
 
 use crate::app::run_blocking;
 use crate::error::{ApiError, ApiResult};
@@ -155,7 +154,7 @@ impl Summary {
                     summary.gauges.extend(samples.map(|sample| Gauge {
                         name: format!("{}{}", family.name, sample.suffix),
                         value: sample.value,
-                        labels: sample.labels.iter().cloned().collect_map(),
+                        labels: sample.labels.iter().cloned().collect(),
                     }));
                 }
             }

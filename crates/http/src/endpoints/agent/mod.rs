@@ -28,7 +28,6 @@ use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
-use herald_base::sort::OrderIterator as _;
 use herald_gossip::tags;
 use herald_local::{
     ChangeError, CheckKind, PersistError, RegisterError, UnknownCheck, UnknownService,
@@ -165,7 +164,7 @@ async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
             .filter(|service| filter.is_none_or(|filter| filter.matches(&ServiceRow(service))));
         let response: BTreeMap<_, _> = matching
             .map(|service| (service.id.as_str(), AgentService::new(service, &datacenter)))
-            .collect_map();
+            .collect();
         visible_rows(response, &viewer)
     })
     .await
@@ -192,7 +191,7 @@ async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
         });
         let response: BTreeMap<_, _> = matching
             .map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry)))
-            .collect_map();
+            .collect();
         visible_rows(response, &viewer)
     })
     .await

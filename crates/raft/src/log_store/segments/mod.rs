@@ -35,7 +35,6 @@ use super::metadata::{LogChange, MetadataUpdate};
 use super::record::{RecordError, SEGMENTS_FORMAT};
 use super::window::Window;
 use crate::types::LogId;
-use herald_base::sort::OrderSlice as _;
 
 pub(super) use self::contents::SegmentView;
 
@@ -470,7 +469,7 @@ fn list(folder: &Path) -> io::Result<Vec<u64>> {
                 .and_then(|it| it.strip_suffix(".log")?.parse::<u64>().ok()),
         );
     }
-    numbers.order();
+    numbers.sort_unstable();
     Ok(numbers)
 }
 

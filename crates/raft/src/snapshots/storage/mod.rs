@@ -9,7 +9,6 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use herald_base::sort::OrderSlice as _;
 use herald_store::State;
 
 use super::{PartialSnapshot, ReceiveSlot, Sink, SnapshotError, SnapshotImage, TempFile, remove};
@@ -339,7 +338,7 @@ fn list_snapshots(directory: &Path) -> io::Result<Vec<PathBuf>> {
             None => {}
         }
     }
-    snapshots.order_by(|one, other| other.cmp(one));
+    snapshots.sort_by(|one, other| other.cmp(one));
     Ok(snapshots.into_iter().map(|(_, path)| path).collect())
 }
 

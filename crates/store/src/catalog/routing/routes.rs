@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 
 use herald_base::clock;
-use herald_base::sort::OrderSlice as _;
 use herald_types::Locality;
 
 use super::Routing;
@@ -175,7 +174,7 @@ impl Routes {
             Some((failure.at.checked_add(policy.hold)?, &it.view))
         });
         let mut held: Vec<_> = held.filter(|(until, _)| now < *until).collect();
-        held.order_by_key(|(until, view)| {
+        held.sort_by_key(|(until, view)| {
             (Reverse(*until), view.id.clone(), view.node.name.clone())
         });
         held.truncate(routing.hints.min_healthy(counts[1]).saturating_sub(healthy));
