@@ -5,9 +5,10 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use herald_base::metrics::Metrics;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_leader as leader;
 use herald_store as store;

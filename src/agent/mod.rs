@@ -69,11 +69,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
+
 use herald_api::{Api, RpcService, methods};
 use herald_base::activation;
 use herald_base::metrics::Metrics;
 use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_gossip::admission;
 use herald_gossip::membership::Membership;

@@ -11,10 +11,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore, oneshot, watch};
+use tokio::task::spawn_blocking;
 
 use herald_api::Capacity;
 use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_base::tls::TlsError;
 use herald_dns as dns;
 use herald_http as http;

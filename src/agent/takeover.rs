@@ -12,9 +12,11 @@
 
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
+
 use herald_api::Api;
 use herald_base::clock;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};

@@ -9,11 +9,12 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
 use herald_base::clock::{self, Utc};
 use herald_base::log::{FileConfig, FileError, LogFile};
 use herald_base::metrics::Metrics;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_types::excerpt::truncate_utf8;
 
 /// Maximum number of lines that wait for the disk.

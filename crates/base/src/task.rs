@@ -1,7 +1,6 @@
 //! Spawns, cancels and joins tasks and threads, so that none is left running after a component has
 //! stopped.
 
-use std::any::Any;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
@@ -9,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::task::JoinError;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -104,29 +103,6 @@ impl Tasks {
         };
         tokio::time::timeout(limit, finished).await.unwrap_or(false)
     }
-}
-
-/// Like [`tokio::task::spawn_blocking`], but tokio's task code is compiled once rather than for each
-/// closure.
-///
-/// # Errors
-/// `work` has panicked, or the runtime has shut down before it started.
-#[expect(clippy::missing_panics_doc, reason = "the downcast cannot fail")]
-pub fn spawn_blocking<T, F>(
-    work: F,
-) -> impl Future<Output = Result<T, JoinError>> + Send + use<T, F>
-where
-    T: Send + 'static,
-    F: FnOnce() -> T + Send + 'static,
-{
-    let task = spawn_erased(Box::new(|| Box::new(work())));
-    async { Ok(*task.await?.downcast().expect("the output has this type")) }
-}
-
-type AnyOutput = Box<dyn Any + Send>;
-
-fn spawn_erased(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> tokio::task::JoinHandle<AnyOutput> {
-    tokio::task::spawn_blocking(work)
 }
 
 #[cfg(test)]

@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::serf::{LamportTime, SavedMember, SavedState, SnapshotRecord};
 use super::swim::Name;
-use herald_base::task::spawn_blocking;
 
 /// A file that is smaller than this is never compacted.
 const MIN_COMPACT_BYTES: u64 = 128 * 1_024;

@@ -5,13 +5,13 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use axum::http::Uri;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::{Api, ResponseCache};
 use herald_base::conn_limit::ConnectionLimiter;
 use herald_base::metrics::Metrics;
-use herald_base::task::spawn_blocking;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
 use herald_local::Local;

@@ -16,12 +16,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
 use herald_base::conn_limit::quota::Reservation;
 use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 
 use super::Shared;
 use super::change::{Change, Rejection};

@@ -21,7 +21,7 @@ pub mod statsd;
 
 use std::io;
 
-use herald_base::task::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 /// Runs file I/O on a thread that may block.
 async fn blocking<T: Send + 'static>(

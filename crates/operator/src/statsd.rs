@@ -13,10 +13,11 @@ use cadence::{
     BufferedUdpMetricSink, Counted as _, Gauged as _, Metric, MetricBuilder, StatsdClient,
     Timed as _,
 };
+use tokio::task::spawn_blocking;
 
 use herald_base::document::{Field, keys};
 use herald_base::metrics::{Family, Kind, Metrics};
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 
 keys! {
     /// The receivers of metrics.

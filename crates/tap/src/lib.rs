@@ -31,11 +31,12 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 
 use herald_api::Api;
 use herald_base::clock;
 use herald_base::metrics::Metrics;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_client::Transport;
 use herald_store::Reader;
 use herald_types::NodeName;

@@ -10,8 +10,7 @@ use std::task::{Context, Poll};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
-
-use herald_base::task::spawn_blocking;
+use tokio::task::spawn_blocking;
 
 use crate::answer::{Answer, Filter, Line};
 use crate::{Tap, dnstap};

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
+use tokio::task::spawn_blocking;
 
 use herald_acl::TokenKind;
 use herald_api::{Api, Resource};
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_base::tls::{Tls, TlsError};
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;

@@ -9,7 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::task::spawn_blocking;
+use tokio::task::spawn_blocking;
+
 use herald_gossip::membership::Membership;
 use herald_gossip::tags::ROTATION;
 use herald_pki::{PkiError, Store};

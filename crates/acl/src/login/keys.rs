@@ -11,6 +11,7 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::Jwk;
 use serde_json::Value;
 use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use url::{Position, Url};
 use x509_parser::oid_registry::{
@@ -19,7 +20,6 @@ use x509_parser::oid_registry::{
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
 use herald_base::clock;
-use herald_base::task::spawn_blocking;
 use herald_base::tls::{TlsClient, TlsSettings};
 use herald_client::address::{HttpAddress, Target};
 use herald_client::http::HttpClient;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
 use super::shared::{QueryResponses, Shared};
 use crate::keyring::{Key, Keyring, KeyringError};
 use crate::serf::{Input, KeyOperation, KeyResponse, QueryId};
-use herald_base::task::spawn_blocking;
 
 /// The response to a keyring change when encryption is disabled. Other agents send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";

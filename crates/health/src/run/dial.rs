@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 
 use herald_base::clock;
-use herald_base::task::spawn_blocking;
 use herald_client::address::Target;
 use herald_client::exchange::format_io_error;
 

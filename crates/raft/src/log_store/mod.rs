@@ -39,9 +39,10 @@ use openraft::storage::{
 };
 use openraft::{LogState, OptionalSend};
 use tokio::sync::{oneshot, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 
 use self::disk::Disk;
 use self::metadata::{LogChange, LogMetadata, MetadataUpdate};

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::message::{ByteString, Envelope, Request, Response};
 use crate::peer::PeerService;
 use crate::snapshots::{PartialSnapshot, SnapshotImage};
 use crate::types::{ServerId, SnapshotMeta, Vote};
-use herald_base::task::spawn_blocking;
 
 /// Timeout for the next chunk of a snapshot. A stalled transfer must end, because only one snapshot
 /// can be received at a time.

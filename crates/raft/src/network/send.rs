@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::errors::StreamingError;
+use tokio::task::spawn_blocking;
 
 use super::failure::{await_response, network_error, unexpected_response, unreachable_error};
 use super::link::{Link, PendingResponse};
 use super::message::{ByteString, MAX_CHUNKS_IN_FLIGHT, Request, Response, SNAPSHOT_CHUNK_BYTES};
 use crate::snapshots::SnapshotWithMeta;
 use crate::types::{SnapshotResponse, Types, Vote};
-use herald_base::task::spawn_blocking;
 
 /// Timeout for the acknowledgement of a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use async_trait::async_trait;
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::task::spawn_blocking;
 
 use herald_base::clock;
-use herald_base::task::spawn_blocking;
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 

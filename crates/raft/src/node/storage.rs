@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use openraft::storage::RaftLogStorage;
+use tokio::task::spawn_blocking;
 
 use herald_base::clock;
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 
 use crate::core::vote_guard::VoteGuard;
 use crate::log_store::{DirLock, LogStore, remedy};

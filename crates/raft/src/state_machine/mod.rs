@@ -29,10 +29,11 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use recovery::AppliedPosition;
 use thread::{ApplyThread, CommittedEntry};
 use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
 
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::{Tasks, spawn_blocking};
+use herald_base::task::Tasks;
 use herald_store::{State, Writer};
 use herald_types::Index;
 

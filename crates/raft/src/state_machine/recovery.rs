@@ -10,9 +10,9 @@ use std::io;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
 use herald_base::clock;
-use herald_base::task::spawn_blocking;
 use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;
 

@@ -216,9 +216,8 @@ impl Write for List {
             .unreplicated_state::<Mutex<Totals>>()
             .lock_owned()
             .await;
-        let list = herald_base::task::spawn_blocking(move || {
-            self.list(&mut totals, &catalog, &permissions)
-        });
+        let list =
+            tokio::task::spawn_blocking(move || self.list(&mut totals, &catalog, &permissions));
         // This fails only while the server is stopping.
         Ok(list.await.unwrap_or_default())
     }

@@ -1,11 +1,12 @@
 //! Methods that create a token for a caller without one, and the logout that deletes it.
 
+use tokio::task::spawn_blocking;
+
 use herald_acl::login::{JwtConfig, KeyCache, bind};
 use herald_acl::object::{
     AuthMethod, Digest, Object as _, Token, is_builtin, is_uuid, missing_builtins,
 };
 use herald_acl::{AccessDenied, Permission};
-use herald_base::task::spawn_blocking;
 use herald_store::acl::{AclError, Kind, Mode, Operation};
 use herald_store::{State, StoreError};
 use herald_types::{Consistency, Index, Meta, RequestContext};
