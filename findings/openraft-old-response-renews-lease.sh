@@ -12,6 +12,7 @@
 #   after the second response: last quorum is within the lease, lease read granted
 #
 # Where it matters: a leader that resumes after a pause serves `ReadPolicy::LeaseRead`, although another may be elected.
+# The release 0.10.2 refuses both reads.
 #
 # Needs cargo. Exits with 1 if the behaviour has changed.
 set -euo pipefail

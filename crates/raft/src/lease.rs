@@ -9,7 +9,7 @@
 //! **Invariant**: a commit index is announced here before any other server learns it. A follower can
 //! therefore never have shown a write that a read under the lease would miss.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -18,10 +18,6 @@ use herald_base::clock;
 use herald_types::Index;
 
 use crate::types::LogId;
-
-/// How much older an acknowledgement may be than openraft believes. The append stream withholds
-/// those that exceed this, and the lease is shortened by it.
-pub(crate) const MAX_ACK_ERROR: Duration = Duration::from_millis(20);
 
 /// The time during which no other server can be elected, and the index that reads must see.
 #[derive(Debug, Default)]
@@ -88,6 +84,8 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn in_an_hour() -> Instant {

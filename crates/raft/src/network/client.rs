@@ -22,7 +22,7 @@ use super::message::{Request, Response};
 use super::outcome::{AppendOutcome, AppendRange};
 use super::target::Target;
 use super::{send, split};
-use crate::lease::{Lease, MAX_ACK_ERROR};
+use crate::lease::Lease;
 use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, LogId, SnapshotResponse, TransferRequest, TransferResponse, Types, Vote,
@@ -234,9 +234,6 @@ struct SentAppend {
     range: AppendRange,
     bytes: usize,
     response: PendingResponse,
-    sent_at: Instant,
-    /// Whether openraft would credit the response to a much later request, so it must be withheld.
-    is_outdated: bool,
 }
 
 impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
@@ -272,12 +269,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             tokio::select! {
                 biased;
                 response = oldest_response(&mut self.in_flight), if !self.in_flight.is_empty() => {
-                    let is_outdated = self.in_flight.front().is_some_and(|it| it.is_outdated);
-                    let outcome = self.handle_response(response);
-                    // The response to the later request confirms the same entries.
-                    if self.finished || !is_outdated {
-                        return Some(outcome);
-                    }
+                    return Some(self.handle_response(response));
                 }
                 request = async { input?.next().await }, if wants_input => match request {
                     Some(request) => self.accept(request),
@@ -293,15 +285,6 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
 
     /// Queues a request from openraft, or holds it back if it has nothing new but the commit index.
     fn accept(&mut self, request: AppendRequest) {
-        if request.entries.is_empty() {
-            // openraft credits a response to the newest request that ends at the same entry. After
-            // a pause of this process, an old response would thus renew an expired lease.
-            let now = clock::now();
-            for sent in &mut self.in_flight {
-                sent.is_outdated |=
-                    sent.range.last == request.prev_log_id && now > sent.sent_at + MAX_ACK_ERROR;
-            }
-        }
         // A held request is superseded. openraft matches responses by log ID, so it needs none.
         let due_at = self.held.take().map(|(_, at)| at);
         if request.entries.is_empty()
@@ -334,7 +317,6 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         self.lease.announce(request.leader_commit);
         let committed = Index(request.leader_commit.map_or(0, |id| id.index));
         self.sent = Some((range.last, committed));
-        let sent_at = clock::now();
         let sent = link.send(&Request::Append(request)).await;
         let (bytes, response) = sent.map_err(network_error)?;
         self.bytes += bytes;
@@ -342,8 +324,6 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             range,
             bytes,
             response,
-            sent_at,
-            is_outdated: false,
         });
         Ok(())
     }

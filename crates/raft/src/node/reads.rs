@@ -20,7 +20,6 @@ use herald_types::{Consistency, Index};
 use super::Node;
 use crate::FreshnessError;
 use crate::core::{Core, Destination};
-use crate::lease::MAX_ACK_ERROR;
 
 /// Maximum reads waiting for a round.
 const MAX_PENDING_READS: usize = 8_192;
@@ -108,7 +107,7 @@ impl Core {
         let age = if metrics.membership_config.voter_ids().eq([self.id]) {
             Duration::ZERO
         } else {
-            metrics.last_quorum_acked?.elapsed() + MAX_ACK_ERROR
+            metrics.last_quorum_acked?.elapsed()
         };
         Some(now + self.timers.lease.checked_sub(age)?)
     }
@@ -128,7 +127,6 @@ impl Core {
             return Ok(index);
         }
         let (renewal, lease_end) = (self.lease.begin_renewal(), self.lease_end());
-        // openraft's own lease lasts slightly too long, so it is only asked within ours.
         let policy = if consistency == Consistency::Consistent || lease_end.is_none() {
             ReadPolicy::ReadIndex
         } else {

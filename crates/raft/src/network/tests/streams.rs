@@ -3,7 +3,6 @@
 use openraft::errors::RPCError;
 
 use super::*;
-use crate::lease::MAX_ACK_ERROR;
 
 /// Returns a fixture whose follower is not listening.
 async fn without_follower() -> Fixture {
@@ -38,14 +37,13 @@ async fn empty_stream_does_not_dial() {
 }
 
 #[tokio::test]
-async fn old_response_does_not_acknowledge_a_later_request() {
+async fn request_with_only_a_commit_index_gets_its_own_response() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
     let node = Arc::clone(&fixture.node);
     node.unblocked.send_replace(false);
     let commit_only = async move {
-        // The first request must be old, and still unanswered, when the second one is taken.
-        tokio::time::sleep(2 * MAX_ACK_ERROR).await;
+        // The first request is still unanswered when the second one is taken.
         node.unblocked.send_replace(true);
         AppendEntriesRequest {
             entries: Vec::new(),
@@ -56,5 +54,5 @@ async fn old_response_does_not_acknowledge_a_later_request() {
         .chain(futures_util::stream::once(Box::pin(commit_only)));
     let results = client.stream_append(requests, option()).await.unwrap();
     let acked = results.map(|result| result.unwrap().unwrap().unwrap().index);
-    assert_eq!(acked.collect::<Vec<_>>().await, [1]);
+    assert_eq!(acked.collect::<Vec<_>>().await, [1, 1]);
 }
