@@ -134,12 +134,6 @@ async fn append(
 ) -> Result<Duration> {
     let tasks = Tasks::new();
     let mut log = LogStore::open(directory, &tasks)?;
-    log.convert_to_segments();
-    // The conversion follows the first write. The second one waits for it.
-    for term in [0, 1] {
-        log.save_vote(&openraft::Vote::new(term, ServerId(1)))
-            .await?;
-    }
     let command = Bytes::from(vec![7; COMMAND_BYTES]);
     let (mut in_flight, start) = (VecDeque::new(), monotonic());
     for index in 0..load.entries {

@@ -320,12 +320,7 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
         kill(agent).await;
         // Only a server has a Raft log that can be damaged.
         if !role_flags.is_empty() {
-            // The server may or may not have converted its log to segments yet.
-            let paths = ["segments/0000000001.log", "log.redb"];
-            let log = paths
-                .into_iter()
-                .find(|it| directory.0.join("data/raft").join(it).exists())
-                .unwrap();
+            let log = "segments/0000000001.log";
             std::fs::write(directory.0.join("data/raft").join(log), "not a log").unwrap();
             let output = failed_start_output().await;
             assert!(

@@ -28,7 +28,7 @@ const COPIED: [&str; 6] = [
     "serf/remote.keyring",
 ];
 /// Only herald has these. It creates the first before any other file.
-const HERALDS: [&str; 4] = ["local", "secure", "raft/log.redb", "raft/segments"];
+const HERALDS: [&str; 3] = ["local", "secure", "raft/segments"];
 /// Holds the checksum that Consul's `MEMBERS_FILE` had at the takeover.
 const STAMP_FILE: &str = "taken-over";
 /// Exists until the cluster has a state, so that a restart before that reads Consul's again.

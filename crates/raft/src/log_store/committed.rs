@@ -16,7 +16,7 @@ use crate::types::LogId;
 use super::record::{add_checksum, decode, encode, verify_checksum};
 
 /// The name of the file. The checksum covers this name as well as the content.
-const FILE_NAME: &str = "decided";
+const FILE_NAME: &str = "committed";
 /// Maximum size of the content.
 const MAX_BYTES: usize = 256;
 
@@ -25,6 +25,11 @@ const MAX_BYTES: usize = 256;
 pub(super) struct CommitFile(File);
 
 impl CommitFile {
+    /// Returns whether `directory` has the file.
+    pub(super) fn exists_in(directory: &Path) -> io::Result<bool> {
+        directory.join(FILE_NAME).try_exists()
+    }
+
     /// Opens or creates the file in `directory`. Also returns the stored commit index, unless it is
     /// corrupt.
     ///

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::error::{OpenError, open_io_error};
 
-/// The name of the log file.
-pub(super) const LOG_FILE: &str = "log.redb";
+/// A file that every Raft directory of herald 0.2.0 and earlier has.
+pub(super) const OLD_LOG_FILE: &str = "log.redb";
 
 /// A directory that this process has locked, before its log is opened.
 #[derive(Debug)]
@@ -24,18 +24,23 @@ impl DirLock {
     /// # Errors
     /// [`OpenError`].
     pub(crate) fn acquire(directory: &Path) -> Result<Self, OpenError> {
-        let (path, directory) = (directory.join(LOG_FILE), directory.to_owned());
-        let open_error = |source| open_io_error(&path, source);
+        let directory = directory.to_owned();
+        let open_error = |source| open_io_error(&directory, source);
+        // This comes before anything in the directory is touched, so that the release that wrote
+        // it can still save a snapshot.
+        let old_log = directory.join(OLD_LOG_FILE);
+        if old_log.try_exists().map_err(open_error)? {
+            return Err(OpenError::OlderFormat { path: directory });
+        }
         let mut builder = DirBuilder::new();
         // The log holds all replicated state, so only the owner may read it.
         builder.recursive(true).mode(0o700);
         builder.create(&directory).map_err(open_error)?;
-        // Lock the directory rather than the log file, which may not exist yet and is reopened
-        // after a failed write.
+        // Lock the directory rather than a segment, since segments come and go.
         let lock = File::open(&directory).map_err(open_error)?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, lock }),
-            Err(TryLockError::WouldBlock) => Err(OpenError::InUse { path }),
+            Err(TryLockError::WouldBlock) => Err(OpenError::InUse { path: directory }),
             Err(TryLockError::Error(error)) => Err(open_error(error)),
         }
     }

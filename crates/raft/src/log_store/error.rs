@@ -1,7 +1,6 @@
 //! Errors of the log file, worded for operators.
 
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use super::record::{SEGMENTS, SEGMENTS_FORMAT};
@@ -20,7 +19,17 @@ pub enum OpenError {
     /// Another process has locked the log.
     #[error("the log {path} is in use by another process")]
     InUse {
-        /// The file.
+        /// The directory.
+        path: PathBuf,
+    },
+    /// herald 0.2.0 or an earlier build wrote the log.
+    #[error(
+        "the log {path} was written by herald 0.2.0 or earlier, and this release cannot read it: \
+         run `herald snapshot save` with that release, move the directory away on all servers, \
+         start them with this release, and run `herald snapshot restore`"
+    )]
+    OlderFormat {
+        /// The directory.
         path: PathBuf,
     },
     /// A newer build wrote the log.
@@ -72,41 +81,10 @@ pub(super) fn corrupt_error(path: &Path, reason: &str) -> OpenError {
     }
 }
 
-/// Converts a redb error to an `OpenError`.
-pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> OpenError {
-    use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
-    let path = path.to_owned();
-    match error.into() {
-        redb::Error::DatabaseAlreadyOpen => OpenError::InUse { path },
-        // redb reports a truncated or foreign file as an I/O error of these kinds: that is
-        // corruption.
-        redb::Error::Io(source)
-            if !matches!(source.kind(), InvalidData | InvalidInput | UnexpectedEof) =>
-        {
-            OpenError::Io { path, source }
-        }
-        other => corrupt_error(&path, &other.to_string()),
-    }
-}
-
-pub(super) fn io_error(error: impl Into<redb::Error>) -> io::Error {
-    match error.into() {
-        redb::Error::Io(error) => error,
-        other => io::Error::other(other.to_string()),
-    }
-}
-
 /// Wraps an OS error on the log at `path`.
 pub(super) fn open_io_error(path: &Path, source: io::Error) -> OpenError {
     let path = path.to_owned();
     OpenError::Io { path, source }
-}
-
-/// Runs `work`, turning a panic in redb into an error.
-pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
-    let result = catch_unwind(AssertUnwindSafe(work));
-    let result = result.map_err(|_| io::Error::other("the database panicked"))?;
-    result.map_err(io_error)
 }
 
 /// Adds the log's path to an error.

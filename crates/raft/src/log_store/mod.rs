@@ -1,7 +1,7 @@
 //! Stores the Raft log and the vote, on disk or in memory.
 //!
-//! The submodule `window` holds the in-memory state of the log, `disk` stores it in `segments` or
-//! in the older `database`, and `writer` moves changes from memory to the disk. `record` and `metadata` define the on-disk
+//! The submodule `window` holds the in-memory state of the log, `disk` stores it in `segments`, and
+//! `writer` moves changes from memory to the disk. `record` and `metadata` define the on-disk
 //! format. Entries are readable as soon as they are accepted, and acknowledged once they are
 //! durable. The log file records the commit index with a delay, so the submodule `committed` also
 //! writes it to a separate file.
@@ -10,7 +10,6 @@
 //! **Invariant**: a read returns what was written, or an error.
 
 mod committed;
-mod database;
 mod dir_lock;
 mod disk;
 mod error;
@@ -20,7 +19,6 @@ mod segments;
 mod status;
 #[cfg(test)]
 mod tests;
-mod view;
 mod window;
 mod writer;
 
@@ -29,7 +27,6 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use openraft::alias::LeaderIdOf;
@@ -40,7 +37,6 @@ use openraft::storage::{
 use openraft::{LogState, OptionalSend};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use herald_base::task::Tasks;
 
@@ -60,10 +56,6 @@ pub(super) use self::status::{LogStatus, free_space, is_disk_full};
 const MAX_RECENT_BYTES: usize = 16 << 20;
 /// Maximum bytes of the log in one read, and so in one message to another server.
 const MAX_READ_BYTES: usize = 1 << 20;
-
-/// After a failed read, how long to wait for the writer thread to report the cause, such as a full
-/// disk.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server's Raft log. Clones share it, and the file is closed after the last one is dropped.
 #[derive(Clone, derive_more::Debug)]
@@ -136,12 +128,6 @@ impl LogStore {
             handle,
             lease: Arc::default(),
         })
-    }
-
-    /// Converts the log to segments in the background, unless it has them already. Releases that
-    /// predate segments cannot open it afterwards.
-    pub fn convert_to_segments(&self) {
-        self.shared().request_conversion();
     }
 
     /// Returns a function that separates the entries so far from later ones, so that purging them
@@ -221,7 +207,8 @@ impl LogStore {
     /// # Errors
     /// The directory cannot be read.
     pub(super) fn exists_in(directory: &Path) -> io::Result<bool> {
-        directory.join(dir_lock::LOG_FILE).try_exists()
+        let has = |name| directory.join(name).try_exists();
+        Ok(has(record::SEGMENTS)? || has(dir_lock::OLD_LOG_FILE)?)
     }
 
     /// Returns the id of the last entry.
@@ -258,29 +245,8 @@ impl LogStore {
         &self.handle.0
     }
 
-    /// Returns the available entries from the start of `range`, up to `max_bytes`. A read that
-    /// fails because the disk is full is retried once there is space.
+    /// Returns the available entries from the start of `range`, up to `max_bytes`.
     async fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let mut status = self.subscribe_status();
-        loop {
-            let error = match self.read(range.clone(), max_bytes).await {
-                Ok(entries) => return Ok(entries),
-                Err(error) => error,
-            };
-            // The read may have failed before the writer reported the cause.
-            let no_longer_open = status.wait_for(|current| *current != LogStatus::Open);
-            match timeout(STATUS_TIMEOUT, no_longer_open).await {
-                Ok(Ok(current)) if *current == LogStatus::DiskFull => {}
-                _ => return Err(error),
-            }
-            // openraft treats any storage error as fatal, so wait out a full disk instead.
-            let recovered = status.wait_for(|current| *current != LogStatus::DiskFull);
-            recovered.await.map_err(io::Error::other)?;
-        }
-    }
-
-    /// Makes one attempt to read the entries of `range`.
-    async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (recent, uncached) = self.shared().find(&range, max_bytes)?;
         let Some(view) = uncached else {
             return Ok(recent);

@@ -25,7 +25,7 @@ use openraft::{EntryPayload, Membership};
 
 use crate::types::{Entry, LogId, Peer, Proposal, ServerId, Vote};
 
-/// The format version of entries, and of `log.redb`.
+/// The format version of entries.
 pub(super) const FORMAT: u16 = 1;
 /// The format of a log in segments.
 pub(super) const SEGMENTS_FORMAT: u16 = 2;

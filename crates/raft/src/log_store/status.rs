@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
 
 /// Whether a log can be used.
@@ -31,13 +30,6 @@ impl LogStatus {
 pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
-}
-
-/// Returns whether the process or the system has run out of file descriptors or memory, which is
-/// transient and corrupts nothing.
-pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
-    let errno = error.raw_os_error().map(Errno::from_raw);
-    matches!(errno, Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM))
 }
 
 /// Returns the free bytes on the file system that contains `path`.

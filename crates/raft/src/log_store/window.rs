@@ -83,11 +83,6 @@ impl Window {
         }
     }
 
-    /// Returns the indexes of the entries.
-    pub(super) fn indexes(&self) -> Range<u64> {
-        self.first..self.next
-    }
-
     /// Appends an entry. The very first entry may have any index.
     ///
     /// # Errors

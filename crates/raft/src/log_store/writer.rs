@@ -5,7 +5,7 @@
 //! [`LogStatus::DiskFull`] makes a leader transfer leadership to another server.
 //!
 //! Any other failed write closes the log, because it is unknown whether the write is durable, and
-//! neither the database nor openraft can continue. All waiters get the error, the file is closed,
+//! openraft cannot continue. All waiters get the error, the file is closed,
 //! and the status becomes [`LogStatus::Failed`]. The log can then be reopened, and still has
 //! everything that was acknowledged.
 //!
@@ -27,10 +27,11 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use herald_base::clock;
 
-use super::disk::{ConversionError, Disk, DiskView};
+use super::disk::Disk;
 use super::metadata::{LogChange, MetadataUpdate};
 use super::record::approximate_size;
-use super::status::{LogStatus, free_space, is_disk_full, is_resource_exhausted};
+use super::segments::SegmentView;
+use super::status::{LogStatus, free_space, is_disk_full};
 use super::window::Window;
 use crate::types::{Entry, LogId, Types};
 
@@ -48,16 +49,10 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Free space required before writing resumes on a full disk, in addition to twice the queued
 /// bytes.
 const MIN_FREE_BYTES: u64 = 8 << 20;
-/// A transaction may remove this many purged entries from the disk, or twice as many as it appends
-/// if that is more.
-const MIN_REMOVAL_BATCH: usize = 4_096;
 
 /// How long the log must have been idle after a purge before its file is shrunk. Writes wait for
 /// the shrinking, and a busy log soon reuses the space anyway.
 const SHRINK_AFTER_IDLE: Duration = Duration::from_secs(2);
-
-/// The delay after a conversion to segments has failed.
-const CONVERSION_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The waiter to notify when a change is durable.
 pub(super) enum Waiter {
@@ -97,12 +92,8 @@ struct State {
     queue: Queue,
     /// When the commit index first changed since it was last written to the log file.
     commit_dirty_since: Option<Instant>,
-    /// Purged entries may still be on disk.
-    purge_pending: bool,
     /// When the file is shrunk, unless another batch is written first.
     shrink_at: Option<Instant>,
-    /// When to convert the log to segments.
-    convert_at: Option<Instant>,
     /// The log was closed, or its last handle dropped.
     closing: bool,
     /// When the shutdown grace period ends.
@@ -120,14 +111,6 @@ struct Queue {
     bytes: usize,
     /// The lowest index that the changes append or truncate.
     lowest: Option<u64>,
-    /// The conversion that follows these changes.
-    conversion: Option<Conversion>,
-}
-
-/// What a conversion to segments copies.
-struct Conversion {
-    metadata: Vec<LogChange>,
-    indexes: Range<u64>,
 }
 
 impl Shared {
@@ -137,10 +120,7 @@ impl Shared {
             window,
             queue: Queue::default(),
             commit_dirty_since: None,
-            // Entries purged just before the last shutdown may still be on disk.
-            purge_pending: disk.is_some(),
             shrink_at: None,
-            convert_at: None,
             closing: false,
             shutdown_deadline: None,
             close_reason: None,
@@ -173,7 +153,7 @@ impl Shared {
         &self,
         range: &Range<u64>,
         max_bytes: usize,
-    ) -> io::Result<(Vec<Entry>, Option<DiskView>)> {
+    ) -> io::Result<(Vec<Entry>, Option<SegmentView>)> {
         let state = self.state.lock();
         let lookup = state.window.find(range, max_bytes);
         // Open the view under the lock, so that it contains no change accepted later.
@@ -271,12 +251,6 @@ impl Shared {
         Ok(())
     }
 
-    /// Has the writer thread convert the log to segments, unless it has them.
-    pub(super) fn request_conversion(&self) {
-        self.state.lock().convert_at = Some(clock::monotonic());
-        self.work_available.notify_one();
-    }
-
     /// Has the next write start a new segment, if the last one is large.
     pub(super) fn request_segment(&self) {
         if let Some(disk) = &self.disk {
@@ -300,16 +274,8 @@ impl Shared {
     pub(super) fn run_writer(&self) {
         let Some(disk) = &self.disk else { return };
         let mut status = LogStatus::Closed;
-        while let Some((mut queue, keep_from)) = self.next_batch(disk) {
-            let written = self
-                .write_batch(disk, &queue, keep_from)
-                .and_then(|purged_remain| {
-                    self.finish_batch(purged_remain);
-                    let conversion = queue.conversion.take();
-                    std::mem::take(&mut queue).notify(&Ok(()));
-                    conversion.map_or(Ok(()), |it| self.convert(disk, it))
-                });
-            if let Err(error) = written {
+        while let Some(queue) = self.next_batch(disk) {
+            if let Err(error) = self.write_batch(disk, &queue) {
                 tracing::error!("the log accepts no more writes: {error}");
                 status = LogStatus::Failed(error.to_string().into());
                 // Close the file first, since a waiter may reopen it immediately.
@@ -317,6 +283,8 @@ impl Shared {
                 queue.notify(&Err(error));
                 break;
             }
+            self.finish_batch();
+            queue.notify(&Ok(()));
         }
         // After a failure, `close` keeps the reason that it was given above.
         self.close("the agent is shutting down", disk);
@@ -325,36 +293,17 @@ impl Shared {
         self.status.send_replace(status);
     }
 
-    /// Converts the log to segments. Changes queue up meanwhile.
-    fn convert(&self, disk: &Disk, conversion: Conversion) -> io::Result<()> {
-        match disk.convert(&conversion.metadata, conversion.indexes) {
-            Ok(()) => {}
-            Err(ConversionError::Interrupted(error)) => return Err(error),
-            Err(ConversionError::Abandoned(error)) => {
-                tracing::warn!(
-                    "cannot convert the log in {} to segments, retrying in a minute: {error}",
-                    disk.directory.display()
-                );
-                self.state.lock().convert_at = Some(clock::monotonic() + CONVERSION_RETRY_DELAY);
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes a batch, waiting for space if the disk is full. Returns whether purged entries remain
-    /// on disk.
-    fn write_batch(&self, disk: &Disk, queue: &Queue, keep_from: u64) -> io::Result<bool> {
-        // Remove purged entries faster than new ones are appended, so that the file stays bounded.
-        let max_removals = MIN_REMOVAL_BATCH.max(queue.entries * 2);
+    /// Writes a batch, waiting for space if the disk is full.
+    fn write_batch(&self, disk: &Disk, queue: &Queue) -> io::Result<()> {
         let mut was_disk_full = false;
         loop {
-            let error = match disk.write(&queue.changes, keep_from, max_removals) {
-                Ok(purged_remain) => {
+            let error = match disk.write(&queue.changes) {
+                Ok(()) => {
                     if was_disk_full {
                         tracing::info!("disk space is available again: the log accepts writes");
                         self.status.send_replace(LogStatus::Open);
                     }
-                    return Ok(purged_remain);
+                    return Ok(());
                 }
                 Err(error) if is_disk_full(&error) => error,
                 Err(error) => return Err(error),
@@ -373,11 +322,10 @@ impl Shared {
         }
     }
 
-    /// Waits until the disk has enough free space and the file has been reopened.
+    /// Waits until the disk has enough free space.
     ///
     /// # Errors
-    /// The file cannot be reopened. If the log is closed meanwhile, returns the original error,
-    /// `full`.
+    /// If the log is closed meanwhile, returns the original error, `full`.
     fn wait_for_space(&self, disk: &Disk, bytes: u64, full: io::Error) -> io::Result<()> {
         loop {
             // A full disk must not block shutdown.
@@ -385,17 +333,9 @@ impl Shared {
                 return Err(full);
             }
             // If the free space is unknown, just try.
-            if free_space(&disk.directory).is_ok_and(|available| available < bytes) {
-                continue;
-            }
-            // redb accepts no write after a failed one until the file is reopened.
-            match disk.reopen() {
-                // These errors are temporary: there is no space to repair the file yet, or a reader
-                // still has a view of it.
-                Err(error)
-                    if is_disk_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => {}
-                Err(error) if is_resource_exhausted(&error) => {}
-                reopened => return reopened,
+            let available = free_space(&disk.directory).unwrap_or(u64::MAX);
+            if available >= bytes {
+                return Ok(());
             }
         }
     }
@@ -414,10 +354,9 @@ impl Shared {
         }
     }
 
-    /// Waits for changes, and returns them with the index of the first entry that has not been
-    /// purged. Returns `None` once the log should close and nothing is queued. Shrinks the file
-    /// while it waits, if that is due.
-    fn next_batch(&self, disk: &Disk) -> Option<(Queue, u64)> {
+    /// Waits for changes, and returns them. Returns `None` once the log should close and nothing is
+    /// queued. Shrinks the log while it waits, if that is due.
+    fn next_batch(&self, disk: &Disk) -> Option<Queue> {
         let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
@@ -426,13 +365,8 @@ impl Shared {
             let commit_deadline = dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
             // When closing, write the commit index without waiting for its delay.
             let commit_due = commit_deadline.is_some_and(|at| should_close || at <= now);
-            // A pending purge does not delay closing: it resumes after the next open.
-            if !state.queue.changes.is_empty()
-                || commit_due
-                || (state.purge_pending && !should_close)
-                || state.convert_at.is_some_and(|at| at <= now)
-            {
-                let batch = (state.take_batch(commit_due, now), state.window.first);
+            if !state.queue.changes.is_empty() || commit_due {
+                let batch = state.take_batch(commit_due, now);
                 drop(state);
                 // The queue is empty again, so blocked appends can continue.
                 self.capacity_available.notify_waiters();
@@ -443,20 +377,13 @@ impl Shared {
             }
             if state.shrink_at.take_if(|at| *at <= now).is_some() {
                 MutexGuard::unlocked(&mut state, || {
-                    // If reopening fails too, the next write reports that.
                     if let Err(error) = disk.shrink() {
                         tracing::warn!("cannot shrink {}: {error}", disk.directory.display());
-                        drop(disk.reopen());
                     }
                 });
                 continue;
             }
-            let deadlines = [
-                commit_deadline,
-                state.shutdown_deadline,
-                state.shrink_at,
-                state.convert_at,
-            ];
+            let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
             let wake_at = deadlines.into_iter().flatten().min();
             self.wait(
                 &mut state,
@@ -473,11 +400,9 @@ impl Shared {
         }
     }
 
-    /// Records that a batch is durable. `purged_remain` says whether purged entries are still on
-    /// disk.
-    fn finish_batch(&self, purged_remain: bool) {
+    /// Records that a batch is durable.
+    fn finish_batch(&self) {
         let mut state = self.state.lock();
-        state.purge_pending |= purged_remain;
         // Everything is durable except what has been queued since this batch was taken.
         let first_not_durable = state.queue.lowest.unwrap_or(u64::MAX);
         state.window.set_durable(first_not_durable);
@@ -545,12 +470,9 @@ impl State {
     fn take_batch(&mut self, commit_due: bool, now: Instant) -> Queue {
         let is_purge =
             |it: &LogChange| matches!(it, LogChange::Metadata(MetadataUpdate::Purged(_)));
-        if self.purge_pending || self.shrink_at.is_some() || self.queue.changes.iter().any(is_purge)
-        {
+        if self.shrink_at.is_some() || self.queue.changes.iter().any(is_purge) {
             self.shrink_at = Some(now + SHRINK_AFTER_IDLE);
         }
-        // `finish_batch` sets this again if purged entries remain.
-        self.purge_pending = false;
         let mut queue = std::mem::take(&mut self.queue);
         if commit_due
             && self.commit_dirty_since.take().is_some()
@@ -559,14 +481,6 @@ impl State {
             let update = MetadataUpdate::Committed(committed);
             queue.changes.push(LogChange::Metadata(update));
         }
-        // Once this batch is written, the disk holds exactly what the window holds now.
-        queue.conversion = self
-            .convert_at
-            .take_if(|at| *at <= now)
-            .map(|_| Conversion {
-                metadata: self.window.metadata.changes(),
-                indexes: self.window.indexes(),
-            });
         queue
     }
 }

@@ -15,7 +15,6 @@ use tracing::instrument::WithSubscriber as _;
 
 use herald_base::clock;
 use herald_base::metrics::Metrics;
-use herald_store::cluster::SEGMENTED_LOG_FORMAT;
 use herald_types::Index;
 
 use super::loss::LossDetector;
@@ -30,7 +29,7 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 /// How long the snapshot for that may take.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
 
-/// Spawns the tasks that publish the status, convert and compact the log, and step down on a full disk. They
+/// Spawns the tasks that publish the status, compact the log, and step down on a full disk. They
 /// run on openraft's thread and end with it.
 pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metrics: &Metrics) {
     register_gauges(&core.status, metrics);
@@ -67,18 +66,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
     observer.refresh();
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
-    let (mut format, log) = (progress.format.subscribe(), log.clone());
     let end_segment = log.end_segment_fn();
-    drop(handle.spawn(async move {
-        // Until then, this server may go back to a release that cannot read segments.
-        if format
-            .wait_for(|it| *it >= SEGMENTED_LOG_FORMAT)
-            .await
-            .is_ok()
-        {
-            log.convert_to_segments();
-        }
-    }));
     drop(handle.spawn(compact_by_size(core.clone(), progress, end_segment)));
     drop(handle.spawn(step_down_while_disk_full(core.clone())));
 }

@@ -74,8 +74,6 @@ metrics! {
 pub(super) struct ApplyProgress {
     /// The index up to which everything is applied and published.
     pub(super) applied: watch::Sender<Index>,
-    /// The cluster's data format.
-    pub(super) format: watch::Sender<u16>,
     /// Notified when enough has been applied that a snapshot may be due.
     pub(super) compaction_check: Arc<Notify>,
     applied_bytes: Arc<Mutex<AppliedBytes>>,
@@ -95,20 +93,11 @@ impl ApplyProgress {
         );
         Self {
             applied: watch::channel(Index::ZERO).0,
-            format: watch::Sender::default(),
             compaction_check: Arc::default(),
             applied_bytes: Arc::default(),
             snapshot_bytes,
             metrics: ApplyMetrics::new(metrics),
         }
-    }
-
-    /// Publishes that `writer` has applied the log up to `index`.
-    fn publish(&self, index: Index, writer: &Writer) {
-        self.applied.send_replace(index);
-        let format = writer.state().cluster.format_kind();
-        self.format
-            .send_if_modified(|known| std::mem::replace(known, format) != format);
     }
 
     /// Locks the tracker of applied bytes, which says whether a snapshot is due.
@@ -143,7 +132,7 @@ impl StateMachine {
         progress: ApplyProgress,
         tasks: &Tasks,
     ) -> io::Result<Self> {
-        progress.publish(index_of(position.applied), &writer);
+        progress.applied.send_replace(index_of(position.applied));
         let thread = ApplyThread::start(writer, progress.clone(), tasks)?;
         progress.metrics.commands.inc_by(position.commands);
         *progress.applied_bytes() = position.applied_bytes;

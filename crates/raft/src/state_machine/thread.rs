@@ -180,7 +180,7 @@ impl Applier {
     }
 
     fn publish(&self, applied: Index) {
-        self.progress.publish(applied, &self.writer);
+        self.progress.applied.send_replace(applied);
     }
 }
 

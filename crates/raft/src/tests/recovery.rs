@@ -25,7 +25,7 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let second = StoppedServer::open(&data_dir("2")).await.unwrap();
     let aside = second.move_aside().unwrap();
     second.close().await;
-    assert!(aside.join("log.redb").exists() && !data_dir("2").exists());
+    assert!(aside.join("segments").exists() && !data_dir("2").exists());
 
     let [first, second, third] = configs.try_into().unwrap();
     let first = TestServer::start(first, &network).await.unwrap();
@@ -53,5 +53,5 @@ async fn directory_without_a_log_is_left_unchanged() {
     let directory = TempDir::new();
     let opened = StoppedServer::open(&directory.0).await;
     assert!(matches!(opened, Err(RecoverError::Missing(_))));
-    assert!(!directory.0.join("log.redb").exists());
+    assert!(!directory.0.join("segments").exists());
 }

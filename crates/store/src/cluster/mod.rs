@@ -25,8 +25,6 @@ use crate::{Changes, LATEST_KIND, State, StoreError};
 
 /// The kind of this module's operations, and the number of its first table.
 pub const KIND: u16 = 34;
-/// The format from which servers store the Raft log in segments. No operation has this kind.
-pub const SEGMENTED_LOG_FORMAT: u16 = 39;
 /// The kind of [`Operation::Import`].
 pub const KIND_IMPORT: u16 = 40;
 

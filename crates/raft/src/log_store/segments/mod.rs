@@ -74,15 +74,9 @@ struct Tail {
 
 impl Segments {
     /// Creates `folder` with an empty log.
-    pub(super) fn create(folder: &Path) -> io::Result<Self> {
+    pub(super) fn create(folder: &Path) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(folder)?;
-        let contents = Contents::default();
-        let tail = Tail::create(folder, (1, 0, 0), &[])?;
-        Ok(Self {
-            folder: folder.to_owned(),
-            tail: tail.into(),
-            contents: contents.into(),
-        })
+        Tail::create(folder, (1, 0, 0), &[]).map(drop)
     }
 
     /// Opens the log in `folder`, and reads and verifies all of it. `visit` receives the ID of each
@@ -141,11 +135,6 @@ impl Segments {
             contents: contents.into(),
         };
         Ok((segments, window))
-    }
-
-    /// Records that the folder has been renamed.
-    pub(super) fn moved_to(&mut self, folder: PathBuf) {
-        self.folder = folder;
     }
 
     /// Appends `changes` as one batch, which is durable on return.

@@ -97,7 +97,6 @@ impl RaftStateMachine<Types> for MinimalStateMachine {
 #[derive(Clone, Copy, PartialEq)]
 enum Storage {
     Memory,
-    Database,
     Segments,
 }
 
@@ -113,10 +112,7 @@ impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Bu
     ) -> Result<((TempDir, Tasks), LogStore, MinimalStateMachine), StorageError<Types>> {
         let (directory, tasks) = (TempDir::new(), Tasks::new());
         let path = (self.storage != Storage::Memory).then_some(directory.0.as_path());
-        let mut log = LogStore::open_with(path, self.max_recent_bytes, &tasks).unwrap();
-        if self.storage == Storage::Segments {
-            super::convert(&mut log).await;
-        }
+        let log = LogStore::open_with(path, self.max_recent_bytes, &tasks).unwrap();
         Ok(((directory, tasks), log, MinimalStateMachine::default()))
     }
 }
@@ -136,12 +132,10 @@ async fn in_memory_log_conforms() {
 
 #[tokio::test]
 async fn on_disk_log_conforms() {
-    run_suite(Storage::Database, usize::MAX).await;
     run_suite(Storage::Segments, usize::MAX).await;
 }
 
 #[tokio::test]
 async fn on_disk_log_without_cache_conforms() {
-    run_suite(Storage::Database, 0).await;
     run_suite(Storage::Segments, 0).await;
 }

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::{LogStatus, LogStore, OpenError, Tasks, TempDir};
-use super::{append, close, command, commands, convert, make_log_id, open, read_all};
+use super::{append, close, command, commands, make_log_id, open, read_all};
 use crate::log_store::record::add_checksum;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -18,8 +18,6 @@ use openraft::type_config::TypeConfigExt;
 use crate::types::Types;
 
 const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
-/// If this is set, the child process stores its log in segments.
-const SEGMENTS_ENV: &str = "HERALD_TEST_SEGMENTS";
 /// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
 const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive_a_kill";
 
@@ -29,11 +27,11 @@ const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive
 async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
-    if std::env::var_os(SEGMENTS_ENV).is_some() {
-        convert(&mut log).await;
-    }
+    // This one has a batch to itself, so that it is acknowledged even if the next batch fails.
+    append(&mut log, vec![command(1, 0, 1_000)]).await.unwrap();
+    println!("acknowledged 0");
     let mut waiting = std::collections::VecDeque::new();
-    for index in 0.. {
+    for index in 1.. {
         let (sender, pending) = Types::oneshot();
         let appended = log.append([command(1, index, 1_000)], IOFlushed::signal(sender));
         if appended.await.is_ok() {
@@ -87,10 +85,9 @@ async fn acknowledged_entries_survive_a_kill() {
         return run_as_child(&directory).await;
     }
     let directory = TempDir::new();
-    let preludes = [String::new(), format!("export {SEGMENTS_ENV}=1;")];
-    for (prelude, acks_before_kill) in itertools::iproduct!(preludes, [1, 40, 333]) {
+    for acks_before_kill in [1, 40, 333] {
         drop(fs::remove_dir_all(&directory.0));
-        let mut child = spawn_child(&directory, &prelude);
+        let mut child = spawn_child(&directory, "");
         let output = BufReader::new(child.stdout.take().unwrap());
         let mut output_lines = output.lines().map_while(Result::ok);
         let mut last = output_lines
@@ -120,9 +117,9 @@ async fn acknowledged_entries_survive_a_kill() {
 async fn failed_write_closes_the_log_without_loss() {
     let directory = TempDir::new();
     // Make a write fail with a file size limit, ignoring the signal that exceeding it raises.
-    // Depending on the shell, `ulimit -f` counts blocks of 512 or 1,024 bytes, so the limit is 3 or
-    // 6 MB.
-    let child = spawn_child(&directory, "trap '' XFSZ; ulimit -f 6000;");
+    // Depending on the shell, `ulimit -f` counts blocks of 512 or 1,024 bytes. Either limit is
+    // reached before the second segment starts.
+    let child = spawn_child(&directory, "trap '' XFSZ; ulimit -f 30;");
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let last = text.lines().filter_map(parse_acknowledged).next_back();
@@ -209,9 +206,7 @@ async fn corruption_is_detected_or_harmless() {
             }
         }
     }
-    // Most of the flipped bits are harmless, because they are in free pages left over from earlier
-    // transactions.
-    assert!(rejected > 2, "{rejected} of 40");
+    assert!(rejected >= 39, "{rejected} of 40");
 }
 
 #[tokio::test]
@@ -233,34 +228,42 @@ async fn truncated_file_is_rejected_or_intact() {
 #[tokio::test]
 async fn newer_format_is_rejected_and_left_unchanged() {
     let directory = TempDir::new();
-    create_log(&directory).await;
-    // Rewrite the format version in the file's metadata table to 3. Format 2 is that of segments.
-    {
-        let database = redb::Database::open(directory.file()).unwrap();
-        let write = database.begin_write().unwrap();
-        let metadata = redb::TableDefinition::<&str, &[u8]>::new("facts");
-        let format = add_checksum(b"format", 3_u16.to_be_bytes().to_vec());
-        let mut table = write.open_table(metadata).unwrap();
-        table.insert("format", format.as_slice()).unwrap();
-        drop(table);
-        write.commit().unwrap();
-    }
+    let mut bytes = create_log(&directory).await;
+    // The header has 42 bytes and a checksum. The format follows the magic number.
+    bytes[8..10].copy_from_slice(&99_u16.to_be_bytes());
+    let header = add_checksum(b"header", bytes[..42].to_vec());
+    bytes[..header.len()].copy_from_slice(&header);
+    fs::write(directory.file(), &bytes).unwrap();
     // The second attempt shows that the first one left the version unchanged.
     for _ in 0..2 {
         let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
         assert!(
-            matches!(error, OpenError::NewerFormat { found: 3, .. }),
+            matches!(error, OpenError::NewerFormat { found: 99, .. }),
             "{error}"
         );
     }
 }
 
 #[tokio::test]
-async fn unfinished_file_is_recreated() {
+async fn log_of_an_older_release_is_rejected_and_left_unchanged() {
     let directory = TempDir::new();
     fs::create_dir_all(&directory.0).unwrap();
-    let unfinished = directory.0.join("log.redb.new");
-    fs::write(&unfinished, "half").unwrap();
+    fs::write(directory.0.join("log.redb"), "").unwrap();
+    let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
+    assert!(matches!(error, OpenError::OlderFormat { .. }), "{error}");
+    assert!(
+        error.to_string().contains("herald snapshot save"),
+        "{error}"
+    );
+    assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn unfinished_log_is_recreated() {
+    let directory = TempDir::new();
+    let unfinished = directory.0.join("segments.new");
+    fs::create_dir_all(&unfinished).unwrap();
+    fs::write(unfinished.join("next"), "half").unwrap();
     let mut log = open(&directory, &Tasks::new());
     append(&mut log, commands(0..1)).await.unwrap();
     assert!(!unfinished.exists());
@@ -276,11 +279,9 @@ async fn commit_index_survives_a_kill() {
     log.save_committed(Some(make_log_id(1, 3))).await.unwrap();
     // Copy the files while the log is still open, to get the state that `kill -9` would leave.
     let image = TempDir::new();
-    fs::create_dir_all(&image.0).unwrap();
-    for entry in fs::read_dir(&directory.0).unwrap() {
-        let path = entry.unwrap().path();
-        fs::copy(&path, image.0.join(path.file_name().unwrap())).unwrap();
-    }
+    fs::create_dir_all(image.0.join("segments")).unwrap();
+    fs::copy(directory.file(), image.file()).unwrap();
+    fs::copy(directory.0.join("committed"), image.0.join("committed")).unwrap();
     let mut log = LogStore::open(Some(&image.0), &tasks).unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 3)));
     assert!(tasks.stop(Duration::from_secs(10)).await);

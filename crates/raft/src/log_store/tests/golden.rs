@@ -1,4 +1,4 @@
-//! A golden log file in format 1, which every later build must be able to read.
+//! A golden log file in the current format, which every later build must be able to read.
 //!
 //! The file is never overwritten: each new format gets its own golden file in the same directory.
 //! If the file is missing, the test writes it and fails.
@@ -15,10 +15,10 @@ use openraft::alias::{EntryOf, VoteOf};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use super::{LogStore, ServerId, Tasks, TempDir, Types};
-use super::{append, close, command, convert, make_log_id, membership, open, read_all};
+use super::{append, close, command, make_log_id, membership, open, read_all};
 
-pub(super) fn path() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/1.redb.gz")
+fn path() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/2.log.gz")
 }
 
 /// Returns the entries that were appended to the golden log.
@@ -36,11 +36,8 @@ fn vote() -> VoteOf<Types> {
     VoteOf::<Types>::new_committed(3, ServerId(7))
 }
 
-pub(super) async fn write_golden_log(directory: &TempDir, has_segments: bool) {
+async fn write_golden_log(directory: &TempDir) {
     let mut log = open(directory, &Tasks::new());
-    if has_segments {
-        convert(&mut log).await;
-    }
     log.save_vote(&vote()).await.unwrap();
     log.set_cluster_id(0x0123_4567_89ab_cdef).await.unwrap();
     log.set_owner(ServerId(7)).await.unwrap();
@@ -53,7 +50,7 @@ pub(super) async fn write_golden_log(directory: &TempDir, has_segments: bool) {
     close(log).await;
 }
 
-pub(super) fn compress(from: &Path, to: &Path) {
+fn compress(from: &Path, to: &Path) {
     let mut bytes = Vec::new();
     let file = File::open(from).unwrap();
     GzEncoder::new(file, Compression::best())
@@ -63,14 +60,14 @@ pub(super) fn compress(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn golden_log_of_format_1_is_readable() {
+async fn golden_log_is_readable() {
     let directory = TempDir::new();
     if !path().exists() {
-        write_golden_log(&directory, false).await;
+        write_golden_log(&directory).await;
         compress(&directory.file(), &path());
         panic!("wrote {}: commit it", path().display());
     }
-    fs::create_dir_all(&directory.0).unwrap();
+    fs::create_dir_all(directory.0.join("segments")).unwrap();
     let mut bytes = Vec::new();
     let file = File::open(path()).unwrap();
     GzDecoder::new(file).read_to_end(&mut bytes).unwrap();
@@ -78,7 +75,7 @@ async fn golden_log_of_format_1_is_readable() {
     assert_golden(open(&directory, &Tasks::new())).await;
 }
 
-pub(super) async fn assert_golden(mut log: LogStore) {
+async fn assert_golden(mut log: LogStore) {
     // The entries up to index 3 were purged.
     assert_eq!(read_all(&mut log).await, entries()[4..]);
     assert_eq!(log.read_vote().await.unwrap(), Some(vote()));

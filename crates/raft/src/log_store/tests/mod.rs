@@ -38,8 +38,17 @@ impl TempDir {
         Self(std::env::temp_dir().join(name))
     }
 
+    /// Returns the path of the first segment.
     fn file(&self) -> PathBuf {
-        self.0.join("log.redb")
+        self.0.join("segments/0000000001.log")
+    }
+
+    /// Returns the size of all segments together.
+    fn size(&self) -> u64 {
+        let segments = std::fs::read_dir(self.0.join("segments")).unwrap();
+        // The writer thread may remove a segment meanwhile.
+        let files = segments.filter_map(|segment| segment.ok()?.metadata().ok());
+        files.map(|file| file.len()).sum()
     }
 }
 
@@ -107,15 +116,6 @@ async fn close(log: LogStore) {
 
 fn open(directory: &TempDir, tasks: &Tasks) -> LogStore {
     LogStore::open(Some(&directory.0), tasks).unwrap()
-}
-
-/// Converts the log to segments, and waits until that is done.
-async fn convert(log: &mut LogStore) {
-    log.convert_to_segments();
-    // The conversion follows the next batch, and precedes the one after.
-    for _ in 0..2 {
-        append(log, Vec::new()).await.unwrap();
-    }
 }
 
 async fn read_all(log: &mut LogStore) -> Vec<EntryOf<Types>> {
@@ -270,7 +270,7 @@ async fn log_is_private_and_exclusively_locked() {
     );
     let error = LogStore::open(Some(&directory.0), &tasks).unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
-    let path = directory.file().display().to_string();
+    let path = directory.0.display().to_string();
     assert!(error.to_string().contains(&path), "{error}");
     close(log).await;
     open(&directory, &tasks);
@@ -299,7 +299,7 @@ async fn agent_shutdown_closes_the_log_without_loss() {
 }
 
 #[tokio::test]
-async fn the_file_stays_bounded_while_old_entries_are_purged() {
+async fn log_stays_bounded_while_old_entries_are_purged() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
     let mut size_after_warmup = 0;
@@ -312,11 +312,11 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
             log.purge(make_log_id(1, purge_to)).await.unwrap();
         }
         if round == 10 {
-            size_after_warmup = directory.file().metadata().unwrap().len();
+            size_after_warmup = directory.size();
         }
     }
     close(log).await;
-    let bytes = directory.file().metadata().unwrap().len();
+    let bytes = directory.size();
     assert!(
         bytes <= 2 * size_after_warmup,
         "{bytes} bytes, {size_after_warmup} before"

@@ -1,5 +1,4 @@
-//! Compares the log with a plain map under random changes, restarts and a conversion to
-//! segments.
+//! Compares the log with a plain map under random changes and restarts.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +7,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use proptest::prelude::*;
 
 use super::{
-    LogStore, ServerId, Tasks, TempDir, Types, append, close, command, convert, make_log_id,
-    read_all,
+    LogStore, ServerId, Tasks, TempDir, Types, append, close, command, make_log_id, read_all,
 };
 
 #[derive(Clone, Debug)]
@@ -21,7 +19,6 @@ enum Step {
     Committed,
     Read { from: u64, count: u64 },
     Reopen,
-    Convert,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -34,7 +31,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Committed),
         3 => (0..100_u64, 0..50_u64).prop_map(|(from, count)| Step::Read { from, count }),
         2 => Just(Step::Reopen),
-        3 => Just(Step::Convert),
     ]
 }
 
@@ -112,7 +108,6 @@ impl Model {
             }
             // `run` has already reopened the log.
             Step::Reopen => {}
-            Step::Convert => convert(log).await,
         }
     }
 

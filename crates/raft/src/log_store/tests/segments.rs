@@ -1,13 +1,11 @@
-//! Tests of the segments after power failures, damage and interrupted conversions.
+//! Tests of the segments after power failures and damage.
 
 use std::fs;
 
-use flate2::read::GzDecoder;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::log_store::database::LogDatabase;
 
 const SECTOR_BYTES: usize = 512;
 
@@ -41,7 +39,6 @@ fn last_segment(image: &Image) -> PathBuf {
 async fn recover(image: &Image) -> Result<Vec<EntryOf<Types>>, OpenError> {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     fs::create_dir_all(directory.0.join("segments")).unwrap();
-    // The empty redb file is large, and is not read once there are segments.
     for (path, content) in image
         .iter()
         .filter(|(path, _)| path.starts_with("segments"))
@@ -67,7 +64,6 @@ async fn recover(image: &Image) -> Result<Vec<EntryOf<Types>>, OpenError> {
 /// Returns an open log with `batches` batches of 16 entries.
 async fn filled_log(directory: &TempDir, batches: u64) -> LogStore {
     let mut log = open(directory, &Tasks::new());
-    convert(&mut log).await;
     for start in (0..16 * batches).step_by(16) {
         append(&mut log, commands(start..start + 16)).await.unwrap();
     }
@@ -205,67 +201,11 @@ async fn purged_segments_are_removed_and_the_metadata_survives() {
 }
 
 #[tokio::test]
-async fn conversion_keeps_everything_and_locks_out_older_releases() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
-    fs::create_dir_all(&directory.0).unwrap();
-    let mut golden = GzDecoder::new(fs::File::open(golden::path()).unwrap());
-    io::copy(
-        &mut golden,
-        &mut fs::File::create(directory.file()).unwrap(),
-    )
-    .unwrap();
-    let mut log = open(&directory, &tasks);
-    assert!(!directory.0.join("segments").exists());
-    convert(&mut log).await;
-    close(log).await;
-    golden::assert_golden(open(&directory, &tasks)).await;
-    // This is what a release without segments does.
-    let error = LogDatabase::open(&directory.0, 0, &mut |_| {}).unwrap_err();
-    assert!(
-        matches!(error, OpenError::NewerFormat { found: 2, .. }),
-        "{error}"
-    );
-}
-
-#[tokio::test]
-async fn interrupted_conversion_is_repeated_or_finished() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
-    let [folder, copy] = ["segments", "segments.new"].map(|name| directory.0.join(name));
-    let mut log = open(&directory, &tasks);
-    append(&mut log, commands(0..20)).await.unwrap();
-    // An earlier attempt stopped in the middle of the copy.
-    fs::create_dir(&copy).unwrap();
-    fs::write(copy.join("0000000009.log"), "half").unwrap();
-    convert(&mut log).await;
-    close(log).await;
-    // This one stopped just before its last step.
-    fs::rename(&folder, &copy).unwrap();
-    let mut log = open(&directory, &tasks);
-    assert_eq!(read_all(&mut log).await, commands(0..20));
-    close(log).await;
-    // Without the segments, the log must not look empty.
-    fs::remove_dir_all(&folder).unwrap();
-    assert_named(
-        &LogStore::open(Some(&directory.0), &tasks).unwrap_err(),
-        &folder,
-    );
-}
-
-#[tokio::test]
-async fn golden_log_of_format_2_is_readable() {
+async fn log_without_its_segments_does_not_look_empty() {
     let directory = TempDir::new();
-    let path = golden::path().with_file_name("2.log.gz");
-    let file = directory.0.join(segment(1));
-    if !path.exists() {
-        golden::write_golden_log(&directory, true).await;
-        golden::compress(&file, &path);
-        panic!("wrote {}: commit it", path.display());
-    }
-    fs::create_dir_all(file.parent().unwrap()).unwrap();
-    io::copy(
-        &mut GzDecoder::new(fs::File::open(path).unwrap()),
-        &mut fs::File::create(file).unwrap(),
-    )
-    .unwrap();
-    golden::assert_golden(open(&directory, &Tasks::new())).await;
+    close(filled_log(&directory, 1).await).await;
+    let folder = directory.0.join("segments");
+    fs::remove_dir_all(&folder).unwrap();
+    let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
+    assert_named(&error, &folder);
 }
