@@ -39,6 +39,7 @@
 //! - A server that lost its log votes for nobody until it has caught up (`VoteGuard`).
 //! - No other crate uses openraft, except for the log's benchmark.
 
+mod codec;
 mod commit_times;
 mod core;
 mod error;

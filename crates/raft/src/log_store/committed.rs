@@ -11,14 +11,18 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use crate::types::LogId;
+use herald_store::stored::{Decoder, Encoder};
 
-use super::record::{add_checksum, decode, encode, verify_checksum};
+use crate::codec::{add_checksum, decode_log_id, encode_log_id, verify_checksum};
+use crate::types::LogId;
 
 /// The name of the file. The checksum covers this name as well as the content.
 const FILE_NAME: &str = "committed";
-/// Maximum size of the content.
-const MAX_BYTES: usize = 256;
+/// The size of the content without its checksum. Zeros fill it up, so that a write replaces all of
+/// the previous one.
+const BODY_BYTES: usize = 60;
+/// The size of the file.
+const FILE_BYTES: usize = BODY_BYTES + 4;
 
 /// The open commit index file.
 #[derive(Debug)]
@@ -39,20 +43,24 @@ impl CommitFile {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         let file = options.mode(0o600).open(directory.join(FILE_NAME))?;
-        let mut content = [0; MAX_BYTES];
+        let mut content = [0; FILE_BYTES];
         let length = file.read_at(&mut content, 0)?;
         let content = content.get(..length).unwrap_or_default();
         // The file is never synced, so a torn write is expected. It counts as no stored commit
         // index.
         let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();
-        let position = body.and_then(|body| decode(body).ok());
+        let position = body.and_then(|body| decode_log_id(&mut Decoder::new(body, 0)).ok());
         Ok((Self(file), position))
     }
 
     /// Records that the log is committed up to `position`. A failure is not fatal, since the log
     /// file records the same index shortly afterwards.
     pub(super) fn write(&self, position: &LogId) {
-        let content = add_checksum(FILE_NAME.as_bytes(), encode(position));
+        let mut out = Encoder::with_capacity(FILE_BYTES);
+        encode_log_id(position, &mut out);
+        let mut body = out.into_bytes();
+        body.resize(BODY_BYTES, 0);
+        let content = add_checksum(FILE_NAME.as_bytes(), body);
         if let Err(error) = self.0.write_all_at(&content, 0) {
             tracing::debug!("cannot write the commit index: {error}");
         }

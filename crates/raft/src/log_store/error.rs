@@ -40,7 +40,7 @@ pub enum OpenError {
         /// The file.
         path: PathBuf,
         /// Its format.
-        found: u16,
+        found: u64,
     },
     /// The file is corrupt.
     #[error(

@@ -1,10 +1,9 @@
 //! The changes that a log stores, and the metadata that it keeps alongside its entries.
 
-use bytes::Bytes;
+use herald_store::stored::{Decoder, Encoder, Stored, StoredError};
 
+use crate::codec::{decode_log_id, decode_vote, encode_log_id, encode_vote};
 use crate::types::{Entry, LogId, ServerId, Vote};
-
-use super::record::{RecordError, decode, encode, invalid_field};
 
 /// One change to the stored log. Changes must be applied in order.
 #[derive(Debug)]
@@ -17,72 +16,95 @@ pub(super) enum LogChange {
     Metadata(MetadataUpdate),
 }
 
-/// Declares each metadata value: its key on disk, its field in [`LogMetadata`], and its variant of
-/// [`MetadataUpdate`].
-macro_rules! metadata {
-    ($($(#[$doc:meta])* $key:literal $name:ident: $variant:ident($type:ty),)*) => {
-        /// The values that the log stores alongside its entries.
-        #[derive(Clone, Debug, Default, PartialEq, Eq)]
-        pub(super) struct LogMetadata {
-            $($(#[$doc])* pub(super) $name: Option<$type>,)*
-        }
-
-        /// A new value for one field of [`LogMetadata`].
-        #[derive(Clone, Debug, PartialEq, Eq)]
-        pub(super) enum MetadataUpdate {
-            $($(#[$doc])* $variant($type),)*
-        }
-
-        impl MetadataUpdate {
-            /// Returns the key and the bytes under which the value is stored.
-            pub(super) fn encode(&self) -> (&'static str, Vec<u8>) {
-                match self {
-                    $(Self::$variant(value) => ($key, encode(value)),)*
-                }
-            }
-        }
-
-        impl LogMetadata {
-            /// Decodes the value stored under `name`.
-            ///
-            /// # Errors
-            /// [`RecordError`]: the bytes are corrupt, or the name is unknown.
-            pub(super) fn read(&mut self, name: &str, body: &[u8]) -> Result<(), RecordError> {
-                self.set(match name {
-                    $($key => MetadataUpdate::$variant(decode(body)?),)*
-                    other => return Err(invalid_field("the metadata key", &other)),
-                });
-                Ok(())
-            }
-
-            /// Returns the changes that give an empty log these values.
-            pub(super) fn changes(&self) -> Vec<LogChange> {
-                let updates = [$(self.$name.clone().map(MetadataUpdate::$variant)),*];
-                updates.into_iter().flatten().map(LogChange::Metadata).collect()
-            }
-
-            /// Replaces one value.
-            pub(super) fn set(&mut self, update: MetadataUpdate) {
-                match update {
-                    $(MetadataUpdate::$variant(value) => self.$name = Some(value),)*
-                }
-            }
-        }
-    };
+/// The values that the log stores alongside its entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LogMetadata {
+    /// The leader or candidate that this server has voted for.
+    pub(super) vote: Option<Vote>,
+    /// The last entry known to be committed.
+    pub(super) committed: Option<LogId>,
+    /// The last entry that was removed from the start of the log.
+    pub(super) purged: Option<LogId>,
+    /// The id of this server's cluster.
+    pub(super) cluster: Option<u128>,
+    /// The server that owns this log.
+    pub(super) owner: Option<ServerId>,
 }
 
-metadata! {
-    /// The leader or candidate that this server has voted for.
-    "vote" vote: Vote(Vote),
-    /// The last entry known to be committed.
-    "committed" committed: Committed(LogId),
-    /// The last entry that was removed from the start of the log.
-    "purged" purged: Purged(LogId),
-    /// The id of this server's cluster.
-    "cluster" cluster: Cluster(u128),
-    /// The server that owns this log.
-    "owner" owner: Owner(ServerId),
-    /// This value is reserved for a record about snapshots. It is part of the format, but no server
-    /// writes it.
-    "snapshot" snapshot: Snapshot(Bytes),
+/// A new value for one field of [`LogMetadata`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum MetadataUpdate {
+    Vote(Vote),
+    Committed(LogId),
+    Purged(LogId),
+    Cluster(u128),
+    Owner(ServerId),
+}
+
+impl LogMetadata {
+    /// Replaces one value.
+    pub(super) fn set(&mut self, update: MetadataUpdate) {
+        match update {
+            MetadataUpdate::Vote(vote) => self.vote = Some(vote),
+            MetadataUpdate::Committed(id) => self.committed = Some(id),
+            MetadataUpdate::Purged(id) => self.purged = Some(id),
+            MetadataUpdate::Cluster(cluster) => self.cluster = Some(cluster),
+            MetadataUpdate::Owner(owner) => self.owner = Some(owner),
+        }
+    }
+
+    /// Returns the changes that give an empty log these values.
+    pub(super) fn changes(&self) -> Vec<LogChange> {
+        let updates = [
+            self.vote.map(MetadataUpdate::Vote),
+            self.committed.map(MetadataUpdate::Committed),
+            self.purged.map(MetadataUpdate::Purged),
+            self.cluster.map(MetadataUpdate::Cluster),
+            self.owner.map(MetadataUpdate::Owner),
+        ];
+        updates
+            .into_iter()
+            .flatten()
+            .map(LogChange::Metadata)
+            .collect()
+    }
+}
+
+/// The number of the variant, then its value.
+impl Stored for MetadataUpdate {
+    fn encode(&self, out: &mut Encoder) {
+        match self {
+            Self::Vote(vote) => {
+                0_u16.encode(out);
+                encode_vote(vote, out);
+            }
+            Self::Committed(id) => {
+                1_u16.encode(out);
+                encode_log_id(id, out);
+            }
+            Self::Purged(id) => {
+                2_u16.encode(out);
+                encode_log_id(id, out);
+            }
+            Self::Cluster(cluster) => {
+                3_u16.encode(out);
+                cluster.encode(out);
+            }
+            Self::Owner(owner) => {
+                4_u16.encode(out);
+                owner.encode(out);
+            }
+        }
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        match from.required::<u16>()? {
+            0 => decode_vote(from).map(Self::Vote),
+            1 => decode_log_id(from).map(Self::Committed),
+            2 => decode_log_id(from).map(Self::Purged),
+            3 => from.required().map(Self::Cluster),
+            4 => from.required().map(Self::Owner),
+            _ => Err(from.malformed("the kind of a metadata value is unknown")),
+        }
+    }
 }

@@ -401,7 +401,7 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
 pub fn reencode_entry(body: &[u8]) -> Option<Vec<u8>> {
     // Any index will do as the key, as long as `decode_entry` gets the same one.
     let key = 1_u64.to_be_bytes();
-    let entry = record::decode_entry(1, &record::add_checksum(&key, body.to_vec())).ok()?;
-    let sealed = record::encode_entry(&entry).expect("a decoded entry fits the format");
-    Some(record::verify_checksum(&key, &sealed).ok()?.to_vec())
+    let entry = record::decode_entry(1, &crate::codec::add_checksum(&key, body.to_vec())).ok()?;
+    let sealed = record::encode_entry(&entry);
+    Some(crate::codec::verify_checksum(&key, &sealed).ok()?.to_vec())
 }

@@ -1,18 +1,16 @@
-//! The snapshot header, which holds the last log id and the membership. It has an explicit
-//! little-endian encoding, so that neither openraft nor a derive determines the on-disk format:
-//! `{"hrldsnap", format u16, length u32, body, crc32c u32}`. The checksum covers everything before
-//! it.
+//! The snapshot header, which holds the last log id and the membership:
+//! `{"hrldsnap", format u16, length u32, body, crc32c u32}`. These integers are little-endian, and
+//! the body has the encoding of [`crate::codec`]. The checksum covers everything before it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
-use openraft::Membership;
-use openraft::alias::CommittedLeaderIdOf;
+use herald_store::stored::{Decoder, Encoder, Stored as _, StoredError};
 
-use crate::types::{LogId, Peer, ServerId, SnapshotMeta, StoredMembership, Types};
+use crate::codec;
+use crate::types::{LogId, SnapshotMeta, StoredMembership};
 
 const MAGIC: [u8; 8] = *b"hrldsnap";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 /// Maximum size of the header's body, which is enough for thousands of servers. The length is
 /// checked before anything is allocated.
 const MAX_BODY_BYTES: u32 = 1 << 20;
@@ -29,13 +27,18 @@ pub(crate) enum HeaderError {
     /// The header is corrupt.
     #[error("the snapshot header is damaged: {0}")]
     Corrupt(&'static str),
+    /// The header's fields cannot be decoded.
+    #[error("the snapshot header is damaged: {0}")]
+    Malformed(#[from] StoredError),
 }
 
 /// Writes the header.
 pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()> {
-    let mut body = Vec::new();
-    put_log_id(&mut body, meta.last_log_id.as_ref());
-    put_membership(&mut body, &meta.last_membership)?;
+    let mut body = Encoder::default();
+    encode_position(meta.last_log_id.as_ref(), &mut body);
+    encode_position(meta.last_membership.log_id().as_ref(), &mut body);
+    codec::encode_membership(meta.last_membership.membership(), &mut body);
+    let body = body.into_bytes();
     let length = u32::try_from(body.len()).ok();
     // Never write a header that `read` would reject.
     let length = length.filter(|length| *length <= MAX_BODY_BYTES);
@@ -52,16 +55,16 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     // The magic number (8 bytes), the format (2) and the length (4).
     let mut prefix = [0; 14];
     input.read_exact(&mut prefix)?;
-    let mut fields = FieldReader(&prefix);
-    if fields.take::<8>()? != MAGIC {
+    let mut fields = Decoder::new(&prefix, 0);
+    if fields.array()? != MAGIC {
         return Err(HeaderError::Corrupt("wrong magic number"));
     }
-    let format = fields.u16()?;
+    let format = u16::from_le_bytes(fields.array()?);
     // Check the format before the checksum, since another format may store the checksum elsewhere.
     if format != FORMAT {
         return Err(HeaderError::Format(format));
     }
-    let length = u32::from_le_bytes(fields.take()?);
+    let length = u32::from_le_bytes(fields.array()?);
     if length > MAX_BODY_BYTES {
         return Err(HeaderError::Corrupt("its length exceeds the limit"));
     }
@@ -76,120 +79,39 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     if u32::from_le_bytes(checksum) != crc32c::crc32c_append(crc32c::crc32c(&prefix), &body) {
         return Err(HeaderError::Corrupt("the checksum does not match"));
     }
-    let mut fields = FieldReader(&body);
+    let mut fields = Decoder::new(&body, prefix.len());
+    let last_log_id = decode_position(&mut fields)?;
+    let membership_id = decode_position(&mut fields)?;
+    let membership = codec::decode_membership(&mut fields)?;
+    codec::expect_end(&fields)?;
     Ok(SnapshotMeta {
-        last_log_id: fields.log_id()?,
-        last_membership: fields.membership()?,
+        last_log_id,
+        last_membership: StoredMembership::new(membership_id, membership),
     })
 }
 
-/// Writes a presence byte, followed by the id if there is one.
-fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
-    let Some(id) = id else {
-        out.push(0);
-        return;
-    };
-    out.push(1);
-    out.extend_from_slice(&id.leader_id.term.to_le_bytes());
-    out.extend_from_slice(&id.leader_id.node_id.0.to_le_bytes());
-    out.extend_from_slice(&id.index.to_le_bytes());
+/// Writes whether there is an id, followed by the id if so.
+fn encode_position(id: Option<&LogId>, out: &mut Encoder) {
+    id.is_some().encode(out);
+    if let Some(id) = id {
+        codec::encode_log_id(id, out);
+    }
 }
 
-fn put_membership(out: &mut Vec<u8>, stored: &StoredMembership) -> io::Result<()> {
-    put_log_id(out, stored.log_id().as_ref());
-    let membership = stored.membership();
-    put_count(out, membership.get_joint_config().len())?;
-    for voters in membership.get_joint_config() {
-        put_count(out, voters.len())?;
-        for voter in voters {
-            out.extend_from_slice(&voter.0.to_le_bytes());
-        }
-    }
-    put_count(out, membership.nodes().count())?;
-    for (id, peer) in membership.nodes() {
-        out.extend_from_slice(&id.0.to_le_bytes());
-        for text in [&peer.name, &peer.address.to_string()] {
-            put_count(out, text.len())?;
-            out.extend_from_slice(text.as_bytes());
-        }
-    }
-    Ok(())
-}
-
-fn put_count(out: &mut Vec<u8>, count: usize) -> io::Result<()> {
-    let count = u16::try_from(count).map_err(io::Error::other)?;
-    out.extend_from_slice(&count.to_le_bytes());
-    Ok(())
-}
-
-/// The unread remainder of a header.
-struct FieldReader<'a>(&'a [u8]);
-
-impl FieldReader<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], HeaderError> {
-        let truncated = HeaderError::Corrupt("a field is truncated");
-        let (taken, rest) = self.0.split_first_chunk::<N>().ok_or(truncated)?;
-        self.0 = rest;
-        Ok(*taken)
-    }
-
-    fn u16(&mut self) -> Result<u16, HeaderError> {
-        Ok(u16::from_le_bytes(self.take()?))
-    }
-
-    fn server(&mut self) -> Result<ServerId, HeaderError> {
-        Ok(ServerId(u128::from_le_bytes(self.take()?)))
-    }
-
-    fn string(&mut self) -> Result<&str, HeaderError> {
-        let length = usize::from(self.u16()?);
-        let truncated = HeaderError::Corrupt("a string is truncated");
-        let (text, rest) = self.0.split_at_checked(length).ok_or(truncated)?;
-        self.0 = rest;
-        std::str::from_utf8(text).map_err(|_| HeaderError::Corrupt("a string is not valid UTF-8"))
-    }
-
-    fn log_id(&mut self) -> Result<Option<LogId>, HeaderError> {
-        let [present] = self.take()?;
-        if present == 0 {
-            return Ok(None);
-        }
-        let leader = CommittedLeaderIdOf::<Types> {
-            term: u64::from_le_bytes(self.take()?),
-            node_id: self.server()?,
-        };
-        let index = u64::from_le_bytes(self.take()?);
-        Ok(Some(LogId::new(leader, index)))
-    }
-
-    fn membership(&mut self) -> Result<StoredMembership, HeaderError> {
-        let log_id = self.log_id()?;
-        let mut configs = Vec::new();
-        for _ in 0..self.u16()? {
-            let voters = (0..self.u16()?).map(|_| self.server());
-            configs.push(voters.collect::<Result<BTreeSet<_>, _>>()?);
-        }
-        let mut peers = BTreeMap::new();
-        for _ in 0..self.u16()? {
-            let id = self.server()?;
-            let name = self.string()?.to_owned();
-            let address = self.string()?.parse();
-            let address = address.map_err(|_| HeaderError::Corrupt("an address is invalid"))?;
-            peers.insert(id, Peer { name, address });
-        }
-        // A snapshot from before bootstrap has an empty membership, which is the default.
-        if configs.is_empty() && peers.is_empty() {
-            return Ok(StoredMembership::new(log_id, Membership::default()));
-        }
-        let membership = Membership::new(configs, peers)
-            .map_err(|_| HeaderError::Corrupt("a voter has no address"))?;
-        Ok(StoredMembership::new(log_id, membership))
-    }
+fn decode_position(from: &mut Decoder<'_>) -> Result<Option<LogId>, StoredError> {
+    let has_id: bool = from.required()?;
+    has_id.then(|| codec::decode_log_id(from)).transpose()
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use openraft::Membership;
+    use openraft::alias::CommittedLeaderIdOf;
+
     use super::*;
+    use crate::types::{Peer, ServerId, Types};
 
     /// Returns the metadata of a snapshot at `index` in term 3, with a joint membership and a
     /// learner.

@@ -21,7 +21,7 @@ use super::StoredError;
 const MAX_VARINT_BYTES: usize = 10;
 
 /// A value that has a stored encoding.
-pub(crate) trait Stored: Sized {
+pub trait Stored: Sized {
     /// Writes the value.
     fn encode(&self, out: &mut Encoder);
 
@@ -96,13 +96,20 @@ pub(crate) use {numbered, record, stored_as};
 
 /// A buffer that values are encoded into.
 #[derive(Debug, Default)]
-pub(crate) struct Encoder {
+pub struct Encoder {
     bytes: Vec<u8>,
 }
 
 impl Encoder {
+    /// Creates a buffer with room for this many bytes.
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self {
+            bytes: Vec::with_capacity(bytes),
+        }
+    }
+
     /// Returns the encoded bytes.
-    pub(crate) fn into_bytes(self) -> Vec<u8> {
+    pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
 
@@ -118,7 +125,7 @@ impl Encoder {
     }
 
     /// Writes bytes without a length prefix.
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+    pub fn raw(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
@@ -139,7 +146,7 @@ impl Encoder {
     }
 
     /// Writes the length of a list whose elements follow.
-    pub(super) fn length(&mut self, count: usize) {
+    pub fn length(&mut self, count: usize) {
         to_u64(count).encode(self);
     }
 
@@ -206,7 +213,7 @@ impl Record<'_> {
 
 /// Decodes values from a byte slice.
 #[derive(Debug)]
-pub(crate) struct Decoder<'a> {
+pub struct Decoder<'a> {
     rest: &'a [u8],
     /// The offset of `rest` in the whole input, for errors.
     offset: usize,
@@ -214,17 +221,17 @@ pub(crate) struct Decoder<'a> {
 
 impl<'a> Decoder<'a> {
     /// Creates a decoder for `rest`, which starts at `offset` in the whole input.
-    pub(crate) fn new(rest: &'a [u8], offset: usize) -> Self {
+    pub fn new(rest: &'a [u8], offset: usize) -> Self {
         Self { rest, offset }
     }
 
     /// Returns whether all input has been read.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// Returns the number of unread bytes.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.rest.len()
     }
 
@@ -232,7 +239,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError::Malformed`] if the input is too short.
-    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], StoredError> {
+    pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], StoredError> {
         let Some((taken, rest)) = self.rest.split_at_checked(count) else {
             return Err(self.malformed("unexpected end of input"));
         };
@@ -245,7 +252,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError::Malformed`] if the input is too short.
-    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], StoredError> {
+    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], StoredError> {
         let bytes = self.bytes(N)?.try_into();
         bytes.map_err(|_| self.malformed("unexpected end of input"))
     }
@@ -301,7 +308,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError`].
-    pub(crate) fn required<T: Stored>(&mut self) -> Result<T, StoredError> {
+    pub fn required<T: Stored>(&mut self) -> Result<T, StoredError> {
         T::decode(self)
     }
 
@@ -317,14 +324,17 @@ impl<'a> Decoder<'a> {
     }
 
     /// Returns an error at the current offset.
-    pub(crate) fn malformed(&self, what: &'static str) -> StoredError {
+    pub fn malformed(&self, what: &'static str) -> StoredError {
         let at = self.offset;
         StoredError::Malformed { what, at }
     }
 
     /// Reads the length of a string or list. A length that exceeds the remaining input is rejected,
     /// since every element takes at least one byte.
-    pub(super) fn length(&mut self) -> Result<usize, StoredError> {
+    ///
+    /// # Errors
+    /// [`StoredError::Malformed`].
+    pub fn length(&mut self) -> Result<usize, StoredError> {
         let length = usize::try_from(u64::decode(self)?).ok();
         let length = length.filter(|length| *length <= self.len());
         length.ok_or_else(|| self.malformed("a length exceeds the remaining input"))

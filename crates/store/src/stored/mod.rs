@@ -24,7 +24,8 @@ use herald_types::Timestamp;
 
 use super::{Command, LATEST_KIND, Operation};
 
-pub(super) use codec::{Decoder, Encoder, Record, Stored, numbered, record, stored_as};
+pub use codec::{Decoder, Encoder, Stored};
+pub(super) use codec::{Record, numbered, record, stored_as};
 
 /// The version of the command frame.
 const FORMAT: u16 = 1;

@@ -7,13 +7,15 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use herald_store::stored::StoredError;
+
 use super::format::{Record, records};
 use crate::log_store::metadata::LogMetadata;
-use crate::log_store::record::{RecordError, decode_entry, invalid_field};
+use crate::log_store::record::decode_entry;
 use crate::types::Entry;
 
 /// The bytes that an entry takes in memory beyond its stored size; see `approximate_size`.
-const ENTRY_OVERHEAD_BYTES: usize = 65;
+const ENTRY_OVERHEAD_BYTES: usize = 74;
 
 /// The result of replaying all records so far.
 #[derive(Debug, Default)]
@@ -62,7 +64,7 @@ impl Contents {
         segment: &Arc<SegmentFile>,
         offset: u64,
         batch: &[u8],
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), StoredError> {
         for record in records(batch, offset) {
             match record? {
                 Record::Entry {
@@ -74,7 +76,10 @@ impl Contents {
                     if self.extents.is_empty() && self.metadata.purged.is_none() {
                         self.first = index;
                     } else if index != self.next() {
-                        return Err(invalid_field("the index of an entry", &index));
+                        return Err(StoredError::Malformed {
+                            what: "an entry does not follow the previous one",
+                            at: usize::try_from(offset).unwrap_or(usize::MAX),
+                        });
                     }
                     let (segment, length) = (Arc::clone(segment), value.len());
                     self.extents.push_back(Extent {
@@ -88,8 +93,8 @@ impl Contents {
                     // The earlier entries were in a segment that is gone, so a later record purges them.
                     self.first = self.first.min(from);
                 }
-                Record::Metadata { name, body } => {
-                    self.metadata.read(name, body)?;
+                Record::Metadata(update) => {
+                    self.metadata.set(update);
                     let keep_from = self.metadata.purged.map_or(0, |it| it.index + 1);
                     self.extents.drain(..self.position(keep_from));
                     self.first = self.first.max(keep_from);

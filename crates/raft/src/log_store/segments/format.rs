@@ -1,4 +1,5 @@
-//! The layout of a segment file. All integers are big-endian.
+//! The layout of a segment file. Integers of a stated size are big-endian, and records have the
+//! encoding of [`crate::codec`].
 //!
 //! ```text
 //! offset 0      header    "heraldlg", format u16, number u64, salt u64, previous end u64,
@@ -7,21 +8,23 @@
 //! offset 8192   batches, then zeros
 //!
 //! batch   "btch", length u32, crc32c of the records, crc32c of (salt, offset, these 12 bytes), records
-//! record  kind 0  entry: index u64, length u32, value (see `record`)
-//!         kind 1  truncation: first removed index u64
-//!         kind 2  metadata: length u8, name, length u32, body
+//! record  kind 0  entry: index, length, value (see `record`)
+//!         kind 1  truncation: first removed index
+//!         kind 2  metadata (see `metadata`)
 //! ```
 //!
 //! Each part has a page of its own, so rewriting the progress cannot tear the header or a batch. The
 //! salt is random, so the content of an entry can never pass for the head of a batch.
 
+use std::io;
+
 use crc32c::crc32c;
 
-use crate::log_store::metadata::LogChange;
-use crate::log_store::record::{
-    Field as _, FieldReader, RecordError, SEGMENTS_FORMAT, add_checksum, encode_entry,
-    invalid_field, verify_checksum,
-};
+use herald_store::stored::{Decoder, Encoder, Stored as _, StoredError};
+
+use crate::codec::{add_checksum, verify_checksum};
+use crate::log_store::metadata::{LogChange, MetadataUpdate};
+use crate::log_store::record::{SEGMENTS_FORMAT, encode_entry};
 
 pub(super) const PROGRESS_OFFSET: usize = 4_096;
 pub(super) const FIRST_BATCH_OFFSET: usize = 8_192;
@@ -31,9 +34,9 @@ const HEADER_BYTES: usize = 8 + 2 + 4 * 8 + 4;
 const PROGRESS_BYTES: usize = 8 + 1 + 4;
 const BATCH_MAGIC: &[u8; 4] = b"btch";
 const BATCH_HEAD_BYTES: usize = 16;
-const ENTRY: u8 = 0;
-const TRUNCATION: u8 = 1;
-const METADATA: u8 = 2;
+const ENTRY: u16 = 0;
+const TRUNCATION: u16 = 1;
+const METADATA: u16 = 2;
 
 /// The part of a segment that never changes.
 #[derive(Clone, Copy, Debug)]
@@ -64,72 +67,76 @@ pub(super) enum Record<'a> {
         value: &'a [u8],
     },
     Truncation(u64),
-    Metadata {
-        name: &'a str,
-        body: &'a [u8],
-    },
+    Metadata(MetadataUpdate),
 }
 
 impl Header {
     pub(super) fn encode(self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
-        SEGMENTS_FORMAT.put(&mut bytes);
+        bytes.extend(SEGMENTS_FORMAT.to_be_bytes());
         for field in [self.number, self.salt, self.previous_end, self.next_index] {
-            field.put(&mut bytes);
+            bytes.extend(field.to_be_bytes());
         }
         add_checksum(b"header", bytes)
     }
 
     /// Decodes the header of the file `content`. A later format keeps its size and first fields.
-    pub(super) fn decode(content: &[u8]) -> Result<Self, RecordError> {
-        let bytes = content
-            .get(..HEADER_BYTES)
-            .ok_or(RecordError::Truncated(content.len()))?;
-        let mut fields = FieldReader::new(verify_checksum(b"header", bytes)?);
-        fields.take(MAGIC.len())?;
-        match fields.field()? {
-            SEGMENTS_FORMAT => Ok(Self {
-                number: fields.field()?,
-                salt: fields.field()?,
-                previous_end: fields.field()?,
-                next_index: fields.field()?,
-            }),
-            other => Err(RecordError::Format(other)),
+    pub(super) fn decode(content: &[u8]) -> Result<Self, StoredError> {
+        let bytes = Decoder::new(content, 0).bytes(HEADER_BYTES)?;
+        let mut fields = Decoder::new(verify_checksum(b"header", bytes)?, 0);
+        fields.bytes(MAGIC.len())?;
+        let format = u16::from_be_bytes(fields.array()?);
+        if format > SEGMENTS_FORMAT {
+            return Err(StoredError::Newer {
+                what: "the format of the log",
+                number: format.into(),
+            });
         }
+        if format < SEGMENTS_FORMAT {
+            return Err(fields.malformed("the format is that of herald 0.2.0"));
+        }
+        Ok(Self {
+            number: u64::from_be_bytes(fields.array()?),
+            salt: u64::from_be_bytes(fields.array()?),
+            previous_end: u64::from_be_bytes(fields.array()?),
+            next_index: u64::from_be_bytes(fields.array()?),
+        })
     }
 
     /// Encodes `changes` as the batch at `offset`.
-    pub(super) fn encode_batch(
-        self,
-        offset: u64,
-        changes: &[LogChange],
-    ) -> Result<Vec<u8>, RecordError> {
-        let mut batch = vec![0; BATCH_HEAD_BYTES];
+    ///
+    /// # Errors
+    /// The batch would exceed 4 GiB.
+    pub(super) fn encode_batch(self, offset: u64, changes: &[LogChange]) -> io::Result<Vec<u8>> {
+        let mut out = Encoder::default();
+        out.raw(&[0; BATCH_HEAD_BYTES]);
         for change in changes {
             match change {
                 LogChange::Append(entries) => {
                     for entry in entries {
-                        batch.push(ENTRY);
-                        entry.log_id.index.put(&mut batch);
-                        put_with_length(&encode_entry(entry)?, &mut batch)?;
+                        let value = encode_entry(entry);
+                        ENTRY.encode(&mut out);
+                        entry.log_id.index.encode(&mut out);
+                        out.length(value.len());
+                        out.raw(&value);
                     }
                 }
                 LogChange::Truncate(from) => {
-                    batch.push(TRUNCATION);
-                    from.put(&mut batch);
+                    TRUNCATION.encode(&mut out);
+                    from.encode(&mut out);
                 }
                 LogChange::Metadata(update) => {
-                    let (name, body) = update.encode();
-                    batch.extend([METADATA, u8::try_from(name.len()).expect("names are short")]);
-                    batch.extend_from_slice(name.as_bytes());
-                    put_with_length(&body, &mut batch)?;
+                    METADATA.encode(&mut out);
+                    update.encode(&mut out);
                 }
             }
         }
+        let mut batch = out.into_bytes();
         let (head, records) = batch.split_at_mut(BATCH_HEAD_BYTES);
+        let length = u32::try_from(records.len()).map_err(io::Error::other)?;
         let fields = [
             *BATCH_MAGIC,
-            length_of(records)?.to_be_bytes(),
+            length.to_be_bytes(),
             crc32c(records).to_be_bytes(),
         ];
         head.copy_from_slice(&add_checksum(&self.batch_key(offset), fields.concat()));
@@ -139,9 +146,10 @@ impl Header {
     /// Returns the batch at `offset` of the file `content`, or `None` if no intact one is there.
     pub(super) fn batch_at(self, content: &[u8], offset: usize) -> Option<&[u8]> {
         let mut head = self.batch_head(content, offset)?;
-        let length = BATCH_HEAD_BYTES + usize::try_from(head.field::<u32>().ok()?).ok()?;
-        let batch = content.get(offset..)?.get(..length)?;
-        (head.field() == Ok(crc32c(&batch[BATCH_HEAD_BYTES..]))).then_some(batch)
+        let length = usize::try_from(u32::from_be_bytes(head.array().ok()?)).ok()?;
+        let checksum = u32::from_be_bytes(head.array().ok()?);
+        let batch = content.get(offset..)?.get(..BATCH_HEAD_BYTES + length)?;
+        (checksum == crc32c(&batch[BATCH_HEAD_BYTES..])).then_some(batch)
     }
 
     /// Returns whether the file `content` has the head of a batch after `offset`. A batch is written
@@ -150,12 +158,12 @@ impl Header {
         (offset + 1..content.len()).any(|at| self.batch_head(content, at).is_some())
     }
 
-    fn batch_head(self, content: &[u8], offset: usize) -> Option<FieldReader<'_>> {
+    fn batch_head(self, content: &[u8], offset: usize) -> Option<Decoder<'_>> {
         let head = content
             .get(offset..offset + BATCH_HEAD_BYTES)
             .filter(|it| it.starts_with(BATCH_MAGIC))?;
         let fields = verify_checksum(&self.batch_key(offset as u64), head).ok()?;
-        Some(FieldReader::new(&fields[BATCH_MAGIC.len()..]))
+        Some(Decoder::new(&fields[BATCH_MAGIC.len()..], 0))
     }
 
     fn batch_key(self, offset: u64) -> [u8; 16] {
@@ -166,17 +174,17 @@ impl Header {
 impl Progress {
     pub(super) fn encode(self) -> Vec<u8> {
         let mut bytes = self.synced_end.to_be_bytes().to_vec();
-        self.has_successor.put(&mut bytes);
+        bytes.push(self.has_successor.into());
         add_checksum(b"progress", bytes)
     }
 
     /// Decodes the progress of the file `content`. Returns `None` if its last update was torn.
     pub(super) fn decode(content: &[u8]) -> Option<Self> {
         let bytes = content.get(PROGRESS_OFFSET..PROGRESS_OFFSET + PROGRESS_BYTES)?;
-        let mut fields = FieldReader::new(verify_checksum(b"progress", bytes).ok()?);
+        let mut fields = Decoder::new(verify_checksum(b"progress", bytes).ok()?, 0);
         Some(Self {
-            synced_end: fields.field().ok()?,
-            has_successor: fields.field().ok()?,
+            synced_end: u64::from_be_bytes(fields.array().ok()?),
+            has_successor: fields.required().ok()?,
         })
     }
 }
@@ -185,50 +193,26 @@ impl Progress {
 pub(super) fn records(
     batch: &[u8],
     offset: u64,
-) -> impl Iterator<Item = Result<Record<'_>, RecordError>> {
-    let mut fields = FieldReader::new(&batch[BATCH_HEAD_BYTES..]);
+) -> impl Iterator<Item = Result<Record<'_>, StoredError>> {
+    let mut fields = Decoder::new(&batch[BATCH_HEAD_BYTES..], BATCH_HEAD_BYTES);
     let end = offset + batch.len() as u64;
-    std::iter::from_fn(move || (fields.remaining() > 0).then(|| next_record(&mut fields, end)))
+    std::iter::from_fn(move || (!fields.is_empty()).then(|| next_record(&mut fields, end)))
 }
 
-fn next_record<'a>(
-    fields: &mut FieldReader<'a>,
-    batch_end: u64,
-) -> Result<Record<'a>, RecordError> {
-    let with_length = |fields: &mut FieldReader<'a>| {
-        let length = fields.field::<u32>()?;
-        fields.take(length as usize)
-    };
-    Ok(match fields.field::<u8>()? {
+fn next_record<'a>(fields: &mut Decoder<'a>, batch_end: u64) -> Result<Record<'a>, StoredError> {
+    match fields.required()? {
         ENTRY => {
-            let (index, value) = (fields.field()?, with_length(fields)?);
-            let offset = batch_end - (fields.remaining() + value.len()) as u64;
-            Record::Entry {
+            let index = fields.required()?;
+            let length = fields.length()?;
+            let offset = batch_end - fields.len() as u64;
+            Ok(Record::Entry {
                 index,
                 offset,
-                value,
-            }
+                value: fields.bytes(length)?,
+            })
         }
-        TRUNCATION => Record::Truncation(fields.field()?),
-        METADATA => {
-            let length = fields.field::<u8>()?;
-            let name = str::from_utf8(fields.take(length.into())?);
-            let name = name.map_err(|error| invalid_field("the metadata key", &error))?;
-            Record::Metadata {
-                name,
-                body: with_length(fields)?,
-            }
-        }
-        kind => return Err(invalid_field("the kind of a record", &kind)),
-    })
-}
-
-fn put_with_length(value: &[u8], bytes: &mut Vec<u8>) -> Result<(), RecordError> {
-    length_of(value)?.put(bytes);
-    bytes.extend_from_slice(value);
-    Ok(())
-}
-
-fn length_of(bytes: &[u8]) -> Result<u32, RecordError> {
-    u32::try_from(bytes.len()).map_err(|_| invalid_field("the length of a batch", &bytes.len()))
+        TRUNCATION => fields.required().map(Record::Truncation),
+        METADATA => fields.required().map(Record::Metadata),
+        _ => Err(fields.malformed("the kind of a record is unknown")),
+    }
 }

@@ -28,11 +28,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use herald_store::stored::StoredError;
+
 use self::contents::{Contents, SegmentFile};
 use self::format::{FIRST_BATCH_OFFSET, Header, PROGRESS_OFFSET, Progress};
 use super::error::{OpenError, corrupt_error, open_io_error, with_path};
 use super::metadata::{LogChange, MetadataUpdate};
-use super::record::{RecordError, SEGMENTS_FORMAT};
 use super::window::Window;
 use crate::types::LogId;
 
@@ -155,10 +156,7 @@ impl Segments {
             return Err(with_path(&self.folder, &error));
         }
         let offset = tail.end;
-        let batch = tail
-            .header
-            .encode_batch(offset, changes)
-            .map_err(io::Error::other)?;
+        let batch = tail.header.encode_batch(offset, changes)?;
         let has = |wanted: fn(&MetadataUpdate) -> bool| {
             changes
                 .iter()
@@ -286,11 +284,7 @@ impl Tail {
         };
         let mut bytes = header.encode();
         bytes.resize(FIRST_BATCH_OFFSET, 0);
-        bytes.extend(
-            header
-                .encode_batch(bytes.len() as u64, metadata)
-                .map_err(io::Error::other)?,
-        );
+        bytes.extend(header.encode_batch(bytes.len() as u64, metadata)?);
         let (temporary, opened_folder) = (folder.join("next"), File::open(folder)?);
         let mut options = File::options();
         let file = options
@@ -385,7 +379,7 @@ fn replay(
         file: file.map_err(|error| open_io_error(&path, error))?,
     });
     let header = Header::decode(&content).map_err(|error| match error {
-        RecordError::Format(found) if found > SEGMENTS_FORMAT => OpenError::NewerFormat {
+        StoredError::Newer { number: found, .. } => OpenError::NewerFormat {
             path: path.clone(),
             found,
         },

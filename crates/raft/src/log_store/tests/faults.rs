@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::{LogStatus, LogStore, OpenError, Tasks, TempDir};
 use super::{append, close, command, commands, make_log_id, open, read_all};
-use crate::log_store::record::add_checksum;
+use crate::codec::add_checksum;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 

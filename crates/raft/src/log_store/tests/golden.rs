@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::{GzDecoder, GzEncoder};
 use openraft::EntryPayload;
@@ -18,7 +17,7 @@ use super::{LogStore, ServerId, Tasks, TempDir, Types};
 use super::{append, close, command, make_log_id, membership, open, read_all};
 
 fn path() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/2.log.gz")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/raft-log/3.log.gz")
 }
 
 /// Returns the entries that were appended to the golden log.
@@ -41,9 +40,6 @@ async fn write_golden_log(directory: &TempDir) {
     log.save_vote(&vote()).await.unwrap();
     log.set_cluster_id(0x0123_4567_89ab_cdef).await.unwrap();
     log.set_owner(ServerId(7)).await.unwrap();
-    log.set_snapshot_record(Bytes::from_static(b"golden"))
-        .await
-        .unwrap();
     append(&mut log, entries()).await.unwrap();
     log.save_committed(Some(make_log_id(2, 11))).await.unwrap();
     log.purge(make_log_id(1, 3)).await.unwrap();
@@ -81,7 +77,6 @@ async fn assert_golden(mut log: LogStore) {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote()));
     assert_eq!(log.cluster_id(), Some(0x0123_4567_89ab_cdef));
     assert_eq!(log.owner(), Some(ServerId(7)));
-    assert_eq!(log.snapshot_record().unwrap(), "golden");
     assert_eq!(
         log.read_committed().await.unwrap(),
         Some(make_log_id(2, 11))

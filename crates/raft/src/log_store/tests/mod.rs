@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -22,8 +21,9 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, Membership};
 
 use herald_base::task::Tasks;
+use herald_store::stored::StoredError;
 
-use super::record::{RecordError, decode_entry, encode_entry};
+use super::record::{decode_entry, encode_entry};
 use super::{LogStatus, LogStore, OpenError};
 use crate::types::{Peer, Proposal, ServerId, Types};
 
@@ -134,7 +134,7 @@ fn entries_round_trip_and_corruption_is_detected() {
         command(3, 9, 5_000),
         membership(4),
     ] {
-        let bytes = encode_entry(&entry).unwrap();
+        let bytes = encode_entry(&entry);
         let index = entry.log_id.index;
         assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
         // Flipping any single bit must be detected.
@@ -142,7 +142,7 @@ fn entries_round_trip_and_corruption_is_detected() {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
             let error = decode_entry(index, &corrupt).unwrap_err();
-            assert!(matches!(error, RecordError::Checksum { .. }), "{error}");
+            assert!(matches!(error, StoredError::Checksum { .. }), "{error}");
         }
         for length in 0..bytes.len() {
             assert!(decode_entry(index, &bytes[..length]).is_err());
@@ -161,9 +161,6 @@ async fn everything_survives_a_restart() {
     log.save_vote(&vote).await.unwrap();
     log.set_cluster_id(99).await.unwrap();
     log.set_owner(ServerId(7)).await.unwrap();
-    log.set_snapshot_record(Bytes::from_static(b"snapshot"))
-        .await
-        .unwrap();
     let mut entries = commands(0..20);
     entries.push(membership(20));
     append(&mut log, entries.clone()).await.unwrap();
@@ -176,7 +173,6 @@ async fn everything_survives_a_restart() {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
     assert_eq!(log.cluster_id(), Some(99));
     assert_eq!(log.owner(), Some(ServerId(7)));
-    assert_eq!(log.snapshot_record().unwrap(), "snapshot");
     assert_eq!(
         log.read_committed().await.unwrap(),
         Some(make_log_id(1, 15))
@@ -358,22 +354,5 @@ impl LogStore {
     ) -> Result<Self, OpenError> {
         let dir_lock = directory.map(super::DirLock::acquire).transpose()?;
         Self::open_with_cache_size(dir_lock, max_recent_bytes, tasks)
-    }
-
-    /// Returns the metadata value `snapshot`, which is part of the file format although only tests
-    /// write it.
-    fn snapshot_record(&self) -> Option<Bytes> {
-        self.shared()
-            .with_window(|log| log.metadata.snapshot.clone())
-    }
-
-    /// Persists `record` as the snapshot record, returning once it is durable.
-    ///
-    /// # Errors
-    /// The disk fails, or has failed.
-    async fn set_snapshot_record(&self, record: Bytes) -> std::io::Result<()> {
-        self.shared()
-            .set_metadata(super::MetadataUpdate::Snapshot(record))
-            .await
     }
 }

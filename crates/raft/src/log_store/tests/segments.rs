@@ -133,7 +133,7 @@ async fn power_failure_loses_only_the_unacknowledged_batch() {
 #[tokio::test]
 async fn damage_to_any_acknowledged_batch_is_named() {
     let directory = TempDir::new();
-    close(filled_log(&directory, 25).await).await;
+    close(filled_log(&directory, 35).await).await;
     let intact = image_of(&directory);
     for (path, content) in intact
         .iter()
