@@ -146,7 +146,7 @@ pub(super) async fn open(
     leader::start(settings, lan.clone(), reader.clone(), &raft, tasks);
     if let Some(dns) = &server.dns {
         let zone = dns.settings.zone.subscribe();
-        leader::start_zone(zone, lan.clone(), reader.clone(), &raft, tasks);
+        leader::start_zone(zone, reader.clone(), &raft, tasks);
     }
     servers::start(config, lan, &reader, &raft, tasks).await;
     servers::track_supported_kinds(lan, &raft, &api, tasks);

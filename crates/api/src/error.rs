@@ -152,12 +152,8 @@ impl MethodError {
         // Check for rejections first: they quote user-supplied names, which could contain the
         // phrases that identify the other errors.
         let variant = match is_rejection_message(bare_message) {
-            // A full table's message names the setting that limits it, `*_max_bytes`. Older herald
-            // versions call these settings `*_octets_max`.
-            true if ["_max_bytes)", "_octets_max)", "_reserve_bytes)"]
-                .into_iter()
-                .any(contains) =>
-            {
+            // A full table's message names the setting that limits it, `*_max_bytes`.
+            true if ["_max_bytes)", "_reserve_bytes)"].into_iter().any(contains) => {
                 RemoteError::Full
             }
             true if contains("is reserved by node") => RemoteError::NameTaken,

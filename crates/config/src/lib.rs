@@ -54,7 +54,6 @@ mod addresses;
 mod advertise;
 mod assemble;
 mod certificates;
-mod deprecated;
 mod error;
 mod identity;
 mod interfaces;

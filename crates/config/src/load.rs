@@ -9,7 +9,7 @@ use std::str::FromStr;
 use herald_base::document::{Entry, Node, Problem, SourceLocation, Value, hcl};
 
 use super::error::ConfigError;
-use super::{assemble, deprecated, unsupported};
+use super::{assemble, unsupported};
 
 /// Maximum size of a configuration file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
@@ -118,7 +118,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
     let variable = flags.variable.iter();
     let variable = variable.map(|(name, text)| Ok(Node::parse(name, text)?));
     for node in files.chain(variable) {
-        let node = deprecated::rename(node?, &mut warnings);
+        let node = node?;
         // Validate each file on its own, so that an error counts even if a later file or flag
         // overrides it.
         if let Err(errors) = assemble::read(&node) {
@@ -134,7 +134,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         merged = merged.merge(setting.to_node());
     }
     for fragment in &flags.fragments {
-        let node = deprecated::rename(hcl::parse("flag -hcl", fragment)?, &mut warnings);
+        let node = hcl::parse("flag -hcl", fragment)?;
         merged = merged.merge(prepare(node, &mut warnings));
     }
     Ok((merged, warnings))

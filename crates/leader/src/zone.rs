@@ -22,12 +22,10 @@ use herald_store::zone::{self, Serial, Version};
 use herald_store::{Operation, Reader};
 
 use super::duty::{Duty, RETRY_DELAY, propose};
-use super::members::{MemberSource, all_can_apply, changed};
+use super::members::changed;
 
 /// Interval between polls of the secondaries.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the cluster's format is looked at while it limits the zone.
-const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of the SOA query to a secondary.
 const SOA_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,14 +47,12 @@ pub struct ZoneConfig {
 /// disabled.
 pub fn start_zone(
     config: watch::Receiver<Option<ZoneConfig>>,
-    members: impl MemberSource,
     reader: Reader,
     raft: &Raft,
     tasks: &Tasks,
 ) {
     let publisher = Publisher {
         config,
-        members,
         reader,
         raft: raft.clone(),
         failed_polls: BTreeMap::new(),
@@ -64,31 +60,21 @@ pub fn start_zone(
     publisher.start(raft, tasks);
 }
 
-struct Publisher<M> {
+struct Publisher {
     config: watch::Receiver<Option<ZoneConfig>>,
-    members: M,
     reader: Reader,
     raft: Raft,
     /// Consecutive polls in which each secondary returned no serial.
     failed_polls: BTreeMap<SocketAddr, u32>,
 }
 
-impl<M: MemberSource> Duty for Publisher<M> {
+impl Duty for Publisher {
     async fn lead(&mut self) {
         // The secondaries whose serials this leader has taken into account. `None` until it first
         // publishes.
         let mut known_secondaries = None;
         loop {
-            let mut config = self.config.borrow_and_update().clone();
-            let reader = self.reader.clone();
-            let has_own_ttls = || reader.peek(|it| it.cluster.format_kind()) >= zone::KIND_OWN_TTLS;
-            // Until the upgrade is finalized, servers must be able to go back to the previous release.
-            let limited = config
-                .as_mut()
-                .filter(|it| it.settings.max_service_ttl.is_some() && !has_own_ttls());
-            let is_limited = limited
-                .map(|it| Arc::make_mut(&mut it.settings).max_service_ttl = None)
-                .is_some();
+            let config = self.config.borrow_and_update().clone();
             let delay = match config {
                 Some(config) => self
                     .poll_and_publish(&config, &mut known_secondaries)
@@ -98,20 +84,12 @@ impl<M: MemberSource> Duty for Publisher<M> {
                 None => Duration::MAX,
             };
             // A reload ends the wait early; the timeout is the normal case.
-            let finalized = async {
-                while !has_own_ttls() {
-                    tokio::time::sleep(FORMAT_POLL_INTERVAL).await;
-                }
-            };
-            tokio::select! {
-                _ = tokio::time::timeout(delay, changed(&mut self.config)) => {}
-                () = finalized, if is_limited => {}
-            }
+            drop(tokio::time::timeout(delay, changed(&mut self.config)).await);
         }
     }
 }
 
-impl<M: MemberSource> Publisher<M> {
+impl Publisher {
     /// Polls the secondaries and republishes the zone if needed. `seen` holds the secondaries whose
     /// serials this leader has taken into account. Returns `None` if the call must be retried.
     async fn poll_and_publish(
@@ -139,14 +117,6 @@ impl<M: MemberSource> Publisher<M> {
             serial: next_serials.fold(time_serial, Serial::later),
             settings: Arc::clone(&config.settings),
         };
-        // A server of an older release would halt at a kind of operation that it does not know. All
-        // servers know the kind of the zone that was published before.
-        let (kind, published_kind) = (version.kind(), current_version.map(|it| it.kind()));
-        if published_kind < Some(kind)
-            && !all_can_apply(kind, &self.raft.status(), &self.members.members())
-        {
-            return None;
-        }
         propose(&self.raft, Operation::Zone(version)).await?;
         // Read the serial back, since the store decides the final value.
         let published = self

@@ -85,9 +85,9 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 /// The highest operation kind that this release can apply. A kind is the number that identifies an
 /// operation in the log. Servers advertise this value through gossip.
 ///
-/// Kinds increase and are never reused. New tables and operations are numbered from 16 up. After an
+/// Kinds increase and are never reused. The kinds 32, 39 and 41 are retired. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = zone::KIND_OWN_TTLS;
+pub const LATEST_KIND: u16 = 41;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -170,7 +170,7 @@ impl Operation {
             Self::Time(_) => history::KIND_TIME,
             Self::RecordLeader(..) => history::KIND_LEAD,
             Self::Failover(_) => failover::KIND,
-            Self::Zone(version) => version.kind(),
+            Self::Zone(_) => zone::KIND,
             Self::Acl(_) => acl::KIND,
             Self::Author(_) => history::KIND_AUTHOR,
             Self::Cluster(operation) => operation.kind(),
@@ -226,9 +226,7 @@ impl Operation {
             history::KIND_TIME => fields.required().map(Self::Time),
             history::KIND_LEAD => Ok(Self::RecordLeader(fields.required()?, fields.required()?)),
             failover::KIND => fields.required().map(Self::Failover),
-            zone::KIND | zone::KIND_RESTRICTED | zone::KIND_OWN_TTLS => {
-                fields.required().map(Self::Zone)
-            }
+            zone::KIND => fields.required().map(Self::Zone),
             acl::KIND => fields.required().map(Self::Acl),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
             cluster::KIND | cluster::KIND_IMPORT => fields.required().map(Self::Cluster),

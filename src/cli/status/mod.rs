@@ -186,7 +186,7 @@ async fn report_security(client: &HttpClient) -> bool {
 
 /// Prints the services whose critical instances the agent keeps in DNS answers.
 async fn report_guard(client: &HttpClient) {
-    // The agent may have no DNS, or be of an earlier release.
+    // The agent may have no DNS.
     let guarded: serde_json::Map<String, Value> = client
         .get("/v1/agent/dns/guarded")
         .await

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the servers must stay healthy. One that has just stopped looks healthy for a moment.
 const STABLE_TIME: Duration = Duration::from_secs(1);
 
-/// Fetches the summary. It is null if the agent is of an earlier release.
+/// Fetches the summary. It is null if the agent cannot provide one.
 pub(super) async fn fetch(client: &HttpClient) -> Value {
     client.get("/v1/operator/summary").await.unwrap_or_default()
 }
@@ -161,26 +161,12 @@ fn is_status(error: &RequestError, codes: &[u16]) -> bool {
 
 /// Returns why no server should be stopped now, if there is a reason.
 async fn find_objection(client: &HttpClient) -> Result<Option<String>, RequestError> {
-    match client.get::<Value>("/v1/operator/autopilot/state").await {
-        Ok(mut health) => {
-            let is_safe =
-                health["Healthy"] == true && health["FailureTolerance"].as_u64() > Some(0);
-            health["Servers"] = health["Servers"]
-                .as_object()
-                .into_iter()
-                .flat_map(|it| it.values().cloned())
-                .collect();
-            Ok((!is_safe).then(|| tolerance(&health)))
-        }
-        // The agent or the leader is of a release without autopilot's API. A server answers this read
-        // only once it has caught up, which is what matters after its restart.
-        Err(error)
-            if is_status(&error, &[501]) || error.to_string().contains("rpc: can't find ") =>
-        {
-            let overview: super::Overview = client.get("/v1/internal/ui/overview").await?;
-            let is_safe = overview.servers.len() >= 3 && overview.servers.iter().all(|it| it.alive);
-            Ok((!is_safe).then(|| overview.quorum()))
-        }
-        Err(error) => Err(error),
+    let mut health: Value = client.get("/v1/operator/autopilot/state").await?;
+    if health["Healthy"] == true && health["FailureTolerance"].as_u64() > Some(0) {
+        return Ok(None);
     }
+    // This endpoint has the servers by ID, where the summary has a list.
+    let servers = health["Servers"].as_object().into_iter();
+    health["Servers"] = servers.flat_map(|by_id| by_id.values().cloned()).collect();
+    Ok(Some(tolerance(&health)))
 }

@@ -57,9 +57,6 @@ pub struct Servers {
     /// For the blocking queries that keep views up to date. These can be very numerous, and must
     /// not delay the queries of API clients.
     pub(super) view_watches: Caller,
-    /// The earliest time to send a heartbeat (a call that checks that the views are still current),
-    /// or `None` if the servers run Consul, which does not support heartbeats.
-    pub(super) heartbeats_from: Arc<ArcSwapOption<Instant>>,
     has_consul: Arc<AtomicBool>,
     /// The time and consistency mode of the last read that failed on all servers.
     last_failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
@@ -130,7 +127,6 @@ impl Servers {
             consistent_blocking_queries: blocking_queries.blocking(),
             blocking_queries,
             view_watches: caller_with_limit(max_view_watches),
-            heartbeats_from: Arc::default(),
             has_consul: Arc::default(),
             last_failure: Arc::default(),
             rotation,
@@ -155,9 +151,6 @@ impl Servers {
     /// Sets whether any of the servers runs Consul. Default: false.
     pub fn set_consul(&self, has_consul: bool) {
         self.has_consul.store(has_consul, Ordering::Relaxed);
-        // Consul's servers do not implement heartbeats.
-        self.heartbeats_from
-            .store((!has_consul).then(|| clock::now().into()));
     }
 
     pub(super) fn has_consul(&self) -> bool {

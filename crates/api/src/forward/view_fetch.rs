@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use herald_base::clock;
-use herald_rpc::{BoxFuture, CallError, CallerError};
+use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;
 use herald_store::catalog::state::AddressOwner;
@@ -24,10 +24,6 @@ use crate::wire::{
     ServiceRequest, decode, encode, read_response,
 };
 use crate::{MethodError, Read as _, ReadMeta, TokenKind};
-
-/// How long to suspend heartbeats (calls that check that the views are still current) after a
-/// server has rejected one. Older herald versions do not support heartbeats.
-const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
 
 impl ViewSource for Forwarder {
     fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
@@ -67,8 +63,9 @@ impl ViewSource for Forwarder {
         Box::pin(async move {
             let servers = &self.servers;
             let server = servers.rotation.first()?;
-            // `heartbeats_from` is `None` if the servers run Consul, which has no heartbeats.
-            if clock::now() < *servers.heartbeats_from.load_full()? {
+            // Consul's servers do not implement heartbeats, and a server that only relays calls
+            // would describe its own datacenter.
+            if servers.has_consul() || servers.path == ServerPath::Relayed {
                 return None;
             }
             let request = encode(&HeartbeatRequest {
@@ -79,12 +76,6 @@ impl ViewSource for Forwarder {
             let deadline = clock::now() + wait + wait / 16 + timeout;
             let caller = &servers.view_watches;
             let response = caller.call(HEARTBEAT, &request, deadline).await;
-            // An error from the server itself, unlike a broken connection, means that the server
-            // does not support heartbeats.
-            if let Err(CallerError::Call(CallError::Remote(_))) = &response {
-                let retry_at = clock::now() + HEARTBEAT_RETRY;
-                servers.heartbeats_from.store(Some(retry_at.into()));
-            }
             let bytes = response.ok()?;
             let update = empty_update(decode(&bytes).ok()?);
             if update.last_contact > MAX_LAST_CONTACT {

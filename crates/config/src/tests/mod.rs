@@ -977,34 +977,3 @@ fn transfer_key_is_validated_and_secret_is_hidden() {
         );
     }
 }
-
-#[test]
-fn old_name_of_a_setting_works_with_a_warning() {
-    for (block, old, new) in deprecated::RENAMED {
-        let value = match new {
-            "notify_interval" => serde_json::json!("7s"),
-            _ if new.ends_with("_bytes") => 77_777_777.into(),
-            _ => 777.into(),
-        };
-        let with_name = |name: &str| {
-            let nest = |inner, key: &str| serde_json::json!({key: inner});
-            let mut file = block.rsplit('.').fold(nest(value.clone(), name), nest);
-            // Fix the node ID, which would otherwise be random and differ between the two loads.
-            file["node_id"] = "11111111-2222-3333-4444-555555555555".into();
-            read(&file.to_string()).unwrap()
-        };
-        let (mut renamed, current) = (with_name(old), with_name(new));
-
-        let warnings = std::mem::take(&mut renamed.warnings);
-        let expected = format!("{block}.{old}: is deprecated: use {block}.{new}");
-        assert!(
-            warnings.iter().any(|it| it.clone().ends_with(&expected)),
-            "{warnings:?}"
-        );
-        // Apart from the warnings and the file's path, the two configurations must be identical.
-        renamed.warnings.clone_from(&current.warnings);
-        renamed.flags.clone_from(&current.flags);
-        renamed.file_versions.clone_from(&current.file_versions);
-        assert_eq!(format!("{renamed:?}"), format!("{current:?}"));
-    }
-}

@@ -282,8 +282,7 @@ async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Respons
         }
         Request::Propose(commands) => {
             let commands = commands.into_iter().map(|command| command.0).collect();
-            let results = service.propose(commands).await.into_iter();
-            Response::Propose(results.map(|result| result.map(Into::into)).collect())
+            Response::Propose(service.propose(commands).await)
         }
         Request::ReadIndex(consistency) => {
             Response::ReadIndex(service.read_index(consistency).await.map(|index| index.0))

@@ -74,10 +74,7 @@ impl PeerClient for Forwarder {
         let mut outcomes = Vec::with_capacity(command_count);
         for mut response in pending {
             match response.wait().await? {
-                Response::Propose(results) => {
-                    let results = results.into_iter();
-                    outcomes.extend(results.map(|it| it.map(Outcome::from)));
-                }
+                Response::Propose(results) => outcomes.extend(results),
                 other => return Err(PeerError::Unknown(describe_unexpected(&other))),
             }
         }

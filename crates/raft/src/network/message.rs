@@ -10,10 +10,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use herald_store as store;
 use herald_store::Outcome;
-use herald_store::catalog::CatalogError;
-use herald_types::{Consistency, Index};
+use herald_types::Consistency;
 
 use super::identity::{Challenge, Proof};
 use super::{bounded, frame, split};
@@ -25,7 +23,7 @@ use crate::types::{
 use crate::{FreshnessError, ProposeError};
 
 /// The protocol version. A server accepts no other.
-pub(super) const VERSION: u16 = 1;
+pub(super) const VERSION: u16 = 2;
 
 /// Size of one snapshot chunk.
 pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
@@ -210,7 +208,7 @@ pub(super) enum Response {
     /// The snapshot's bytes so far have been stored.
     SnapshotAck,
     SnapshotEnd(SnapshotResponse),
-    Propose(Vec<Result<WireOutcome, ProposeError>>),
+    Propose(Vec<Result<Outcome, ProposeError>>),
     ReadIndex(Result<u64, FreshnessError>),
     /// The server cannot execute the request: it has stopped, or its storage failed.
     Failed(String),
@@ -227,45 +225,6 @@ enum WireConsistency {
     Default,
     Consistent,
     Stale,
-}
-
-/// The wire form of an [`Outcome`], the result of applying a command. Earlier releases can decode
-/// only the first three variants. An outcome that does not fit those is sent as `Any`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum WireOutcome {
-    Applied(u64),
-    MissingService { node: String },
-    NodeNameTaken { name: String, owner: String },
-    Any(Outcome),
-}
-
-impl From<Outcome> for WireOutcome {
-    fn from(outcome: Outcome) -> Self {
-        match outcome {
-            // Prefer the first three variants, which servers of earlier releases can decode.
-            Outcome::Applied { index, replies } if replies.is_empty() => Self::Applied(index.0),
-            Outcome::Refused(store::StoreError::Catalog(error)) => match error {
-                CatalogError::MissingService { node } => Self::MissingService { node },
-                CatalogError::NodeNameTaken { name, owner } => Self::NodeNameTaken { name, owner },
-            },
-            other => Self::Any(other),
-        }
-    }
-}
-
-impl From<WireOutcome> for Outcome {
-    fn from(outcome: WireOutcome) -> Self {
-        match outcome {
-            WireOutcome::Applied(index) => Self::applied(Index(index)),
-            WireOutcome::MissingService { node } => {
-                Self::Refused(CatalogError::MissingService { node }.into())
-            }
-            WireOutcome::NodeNameTaken { name, owner } => {
-                Self::Refused(CatalogError::NodeNameTaken { name, owner }.into())
-            }
-            WireOutcome::Any(outcome) => outcome,
-        }
-    }
 }
 
 /// Appends `message` to `out` as a frame.

@@ -29,10 +29,6 @@ use herald_types::{NameRules, NodeName, Timestamp, Visibility};
 
 /// The number that identifies this table among the tables, and its operation in the Raft log.
 pub const KIND: u16 = 25;
-/// The kind of the operation if the zone hides names, which earlier releases cannot do.
-pub(super) const KIND_RESTRICTED: u16 = 32;
-/// The kind of the operation if services may have TTLs of their own.
-pub const KIND_OWN_TTLS: u16 = 41;
 /// Maximum age of a command in the journal, in milliseconds.
 const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
 /// Maximum number of nodes and instances in the journal.
@@ -81,19 +77,8 @@ pub struct Settings {
     pub max_records: u16,
     /// What the leader's DNS token may read, or `None` for everything.
     pub visibility: Option<Visibility>,
-    /// The limit on `dns-ttl`. With `None`, which the cluster's format may demand, that hint is ignored.
+    /// The limit on `dns-ttl`. With `None`, that hint is ignored.
     pub max_service_ttl: Option<u32>,
-}
-
-impl Version {
-    /// Returns the kind of the operation that publishes this version.
-    pub fn kind(&self) -> u16 {
-        let visibility = self.settings.visibility.as_ref();
-        let earlier = visibility.map_or(KIND, |_| KIND_RESTRICTED);
-        self.settings
-            .max_service_ttl
-            .map_or(earlier, |_| KIND_OWN_TTLS)
-    }
 }
 
 impl Settings {

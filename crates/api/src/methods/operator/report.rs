@@ -193,7 +193,7 @@ impl Api {
     }
 }
 
-/// Asks one server for its report. Returns `None` if it runs Consul or an earlier release.
+/// Asks one server for its report. Returns `None` if it runs Consul.
 async fn fetch_report(
     servers: &Forwarder,
     address: SocketAddr,

@@ -86,7 +86,7 @@ async fn other_version_is_rejected_with_a_reason() {
     let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await else {
         panic!("the connection was accepted");
     };
-    assert!(text.contains("version 2"), "{text}");
+    assert!(text.contains("version 3"), "{text}");
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Version).await;
 }
@@ -104,8 +104,8 @@ async fn huge_length_is_rejected_immediately() {
 async fn garbage_is_rejected_immediately() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    // A frame of six bytes: version 1, then four bytes that are not a `Hello`.
-    let bytes = [0, 0, 0, 6, 0, 1, 9, 9, 9, 9];
+    // A frame of six bytes: version 2, then four bytes that are not a `Hello`.
+    let bytes = [0, 0, 0, 6, 0, 2, 9, 9, 9, 9];
     connection.write_all(&bytes).await.unwrap();
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Garbage).await;

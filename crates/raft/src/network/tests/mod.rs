@@ -656,39 +656,35 @@ async fn server_is_reached_at_its_new_address() {
 
 #[test]
 fn outcomes_keep_their_wire_format() {
-    use super::message::WireOutcome;
     use herald_store::Reply;
     use herald_store::catalog::CatalogError;
 
     let (node, name, owner) = ("n".into(), "n".into(), "o".into());
     let replies = vec![Reply::Condition(true)];
-    // The first byte is the variant of `WireOutcome`. Its fields follow, each string with a length
+    // The first byte is the variant of `Outcome`. Its fields follow, each string with a length
     // prefix.
     for (outcome, bytes) in [
-        (Outcome::applied(Index(7)), &b"\0\x07"[..]),
+        (Outcome::applied(Index(7)), &b"\0\x07\0"[..]),
         (
             Outcome::Refused(CatalogError::MissingService { node }.into()),
-            b"\x01\x01n",
+            b"\x01\0\0\x01n",
         ),
         (
             Outcome::Refused(CatalogError::NodeNameTaken { name, owner }.into()),
-            b"\x02\x01n\x01o",
+            b"\x01\0\x01\x01n\x01o",
         ),
         (
             Outcome::Applied {
                 index: Index(7),
                 replies,
             },
-            b"\x03\0\x07\x01\0\x01",
+            b"\0\x07\x01\0\x01",
         ),
     ] {
-        let read = |bytes| postcard::from_bytes::<WireOutcome>(bytes).map(Outcome::from);
+        let read = |bytes| postcard::from_bytes::<Outcome>(bytes);
         assert_eq!(read(bytes).unwrap(), outcome);
         assert!((0..bytes.len()).all(|end| read(&bytes[..end]).is_err()));
-        assert_eq!(
-            postcard::to_stdvec(&WireOutcome::from(outcome)).unwrap(),
-            bytes
-        );
+        assert_eq!(postcard::to_stdvec(&outcome).unwrap(), bytes);
     }
 }
 
