@@ -1,8 +1,8 @@
 //! Clock access. No other module reads the time, so tests can see where time enters.
 //!
-//! **Invariant**: timers, deadlines and leases use the monotonic clock. The wall clock is only for
-//! display (the SOA serial, log lines, and the cluster's history of changes), and for expiry times
-//! that others have set, such as those of tokens.
+//! **Invariant**: timers and deadlines use the monotonic clock, and the leader's lease uses the time
+//! since boot. The wall clock is only for display (the SOA serial, log lines, and the cluster's
+//! history of changes), and for expiry times that others have set, such as those of tokens.
 
 #![expect(clippy::disallowed_methods, reason = "this module wraps the clocks")]
 
@@ -21,6 +21,20 @@ pub fn now() -> tokio::time::Instant {
 /// Returns the monotonic time for plain threads.
 pub fn monotonic() -> std::time::Instant {
     std::time::Instant::now()
+}
+
+/// Returns the time since the machine booted. Unlike the monotonic clock, this includes the time
+/// for which the machine was suspended, so it can be compared with the clocks of other machines.
+///
+/// # Panics
+/// The kernel has no such clock. Linux has had it since 2.6.39.
+pub fn since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::CLOCK_BOOTTIME;
+    // On macOS, this clock keeps running during sleep.
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::CLOCK_MONOTONIC;
+    clock.now().expect("the clock exists").into()
 }
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.

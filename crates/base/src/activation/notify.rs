@@ -2,9 +2,10 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, poll};
-use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove, Ready};
+use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove, Ready, Watchdog};
 use sd_notify::{notify, notify_with_fds};
 
 use crate::log::warn_if_unsupported;
@@ -15,6 +16,18 @@ const BARRIER_TIMEOUT_MS: u16 = 2_000;
 /// Reports that the agent is ready: its sockets are open and it has loaded its data directory.
 pub fn ready() {
     warn_if_unsupported("reporting readiness to systemd", notify(&[Ready]));
+}
+
+/// Returns how long the manager waits for [`feed_watchdog`] before it kills this process, or `None`
+/// if it does not (`WatchdogSec` in systemd.service(5)).
+pub fn watchdog_timeout() -> Option<Duration> {
+    sd_notify::watchdog_enabled()
+}
+
+/// Reports that the agent is not stuck.
+pub fn feed_watchdog() {
+    // A failure is not logged, since that would be repeated every second. The manager reports it.
+    drop(notify(&[Watchdog]));
 }
 
 /// Sends the manager a copy of `socket`, which it passes to the next agent.

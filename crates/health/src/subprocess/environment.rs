@@ -15,11 +15,13 @@ const OWN_PREFIXES: [&str; 2] = ["CONSUL_", "HERALD_"];
 /// configuration, with any tokens and the gossip key.
 const SECRET_WORDS: [&str; 5] = ["AUTH", "LOCAL_CONFIG", "PASSWORD", "SECRET", "TOKEN"];
 /// The variables that systemd meant for the agent alone.
-const SYSTEMD_VARS: [&str; 4] = [
+const SYSTEMD_VARS: [&str; 6] = [
     "LISTEN_FDNAMES",
     "LISTEN_FDS",
     "LISTEN_PID",
     "NOTIFY_SOCKET",
+    "WATCHDOG_PID",
+    "WATCHDOG_USEC",
 ];
 /// The variables that every program gets, besides those for the locale and for herald.
 const BASIC_VARS: [&str; 8] = [
