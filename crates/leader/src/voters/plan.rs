@@ -204,7 +204,7 @@ impl Planner<'_> {
                         continue;
                     }
                 }
-                let text = format!("{name} moved from {old_address} to {address}");
+                let text = describe_update(&server.peer, &member.peer);
                 let change = MembershipChange::Update(server.id, member.peer.clone());
                 return Some((change, text));
             }
@@ -431,4 +431,16 @@ impl Planner<'_> {
 
 fn same_name(one: &Peer, other: &Peer) -> bool {
     one.name.eq_ignore_ascii_case(&other.name)
+}
+
+/// Describes a change of a server's name, of its address, or of both.
+pub(super) fn describe_update(old: &Peer, new: &Peer) -> String {
+    let moved = format!("moved from {} to {}", old.address, new.address);
+    if old.name == new.name {
+        format!("{} {moved}", new.name)
+    } else if old.address == new.address {
+        format!("{} was renamed to {}", old.name, new.name)
+    } else {
+        format!("{} was renamed to {} and {moved}", old.name, new.name)
+    }
 }

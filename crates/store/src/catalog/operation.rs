@@ -136,13 +136,23 @@ pub enum CatalogError {
         node: String,
     },
     /// Another live node with a different ID already has this name.
-    #[error("failed inserting node: node name {name:?} is reserved by node {owner} with that name")]
+    #[error("failed inserting node: node name {name:?} is reserved by node {}", describe_owner(.name, .owner))]
     NodeNameTaken {
         /// The requested name.
         name: String,
-        /// The ID of the node that holds the name.
+        /// The ID of the node that has the name; empty if it is not known.
         owner: String,
     },
+}
+
+fn describe_owner(name: &str, id: &str) -> String {
+    if id.is_empty() {
+        return format!(
+            "{name}, whose ID is not known; if this agent was renamed, it gets the name once its \
+             former name has failed or left"
+        );
+    }
+    format!("{id} with that name")
 }
 
 /// The stored encoding, which must never change: see the invariants of the module `stored`.

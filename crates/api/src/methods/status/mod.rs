@@ -13,9 +13,6 @@ use crate::server::Server;
 use crate::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
 use crate::{MethodError, Permission, Resource};
 
-/// The term that `Status.RaftStats` always reports, whatever the actual Raft term is.
-const TERM: u64 = 1;
-
 /// Returns nothing; shows that the server accepts calls.
 #[derive(Debug)]
 pub(crate) struct Ping;
@@ -133,7 +130,7 @@ impl Lookup for Stats {
         RaftStats {
             last_contact: "0".to_owned(),
             last_index: server.reader.applied().0,
-            last_term: TERM,
+            last_term: server.raft.status().term,
         }
     }
 }

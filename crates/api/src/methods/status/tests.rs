@@ -27,7 +27,8 @@ async fn raft_stats_report_the_last_index() {
     let response = fixture.call("Status.RaftStats", &[0x80]).await.unwrap();
     let stats: RaftStats = from_msgpack(&response);
     let applied = fixture.service.api.reader().applied().0;
-    let expected = ("0", TERM, applied);
+    let term = fixture.service.api.server().unwrap().raft.status().term;
+    let expected = ("0", term, applied);
     let actual = (&*stats.last_contact, stats.last_term, stats.last_index);
     assert_eq!(actual, expected);
 }

@@ -450,3 +450,19 @@ async fn rejections_are_deduplicated_and_rate_limited_in_the_log() {
     // A rejection that still applies is logged again after `REPEAT_INTERVAL`.
     assert_eq!(rejections.log(names(0..3), start + REPEAT_INTERVAL), 3);
 }
+
+#[test]
+fn update_of_a_server_names_only_what_has_changed() {
+    let peer = |name: &str, host| herald_raft::Peer {
+        name: name.to_owned(),
+        address: ([10, 0, 0, host], 8300).into(),
+    };
+    let describe = |new| super::plan::describe_update(&peer("s1", 1), &new);
+    let moved = "moved from 10.0.0.1:8300 to 10.0.0.2:8300";
+    assert_eq!(describe(peer("s1", 2)), format!("s1 {moved}"));
+    assert_eq!(describe(peer("t1", 1)), "s1 was renamed to t1");
+    assert_eq!(
+        describe(peer("t1", 2)),
+        format!("s1 was renamed to t1 and {moved}")
+    );
+}

@@ -363,3 +363,16 @@ fn equal_tags_share_memory() {
     assert!(std::sync::Arc::ptr_eq(tags[0], tags[1]));
     assert!(std::sync::Arc::ptr_eq(&tags[0][1], &tags[2][0]));
 }
+
+#[test]
+fn taken_name_is_explained_even_if_its_owner_has_no_id() {
+    let message = |owner: &str| {
+        let error = CatalogError::NodeNameTaken {
+            name: "n2".to_owned(),
+            owner: owner.to_owned(),
+        };
+        error.to_string()
+    };
+    assert!(message("1234").ends_with("is reserved by node 1234 with that name"));
+    assert!(message("").contains("is reserved by node n2, whose ID is not known"));
+}
