@@ -8,8 +8,11 @@
 //!
 //! **Invariant**: a commit index is announced here before any other server learns it. A follower can
 //! therefore never have shown a write that a read under the lease would miss.
+//!
+//! **Invariant**: the lease also runs out while the machine is suspended. openraft's clock stops
+//! then, so the lease is measured in the time since boot.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -17,6 +20,7 @@ use tokio::sync::watch;
 use herald_base::clock;
 use herald_types::Index;
 
+use crate::core::timers::READ_LEASE;
 use crate::types::LogId;
 
 /// The time during which no other server can be elected, and the index that reads must see.
@@ -29,50 +33,106 @@ pub(crate) struct Lease {
 
 #[derive(Debug, Default)]
 struct State {
-    until: Option<Instant>,
+    /// The end of the lease, as a time since boot.
+    until: Option<Duration>,
     read_index: Index,
     revocations: u64,
+    /// The reading by which a later monotonic time is converted to a time since boot.
+    reference: Option<Clocks>,
+}
+
+/// A reading of both clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Clocks {
+    since_boot: Duration,
+    pub(crate) monotonic: Instant,
 }
 
 /// The start of a renewal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Renewal(u64);
+pub(crate) struct Renewal {
+    revocations: u64,
+    /// The end of the lease according to the last acknowledgement, unless that has passed.
+    until: Option<Duration>,
+}
+
+impl Clocks {
+    pub(crate) fn now() -> Self {
+        // In this order, a delay between the two readings makes converted times too early, which
+        // only shortens the lease.
+        let since_boot = clock::since_boot();
+        Self {
+            since_boot,
+            monotonic: clock::monotonic(),
+        }
+    }
+
+    /// Returns the earliest time since boot at which the monotonic clock can have shown `later`.
+    /// The true time is later if the machine has been suspended since this reading.
+    fn earliest_since_boot(self, later: Instant) -> Option<Duration> {
+        Some(self.since_boot + later.checked_duration_since(self.monotonic)?)
+    }
+}
+
+impl Renewal {
+    /// Returns whether the lease held when the renewal began. If not, a majority must confirm the
+    /// leadership.
+    pub(crate) fn is_within_lease(self) -> bool {
+        self.until.is_some()
+    }
+}
 
 impl Lease {
-    /// Returns the index that a read must see, or `None` if this server holds no lease.
-    pub(crate) fn read_index(&self) -> Option<Index> {
+    /// Returns the index that a read must see, or `None` if this server holds no lease at the given
+    /// time since boot.
+    pub(crate) fn read_index(&self, since_boot: Duration) -> Option<Index> {
         let state = self.state.lock();
-        let until = state.until?;
-        (clock::monotonic() < until).then_some(state.read_index)
+        (since_boot < state.until?).then_some(state.read_index)
     }
 
-    /// Starts a renewal. Call this before asking openraft.
-    pub(crate) fn begin_renewal(&self) -> Renewal {
-        Renewal(self.state.lock().revocations)
+    /// Starts a renewal. `acked` is when the last request that a majority has acknowledged was sent.
+    /// Call this before asking openraft.
+    pub(crate) fn begin_renewal(&self, now: Clocks, acked: Option<Instant>) -> Renewal {
+        let mut state = self.state.lock();
+        let start = state
+            .reference
+            .and_then(|reference| reference.earliest_since_boot(acked?));
+        let until = start
+            .map(|start| start + READ_LEASE)
+            .filter(|until| now.since_boot < *until);
+        // After a suspend, the old reference would make every acknowledgement look too old.
+        let looks_expired = start.is_some() && until.is_none();
+        if looks_expired || state.reference.is_none() {
+            state.reference = Some(now);
+        }
+        Renewal {
+            revocations: state.revocations,
+            until,
+        }
     }
 
-    /// Records openraft's confirmation of the leadership, with its read index. The lease then lasts
-    /// until `until`, unless it was revoked during the renewal.
-    pub(crate) fn renew(&self, renewal: Renewal, until: Option<Instant>, read_index: Index) {
+    /// Records openraft's confirmation of the leadership, with its read index. That extends the
+    /// lease, unless it was revoked during the renewal.
+    pub(crate) fn renew(&self, renewal: Renewal, read_index: Index) {
         let mut state = self.state.lock();
         state.read_index = state.read_index.max(read_index);
-        if state.revocations == renewal.0 {
-            state.until = state.until.max(until);
+        if state.revocations == renewal.revocations {
+            state.until = state.until.max(renewal.until);
         }
     }
 
     /// Ends the lease.
     pub(crate) fn revoke(&self) {
         let mut state = self.state.lock();
-        (state.until, state.revocations) = (None, state.revocations + 1);
+        state.until = None;
+        state.revocations += 1;
     }
 
     /// Records a commit index that is about to be sent to another server.
     pub(crate) fn announce(&self, committed: Option<LogId>) {
+        let committed = Index(committed.map_or(0, |id| id.index));
         let mut state = self.state.lock();
-        state.read_index = state
-            .read_index
-            .max(Index(committed.map_or(0, |it| it.index)));
+        state.read_index = state.read_index.max(committed);
     }
 
     /// Records that a follower cannot answer a caller until it knows that `index` is committed.
@@ -84,31 +144,69 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    fn in_an_hour() -> Instant {
-        clock::monotonic() + Duration::from_secs(3_600)
+    const MILLISECOND: Duration = Duration::from_millis(1);
+
+    impl Clocks {
+        /// Returns the reading after the machine has run and been suspended for these times.
+        fn after(self, running: Duration, suspended: Duration) -> Self {
+            Self {
+                since_boot: self.since_boot + running + suspended,
+                monotonic: self.monotonic + running,
+            }
+        }
+    }
+
+    /// Returns a lease that a majority has acknowledged at `now`, with the read index 7.
+    fn renewed_at(now: Clocks) -> Lease {
+        let lease = Lease::default();
+        // The first renewal only takes the reference.
+        lease.renew(lease.begin_renewal(now, None), Index(7));
+        assert_eq!(lease.read_index(now.since_boot), None);
+        lease.renew(lease.begin_renewal(now, Some(now.monotonic)), Index(5));
+        lease
     }
 
     #[test]
     fn lease_holds_until_it_expires_or_is_revoked() {
-        let lease = Lease::default();
-        lease.renew(lease.begin_renewal(), Some(clock::monotonic()), Index(7));
-        assert_eq!(lease.read_index(), None);
-        lease.renew(lease.begin_renewal(), Some(in_an_hour()), Index(5));
-        assert_eq!(lease.read_index(), Some(Index(7)));
+        let now = Clocks::now();
+        let lease = renewed_at(now);
+        let end = now.since_boot + READ_LEASE;
+        assert_eq!(
+            lease.read_index(now.since_boot + MILLISECOND),
+            Some(Index(7))
+        );
+        assert_eq!(lease.read_index(end), None);
         lease.revoke();
-        assert_eq!(lease.read_index(), None);
+        assert_eq!(lease.read_index(now.since_boot), None);
     }
 
     #[test]
     fn renewal_that_overlaps_a_revocation_is_ignored() {
-        let lease = Lease::default();
-        let renewal = lease.begin_renewal();
+        let now = Clocks::now();
+        let lease = renewed_at(now);
+        let renewal = lease.begin_renewal(now, Some(now.monotonic));
         lease.revoke();
-        lease.renew(renewal, Some(in_an_hour()), Index(5));
-        assert_eq!(lease.read_index(), None);
+        lease.renew(renewal, Index(5));
+        assert_eq!(lease.read_index(now.since_boot), None);
+    }
+
+    #[test]
+    fn acknowledgement_from_before_a_suspend_does_not_renew_the_lease() {
+        let start = Clocks::now();
+        let lease = renewed_at(start);
+        let resumed = start.after(MILLISECOND, Duration::from_secs(60));
+        assert_eq!(lease.read_index(resumed.since_boot), None);
+        // By the monotonic clock, this acknowledgement is a millisecond old. It must not count for
+        // the second read either, which has a new reference.
+        for _ in 0..2 {
+            let renewal = lease.begin_renewal(resumed, Some(start.monotonic));
+            assert!(!renewal.is_within_lease());
+        }
+        let confirmed = resumed.after(MILLISECOND, Duration::ZERO);
+        let renewal = lease.begin_renewal(confirmed, Some(confirmed.monotonic));
+        lease.renew(renewal, Index(9));
+        assert_eq!(lease.read_index(confirmed.since_boot), Some(Index(9)));
     }
 }

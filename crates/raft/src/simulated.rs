@@ -108,6 +108,12 @@ impl SimulatedNetwork {
         self.state().cut.insert((from, to));
     }
 
+    /// Drops all messages between two servers.
+    pub(super) fn separate(&self, one: ServerId, other: ServerId) {
+        self.cut(one, other);
+        self.cut(other, one);
+    }
+
     /// Drops all messages to and from the server.
     pub(super) fn isolate(&self, id: ServerId) {
         let mut state = self.state();

@@ -13,10 +13,14 @@ const HEARTBEAT_MS: u64 = 100;
 /// total. The election timeout must also cover a vote, which each voter syncs to disk before it
 /// responds.
 const MIN_ELECTION_MS: u64 = 200;
-/// The maximum election timeout and the leader lease, in ms. For this long after a majority has
-/// acknowledged a heartbeat, the leader may serve reads without contacting other servers, and no
-/// server in that majority votes for another candidate.
+/// The maximum election timeout and the leader lease, in ms. For this long after a server has
+/// acknowledged a heartbeat, or has restarted, it neither votes for another candidate nor stands
+/// for election.
 const LEASE_MS: u64 = 400;
+/// For this long after a majority has acknowledged a heartbeat, the leader serves reads without
+/// contacting other servers. It is not scaled by `raft_multiplier`, because the others may have a
+/// lower one. The remaining 5 % allow for clocks that run at different rates.
+pub(crate) const READ_LEASE: Duration = Duration::from_millis(LEASE_MS * 95 / 100);
 /// The minimum number of entries purged from the log at a time.
 const PURGE_BATCH_ENTRIES: u64 = 1_024;
 
@@ -25,7 +29,7 @@ const PURGE_BATCH_ENTRIES: u64 = 1_024;
 pub(crate) struct Timers {
     /// The interval between heartbeats.
     pub(crate) heartbeat: Duration,
-    /// How long the leader may assume that it is still the leader.
+    /// How long the leader keeps its role without a response from a majority.
     pub(crate) lease: Duration,
     /// The longest that a follower waits for the next heartbeat.
     pub(crate) max_silence: Duration,

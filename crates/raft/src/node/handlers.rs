@@ -58,12 +58,6 @@ impl PeerService for Node {
         request: VoteRequest,
         pre_vote: bool,
     ) -> Result<VoteResponse, NodeFailure> {
-        // Before its restart, this server may have promised a leader not to vote for another server
-        // until that leader's lease expires.
-        if self.no_votes_until.is_some_and(|end| clock::now() < end) {
-            let reason = "this server has just started and does not vote yet";
-            return Err(node_failure(reason));
-        }
         self.ensure_disk_space()?;
         if !self.core.vote_guard.may_vote(&request) {
             return Err(node_failure(NOT_CAUGHT_UP));

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
 use super::core::Core;
@@ -48,9 +47,6 @@ pub(super) struct Node {
     runtime: tokio::runtime::Handle,
     /// Held during a membership change.
     membership_lock: Arc<tokio::sync::Mutex<()>>,
-    /// This server grants no vote before this time. Before its restart it may have promised a
-    /// leader a lease, which must expire first.
-    no_votes_until: Option<Instant>,
     /// Whether this process has created the cluster.
     pub(super) has_bootstrapped: AtomicBool,
     /// Stops the thread when dropped.

@@ -20,6 +20,7 @@ use herald_types::{Consistency, Index};
 use super::Node;
 use crate::FreshnessError;
 use crate::core::{Core, Destination};
+use crate::lease::Clocks;
 
 /// Maximum reads waiting for a round.
 const MAX_PENDING_READS: usize = 8_192;
@@ -92,24 +93,22 @@ impl Core {
         // The lease may outlast Raft itself, but a blocking query that ends for that reason must fail.
         let needed = self
             .lease
-            .read_index()
+            .read_index(clock::since_boot())
             .filter(|_| !self.status.borrow().leader_lost)?;
         // The applied index also covers the writes that no follower has been told about yet.
         Some(*self.applied.borrow()).filter(|applied| *applied >= needed)
     }
 
-    /// Returns when the lease ends according to the last acknowledgement by a majority.
-    fn lease_end(&self) -> Option<Instant> {
-        // Reading this clock first errs on the early side.
-        let (now, metrics) = (clock::monotonic(), self.openraft.metrics());
+    /// Returns when the last request that a majority has acknowledged was sent.
+    fn quorum_acked_at(&self, now: Instant) -> Option<Instant> {
+        let metrics = self.openraft.metrics();
         let metrics = metrics.borrow_watched();
         // A single voter is its own majority, and gets no acknowledgements.
-        let age = if metrics.membership_config.voter_ids().eq([self.id]) {
-            Duration::ZERO
-        } else {
-            metrics.last_quorum_acked?.elapsed()
-        };
-        Some(now + self.timers.lease.checked_sub(age)?)
+        if metrics.membership_config.voter_ids().eq([self.id]) {
+            return Some(now);
+        }
+        // `now` was read before this, so the result errs on the early side.
+        now.checked_sub(metrics.last_quorum_acked?.elapsed())
     }
 
     /// Returns the index that a read must see, if this server is the leader. A consistent read
@@ -126,8 +125,12 @@ impl Core {
         {
             return Ok(index);
         }
-        let (renewal, lease_end) = (self.lease.begin_renewal(), self.lease_end());
-        let policy = if consistency == Consistency::Consistent || lease_end.is_none() {
+        let now = Clocks::now();
+        let renewal = self
+            .lease
+            .begin_renewal(now, self.quorum_acked_at(now.monotonic));
+        // openraft's own lease can last too long, so it is only asked within ours.
+        let policy = if consistency == Consistency::Consistent || !renewal.is_within_lease() {
             ReadPolicy::ReadIndex
         } else {
             ReadPolicy::LeaseRead
@@ -136,7 +139,7 @@ impl Core {
         match timeout(self.timers.max_silence, request).await {
             Ok(Ok(linearizer)) => {
                 let index = Index(linearizer.read_log_id().index());
-                self.lease.renew(renewal, lease_end, index);
+                self.lease.renew(renewal, index);
                 Ok(index)
             }
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {

@@ -8,7 +8,6 @@ use openraft::{RaftMetrics, RaftNetworkFactory};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store::Writer;
@@ -170,9 +169,6 @@ async fn open(
     };
     observe::start(&core, progress, &log, metrics);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
-    // Just before it last stopped, this server may have promised a leader not to vote for another
-    // candidate until the lease expires.
-    let may_have_promised = log.has_vote_or_entries();
     let node = Node {
         reads: reads::ReadQueues::start(&core),
         core,
@@ -183,7 +179,6 @@ async fn open(
         snapshots,
         runtime: tokio::runtime::Handle::current(),
         membership_lock: Arc::default(),
-        no_votes_until: may_have_promised.then(|| clock::now() + timers.lease),
         has_bootstrapped: false.into(),
         shutdown_guard: CancellationToken::new().drop_guard(),
     };

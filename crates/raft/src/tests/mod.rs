@@ -5,6 +5,7 @@ mod compaction;
 mod contradictions;
 mod faults;
 mod history;
+mod leases;
 mod membership;
 mod recovery;
 mod restarts;
@@ -191,6 +192,38 @@ impl Cluster {
         waited.await;
         let leader = self.servers.iter().find(is_leader);
         leader.expect("a leader was just elected")
+    }
+
+    /// Returns the server with this id.
+    fn server(&self, id: ServerId) -> &TestServer {
+        let server = self.servers.iter().find(|server| server.id() == id);
+        server.expect("the server is running")
+    }
+
+    /// Waits for the leader of three servers, and returns its id followed by those of its followers.
+    async fn roles(&mut self) -> [ServerId; 3] {
+        let leader = self.leader().await.id();
+        let mut followers = (1..=3).map(ServerId).filter(|id| *id != leader);
+        [leader, followers.next().unwrap(), followers.next().unwrap()]
+    }
+
+    /// Waits until a server other than `old` is the leader, and returns it.
+    async fn successor_of(&self, old: ServerId) -> &TestServer {
+        let is_successor = |server: &&TestServer| server.id() != old && server.status().is_leader();
+        let find = || self.servers.iter().find(is_successor);
+        eventually("another leader is elected", async || find().is_some()).await;
+        find().expect("a leader was just elected")
+    }
+
+    /// Stops one server and returns its configuration.
+    async fn stop_server(&mut self, id: ServerId) -> Config {
+        let position = self.servers.iter().position(|server| server.id() == id);
+        self.servers.remove(position.unwrap()).stop().await
+    }
+
+    async fn start_server(&mut self, config: Config) {
+        let server = TestServer::start(config, &self.network).await.unwrap();
+        self.servers.push(server);
     }
 
     /// Waits until all servers have applied the same index.
