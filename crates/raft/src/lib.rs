@@ -37,6 +37,7 @@
 //! - openraft never sees `ENOSPC`: the log store blocks until there is space.
 //! - openraft never sees a snapshot error, as long as the log is intact: the operation is retried.
 //! - A server that lost its log votes for nobody until it has caught up (`VoteGuard`).
+//! - An error that a retry does not cure is logged, and reported as a [`Problem`] while it lasts.
 //! - No other crate uses openraft, except for the log's benchmark.
 
 mod codec;
@@ -48,8 +49,10 @@ mod log_store;
 mod network;
 mod node;
 mod peer;
+mod problem;
 mod proposer;
 mod recover;
+mod signals;
 #[cfg(test)]
 mod simulated;
 mod snapshots;
@@ -84,6 +87,7 @@ pub use log_store::reencode_entry;
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
+pub use problem::Problem;
 pub use proposer::LOCAL_APPLY_TIMEOUT;
 pub use proposer::QueueLimits;
 pub use recover::{RecoverError, StoppedServer};
@@ -357,6 +361,11 @@ impl Raft {
     /// Returns whether the log is waiting for space on the disk.
     pub fn is_disk_full(&self) -> bool {
         *self.node.core.log_status.borrow() == log_store::LogStatus::DiskFull
+    }
+
+    /// Returns what keeps this server from doing its part in the cluster.
+    pub fn problems(&self) -> Vec<Problem> {
+        self.node.core.problems.list()
     }
 
     /// Waits until [`Status::leader_lost`] is true.

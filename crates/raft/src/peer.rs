@@ -1,6 +1,7 @@
 //! The server-to-server interface, independent of the transport. The `network` module decodes
 //! requests, and the local Raft node handles them.
 
+use std::error::Error;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -56,6 +57,9 @@ pub(super) trait PeerService: Send + Sync + 'static {
         meta: SnapshotMeta,
         image: SnapshotImage,
     ) -> Result<SnapshotResponse, NodeFailure>;
+
+    /// Reports why entries or a snapshot from another server were not accepted.
+    fn report_rejection(&self, error: &dyn Error);
 
     /// Handles a leadership transfer.
     async fn transfer_leadership(

@@ -24,10 +24,10 @@ use tokio::sync::watch;
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
-use super::lease::Lease;
 use super::network::outcome::{AppendOutcome, AppendRange};
 use super::node::{Node, Transport};
 use super::peer::{NodeFailure, PeerClient, PeerError, PeerService};
+use super::signals::Signals;
 use super::snapshots::SnapshotImage;
 use super::types::{Peer, ServerId, Types};
 use super::{FreshnessError, Identity, ProposeError};
@@ -85,7 +85,7 @@ impl SimulatedNetwork {
             from: id,
             // A placeholder: `with_target` sets the target before each use.
             to: id,
-            lease: Arc::default(),
+            signals: Signals::default(),
         };
         let cluster = watch::channel(None).0;
         (connection.clone(), Arc::new(connection), cluster)
@@ -162,7 +162,7 @@ pub(super) struct Connection {
     network: SimulatedNetwork,
     from: ServerId,
     to: ServerId,
-    lease: Arc<Lease>,
+    signals: Signals,
 }
 
 impl Connection {
@@ -221,8 +221,8 @@ impl Connection {
 }
 
 impl Transport for Connection {
-    fn with_lease(self, lease: Arc<Lease>) -> Self {
-        Self { lease, ..self }
+    fn with_signals(self, signals: Signals) -> Self {
+        Self { signals, ..self }
     }
 }
 
@@ -242,7 +242,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> AppendOutcome {
-        self.lease.announce(request.leader_commit);
+        self.signals.lease.announce(request.leader_commit);
         let range = AppendRange::of(&request);
         let response = self.raft_call(async |node| node.append(request).await);
         range.outcome(response.await?)
@@ -281,7 +281,9 @@ impl RaftNetworkV2<Types> for Connection {
             network.state().snapshots += 1;
             Ok(response)
         });
-        sent.await.map_err(StreamingError::from)
+        let sent = sent.await;
+        sent.inspect_err(|_| self.signals.snapshot_failed.notify_one())
+            .map_err(StreamingError::from)
     }
 
     async fn transfer_leader(
@@ -289,7 +291,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: TransferLeaderRequest<Types>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        self.lease.revoke();
+        self.signals.lease.revoke();
         self.raft_call(async |node| node.transfer_leadership(request).await)
             .await
     }

@@ -26,6 +26,7 @@ use self::timers::Timers;
 use super::lease::Lease;
 use super::log_store::LogStatus;
 use super::peer::PeerClient;
+use super::problem::Problems;
 use super::state_machine::StateMachine;
 use super::status::Status;
 use super::types::{LogId, Proposal, ServerId, Types};
@@ -68,6 +69,7 @@ pub(super) struct Core {
     pub(super) leaving: Arc<AtomicBool>,
     pub(super) timestamp_rule: Arc<OnceLock<TimestampRule>>,
     pub(super) log_status: watch::Receiver<LogStatus>,
+    pub(super) problems: Problems,
     pub(super) vote_guard: Arc<vote_guard::VoteGuard>,
     /// When this server last heard from a leader.
     pub(super) last_heard: Arc<Mutex<Option<Instant>>>,

@@ -22,7 +22,7 @@ use super::message::{Request, Response};
 use super::outcome::{AppendOutcome, AppendRange};
 use super::target::Target;
 use super::{send, split};
-use crate::lease::Lease;
+use crate::signals::Signals;
 use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, LogId, SnapshotResponse, TransferRequest, TransferResponse, Types, Vote,
@@ -56,7 +56,7 @@ pub(crate) struct Client {
     pub(super) heartbeats: Arc<Target>,
     /// The connection for snapshots.
     pub(super) snapshot: Arc<Target>,
-    pub(super) lease: Arc<Lease>,
+    pub(super) signals: Signals,
 }
 
 impl Client {
@@ -103,7 +103,7 @@ impl RaftNetworkV2<Types> for Client {
     type SnapshotData = SnapshotImage;
 
     async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> AppendOutcome {
-        self.lease.announce(request.leader_commit);
+        self.signals.lease.announce(request.leader_commit);
         let link = self.append.link().await.map_err(unreachable_error)?;
         let mut confirmed = None;
         // A request that is too large for one message is sent in several parts.
@@ -133,7 +133,7 @@ impl RaftNetworkV2<Types> for Client {
             let pipeline = AppendPipeline {
                 input: Some(input),
                 target: Arc::clone(&self.append),
-                lease: Arc::clone(&self.lease),
+                signals: self.signals.clone(),
                 sent: None,
                 held: None,
                 link: None,
@@ -173,7 +173,8 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<SnapshotResponse, StreamingError<Types>> {
         let sent = async {
             let link = self.snapshot.link().await.map_err(unreachable_error)?;
-            send::send_snapshot(&link, vote, snapshot).await
+            let sent = send::send_snapshot(&link, vote, snapshot).await;
+            sent.inspect_err(|_| self.signals.snapshot_failed.notify_one())
         };
         let result = tokio::select! {
             biased;
@@ -192,7 +193,7 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferRequest,
         option: RPCOption,
     ) -> Result<TransferResponse, RpcFailure> {
-        self.lease.revoke();
+        self.signals.lease.revoke();
         let request = Request::Transfer(request);
         let response = self.call_with_timeout(RPCTypes::TransferLeader, request, &option);
         match response.await? {
@@ -212,7 +213,7 @@ struct AppendPipeline<S> {
     /// openraft's requests; `None` once that stream has ended.
     input: Option<S>,
     target: Arc<Target>,
-    lease: Arc<Lease>,
+    signals: Signals,
     /// The last entry and the commit index that have been sent.
     sent: Option<(Option<LogId>, Index)>,
     /// A request that carries only a new commit index, and when to send it. The next entries carry
@@ -259,7 +260,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             // Taking input only with free capacity passes backpressure on to openraft.
             let wants_input = self.has_capacity() && self.parts.is_empty() && self.input.is_some();
             let input = self.input.as_mut().filter(|_| wants_input);
-            let (lease, due_at) = (&self.lease, self.held.as_ref().map(|(_, at)| *at));
+            let (lease, due_at) = (&self.signals.lease, self.held.as_ref().map(|(_, at)| *at));
             let sent_commit = self.sent.map(|(_, committed)| committed);
             let is_due = async move {
                 let mut awaited = lease.awaited.subscribe();
@@ -314,7 +315,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             self.link.insert(link)
         };
         let range = AppendRange::of(&request);
-        self.lease.announce(request.leader_commit);
+        self.signals.lease.announce(request.leader_commit);
         let committed = Index(request.leader_commit.map_or(0, |id| id.index));
         self.sent = Some((range.last, committed));
         let sent = link.send(&Request::Append(request)).await;

@@ -52,9 +52,9 @@ use self::metrics::NetworkMetrics;
 use self::server::Server;
 use self::target::{Dialler, Target};
 use super::AddressHints;
-use super::lease::Lease;
 use super::node::Transport;
 use super::peer::PeerService;
+use super::signals::Signals;
 use super::types::{Peer, ServerId, Types};
 
 /// Once this many heartbeat connections are cached, the unused ones are dropped.
@@ -75,7 +75,7 @@ pub(super) fn handler(
 pub(super) struct Network {
     dialler: Arc<Dialler>,
     heartbeat_targets: HashMap<ServerId, Arc<Target>>,
-    lease: Arc<Lease>,
+    signals: Signals,
 }
 
 impl Network {
@@ -100,7 +100,7 @@ impl Network {
         Self {
             dialler: Arc::new(dialler),
             heartbeat_targets: HashMap::new(),
-            lease: Arc::default(),
+            signals: Signals::default(),
         }
     }
 
@@ -132,8 +132,8 @@ impl Network {
 }
 
 impl Transport for Network {
-    fn with_lease(self, lease: Arc<Lease>) -> Self {
-        Self { lease, ..self }
+    fn with_signals(self, signals: Signals) -> Self {
+        Self { signals, ..self }
     }
 }
 
@@ -145,7 +145,7 @@ impl RaftNetworkFactory<Types> for Network {
             append: self.target(target, node, Purpose::Log),
             heartbeats: self.heartbeat_target(target, node),
             snapshot: self.target(target, node, Purpose::Snapshot),
-            lease: Arc::clone(&self.lease),
+            signals: self.signals.clone(),
         }
     }
 
@@ -156,7 +156,7 @@ impl RaftNetworkFactory<Types> for Network {
             append: Arc::clone(&heartbeats),
             heartbeats,
             snapshot: self.target(target, node, Purpose::Snapshot),
-            lease: Arc::clone(&self.lease),
+            signals: self.signals.clone(),
         }
     }
 }

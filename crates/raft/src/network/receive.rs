@@ -43,6 +43,8 @@ impl SnapshotReceiver {
         while let Some(Envelope { number, body }) =
             self.next_request(&mut requests, &mut partial).await
         {
+            // After a failure, the chunks that are still in flight fail too, and say nothing new.
+            let is_in_transfer = partial.is_some() || matches!(body, Request::SnapshotBegin);
             let result = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
                 Request::SnapshotChunk(bytes) => append_chunk(&mut partial, bytes).await,
@@ -59,8 +61,9 @@ impl SnapshotReceiver {
             };
             let body = result.unwrap_or_else(|error| {
                 // After any failure the sender starts over, so the partial snapshot is useless.
-                if partial.take().is_some() {
-                    tracing::warn!("cannot receive the leader's snapshot: {error}");
+                partial = None;
+                if is_in_transfer {
+                    self.service.report_rejection(&*error);
                 }
                 Response::Failed(error.to_string())
             });

@@ -1,6 +1,7 @@
 //! Handles requests from other servers.
 
 use std::cmp::Ordering;
+use std::error::Error;
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +18,7 @@ use herald_types::{Consistency, Index};
 use super::Node;
 use crate::core::SubmitError;
 use crate::peer::{NodeFailure, PeerService, ServerInfo};
+use crate::problem::{Problem, ProblemKind};
 use crate::snapshots::{PartialSnapshot, SnapshotImage, SnapshotStore, SnapshotWithMeta};
 use crate::types::{
     AppendRequest, AppendResponse, LogId, LogPosition, ServerId, SnapshotMeta, SnapshotResponse,
@@ -37,10 +39,16 @@ fn node_failure(error: impl std::fmt::Display) -> NodeFailure {
 impl PeerService for Node {
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure> {
         self.ensure_disk_space()?;
-        self.validate_entries(&request)?;
+        self.validate_entries(&request)
+            .inspect_err(|error| self.report_rejection(error))?;
+        let has_entries = !request.entries.is_empty();
         let (vote, committed) = (request.vote, request.leader_commit);
         let response = self.core.openraft.append_entries(request).await;
         let response = AppendResponse::from(response.map_err(node_failure)?);
+        // A heartbeat succeeds even while entries or snapshots fail, so it shows nothing.
+        if has_entries && response == AppendResponse::Success {
+            self.core.problems.resolve(ProblemKind::CannotFollow);
+        }
         // A sender with an older vote is not the leader.
         if !matches!(response, AppendResponse::HigherVote(_)) {
             *self.core.last_heard.lock() = Some(clock::now());
@@ -110,9 +118,16 @@ impl PeerService for Node {
         let installed = installed.map_err(node_failure)?;
         // A sender with an older vote is not the leader.
         if installed.vote == vote {
+            self.core.problems.resolve(ProblemKind::CannotFollow);
             *self.core.last_heard.lock() = Some(clock::now());
         }
         Ok(installed)
+    }
+
+    fn report_rejection(&self, error: &dyn Error) {
+        self.core
+            .problems
+            .report(Problem::CannotFollow(error.to_string()));
     }
 
     async fn transfer_leadership(

@@ -20,6 +20,7 @@ use herald_types::Index;
 use super::loss::LossDetector;
 use crate::core::Core;
 use crate::log_store::{LogStatus, LogStore};
+use crate::problem::Problem;
 use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
 use crate::types::Types;
@@ -199,7 +200,7 @@ impl Observer {
                 break;
             }
         }
-        self.log_stop_reason().await;
+        self.report_stop_reason().await;
         // openraft publishes nothing more, so notify subscribers explicitly that it has stopped.
         let mut status = Status::clone(&self.core.status.borrow());
         status.role = Role::Stopped;
@@ -207,8 +208,8 @@ impl Observer {
         self.publish(status);
     }
 
-    /// Logs why openraft stopped, unless the stop was requested.
-    async fn log_stop_reason(&self) {
+    /// Reports why openraft stopped, unless the stop was requested.
+    async fn report_stop_reason(&self) {
         // openraft's metrics no longer update, but any request to it fails with the cause. Logging
         // is disabled for the request, since openraft would log the failure as a separate error.
         let probe = self.core.openraft.is_initialized();
@@ -216,10 +217,9 @@ impl Observer {
             return;
         };
         if cause != Fatal::Stopped {
-            tracing::error!(
-                "Raft has stopped: {cause}; this server serves reads from memory, and rejoins the cluster \
-                 after a restart"
-            );
+            self.core
+                .problems
+                .report(Problem::Stopped(cause.to_string()));
         }
     }
 
@@ -337,7 +337,7 @@ impl Observer {
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {
-            // Do not warn if Raft has stopped, which `log_stop_reason` logs. Do not warn either if
+            // Do not warn if Raft has stopped, which `report_stop_reason` logs. Do not warn either if
             // this server is leaving the cluster, because it is then expected to hear from no
             // leader.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {

@@ -13,16 +13,18 @@ use herald_base::task::Tasks;
 use herald_store::Writer;
 
 use super::storage::{Storage, log_error};
-use super::{Node, observe, reads};
+use super::{Node, observe, reads, repair};
 use crate::commit_times::CommitTimes;
 use crate::core::timers::{self, Timers};
 use crate::core::{Core, OpenRaft};
-use crate::lease::Lease;
+use crate::log_store::LogStore;
 use crate::peer::PeerClient;
+use crate::problem::Problems;
 use crate::proposer;
+use crate::signals::Signals;
 use crate::snapshots::SnapshotImage;
 use crate::state_machine::{ApplyProgress, StateMachine, recover};
-use crate::types::Types;
+use crate::types::{ServerId, Types};
 use crate::{Raft, StartError, network};
 
 /// Maximum wait for openraft to shut down.
@@ -35,9 +37,8 @@ const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) trait Transport:
     RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>
 {
-    /// Sets the lease, which the network must tell of each commit index and each transfer of
-    /// leadership that it sends.
-    fn with_lease(self, lease: Arc<Lease>) -> Self;
+    /// Sets where the network reports on the requests that it sends.
+    fn with_signals(self, signals: Signals) -> Self;
 }
 
 /// The transport for openraft, the client for other requests, and the channel that tells both which
@@ -129,28 +130,21 @@ async fn open(
     // Publish the stored cluster id before openraft dials any server, or its handshakes would be
     // rejected.
     cluster.send_replace(log.cluster_id());
-    let last = log.last_log_id();
     let recovered = recover(writer, loaded, &mut log).await;
     let (writer, position) = recovered.map_err(log_error)?;
-    let progress = ApplyProgress::new(metrics);
+    let problems = Problems::default();
+    let progress = ApplyProgress::new(metrics, problems.clone());
     let machine = StateMachine::start(writer, position, snapshots.clone(), progress.clone(), tasks);
     let machine = machine.map_err(StartError::Thread)?;
-    let raft_config = timers::config(config.multiplier, config.compaction).validate();
-    let raft_config = Arc::new(raft_config.map_err(log_error)?);
-    let network = network.with_lease(log.lease());
-    let raft = OpenRaft::new(config.id, raft_config, network, log.clone(), machine);
-    let raft = raft.await.map_err(log_error)?;
+    let signals = Signals {
+        lease: log.lease(),
+        ..Signals::default()
+    };
+    let raft_config = timers::config(config.multiplier, config.compaction);
+    let network = network.with_signals(signals.clone());
+    let raft = start_openraft(config.id, raft_config, network, &log, machine).await?;
     // A server that may be missing entries must not stand for election.
     raft.runtime_config().elect(vote_guard.is_complete());
-    // openraft's metrics show the stored log only once openraft is running. Wait for that, or the
-    // status would list no servers right after the start.
-    if let Some(last) = last {
-        let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
-        let reports_log = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
-        let reported = wait.metrics(reports_log, "the stored log is reported");
-        reported.await.map_err(log_error)?;
-    }
-    let timers = Timers::new(config.multiplier);
     let core = Core {
         id: config.id,
         openraft: raft,
@@ -158,16 +152,18 @@ async fn open(
         status: watch::channel(Arc::default()).0,
         applied: progress.applied.clone(),
         lease: log.lease(),
-        timers,
+        timers: Timers::new(config.multiplier),
         hold_timeout: config.hold_timeout,
         write_timeout: config.queue_limits.deadline,
         leaving: Arc::default(),
         timestamp_rule: Arc::default(),
         log_status: log.subscribe_status(),
+        problems,
         vote_guard: Arc::new(vote_guard),
         last_heard: Arc::default(),
     };
     observe::start(&core, progress, &log, metrics);
+    repair::start(&core, &snapshots, &signals);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     let node = Node {
         reads: reads::ReadQueues::start(&core),
@@ -190,4 +186,24 @@ async fn open(
         proposer,
         commit_times: CommitTimes::new(metrics),
     })
+}
+
+/// Starts openraft, and waits until its metrics show the stored log. Without that wait, the status
+/// would list no servers right after the start.
+async fn start_openraft(
+    id: ServerId,
+    config: openraft::Config,
+    network: impl Transport,
+    log: &LogStore,
+    machine: StateMachine,
+) -> Result<OpenRaft, StartError> {
+    let last_index = log.last_log_id().map(|last| last.index);
+    let config = Arc::new(config.validate().map_err(log_error)?);
+    let raft = OpenRaft::new(id, config, network, log.clone(), machine);
+    let raft = raft.await.map_err(log_error)?;
+    let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
+    let reports_log = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= last_index;
+    let reported = wait.metrics(reports_log, "the stored log is reported");
+    reported.await.map_err(log_error)?;
+    Ok(raft)
 }

@@ -87,6 +87,17 @@ impl SnapshotImage {
         Ok(header::read(&mut io::BufReader::new(self.open()?))?)
     }
 
+    /// Verifies the checksums. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`SnapshotError`].
+    pub(super) fn verify(&self) -> Result<(), SnapshotError> {
+        let mut input = io::BufReader::new(self.open()?);
+        header::read(&mut input)?;
+        let verified = store::snapshot::verify(&mut input);
+        verified.map_err(|error| SnapshotError::Catalog(error.to_string()))
+    }
+
     /// Reads the header and the state. Blocks on the disk.
     ///
     /// # Errors

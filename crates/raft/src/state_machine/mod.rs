@@ -38,6 +38,7 @@ use herald_store::{State, Writer};
 use herald_types::Index;
 
 use super::log_store::is_disk_full;
+use super::problem::{Problem, ProblemKind, Problems};
 use super::snapshots::{
     LoadedSnapshot, SnapshotError, SnapshotImage, SnapshotStore, SnapshotWithMeta, write,
 };
@@ -79,10 +80,11 @@ pub(super) struct ApplyProgress {
     applied_bytes: Arc<Mutex<AppliedBytes>>,
     snapshot_bytes: Arc<AtomicU64>,
     metrics: ApplyMetrics,
+    problems: Problems,
 }
 
 impl ApplyProgress {
-    pub(super) fn new(metrics: &Metrics) -> Self {
+    pub(super) fn new(metrics: &Metrics, problems: Problems) -> Self {
         let snapshot_bytes = Arc::<AtomicU64>::default();
         let gauge_value = Arc::clone(&snapshot_bytes);
         #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
@@ -97,6 +99,7 @@ impl ApplyProgress {
             applied_bytes: Arc::default(),
             snapshot_bytes,
             metrics: ApplyMetrics::new(metrics),
+            problems,
         }
     }
 
@@ -326,10 +329,15 @@ async fn retry<T: Send + 'static>(
         let work = Arc::clone(&work);
         let error = match spawn_blocking(move || work()).await? {
             Err(error) if !is_fatal(&error) => error,
-            done => return done,
+            done => {
+                progress.problems.resolve(ProblemKind::SnapshotFailed);
+                return done;
+            }
         };
         progress.metrics.snapshot_failures.inc();
-        tracing::warn!("a snapshot has failed, next attempt in {delay:?}: {error}");
+        progress
+            .problems
+            .report(Problem::SnapshotFailed(error.to_string()));
         tokio::time::sleep(delay).await;
         let max_delay = if is_disk_full(&error) {
             MAX_DISK_FULL_RETRY_DELAY

@@ -63,3 +63,37 @@ async fn a_few_large_entries_trigger_compaction() {
         "the trailing 64 MiB are retained: {written}"
     );
 }
+
+#[tokio::test]
+async fn damaged_snapshot_at_the_leader_is_replaced() {
+    let damages: [fn(&std::path::Path); 2] = [
+        |path| {
+            let mut bytes = std::fs::read(path).unwrap();
+            *bytes.last_mut().unwrap() ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        },
+        |path| std::fs::remove_file(path).unwrap(),
+    ];
+    for damage in damages {
+        let directory = TempDir::new();
+        let mut cluster = Cluster::from_configs(directory.configs(1)).await;
+        let index = cluster.leader().await.write().await;
+        compact(cluster.leader().await).await;
+        for snapshot in std::fs::read_dir(directory.0.join("1/snapshots")).unwrap() {
+            damage(&snapshot.unwrap().path());
+        }
+
+        let new = config(2, None);
+        let add = MembershipChange::AddLearner(new.id, new.peer.clone());
+        cluster.start_server(new).await;
+        let leader = cluster.server(ServerId(1));
+        leader.raft.change_membership(add).await.unwrap();
+
+        eventually("the new server catches up", async || {
+            cluster.server(ServerId(2)).reader.applied() >= index
+        })
+        .await;
+        assert_eq!(leader.raft.problems(), []);
+        cluster.stop().await;
+    }
+}

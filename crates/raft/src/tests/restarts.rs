@@ -9,27 +9,6 @@ use crate::log_store::LogStore;
 use crate::peer::PeerService as _;
 use crate::types::{AppendResponse, Proposal, Types};
 
-/// Takes a snapshot of everything applied, and purges the log up to it.
-async fn compact(server: &TestServer) {
-    let openraft = &server.raft.node.core.openraft;
-    let position = server.reader.applied().0;
-    openraft.trigger().snapshot().await.unwrap();
-    let waiter = openraft.wait(Some(TIMEOUT));
-    waiter
-        .metrics(
-            |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
-            "snapshot",
-        )
-        .await
-        .unwrap();
-    openraft.trigger().purge_log(position).await.unwrap();
-    openraft
-        .wait(Some(TIMEOUT))
-        .metrics(|metrics| metrics.purged.is_some(), "purged")
-        .await
-        .unwrap();
-}
-
 #[tokio::test]
 async fn restarted_cluster_recovers_its_state() {
     let directory = TempDir::new();
@@ -315,6 +294,10 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
         "{}",
         server.metrics.to_prometheus()
     );
+    eventually("the cause is reported", async || {
+        matches!(server.raft.problems()[..], [Problem::Stopped(_)])
+    })
+    .await;
     assert_eq!(server.propose().await, Err(ProposeError::NoLeader));
     let stale = server.raft.wait_until_fresh(Consistency::Stale).await;
     assert_eq!(stale, Ok(last_index));

@@ -83,6 +83,21 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
     threaded_result.unwrap_or_else(|| read_single_threaded(input))
 }
 
+/// Verifies the framing and the checksums of a snapshot. Unlike [`read`], it needs little memory.
+///
+/// # Errors
+/// [`SnapshotError`].
+pub fn verify(input: &mut impl io::Read) -> Result<(), SnapshotError> {
+    let mut chunks = ChunkReader::start(input)?;
+    let mut payload = Vec::new();
+    let mut section = 0;
+    while section != END {
+        payload.clear();
+        section = chunks.read_chunk(&mut payload, section, |_| true)?;
+    }
+    Ok(())
+}
+
 /// Reads a state without a second thread.
 pub(super) fn read_single_threaded(input: &mut impl io::Read) -> Result<State, SnapshotError> {
     let mut builder = StateBuilder::default();

@@ -75,6 +75,8 @@ struct MockNode {
     unblocked: watch::Sender<bool>,
     appends_started: watch::Sender<usize>,
     installed: Mutex<Option<Vec<u8>>>,
+    /// Why snapshots were not accepted.
+    rejections: Mutex<Vec<String>>,
     position: Mutex<LogPosition>,
     /// The term in the "higher vote" response, which tells the sender that it is no longer the
     /// leader.
@@ -93,6 +95,7 @@ impl MockNode {
             unblocked: watch::Sender::new(true),
             appends_started: watch::Sender::new(0),
             installed: Mutex::default(),
+            rejections: Mutex::default(),
             position: Mutex::default(),
             higher_term: Mutex::new(9),
             is_member: Mutex::default(),
@@ -147,6 +150,10 @@ impl PeerService for MockNode {
         image.open().unwrap().read_to_end(&mut bytes).unwrap();
         *self.installed.lock() = Some(bytes);
         Ok(SnapshotResponse::new(vote))
+    }
+
+    fn report_rejection(&self, error: &dyn std::error::Error) {
+        self.rejections.lock().push(error.to_string());
     }
 
     async fn transfer_leadership(
@@ -652,6 +659,39 @@ async fn server_is_reached_at_its_new_address() {
     let mut client = fixture.client().await;
     client.vote(request(), option()).await.unwrap();
     assert_eq!(fixture.network.heartbeat_targets.len(), 1);
+}
+
+#[tokio::test]
+async fn rejected_snapshot_is_reported_once() {
+    use super::message::{ByteString, Request, Response};
+
+    let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let link = fixture.client().await.snapshot.link().await.unwrap();
+    let chunk = Request::SnapshotChunk(ByteString("ab".into()));
+    let membership = Membership::new(
+        vec![[FOLLOWER].into()],
+        BTreeMap::from([(FOLLOWER, fixture.peer())]),
+    );
+    let end = Request::SnapshotEnd {
+        vote: vote(1),
+        meta: SnapshotMetaOf::<Types> {
+            last_log_id: Some(log_id::<Types>(1, LEADER, 5)),
+            last_membership: openraft::StoredMembership::new(None, membership.unwrap()),
+        },
+        bytes: 2,
+        checksum: 0,
+    };
+    link.call(&Request::SnapshotBegin).await.unwrap();
+    link.call(&chunk).await.unwrap();
+    for request in [end, chunk] {
+        let response = link.call(&request).await.unwrap();
+        assert!(matches!(response, Response::Failed(_)), "{response:?}");
+    }
+    let rejections = fixture.node.rejections.lock();
+    assert!(
+        matches!(&rejections[..], [reason] if reason.contains("checksum")),
+        "{rejections:?}"
+    );
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use herald_store::State;
 
@@ -47,6 +48,8 @@ struct Shared {
     receiving: Mutex<Weak<ReceiveSlot>>,
     next_temp_number: AtomicU64,
     files: Mutex<Files>,
+    /// Notified whenever a snapshot has been stored.
+    stored: watch::Sender<()>,
     /// The snapshot that was verified ahead of its installation, cached so that it is not read
     /// twice.
     verified: Mutex<Option<LoadedSnapshot>>,
@@ -264,7 +267,13 @@ impl SnapshotStore {
             (image, _) => image,
         };
         self.0.files.lock().add(meta.clone(), image.clone());
+        self.0.stored.send_replace(());
         Ok(image)
+    }
+
+    /// Returns a receiver that is notified whenever a snapshot has been stored.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.0.stored.subscribe()
     }
 
     /// Removes a snapshot that was not persisted.

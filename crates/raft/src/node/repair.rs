@@ -1,0 +1,53 @@
+//! Replaces the latest snapshot if it has been damaged on the disk.
+//!
+//! A running server reads its snapshot only to send it to another server, so that is when damage
+//! shows. openraft would send the same file again and again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+
+use crate::core::Core;
+use crate::problem::{Problem, ProblemKind};
+use crate::signals::Signals;
+use crate::snapshots::SnapshotStore;
+
+/// Minimum time between two checks, each of which reads the whole snapshot.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Spawns the task. It runs on openraft's thread and ends with it.
+pub(super) fn start(core: &Core, snapshots: &SnapshotStore, signals: &Signals) {
+    let failed = Arc::clone(&signals.snapshot_failed);
+    let task = run(core.clone(), snapshots.clone(), failed);
+    drop(tokio::runtime::Handle::current().spawn(task));
+}
+
+async fn run(core: Core, snapshots: SnapshotStore, transfer_failed: Arc<Notify>) {
+    loop {
+        transfer_failed.notified().await;
+        // Subscribe first, or a snapshot that is stored during the check would be missed.
+        let mut stored = snapshots.subscribe();
+        if let Some(damage) = find_damage(&snapshots).await {
+            core.problems.report(Problem::DamagedSnapshot(damage));
+            // The state in memory is intact. openraft ignores this trigger while it is taking a
+            // snapshot already, which serves just as well.
+            if core.openraft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            // The wait cannot fail, because `snapshots` owns the sender.
+            drop(stored.changed().await);
+            core.problems.resolve(ProblemKind::DamagedSnapshot);
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns why the latest snapshot cannot be read, if it cannot.
+async fn find_damage(snapshots: &SnapshotStore) -> Option<String> {
+    let (_, image) = snapshots.latest()?;
+    let checked = spawn_blocking(move || image.verify()).await;
+    let damage = checked.ok()?.err()?;
+    Some(damage.to_string())
+}

@@ -1,0 +1,113 @@
+//! The problems of this server that last, and that a retry does not cure.
+//!
+//! Each is logged when it begins and when it ends. In between, `herald status` and `herald doctor`
+//! show it.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use strum::{EnumDiscriminants, IntoDiscriminant as _};
+
+/// Something that keeps this server from doing its part in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, EnumDiscriminants)]
+#[strum_discriminants(name(ProblemKind), vis(pub))]
+pub enum Problem {
+    /// Raft has stopped, for this reason.
+    #[display("Raft has stopped: {_0}")]
+    Stopped(String),
+    /// The latest snapshot cannot be read, for this reason.
+    #[display("its latest snapshot is damaged, and is being replaced: {_0}")]
+    DamagedSnapshot(String),
+    /// A snapshot cannot be written or installed, for this reason.
+    #[display("a snapshot has failed, and is being retried: {_0}")]
+    SnapshotFailed(String),
+    /// What the leader sends cannot be accepted, for this reason.
+    #[display("it cannot catch up with the leader: {_0}")]
+    CannotFollow(String),
+}
+
+impl Problem {
+    /// Returns what an operator can do about it.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Stopped(_) => {
+                "this server serves reads from memory, and rejoins the cluster after a restart"
+            }
+            Self::DamagedSnapshot(_) | Self::SnapshotFailed(_) => {
+                "if this lasts, check the disk of the data directory"
+            }
+            Self::CannotFollow(_) => {
+                "if this lasts, compare the servers' releases, and check the disks of both servers"
+            }
+        }
+    }
+
+    fn log(&self) {
+        let remedy = self.remedy();
+        match self {
+            Self::Stopped(_) | Self::DamagedSnapshot(_) | Self::CannotFollow(_) => {
+                tracing::error!("{self}; {remedy}");
+            }
+            Self::SnapshotFailed(_) => tracing::warn!("{self}; {remedy}"),
+        }
+    }
+}
+
+/// The current problems, at most one of each kind. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Problems(Arc<Mutex<Vec<Problem>>>);
+
+impl Problems {
+    /// Records `problem`. It is logged unless it replaces one of the same kind.
+    pub(crate) fn report(&self, problem: Problem) {
+        let kind = problem.discriminant();
+        let mut problems = self.0.lock();
+        if let Some(known) = problems
+            .iter_mut()
+            .find(|known| known.discriminant() == kind)
+        {
+            *known = problem;
+            return;
+        }
+        problems.push(problem.clone());
+        drop(problems);
+        problem.log();
+    }
+
+    /// Ends the problem of this kind, if there is one.
+    pub(crate) fn resolve(&self, kind: ProblemKind) {
+        let mut problems = self.0.lock();
+        let Some(position) = problems
+            .iter()
+            .position(|known| known.discriminant() == kind)
+        else {
+            return;
+        };
+        let problem = problems.remove(position);
+        drop(problems);
+        tracing::info!("resolved: {problem}");
+    }
+
+    pub(crate) fn list(&self) -> Vec<Problem> {
+        self.0.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_problem_of_each_kind_is_listed_until_it_is_resolved() {
+        let problems = Problems::default();
+        let stopped = Problem::Stopped("error".to_owned());
+        let latest = Problem::CannotFollow("second".to_owned());
+        problems.report(Problem::CannotFollow("first".to_owned()));
+        problems.report(stopped.clone());
+        problems.report(latest.clone());
+        assert_eq!(problems.list(), [latest, stopped.clone()]);
+        problems.resolve(ProblemKind::CannotFollow);
+        problems.resolve(ProblemKind::DamagedSnapshot);
+        assert_eq!(problems.list(), [stopped]);
+    }
+}
