@@ -36,7 +36,8 @@
 //! - An acknowledged command is durable on a majority and applied on this server.
 //! - openraft never sees `ENOSPC`: the log store blocks until there is space.
 //! - openraft never sees a snapshot error, as long as the log is intact: the operation is retried.
-//! - A server that lost its log votes for nobody until it has caught up (`VoteGuard`).
+//! - A server that lost its log acknowledges nothing until a leader that a majority has confirmed
+//!   without it admits it, and votes for nobody until it has caught up (`VoteGuard`).
 //! - An error that a retry does not cure is logged, and reported as a [`Problem`] while it lasts.
 //! - No other crate uses openraft, except for the log's benchmark.
 

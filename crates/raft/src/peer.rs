@@ -14,8 +14,8 @@ use herald_types::{Consistency, Index};
 
 use super::snapshots::{PartialSnapshot, SnapshotImage};
 use super::types::{
-    AppendRequest, AppendResponse, LogPosition, Peer, ServerId, SnapshotMeta, SnapshotResponse,
-    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
+    Admission, AppendRequest, AppendResponse, LogPosition, Peer, ServerId, SnapshotMeta,
+    SnapshotResponse, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
 };
 use super::{FreshnessError, Identity, ProposeError};
 
@@ -42,6 +42,9 @@ pub(super) trait PeerService: Send + Sync + 'static {
     /// Handles a candidate's vote request, or its pre-vote request if `pre_vote` is set.
     async fn vote(&self, request: VoteRequest, pre_vote: bool)
     -> Result<VoteResponse, NodeFailure>;
+
+    /// Handles the answer to [`AppendResponse::NotAdmitted`].
+    async fn admit(&self, admission: Admission) -> Result<(), NodeFailure>;
 
     /// Creates the buffer for a snapshot being received from `from`. If `from` is the known leader,
     /// an unfinished snapshot from another sender is discarded.
@@ -107,8 +110,8 @@ pub(super) enum PeerError {
     Unknown(String),
 }
 
-/// Sends requests to other servers. This covers forwarded writes, reads and identity requests;
-/// openraft sends the replication and election requests itself.
+/// Sends requests to other servers. This covers forwarded writes, reads, admissions and
+/// identity requests; openraft sends the replication and election requests itself.
 #[async_trait]
 pub(super) trait PeerClient: Send + Sync + 'static {
     /// Forwards commands to the presumed leader. Returns one result per command.
@@ -127,6 +130,14 @@ pub(super) trait PeerClient: Send + Sync + 'static {
         address: SocketAddr,
         consistency: Consistency,
     ) -> Result<Result<Index, FreshnessError>, PeerError>;
+
+    /// Admits a server that has started without a complete log.
+    async fn admit(
+        &self,
+        id: ServerId,
+        address: SocketAddr,
+        admission: Admission,
+    ) -> Result<(), PeerError>;
 
     /// Returns whether the server at `address` belongs to a cluster.
     async fn is_in_cluster(&self, address: SocketAddr) -> io::Result<bool>;

@@ -24,7 +24,6 @@ use openraft::{EntryPayload, Membership};
 
 use herald_base::task::Tasks;
 
-use super::core::vote_guard::clear_marker;
 use super::log_store::{LogStore, OpenError};
 use super::snapshots::SnapshotStore;
 use super::status::Server;
@@ -136,9 +135,8 @@ impl StoppedServer {
             payload: EntryPayload::Membership(membership.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
-        // This log now defines the cluster's history, so remove the marker file that keeps a server
-        // with an incomplete log from voting.
-        clear_marker(&self.directory)?;
+        // This log now defines the cluster's history, so nothing can be missing from it.
+        self.log.set_complete().await?;
         Ok(peer)
     }
 

@@ -1,10 +1,12 @@
 //! What the transport tells the rest of the node about the requests that it sends for openraft.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::lease::Lease;
+use crate::types::{Incarnation, ServerId};
 
 /// Shared between a node and its transport. Clones share everything.
 #[derive(Clone, Debug, Default)]
@@ -13,4 +15,6 @@ pub(crate) struct Signals {
     pub(crate) lease: Arc<Lease>,
     /// Notified when a snapshot did not get through to a server that is reachable.
     pub(crate) snapshot_failed: Arc<Notify>,
+    /// The servers that have refused this leader's requests because they have not been admitted.
+    pub(crate) applicants: watch::Sender<BTreeMap<ServerId, Incarnation>>,
 }

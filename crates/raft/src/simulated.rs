@@ -29,7 +29,7 @@ use super::node::{Node, Transport};
 use super::peer::{NodeFailure, PeerClient, PeerError, PeerService};
 use super::signals::Signals;
 use super::snapshots::SnapshotImage;
-use super::types::{Peer, ServerId, Types};
+use super::types::{Admission, Peer, ServerId, Types};
 use super::{FreshnessError, Identity, ProposeError};
 
 /// How long a caller waits for a response that was lost.
@@ -121,6 +121,13 @@ impl SimulatedNetwork {
         for other in others {
             state.cut.extend([(id, other), (other, id)]);
         }
+    }
+
+    /// Delivers the messages between two servers again.
+    pub(super) fn reconnect(&self, one: ServerId, other: ServerId) {
+        let mut state = self.state();
+        state.cut.remove(&(one, other));
+        state.cut.remove(&(other, one));
     }
 
     /// Removes all partitions.
@@ -245,7 +252,7 @@ impl RaftNetworkV2<Types> for Connection {
         self.signals.lease.announce(request.leader_commit);
         let range = AppendRange::of(&request);
         let response = self.raft_call(async |node| node.append(request).await);
-        range.outcome(response.await?)
+        range.outcome(self.to, response.await?, &self.signals)
     }
 
     async fn vote(
@@ -329,6 +336,19 @@ impl PeerClient for Connection {
         connection
             .peer_call(async |node| PeerService::read_index(&*node, consistency).await)
             .await
+    }
+
+    async fn admit(
+        &self,
+        id: ServerId,
+        _: SocketAddr,
+        admission: Admission,
+    ) -> Result<(), PeerError> {
+        let connection = self.with_target(id);
+        let admitted = connection.peer_call(async |node| node.admit(admission).await);
+        admitted
+            .await?
+            .map_err(|failure| PeerError::Unknown(failure.0))
     }
 
     async fn is_in_cluster(&self, _: SocketAddr) -> io::Result<bool> {

@@ -44,6 +44,24 @@ pub(super) enum AppendResponse {
     Conflict,
     /// The follower has seen this later vote, so the sender is no longer the leader.
     HigherVote(Vote),
+    /// The follower may have lost its log. It accepts nothing until the leader has admitted it.
+    NotAdmitted(Incarnation),
+}
+
+/// A random number that tells one run of a server from the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Incarnation(pub(super) u128);
+
+/// The leader's permission for a server that started without a complete log to acknowledge its
+/// entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Admission {
+    /// The run of the server that asked for it.
+    pub(super) incarnation: Incarnation,
+    /// The leader and its term.
+    pub(super) leader: Vote,
+    /// The index of an entry that follows everything that the server can have acknowledged before.
+    pub(super) entry: u64,
 }
 
 impl From<AppendResult> for AppendResponse {

@@ -60,6 +60,8 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         election_timeout_max: scaled(LEASE_MS, multiplier),
         // A server that returns from a partition must not depose the leader with a higher term.
         enable_pre_vote: Some(true),
+        // Elections are enabled once the log is known to be complete.
+        enable_elect: false,
         // A leader that hears from no majority for this long pauses its heartbeats for equally
         // long. Otherwise a leader that can send but not receive would prevent an election.
         quorum_loss_probe_interval: Some(2 * scaled(LEASE_MS, multiplier)),
@@ -75,7 +77,7 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         // sent, so in its old term it would reuse indexes that followers have already filled.
         enable_leader_restore: Some(false),
         // A server whose log was removed starts again from an empty log. That is safe because
-        // `VoteGuard` keeps such a server from voting until it has caught up.
+        // `VoteGuard` keeps such a server out of every majority until it may count.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

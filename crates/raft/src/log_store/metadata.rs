@@ -29,6 +29,9 @@ pub(super) struct LogMetadata {
     pub(super) cluster: Option<u128>,
     /// The server that owns this log.
     pub(super) owner: Option<ServerId>,
+    /// Whether the log has every entry that this server has ever acknowledged. A new log does not
+    /// count as complete, because it may replace one that was lost.
+    pub(super) is_complete: bool,
 }
 
 /// A new value for one field of [`LogMetadata`].
@@ -39,6 +42,7 @@ pub(super) enum MetadataUpdate {
     Purged(LogId),
     Cluster(u128),
     Owner(ServerId),
+    Complete(bool),
 }
 
 impl LogMetadata {
@@ -50,6 +54,7 @@ impl LogMetadata {
             MetadataUpdate::Purged(id) => self.purged = Some(id),
             MetadataUpdate::Cluster(cluster) => self.cluster = Some(cluster),
             MetadataUpdate::Owner(owner) => self.owner = Some(owner),
+            MetadataUpdate::Complete(is_complete) => self.is_complete = is_complete,
         }
     }
 
@@ -61,6 +66,7 @@ impl LogMetadata {
             self.purged.map(MetadataUpdate::Purged),
             self.cluster.map(MetadataUpdate::Cluster),
             self.owner.map(MetadataUpdate::Owner),
+            Some(MetadataUpdate::Complete(self.is_complete)),
         ];
         updates
             .into_iter()
@@ -94,6 +100,10 @@ impl Stored for MetadataUpdate {
                 4_u16.encode(out);
                 owner.encode(out);
             }
+            Self::Complete(is_complete) => {
+                5_u16.encode(out);
+                is_complete.encode(out);
+            }
         }
     }
 
@@ -104,6 +114,7 @@ impl Stored for MetadataUpdate {
             2 => decode_log_id(from).map(Self::Purged),
             3 => from.required().map(Self::Cluster),
             4 => from.required().map(Self::Owner),
+            5 => from.required().map(Self::Complete),
             _ => Err(from.malformed("the kind of a metadata value is unknown")),
         }
     }

@@ -158,11 +158,18 @@ impl LogStore {
         self.last_log_id().is_some()
     }
 
-    /// Returns whether this server may have promised anything to a leader: it has voted, or has a
-    /// log.
-    pub(super) fn has_vote_or_entries(&self) -> bool {
-        let has_either = |log: &Window| log.metadata.vote.is_some() || log.last.is_some();
-        self.shared().with_window(has_either)
+    /// Returns whether the log has every entry that this server has ever acknowledged.
+    pub(super) fn is_complete(&self) -> bool {
+        self.shared().with_window(|log| log.metadata.is_complete)
+    }
+
+    /// Records that the log is complete, returning once that is durable.
+    ///
+    /// # Errors
+    /// The disk fails, or has failed.
+    pub(super) async fn set_complete(&self) -> io::Result<()> {
+        let update = MetadataUpdate::Complete(true);
+        self.shared().set_metadata(update).await
     }
 
     /// Closes the log. Queued changes are written first.

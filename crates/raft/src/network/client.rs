@@ -112,7 +112,7 @@ impl RaftNetworkV2<Types> for Client {
             let request = Request::Append(part);
             let response = link.call(&request);
             let response = await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await?;
-            match append_outcome(range, &response)? {
+            match append_outcome(range, &response, &self.append, &self.signals)? {
                 Ok(last) => confirmed = last,
                 // Each part builds on the previous one, so the rest would be rejected too.
                 rejected => return Ok(rejected),
@@ -337,15 +337,20 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             return Err(network_error("a response without a request"));
         };
         self.bytes -= sent.bytes;
-        let result = append_outcome(sent.range, &response?)?;
+        let result = append_outcome(sent.range, &response?, &self.target, &self.signals)?;
         self.finished = result.is_err();
         Ok(result)
     }
 }
 
-fn append_outcome(range: AppendRange, response: &Response) -> AppendOutcome {
+fn append_outcome(
+    range: AppendRange,
+    response: &Response,
+    from: &Target,
+    signals: &Signals,
+) -> AppendOutcome {
     match response {
-        Response::Append(response) => range.outcome(*response),
+        Response::Append(response) => range.outcome(from.id, *response, signals),
         other => Err(unexpected_response(other)),
     }
 }

@@ -287,6 +287,10 @@ async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Respons
         Request::ReadIndex(consistency) => {
             Response::ReadIndex(service.read_index(consistency).await.map(|index| index.0))
         }
+        Request::Admit(admission) => {
+            service.admit(admission).await?;
+            Response::Done
+        }
         Request::Ping => Response::Pong,
         Request::SnapshotBegin | Request::SnapshotChunk(_) | Request::SnapshotEnd { .. } => {
             Response::Failed("snapshots require a separate connection".to_owned())

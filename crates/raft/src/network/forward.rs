@@ -1,5 +1,5 @@
 //! Sends the requests that do not come from openraft: writes and reads that a follower forwards to
-//! the leader, and queries for another server's identity or cluster membership.
+//! the leader, admissions, and queries for another server's identity or cluster membership.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::link::PendingResponse;
 use super::message::{Purpose, Request, Response};
 use super::target::{Dialler, Target};
 use crate::peer::{PeerClient, PeerError};
-use crate::types::{Proposal, ServerId};
+use crate::types::{Admission, Proposal, ServerId};
 use crate::{FreshnessError, Identity, ProposeError};
 
 /// Maximum bytes of commands in one message, unless a single command is larger.
@@ -102,6 +102,17 @@ impl PeerClient for Forwarder {
         }
     }
 
+    async fn admit(
+        &self,
+        id: ServerId,
+        address: SocketAddr,
+        admission: Admission,
+    ) -> Result<(), PeerError> {
+        // Admissions are rare, so the connection is not kept.
+        let target = Target::new(&self.dialler, id, address, Purpose::Heartbeats);
+        call_without_result(&target, &Request::Admit(admission)).await
+    }
+
     async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {
         let handshake = self.dialler.connect(address, None, Purpose::Inquiry).await;
         let (_, initialized) = handshake.map_err(std::io::Error::other)?;
@@ -111,6 +122,13 @@ impl PeerClient for Forwarder {
     async fn identify(&self, id: ServerId, address: SocketAddr) -> std::io::Result<Identity> {
         let identity = self.dialler.identify(id, address).await;
         identity.map_err(std::io::Error::other)
+    }
+}
+
+async fn call_without_result(target: &Arc<Target>, request: &Request) -> Result<(), PeerError> {
+    match target.link().await?.call(request).await? {
+        Response::Done => Ok(()),
+        other => Err(PeerError::Unknown(describe_unexpected(&other))),
     }
 }
 

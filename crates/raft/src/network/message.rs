@@ -17,7 +17,7 @@ use super::identity::{Challenge, Proof};
 use super::{bounded, frame, split};
 use crate::peer::ServerInfo;
 use crate::types::{
-    AppendRequest, AppendResponse, Proposal, ServerId, SnapshotMeta, SnapshotResponse,
+    Admission, AppendRequest, AppendResponse, Proposal, ServerId, SnapshotMeta, SnapshotResponse,
     TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::{FreshnessError, ProposeError};
@@ -139,6 +139,8 @@ pub(super) enum Request {
     /// Asks the leader for the Raft index up to which the log must be applied before a read is
     /// served.
     ReadIndex(#[serde(with = "WireConsistency")] Consistency),
+    /// Admits a server that has started without a complete log.
+    Admit(Admission),
 }
 
 impl Request {
@@ -154,6 +156,7 @@ impl Request {
             Self::SnapshotBegin | Self::SnapshotChunk(_) | Self::SnapshotEnd { .. } => "snapshot",
             Self::Propose(_) => "propose",
             Self::ReadIndex(_) => "read_index",
+            Self::Admit(_) => "admit",
         }
     }
 
@@ -176,6 +179,7 @@ impl Request {
             Self::Vote { request, .. } => Some(request.vote.leader_id.term),
             Self::Transfer(request) => Some(request.from_leader().leader_id.term),
             Self::SnapshotEnd { vote, .. } => Some(vote.leader_id.term),
+            Self::Admit(admission) => Some(admission.leader.leader_id.term),
             Self::Ping
             | Self::SnapshotBegin
             | Self::SnapshotChunk(_)
@@ -212,6 +216,8 @@ pub(super) enum Response {
     ReadIndex(Result<u64, FreshnessError>),
     /// The server cannot execute the request: it has stopped, or its storage failed.
     Failed(String),
+    /// The request has been executed, and has no other result.
+    Done,
 }
 
 /// Bytes that serialise as one byte string.

@@ -2,8 +2,9 @@
 
 use openraft::raft::AppendError;
 
-use super::failure::{RpcFailure, network_error};
-use crate::types::{AppendRequest, AppendResponse, AppendResult, LogId};
+use super::failure::{RpcFailure, network_error, unreachable_error};
+use crate::signals::Signals;
+use crate::types::{AppendRequest, AppendResponse, AppendResult, LogId, ServerId};
 
 /// The outer error is a network failure; the inner error is a rejection by the other server.
 pub(crate) type AppendOutcome = Result<AppendResult, RpcFailure>;
@@ -25,8 +26,13 @@ impl AppendRange {
         }
     }
 
-    /// Returns what `response` means for this request.
-    pub(crate) fn outcome(self, response: AppendResponse) -> AppendOutcome {
+    /// Returns what the `response` of server `from` means for this request.
+    pub(crate) fn outcome(
+        self,
+        from: ServerId,
+        response: AppendResponse,
+        signals: &Signals,
+    ) -> AppendOutcome {
         match response {
             AppendResponse::Success => Ok(Ok(self.last)),
             AppendResponse::Conflict => match self.previous {
@@ -36,6 +42,13 @@ impl AppendRange {
                 )),
             },
             AppendResponse::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
+            AppendResponse::NotAdmitted(incarnation) => {
+                signals.applicants.send_modify(|applicants| {
+                    applicants.insert(from, incarnation);
+                });
+                // Even a conflict would count as contact with the server, and renew the lease.
+                Err(unreachable_error("the server has not been admitted yet"))
+            }
         }
     }
 }

@@ -60,6 +60,9 @@ pub(super) fn validate_request(
         }
         (Purpose::Heartbeats, Request::Vote { request, .. }) => validator().check_vote(request),
         (Purpose::Heartbeats, Request::Transfer(request)) => validator().check_transfer(request),
+        (Purpose::Heartbeats, Request::Admit(admission)) => {
+            validator().check_is_leader(&admission.leader)
+        }
         (Purpose::Snapshot, Request::SnapshotChunk(bytes))
             if bytes.0.len() > SNAPSHOT_CHUNK_BYTES =>
         {

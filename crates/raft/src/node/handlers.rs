@@ -21,8 +21,8 @@ use crate::peer::{NodeFailure, PeerService, ServerInfo};
 use crate::problem::{Problem, ProblemKind};
 use crate::snapshots::{PartialSnapshot, SnapshotImage, SnapshotStore, SnapshotWithMeta};
 use crate::types::{
-    AppendRequest, AppendResponse, LogId, LogPosition, ServerId, SnapshotMeta, SnapshotResponse,
-    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
+    Admission, AppendRequest, AppendResponse, LogId, LogPosition, ServerId, SnapshotMeta,
+    SnapshotResponse, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
 };
 use crate::{FreshnessError, ProposeError, proposer};
 
@@ -39,10 +39,15 @@ fn node_failure(error: impl std::fmt::Display) -> NodeFailure {
 impl PeerService for Node {
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure> {
         self.ensure_disk_space()?;
+        let leader = request.vote;
+        let last = request.last_log_id();
+        let has_committed = request.leader_commit.is_some();
+        if let Err(incarnation) = self.core.vote_guard.check_leader(&leader, has_committed) {
+            return Ok(AppendResponse::NotAdmitted(incarnation));
+        }
         self.validate_entries(&request)
             .inspect_err(|error| self.report_rejection(error))?;
         let has_entries = !request.entries.is_empty();
-        let (vote, committed) = (request.vote, request.leader_commit);
         let response = self.core.openraft.append_entries(request).await;
         let response = AppendResponse::from(response.map_err(node_failure)?);
         // A heartbeat succeeds even while entries or snapshots fail, so it shows nothing.
@@ -52,11 +57,11 @@ impl PeerService for Node {
         // A sender with an older vote is not the leader.
         if !matches!(response, AppendResponse::HigherVote(_)) {
             *self.core.last_heard.lock() = Some(clock::now());
-            let vote_guard = &self.core.vote_guard;
-            // Once the log is complete, this server may stand for election.
-            if vote_guard.observe_commit(&vote, committed, self.core.local_committed()) {
-                self.core.openraft.runtime_config().elect(true);
-            }
+        }
+        if response == AppendResponse::Success && !self.core.vote_guard.is_complete() {
+            self.check_caught_up(&leader, last)
+                .await
+                .map_err(node_failure)?;
         }
         Ok(response)
     }
@@ -85,10 +90,17 @@ impl PeerService for Node {
         let response = raft.vote(request).await.map_err(node_failure)?;
         // A server with an incomplete log votes only in a bootstrap election. So if it has granted
         // this vote, it cannot have lost any entries.
-        if response.vote_granted {
-            self.core.mark_log_complete();
+        if response.vote_granted && !self.core.vote_guard.is_complete() {
+            self.mark_log_complete().await.map_err(node_failure)?;
         }
         Ok(response)
+    }
+
+    async fn admit(&self, admission: Admission) -> Result<(), NodeFailure> {
+        if self.core.vote_guard.admit(&admission) {
+            tracing::debug!("admitted by the leader {}", admission.leader);
+        }
+        Ok(())
     }
 
     fn begin_snapshot(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure> {
@@ -217,6 +229,26 @@ impl Node {
         Ok(())
     }
 
+    /// Marks the log as complete if it has caught up. It is durable and equal to the log of `leader`
+    /// up to `matched`.
+    async fn check_caught_up(&self, leader: &Vote, matched: Option<LogId>) -> io::Result<()> {
+        let index_of = |id: Option<LogId>| Index(id.map_or(0, |id| id.index));
+        let reached = index_of(matched).min(index_of(self.core.local_committed()));
+        if self.core.vote_guard.has_caught_up(leader, reached) {
+            self.mark_log_complete().await?;
+        }
+        Ok(())
+    }
+
+    /// Records that the log is not missing any entries that this server once acknowledged, and lets
+    /// this server vote and stand for election.
+    pub(super) async fn mark_log_complete(&self) -> io::Result<()> {
+        self.log.set_complete().await?;
+        self.core.vote_guard.mark_complete();
+        self.core.openraft.runtime_config().elect(true);
+        Ok(())
+    }
+
     /// Rejects requests while the disk is full. Otherwise openraft would buffer every message, even
     /// a heartbeat, until earlier entries are durable. It could also apply entries that are not on
     /// the local disk.
@@ -253,6 +285,10 @@ impl Node {
         meta: &SnapshotMeta,
         image: &SnapshotImage,
     ) -> Result<(), NodeFailure> {
+        // The response would count as an acknowledgement. Heartbeats tell the leader what to do.
+        if self.core.vote_guard.check_leader(vote, true).is_err() {
+            return Err(node_failure("this server has not been admitted yet"));
+        }
         let Some(last) = meta.last_log_id else {
             return Err(node_failure("the snapshot has no last log id"));
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Instant as _};
+use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::timeout;
 
 use herald_types::Index;
@@ -51,7 +51,7 @@ impl Node {
         }
         // A server that starts without a log does not stand for election, in case it has lost
         // entries. A bootstrapping server has lost nothing, so lift that restriction.
-        self.core.mark_log_complete();
+        self.mark_log_complete().await.map_err(change_failed)?;
         // Set this first, so that it is visible to anything that sees the first leader.
         self.has_bootstrapped.store(true, Ordering::Relaxed);
         let initialized = raft.initialize(servers).await;
@@ -109,13 +109,6 @@ impl Node {
 }
 
 impl Core {
-    /// Records that the log is not missing any entries that this server once acknowledged, and lets
-    /// this server stand for election.
-    pub(super) fn mark_log_complete(&self) {
-        self.vote_guard.mark_complete();
-        self.openraft.runtime_config().elect(true);
-    }
-
     /// Returns how responsive and up to date each other server is, as seen by the leader.
     pub(crate) fn contacts(&self) -> BTreeMap<ServerId, Contact> {
         let metrics = self.openraft.metrics();
@@ -147,6 +140,25 @@ impl Core {
         servers.get_node(&id).is_some() || servers.nodes().count() < MAX_SERVERS
     }
 
+    /// Waits until the learners have acknowledged entries. An admission needs a majority without the
+    /// new servers, and there may be none once they are voters.
+    async fn wait_until_admitted(&self, ids: &BTreeSet<ServerId>) -> Result<(), ChangeError> {
+        let are_admitted = |metrics: &RaftMetrics<Types>| {
+            // openraft rejects the change if this is not the leader, or a learner is unknown.
+            let Some(replication) = &metrics.replication else {
+                return true;
+            };
+            ids.iter().all(|id| replication.get(id) != Some(&None))
+        };
+        let wait = self.openraft.wait(Some(CHANGE_TIMEOUT));
+        let admitted = wait
+            .metrics(are_admitted, "the learners are admitted")
+            .await;
+        admitted
+            .map(drop)
+            .map_err(|_| change_failed("a learner has not acknowledged any entry"))
+    }
+
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
         // With `retain`, openraft keeps a removed voter as a learner. It is `false` only when
         // voters are removed, so that they leave the cluster.
@@ -157,7 +169,10 @@ impl Core {
             MembershipChange::AddLearner(id, peer) => {
                 (ChangeMembers::AddNodes([(id, peer)].into()), true)
             }
-            MembershipChange::Promote(ids) => (ChangeMembers::AddVoterIds(ids), true),
+            MembershipChange::Promote(ids) => {
+                self.wait_until_admitted(&ids).await?;
+                (ChangeMembers::AddVoterIds(ids), true)
+            }
             MembershipChange::Remove(ids) if ids.iter().any(|id| self.is_voter(*id)) => {
                 (ChangeMembers::RemoveVoters(ids), false)
             }

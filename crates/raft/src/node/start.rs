@@ -13,9 +13,10 @@ use herald_base::task::Tasks;
 use herald_store::Writer;
 
 use super::storage::{Storage, log_error};
-use super::{Node, observe, reads, repair};
+use super::{Node, admission, observe, reads, repair};
 use crate::commit_times::CommitTimes;
 use crate::core::timers::{self, Timers};
+use crate::core::vote_guard::VoteGuard;
 use crate::core::{Core, OpenRaft};
 use crate::log_store::LogStore;
 use crate::peer::PeerClient;
@@ -123,7 +124,6 @@ async fn open(
     let Storage {
         config,
         mut log,
-        vote_guard,
         snapshots,
         loaded,
     } = storage;
@@ -144,7 +144,7 @@ async fn open(
     let network = network.with_signals(signals.clone());
     let raft = start_openraft(config.id, raft_config, network, &log, machine).await?;
     // A server that may be missing entries must not stand for election.
-    raft.runtime_config().elect(vote_guard.is_complete());
+    raft.runtime_config().elect(log.is_complete());
     let core = Core {
         id: config.id,
         openraft: raft,
@@ -159,10 +159,11 @@ async fn open(
         timestamp_rule: Arc::default(),
         log_status: log.subscribe_status(),
         problems,
-        vote_guard: Arc::new(vote_guard),
+        vote_guard: Arc::new(VoteGuard::new(log.is_complete())),
         last_heard: Arc::default(),
     };
     observe::start(&core, progress, &log, metrics);
+    admission::start(&core, &signals);
     repair::start(&core, &snapshots, &signals);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     let node = Node {

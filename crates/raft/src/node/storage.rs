@@ -1,16 +1,18 @@
 //! Opens a server's log and latest snapshot, before it contacts other servers.
 
+use std::io;
 use std::path::Path;
 
-use openraft::storage::RaftLogStorage;
+use openraft::EntryPayload;
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use tokio::task::spawn_blocking;
 
 use herald_base::clock;
 use herald_base::task::Tasks;
 
-use crate::core::vote_guard::VoteGuard;
 use crate::log_store::{DirLock, LogStore, remedy};
 use crate::snapshots::{LoadedSnapshot, SnapshotStore};
+use crate::types::{Entry, LogId, ServerId};
 use crate::{Config, StartError};
 
 /// The log and latest snapshot of a server that has not started yet. No other process can open them
@@ -20,7 +22,6 @@ use crate::{Config, StartError};
 pub struct Storage {
     pub(crate) config: Config,
     pub(super) log: LogStore,
-    pub(super) vote_guard: VoteGuard,
     pub(super) snapshots: SnapshotStore,
     pub(super) loaded: Option<LoadedSnapshot>,
 }
@@ -33,14 +34,9 @@ impl Storage {
     /// [`StartError`]: the directory is locked by another process, belongs to another server, or is corrupt.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
         let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
-        let is_fresh = log.owner().is_none() && !log.has_vote_or_entries();
-        // For a fresh log, the vote guard writes a marker file that keeps this server from voting
-        // until it has caught up. That must happen before this server is recorded as the log's
-        // owner. A log with an owner no longer looks fresh, so in the other order a crash between
-        // the two steps would leave the marker unwritten for good.
-        let vote_guard =
-            VoteGuard::open(config.directory.as_deref(), is_fresh).map_err(log_error)?;
         claim_ownership(&log, &config).await?;
+        let restored = restore_first_entry(&mut log, config.id).await;
+        restored.map_err(log_error)?;
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
         // If the log starts after the snapshot ends, the entries in between would be missing from
@@ -51,7 +47,6 @@ impl Storage {
         Ok(Self {
             config,
             log,
-            vote_guard,
             snapshots,
             loaded,
         })
@@ -94,6 +89,26 @@ async fn claim_ownership(log: &LogStore, config: &Config) -> Result<(), StartErr
     }
 }
 
+/// Writes the first leader's blank entry again, if a crash has lost it. The followers may have it,
+/// and may have gone on. Without it, this server would look as if it were still bootstrapping, and
+/// would get the vote of a server that has lost its log (`core::vote_guard`).
+async fn restore_first_entry(log: &mut LogStore, id: ServerId) -> io::Result<()> {
+    let Some(vote) = log.read_vote().await? else {
+        return Ok(());
+    };
+    let leader = vote.leader_id;
+    let has_led = vote.committed && leader.node_id == id && leader.term > 0;
+    let has_one_entry = log.last_log_id().is_some_and(|last| last.index == 0);
+    if !(has_led && has_one_entry) {
+        return Ok(());
+    }
+    let blank = Entry {
+        log_id: LogId::new(leader, 1),
+        payload: EntryPayload::Blank,
+    };
+    log.append_durably(blank).await
+}
+
 pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
     StartError::Log(error.to_string())
 }
@@ -112,4 +127,33 @@ fn gap_message(config: &Config) -> String {
 /// Returns the log's directory for use in messages, or "memory" for an in-memory log.
 fn directory(config: &Config) -> &Path {
     config.directory.as_deref().unwrap_or(Path::new("memory"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Vote;
+
+    /// Returns the last index after a restart with only the bootstrap entry and this vote.
+    async fn last_index_after_restart(vote: Vote) -> u64 {
+        let mut log = LogStore::open(None, &Tasks::new()).unwrap();
+        let bootstrap = Entry {
+            log_id: LogId::new(Vote::new(0, ServerId(1)).leader_id, 0),
+            payload: EntryPayload::Blank,
+        };
+        log.append_durably(bootstrap).await.unwrap();
+        log.save_vote(&vote).await.unwrap();
+        restore_first_entry(&mut log, ServerId(1)).await.unwrap();
+        log.last_log_id().unwrap().index
+    }
+
+    #[tokio::test]
+    async fn server_that_has_led_never_looks_as_if_it_were_bootstrapping() {
+        let elected = Vote::new_committed(1, ServerId(1));
+        assert_eq!(last_index_after_restart(elected).await, 1);
+        let candidate = Vote::new(1, ServerId(1));
+        assert_eq!(last_index_after_restart(candidate).await, 0);
+        let follower = Vote::new_committed(1, ServerId(2));
+        assert_eq!(last_index_after_restart(follower).await, 0);
+    }
 }

@@ -203,6 +203,8 @@ async fn interrupted_change_can_be_completed() {
     for learner in [&second, &third] {
         let add = MembershipChange::AddLearner(learner.id(), learner.config.peer.clone());
         assert_eq!(leader.raft.change_membership(add).await, Ok(()));
+        let has_log = async || !learner.status().log_incomplete;
+        eventually("the learner catches up", has_log).await;
     }
     // Without the others, the first step cannot be committed, so the change stalls there.
     network.isolate(leader.id());

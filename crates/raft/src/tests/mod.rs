@@ -1,6 +1,7 @@
 //! Tests of multi-server clusters on a simulated network. Its delays and losses come from a random
 //! seed, which each test prints.
 
+mod admission;
 mod compaction;
 mod contradictions;
 mod faults;

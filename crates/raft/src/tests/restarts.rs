@@ -7,7 +7,7 @@ use openraft::storage::RaftLogReader as _;
 use super::*;
 use crate::log_store::LogStore;
 use crate::peer::PeerService as _;
-use crate::types::{AppendResponse, Proposal, Types};
+use crate::types::{Admission, AppendResponse, Proposal, Types};
 
 #[tokio::test]
 async fn restarted_cluster_recovers_its_state() {
@@ -207,11 +207,18 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     std::fs::remove_dir_all(&path).unwrap();
     let network = SimulatedNetwork::new(seed());
     let alone = TestServer::start(wiped, &network).await.unwrap();
-    let response = alone
-        .raft
-        .node
-        .append(partial_log_request(&up_to_date).await)
-        .await;
+    let request = partial_log_request(&up_to_date).await;
+    let node = &alone.raft.node;
+    let Ok(AppendResponse::NotAdmitted(incarnation)) = node.append(request.clone()).await else {
+        panic!("the entries must be refused at first");
+    };
+    let admission = Admission {
+        incarnation,
+        leader: request.vote,
+        entry: request.leader_commit.unwrap().index,
+    };
+    node.admit(admission).await.unwrap();
+    let response = node.append(request).await;
     assert_eq!(response.unwrap(), AppendResponse::Success);
     eventually("the server has part of the log", async || {
         let status = alone.status();
@@ -238,8 +245,10 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         !restored.status().log_incomplete
     })
     .await;
-    // `lacking` is the marker file of an incomplete log.
-    assert!(!path.join("lacking").exists());
+    let restored = cluster.stop_server(restored.id()).await;
+    cluster.network.isolate(restored.id);
+    cluster.start_server(restored).await;
+    assert!(!cluster.servers[2].status().log_incomplete);
     cluster.stop().await;
 }
 

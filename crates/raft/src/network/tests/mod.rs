@@ -35,7 +35,7 @@ use super::*;
 use crate::peer::PeerClient as _;
 use crate::peer::{NodeFailure, PeerError, ServerInfo};
 use crate::snapshots::{PartialSnapshot, SnapshotImage};
-use crate::types::{AppendResponse, LogPosition, Proposal};
+use crate::types::{Admission, AppendResponse, LogPosition, Proposal};
 use crate::{FreshnessError, ProposeError};
 
 mod addresses;
@@ -134,6 +134,10 @@ impl PeerService for MockNode {
             request.last_log_id,
             !pre_vote,
         ))
+    }
+
+    async fn admit(&self, _: Admission) -> Result<(), NodeFailure> {
+        Ok(())
     }
 
     fn begin_snapshot(&self, _: ServerId) -> Result<PartialSnapshot, NodeFailure> {

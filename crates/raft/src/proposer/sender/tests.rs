@@ -41,6 +41,15 @@ impl PeerClient for SilentClient {
         std::future::pending().await
     }
 
+    async fn admit(
+        &self,
+        _: ServerId,
+        _: SocketAddr,
+        _: crate::types::Admission,
+    ) -> Result<(), PeerError> {
+        std::future::pending().await
+    }
+
     async fn is_in_cluster(&self, _: SocketAddr) -> std::io::Result<bool> {
         std::future::pending().await
     }

@@ -1,0 +1,125 @@
+//! On the leader, admits the servers that have started without a complete log (see
+//! `core::vote_guard`).
+//!
+//! The leader first commits a blank entry. The applicants acknowledge nothing yet, so that takes a
+//! majority without them, which shows that they had not helped to elect a later leader. Heartbeats
+//! would show that too. But an entry also defeats a candidate that still counts on a vote which an
+//! applicant has forgotten, because that candidate lacks the entry.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::core::Core;
+use crate::signals::Signals;
+use crate::types::{Admission, Incarnation, ServerId, Vote};
+
+/// Timeout for committing the blank entry, and for sending an admission.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Applicants = BTreeMap<ServerId, Incarnation>;
+
+/// What shows that this server is the leader, whatever the applicants have forgotten.
+#[derive(Clone, Copy)]
+struct Confirmation {
+    leader: Vote,
+    entry: u64,
+}
+
+/// Spawns the task. It runs on openraft's thread and ends with it.
+pub(super) fn start(core: &Core, signals: &Signals) {
+    let task = run(core.clone(), signals.applicants.clone());
+    drop(tokio::runtime::Handle::current().spawn(task));
+}
+
+async fn run(core: Core, waiting: watch::Sender<Applicants>) {
+    let mut changes = waiting.subscribe();
+    loop {
+        // The wait cannot fail, because this task owns a sender.
+        drop(changes.wait_for(|applicants| !applicants.is_empty()).await);
+        // A confirmation counts only for those who applied before it began. After any failure, they
+        // apply again with their response to the next heartbeat.
+        let applicants = waiting.send_replace(Applicants::new());
+        let Some(confirmation) = confirm(&core, &applicants).await else {
+            continue;
+        };
+        let admissions = applicants
+            .iter()
+            .map(|(id, incarnation)| admit(&core, *id, *incarnation, confirmation));
+        join_all(admissions).await;
+        // Forget the refusals that were on their way, so that they do not cost another entry.
+        waiting.send_modify(|late| late.retain(|id, new| applicants.get(id) != Some(new)));
+    }
+}
+
+/// Confirms the leadership without the applicants. Returns `None` if that is not possible now.
+async fn confirm(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
+    if let Some(confirmation) = confirm_alone(core, applicants) {
+        return Some(confirmation);
+    }
+    let written = timeout(STEP_TIMEOUT, core.openraft.write_blank()).await;
+    let id = written.ok()?.ok()?.log_id;
+    Some(Confirmation {
+        leader: Vote::new_committed(id.leader_id.term, id.leader_id.node_id),
+        entry: id.index,
+    })
+}
+
+/// Handles a cluster of two voters, of which the other one is an applicant. Nothing can be committed
+/// without that voter, but nothing needs to be: every majority includes the leader, so the leader
+/// knows of every election and has every committed entry.
+fn confirm_alone(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
+    let metrics = core.openraft.metrics();
+    let metrics = metrics.borrow_watched();
+    let membership = &metrics.membership_config;
+    let others: Vec<_> = membership.voter_ids().filter(|id| *id != core.id).collect();
+    let [other] = others[..] else {
+        return None;
+    };
+    // Until a change is committed, the voters of the previous membership could elect a leader.
+    let is_pair = [membership, &metrics.committed_membership_config]
+        .iter()
+        .all(|membership| *membership.get_joint_config() == [[core.id, other].into()]);
+    if !(metrics.state.is_leader() && is_pair && applicants.contains_key(&other)) {
+        return None;
+    }
+    Some(Confirmation {
+        leader: metrics.vote,
+        entry: metrics.last_log_index?,
+    })
+}
+
+async fn admit(core: &Core, id: ServerId, incarnation: Incarnation, confirmation: Confirmation) {
+    let membership = core
+        .openraft
+        .metrics()
+        .borrow_watched()
+        .membership_config
+        .clone();
+    // The server may have been removed meanwhile.
+    let Some(peer) = membership.get_node(&id) else {
+        return;
+    };
+    let admission = Admission {
+        incarnation,
+        leader: confirmation.leader,
+        entry: confirmation.entry,
+    };
+    let sent = core.peer_client.admit(id, peer.address, admission);
+    let name = &peer.name;
+    match timeout(STEP_TIMEOUT, sent).await {
+        Ok(Ok(())) => {
+            if core.is_voter(id) {
+                tracing::info!("{name} has started without a log, and votes once it has caught up");
+            }
+            // Without this, replication would wait for the end of its backoff.
+            drop(core.openraft.trigger().reset_backoff([id]).await);
+        }
+        Ok(Err(error)) => tracing::warn!("cannot admit {name}, retrying: {error}"),
+        Err(_) => tracing::warn!("cannot admit {name}, retrying: it does not respond"),
+    }
+}
