@@ -46,6 +46,9 @@ pub(super) trait PeerService: Send + Sync + 'static {
     /// Handles the answer to [`AppendResponse::NotAdmitted`].
     async fn admit(&self, admission: Admission) -> Result<(), NodeFailure>;
 
+    /// Records that a follower has been able to call this server.
+    fn check_in(&self, from: ServerId);
+
     /// Creates the buffer for a snapshot being received from `from`. If `from` is the known leader,
     /// an unfinished snapshot from another sender is discarded.
     ///
@@ -138,6 +141,9 @@ pub(super) trait PeerClient: Send + Sync + 'static {
         address: SocketAddr,
         admission: Admission,
     ) -> Result<(), PeerError>;
+
+    /// Shows the leader that this server can call it.
+    async fn check_in(&self, leader: ServerId, address: SocketAddr) -> Result<(), PeerError>;
 
     /// Returns whether the server at `address` belongs to a cluster.
     async fn is_in_cluster(&self, address: SocketAddr) -> io::Result<bool>;

@@ -24,6 +24,9 @@ pub enum Problem {
     /// What the leader sends cannot be accepted, for this reason.
     #[display("it cannot catch up with the leader: {_0}")]
     CannotFollow(String),
+    /// The servers with these names respond to this leader, but cannot call it.
+    #[display("{_0} cannot call this leader, and so cannot forward writes")]
+    CannotBeCalled(String),
 }
 
 impl Problem {
@@ -39,6 +42,9 @@ impl Problem {
             Self::CannotFollow(_) => {
                 "if this lasts, compare the servers' releases, and check the disks of both servers"
             }
+            Self::CannotBeCalled(_) => {
+                "open the server port between all servers, in both directions"
+            }
         }
     }
 
@@ -48,7 +54,7 @@ impl Problem {
             Self::Stopped(_) | Self::DamagedSnapshot(_) | Self::CannotFollow(_) => {
                 tracing::error!("{self}; {remedy}");
             }
-            Self::SnapshotFailed(_) => tracing::warn!("{self}; {remedy}"),
+            Self::SnapshotFailed(_) | Self::CannotBeCalled(_) => tracing::warn!("{self}; {remedy}"),
         }
     }
 }

@@ -47,6 +47,8 @@ struct State {
     loss_per_mille: u32,
     /// The (from, to) pairs between which nothing is delivered.
     cut: BTreeSet<(ServerId, ServerId)>,
+    /// The (from, to) pairs between which requests are dropped, but responses are delivered.
+    blocked_calls: BTreeSet<(ServerId, ServerId)>,
     servers: BTreeMap<ServerId, Weak<Node>>,
     /// The number of snapshots received completely.
     snapshots: usize,
@@ -65,6 +67,7 @@ impl SimulatedNetwork {
             max_delay: Duration::from_millis(2),
             loss_per_mille: 0,
             cut: BTreeSet::new(),
+            blocked_calls: BTreeSet::new(),
             servers: BTreeMap::new(),
             snapshots: 0,
         })))
@@ -132,7 +135,14 @@ impl SimulatedNetwork {
 
     /// Removes all partitions.
     pub(super) fn heal(&self) {
-        self.state().cut.clear();
+        let mut state = self.state();
+        state.cut.clear();
+        state.blocked_calls.clear();
+    }
+
+    /// Drops the requests of `from` to `to`, as a firewall in front of that server's port does.
+    pub(super) fn block_calls(&self, from: ServerId, to: ServerId) {
+        self.state().blocked_calls.insert((from, to));
     }
 
     /// Returns the number of snapshots that servers have received completely.
@@ -185,7 +195,12 @@ impl Connection {
         tokio::time::sleep(delivery.delay).await;
         let node = self.network.state().servers.get(&self.to).cloned();
         let node = node.and_then(|node| node.upgrade());
-        let Some(node) = node.filter(|_| delivery.arrives) else {
+        let is_blocked = self
+            .network
+            .state()
+            .blocked_calls
+            .contains(&(self.from, self.to));
+        let Some(node) = node.filter(|_| delivery.arrives && !is_blocked) else {
             tokio::time::sleep(LOSS_TIMEOUT).await;
             return Err(CallFailure::RequestLost);
         };
@@ -349,6 +364,13 @@ impl PeerClient for Connection {
         admitted
             .await?
             .map_err(|failure| PeerError::Unknown(failure.0))
+    }
+
+    async fn check_in(&self, leader: ServerId, _: SocketAddr) -> Result<(), PeerError> {
+        let connection = self.with_target(leader);
+        connection
+            .peer_call(async |node| node.check_in(self.from))
+            .await
     }
 
     async fn is_in_cluster(&self, _: SocketAddr) -> io::Result<bool> {

@@ -107,6 +107,8 @@ pub struct Contact {
     pub since_response: Option<Duration>,
     /// The highest index known to be replicated to it; `None` if not known yet.
     pub matched: Option<Index>,
+    /// Whether the server responds to the leader, but has been unable to call it for 4 s.
+    pub cannot_call: bool,
 }
 
 /// A server's response to an identity request.

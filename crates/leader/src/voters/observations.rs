@@ -160,6 +160,7 @@ mod tests {
             responsive: silent == Some(0),
             since_response: silent.map(Duration::from_secs),
             matched: matched.map(Index),
+            cannot_call: false,
         };
         BTreeMap::from([(ID, contact)])
     }

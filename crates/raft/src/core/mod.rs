@@ -1,5 +1,6 @@
 //! The running openraft instance, with the state that writes and reads share.
 
+pub(super) mod callers;
 pub(super) mod timers;
 pub(super) mod vote_guard;
 
@@ -70,6 +71,7 @@ pub(super) struct Core {
     pub(super) timestamp_rule: Arc<OnceLock<TimestampRule>>,
     pub(super) log_status: watch::Receiver<LogStatus>,
     pub(super) problems: Problems,
+    pub(super) callers: Arc<callers::Callers>,
     pub(super) vote_guard: Arc<vote_guard::VoteGuard>,
     /// When this server last heard from a leader.
     pub(super) last_heard: Arc<Mutex<Option<Instant>>>,

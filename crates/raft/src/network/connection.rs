@@ -28,7 +28,7 @@ use super::metrics::NetworkMetrics;
 use super::receive::SnapshotReceiver;
 use super::validate::{validate_commands, validate_request};
 use crate::peer::{NodeFailure, PeerService};
-use crate::types::AppendResponse;
+use crate::types::{AppendResponse, ServerId};
 
 /// Maximum requests in flight on one connection.
 const MAX_IN_FLIGHT: usize = 512;
@@ -184,7 +184,7 @@ impl Connection {
         }
         let (service, joining) = (Arc::clone(&self.service), self.peer.joining);
         let mut in_flight: InFlightRequest = Box::pin(async move {
-            let mut body = dispatch(&*service, request)
+            let mut body = dispatch(&*service, from, request)
                 .await
                 .unwrap_or_else(|NodeFailure(reason)| Response::Failed(reason));
             // A server without a cluster joins the sender's cluster only once it has accepted the
@@ -271,7 +271,11 @@ impl Connection {
     }
 }
 
-async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Response, NodeFailure> {
+async fn dispatch(
+    service: &dyn PeerService,
+    from: ServerId,
+    request: Request,
+) -> Result<Response, NodeFailure> {
     Ok(match request {
         Request::Append(request) => Response::Append(service.append(request).await?),
         Request::Vote { request, pre_vote } => {
@@ -289,6 +293,10 @@ async fn dispatch(service: &dyn PeerService, request: Request) -> Result<Respons
         }
         Request::Admit(admission) => {
             service.admit(admission).await?;
+            Response::Done
+        }
+        Request::CheckIn => {
+            service.check_in(from);
             Response::Done
         }
         Request::Ping => Response::Pong,

@@ -1,6 +1,7 @@
 //! Sends the requests that do not come from openraft: writes and reads that a follower forwards to
-//! the leader, admissions, and queries for another server's identity or cluster membership.
+//! the leader, admissions, check-ins, and queries for another server's identity or cluster membership.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 
 use super::bounded::MAX_COMMANDS;
-use super::link::PendingResponse;
+use super::link::{Link, PendingResponse};
 use super::message::{Purpose, Request, Response};
 use super::target::{Dialler, Target};
 use crate::peer::{PeerClient, PeerError};
@@ -22,11 +23,11 @@ use crate::{FreshnessError, Identity, ProposeError};
 /// Maximum bytes of commands in one message, unless a single command is larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Sends requests to other servers, reusing one connection to the leader. Clones share it.
+/// Sends requests to other servers, reusing the connections to the leader. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
     dialler: Arc<Dialler>,
-    leader: Arc<Mutex<Option<Arc<Target>>>>,
+    leader: Arc<Mutex<HashMap<Purpose, Arc<Target>>>>,
 }
 
 impl Forwarder {
@@ -37,15 +38,32 @@ impl Forwarder {
         }
     }
 
-    /// Returns the connection to the leader, replacing it if the leader has changed.
-    fn leader_target(&self, id: ServerId, address: SocketAddr) -> Arc<Target> {
+    /// Returns the connection to the leader for this purpose, replacing it if the leader has changed.
+    fn leader_target(&self, id: ServerId, address: SocketAddr, purpose: Purpose) -> Arc<Target> {
         let mut cached = self.leader.lock();
-        if let Some(target) = cached.as_ref().filter(|target| target.id == id) {
+        if let Some(target) = cached.get(&purpose).filter(|target| target.id == id) {
             target.set_address(address);
             return Arc::clone(target);
         }
-        let target = Target::new(&self.dialler, id, address, Purpose::Forwarding);
-        Arc::clone(cached.insert(target))
+        let target = Target::new(&self.dialler, id, address, purpose);
+        cached.insert(purpose, Arc::clone(&target));
+        target
+    }
+
+    /// Returns the connection for writes and reads, dialling if there is none.
+    async fn forwarding_link(
+        &self,
+        leader: ServerId,
+        address: SocketAddr,
+    ) -> Result<Arc<Link>, PeerError> {
+        let target = self.leader_target(leader, address, Purpose::Forwarding);
+        let link = target.link().await;
+        if link.is_err() {
+            // A firewall may block only new connections. Check-ins on an old one would hide that.
+            self.leader_target(leader, address, Purpose::Heartbeats)
+                .disconnect();
+        }
+        link
     }
 }
 
@@ -57,8 +75,7 @@ impl PeerClient for Forwarder {
         address: SocketAddr,
         commands: Vec<Bytes>,
     ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
-        let target = self.leader_target(leader, address);
-        let link = target.link().await?;
+        let link = self.forwarding_link(leader, address).await?;
         let command_count = commands.len();
         let mut pending: Vec<PendingResponse> = Vec::new();
         // Send all batches before waiting for any response, so that together they take one round
@@ -92,8 +109,7 @@ impl PeerClient for Forwarder {
         address: SocketAddr,
         consistency: Consistency,
     ) -> Result<Result<Index, FreshnessError>, PeerError> {
-        let target = self.leader_target(leader, address);
-        let link = target.link().await?;
+        let link = self.forwarding_link(leader, address).await?;
         // A read changes nothing, so any failure can be treated as not sent.
         let response = link.call(&Request::ReadIndex(consistency)).await;
         match response.map_err(|error| PeerError::NotSent(error.to_string()))? {
@@ -111,6 +127,12 @@ impl PeerClient for Forwarder {
         // Admissions are rare, so the connection is not kept.
         let target = Target::new(&self.dialler, id, address, Purpose::Heartbeats);
         call_without_result(&target, &Request::Admit(admission)).await
+    }
+
+    async fn check_in(&self, leader: ServerId, address: SocketAddr) -> Result<(), PeerError> {
+        // Behind forwarded writes, a check-in would wait for the leader's disk.
+        let target = self.leader_target(leader, address, Purpose::Heartbeats);
+        call_without_result(&target, &Request::CheckIn).await
     }
 
     async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {

@@ -141,6 +141,8 @@ pub(super) enum Request {
     ReadIndex(#[serde(with = "WireConsistency")] Consistency),
     /// Admits a server that has started without a complete log.
     Admit(Admission),
+    /// Shows the leader that the sender can call it.
+    CheckIn,
 }
 
 impl Request {
@@ -157,6 +159,7 @@ impl Request {
             Self::Propose(_) => "propose",
             Self::ReadIndex(_) => "read_index",
             Self::Admit(_) => "admit",
+            Self::CheckIn => "check_in",
         }
     }
 
@@ -181,6 +184,7 @@ impl Request {
             Self::SnapshotEnd { vote, .. } => Some(vote.leader_id.term),
             Self::Admit(admission) => Some(admission.leader.leader_id.term),
             Self::Ping
+            | Self::CheckIn
             | Self::SnapshotBegin
             | Self::SnapshotChunk(_)
             | Self::Propose(_)

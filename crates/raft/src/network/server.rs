@@ -45,7 +45,7 @@ const MAX_NON_MEMBER_CONNS: usize = 128;
 const MAX_NON_MEMBER_CONNS_PER_ADDRESS: usize = 32;
 /// Maximum connections from the addresses of cluster members.
 const MAX_MEMBER_CONNS: usize = 512;
-/// Like `MAX_MEMBER_CONNS`, but per address. Each server at an address needs four connections, and
+/// Like `MAX_MEMBER_CONNS`, but per address. Each server at an address needs up to five connections, and
 /// may have abandoned others that are not closed yet.
 const MAX_MEMBER_CONNS_PER_ADDRESS: usize = 128;
 /// Maximum message size on connections that carry no large messages.

@@ -72,6 +72,7 @@ pub(super) fn validate_request(
             validator().check_snapshot(vote, meta)
         }
         (Purpose::Snapshot, Request::SnapshotBegin | Request::SnapshotChunk(_))
+        | (Purpose::Heartbeats, Request::CheckIn)
         | (Purpose::Forwarding, Request::Propose(_) | Request::ReadIndex(_)) => Ok(()),
         _ => {
             let (kind, purpose) = (request.as_str(), purpose.as_str());

@@ -103,6 +103,10 @@ impl PeerService for Node {
         Ok(())
     }
 
+    fn check_in(&self, from: ServerId) {
+        self.core.callers.record(from);
+    }
+
     fn begin_snapshot(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         let from_leader = self.log.leader() == Some(from);
         let partial = self.snapshots.begin_receive(from_leader);

@@ -125,6 +125,7 @@ impl Core {
                 since_response,
                 // A server that was never reached has no match index, rather than index 0.
                 matched: matched.as_ref().map(|matched| Index(matched.index)),
+                cannot_call: self.callers.is_blocked(*id),
             };
             (*id, contact)
         };

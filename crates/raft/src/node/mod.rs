@@ -3,13 +3,15 @@
 //! This module starts and stops all of them. The submodule `observe` publishes the status, using
 //! `loss` to detect a lost leader. `handlers` serves other servers, `reads` finds the Raft index up
 //! to which the log must be applied before a read, and `membership` changes the set of servers.
-//! `admission` lets servers without a log take part, and `repair` replaces a damaged snapshot.
+//! `admission` lets servers without a log take part, `check_in` notices a leader that takes no
+//! calls, and `repair` replaces a damaged snapshot.
 //!
 //! **Invariant**: openraft runs on its own thread. A runtime that is busy with HTTP would send
 //! heartbeats late, which would cause elections. The OS scheduler gives a separate thread its share
 //! of the CPU, however many other threads are busy.
 
 mod admission;
+mod check_in;
 mod handlers;
 mod loss;
 mod membership;

@@ -13,7 +13,7 @@ use herald_base::task::Tasks;
 use herald_store::Writer;
 
 use super::storage::{Storage, log_error};
-use super::{Node, admission, observe, reads, repair};
+use super::{Node, admission, check_in, observe, reads, repair};
 use crate::commit_times::CommitTimes;
 use crate::core::timers::{self, Timers};
 use crate::core::vote_guard::VoteGuard;
@@ -159,11 +159,13 @@ async fn open(
         timestamp_rule: Arc::default(),
         log_status: log.subscribe_status(),
         problems,
+        callers: Arc::default(),
         vote_guard: Arc::new(VoteGuard::new(log.is_complete())),
         last_heard: Arc::default(),
     };
     observe::start(&core, progress, &log, metrics);
     admission::start(&core, &signals);
+    check_in::start(&core);
     repair::start(&core, &snapshots, &signals);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     let node = Node {

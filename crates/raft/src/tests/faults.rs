@@ -2,6 +2,7 @@
 //! `server.write()` commits a command and returns its Raft index.
 
 use super::*;
+use crate::types::Proposal;
 
 /// Long enough for several elections to take place.
 const SEVERAL_ELECTIONS: Duration = Duration::from_secs(4);
@@ -201,5 +202,111 @@ async fn last_contact_time_never_decreases_during_an_election() {
         _ = futures_util::future::join_all(watches) => panic!("Raft has stopped"),
         () = election => {}
     }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn leader_that_takes_no_calls_hands_over() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.leader().await.write().await;
+    let [leader, one, other] = cluster.roles().await;
+
+    cluster.network.block_calls(one, leader);
+    cluster.network.block_calls(other, leader);
+
+    let handed_over = tokio::time::timeout(Duration::from_secs(10), cluster.successor_of(leader));
+    handed_over
+        .await
+        .expect("the leader hands over within 10 s");
+    cluster.server(one).write().await;
+    cluster.server(other).write().await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn one_follower_that_cannot_call_the_leader_is_reported() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.leader().await.write().await;
+    let [leader, blocked, other] = cluster.roles().await;
+    let raft = &cluster.server(leader).raft;
+
+    cluster.network.block_calls(blocked, leader);
+
+    let problem = Problem::CannotBeCalled(cluster.server(blocked).config.peer.name.clone());
+    eventually("the leader reports it", async || {
+        raft.problems().contains(&problem)
+    })
+    .await;
+    let contacts = raft.contacts();
+    assert!(contacts[&blocked].cannot_call && !contacts[&other].cannot_call);
+    cluster.network.heal();
+    eventually("the problem ends", async || raft.problems().is_empty()).await;
+    assert!(raft.status().is_leader());
+    cluster.stop().await;
+}
+
+/// Nothing of the transfer may outlast the term in which it began.
+#[tokio::test]
+async fn leader_accepts_writes_after_an_interrupted_transfer_and_a_new_election() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.leader().await.write().await;
+    let [leader, target, _] = cluster.roles().await;
+    let server = cluster.server(leader);
+    let term = server.status().term;
+
+    cluster.network.isolate(leader);
+    let openraft = &server.raft.node.core.openraft;
+    openraft.trigger().transfer_leader(target).await.unwrap();
+    cluster.successor_of(leader).await.write().await;
+    cluster.network.heal();
+
+    eventually("the first leader is elected again", async || {
+        for other in &cluster.servers {
+            other.raft.transfer_leadership(Some(leader)).await;
+        }
+        let status = server.status();
+        status.is_leader() && status.term > term
+    })
+    .await;
+    server.write().await;
+    cluster.stop().await;
+}
+
+/// The follower must discard its own entry at the snapshot's last index, or it would reject every
+/// entry after the snapshot.
+#[tokio::test]
+async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.leader().await.write().await;
+    let [deposed, ..] = cluster.roles().await;
+    let old = cluster.server(deposed);
+    cluster.network.isolate(deposed);
+    for _ in 0..20 {
+        let lost = Proposal(herald_store::stored::encode(&command("lost")));
+        old.raft.node.core.openraft.write(lost).await.unwrap();
+    }
+    let successor = cluster.successor_of(deposed).await;
+    let snapshot_end = successor.write().await;
+    for server in cluster
+        .servers
+        .iter()
+        .filter(|server| server.id() != deposed)
+    {
+        eventually("the entry is applied", async || {
+            server.reader.applied() >= snapshot_end
+        })
+        .await;
+        compact(server).await;
+    }
+    assert!(old.status().last_log > snapshot_end);
+
+    cluster.network.heal();
+
+    let index = successor.write().await;
+    eventually("the deposed leader follows", async || {
+        old.reader.applied() >= index
+    })
+    .await;
+    assert_eq!(cluster.network.snapshots(), 1);
     cluster.stop().await;
 }

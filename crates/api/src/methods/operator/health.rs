@@ -81,6 +81,7 @@ impl Server {
             responsive: true,
             since_response: Some(Duration::ZERO),
             matched: Some(last_index),
+            cannot_call: false,
         };
         let stability = self.unreplicated_state::<Mutex<Stability>>();
         let mut stability = stability.lock();
@@ -97,7 +98,13 @@ impl Server {
             let member_status = member.map_or(MemberStatus::None, |it| it.status);
             let lag = last_index.0 - index.0;
             let overdue = silence.map(|it| it.saturating_sub(self.raft.heartbeat_interval()));
-            let problem = find_problem(&rules, member_status, overdue, lag).filter(|_| !is_leader);
+            let problem = if is_leader {
+                None
+            } else if contact.is_some_and(|contact| contact.cannot_call) {
+                Some("it cannot call the leader".to_owned())
+            } else {
+                find_problem(&rules, member_status, overdue, lag)
+            };
             let verdict = (status.term, problem.is_none());
             let unchanged = previous.get(&server.id).filter(|(old, _)| *old == verdict);
             let stable_since =

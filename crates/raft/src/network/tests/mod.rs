@@ -140,6 +140,8 @@ impl PeerService for MockNode {
         Ok(())
     }
 
+    fn check_in(&self, _: ServerId) {}
+
     fn begin_snapshot(&self, _: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         Ok(PartialSnapshot::in_memory())
     }

@@ -50,6 +50,10 @@ impl PeerClient for SilentClient {
         std::future::pending().await
     }
 
+    async fn check_in(&self, _: ServerId, _: SocketAddr) -> Result<(), PeerError> {
+        std::future::pending().await
+    }
+
     async fn is_in_cluster(&self, _: SocketAddr) -> std::io::Result<bool> {
         std::future::pending().await
     }
