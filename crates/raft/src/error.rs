@@ -73,6 +73,13 @@ pub enum ProposeError {
         /// The maximum size, in bytes.
         limit: usize,
     },
+    /// The writes that wait here or at the leader use too much memory. Nothing changed;
+    /// safe to retry after a delay.
+    #[error("too many writes are waiting (limit {max_bytes} bytes)")]
+    Backlog {
+        /// The maximum size of the queued commands, in bytes.
+        max_bytes: usize,
+    },
     /// This server's disk is full, so it can neither store entries nor follow a leader. Nothing
     /// changed; safe to retry immediately on another server. The message starts with
     /// `No cluster leader`, which makes client agents try another server.
@@ -81,11 +88,4 @@ pub enum ProposeError {
     // `NoLeader`, so that the follower waits for a new leader.
     #[serde(skip)]
     DiskFull,
-    /// The queued writes use too much memory. Nothing changed; safe to retry after a delay.
-    #[error("too many writes are waiting (limit {max_bytes} bytes)")]
-    #[serde(skip)]
-    Backlog {
-        /// The maximum size of the queued commands, in bytes.
-        max_bytes: usize,
-    },
 }

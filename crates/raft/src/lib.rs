@@ -138,6 +138,8 @@ keys! {
             => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", as_go_duration),
         /// Limits of the proposal queue.
         queue_limits: QueueLimits,
+        /// How often the server looks for problems. Ten checks in a row make one count as lasting.
+        monitor_interval: Duration = Duration::from_secs(1),
         /// TLS for connections to other servers, if configured.
         tls: Option<Tls>,
     }

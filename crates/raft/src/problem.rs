@@ -4,6 +4,7 @@
 //! show it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use strum::{EnumDiscriminants, IntoDiscriminant as _};
@@ -27,6 +28,12 @@ pub enum Problem {
     /// The servers with these names respond to this leader, but cannot call it.
     #[display("{_0} cannot call this leader, and so cannot forward writes")]
     CannotBeCalled(String),
+    /// A write of the log takes this long.
+    #[display("its disk is slow: a write of the log takes {} ms", _0.as_millis())]
+    SlowDisk(Duration),
+    /// The server has refused a leader for a while, because that has not admitted it.
+    #[display("it has started without a complete log, and the leader has not admitted it")]
+    NotAdmitted,
 }
 
 impl Problem {
@@ -45,6 +52,10 @@ impl Problem {
             Self::CannotBeCalled(_) => {
                 "open the server port between all servers, in both directions"
             }
+            Self::SlowDisk(_) => "put the data directory on a faster disk, or on one of its own",
+            Self::NotAdmitted => {
+                "that needs a majority of the voters without this server: start the missing ones"
+            }
         }
     }
 
@@ -54,7 +65,10 @@ impl Problem {
             Self::Stopped(_) | Self::DamagedSnapshot(_) | Self::CannotFollow(_) => {
                 tracing::error!("{self}; {remedy}");
             }
-            Self::SnapshotFailed(_) | Self::CannotBeCalled(_) => tracing::warn!("{self}; {remedy}"),
+            Self::SnapshotFailed(_)
+            | Self::CannotBeCalled(_)
+            | Self::SlowDisk(_)
+            | Self::NotAdmitted => tracing::warn!("{self}; {remedy}"),
         }
     }
 }

@@ -50,6 +50,8 @@ pub(super) enum SubmitError {
     Stopped,
     /// This server is the leader, but its disk is full. The command was not applied.
     DiskFull,
+    /// Too many writes are waiting at the leader. The command was not applied.
+    Backlog,
 }
 
 /// The state of this server that writes and reads need.

@@ -31,7 +31,7 @@ pub(crate) struct VoteGuard {
 enum State {
     /// The log may be incomplete, and no leader has reported a committed entry.
     New,
-    /// The last request from a leader was refused.
+    /// The requests of a leader have been refused, and no leader has admitted this server.
     Refusing,
     /// This leader's requests are accepted. The log is complete once it reaches `entry`.
     Admitted { leader: Vote, entry: Index },
@@ -56,6 +56,11 @@ impl VoteGuard {
     /// Returns whether no entries are missing.
     pub(crate) fn is_complete(&self) -> bool {
         *self.state.lock() == State::Complete
+    }
+
+    /// Returns whether a leader has contacted this server, but none has admitted it.
+    pub(crate) fn awaits_admission(&self) -> bool {
+        *self.state.lock() == State::Refusing
     }
 
     /// Returns whether this server may vote for the candidate.

@@ -20,6 +20,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod window;
+mod write_times;
 mod writer;
 
 use std::fmt::Debug;
@@ -27,6 +28,7 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use openraft::alias::LeaderIdOf;
@@ -146,6 +148,11 @@ impl LogStore {
     /// the disk is merely full. Once the status is `Failed` or `Closed`, the log may be reopened.
     pub(super) fn subscribe_status(&self) -> watch::Receiver<LogStatus> {
         self.shared().subscribe_status()
+    }
+
+    /// Returns how long a write takes, if the disk is slow.
+    pub(super) fn slow_write(&self) -> Option<Duration> {
+        self.shared().slow_write()
     }
 
     /// Returns whether the log has ever had an entry, even one that has since been purged.

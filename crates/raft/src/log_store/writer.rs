@@ -33,6 +33,7 @@ use super::record::approximate_size;
 use super::segments::SegmentView;
 use super::status::{LogStatus, free_space, is_disk_full};
 use super::window::Window;
+use super::write_times::WriteTimes;
 use crate::types::{Entry, LogId, Types};
 
 /// Maximum entries queued for the disk. Further appends wait.
@@ -82,6 +83,7 @@ pub(super) struct Shared {
     capacity_available: Notify,
     disk: Option<Disk>,
     status: watch::Sender<LogStatus>,
+    write_times: Mutex<WriteTimes>,
 }
 
 type Guard<'a> = MutexGuard<'a, State>;
@@ -131,12 +133,18 @@ impl Shared {
             capacity_available: Notify::new(),
             disk,
             status: watch::Sender::new(LogStatus::Open),
+            write_times: Mutex::default(),
         }
     }
 
     /// Subscribes to the log's status.
     pub(super) fn subscribe_status(&self) -> watch::Receiver<LogStatus> {
         self.status.subscribe()
+    }
+
+    /// Returns how long a write takes, if the disk is slow.
+    pub(super) fn slow_write(&self) -> Option<Duration> {
+        self.write_times.lock().slow_write(clock::monotonic())
     }
 
     /// Runs a closure on the in-memory state of the log.
@@ -297,7 +305,10 @@ impl Shared {
     fn write_batch(&self, disk: &Disk, queue: &Queue) -> io::Result<()> {
         let mut was_disk_full = false;
         loop {
-            let error = match disk.write(&queue.changes) {
+            self.write_times.lock().begin(clock::monotonic());
+            let written = disk.write(&queue.changes);
+            self.write_times.lock().end(clock::monotonic());
+            let error = match written {
                 Ok(()) => {
                     if was_disk_full {
                         tracing::info!("disk space is available again: the log accepts writes");

@@ -165,6 +165,7 @@ impl PeerService for Node {
             SubmitError::NotLeader | SubmitError::Stopped | SubmitError::DiskFull => {
                 ProposeError::NoLeader
             }
+            SubmitError::Backlog => proposer::BACKLOG_FULL,
             SubmitError::Unknown => ProposeError::Deadline { limit },
         };
         // An oversized entry could never be replicated, so check the size here, although the

@@ -4,7 +4,7 @@
 //! `loss` to detect a lost leader. `handlers` serves other servers, `reads` finds the Raft index up
 //! to which the log must be applied before a read, and `membership` changes the set of servers.
 //! `admission` lets servers without a log take part, `check_in` notices a leader that takes no
-//! calls, and `repair` replaces a damaged snapshot.
+//! calls, `repair` replaces a damaged snapshot, and `monitor` looks for problems that last.
 //!
 //! **Invariant**: openraft runs on its own thread. A runtime that is busy with HTTP would send
 //! heartbeats late, which would cause elections. The OS scheduler gives a separate thread its share
@@ -15,6 +15,7 @@ mod check_in;
 mod handlers;
 mod loss;
 mod membership;
+mod monitor;
 mod observe;
 mod reads;
 mod repair;

@@ -12,8 +12,9 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store::Writer;
 
+use super::monitor::MonitorGuard;
 use super::storage::{Storage, log_error};
-use super::{Node, admission, check_in, observe, reads, repair};
+use super::{Node, admission, check_in, monitor, observe, reads, repair};
 use crate::commit_times::CommitTimes;
 use crate::core::timers::{self, Timers};
 use crate::core::vote_guard::VoteGuard;
@@ -70,7 +71,12 @@ pub(crate) async fn start(
     let main = async move {
         // `open` runs on the new thread, so that openraft spawns its tasks on that thread's
         // runtime.
+        let interval = storage.config.monitor_interval;
         let opened = open(storage, writer, network_parts, &metrics, &thread_tasks).await;
+        let opened = opened.and_then(|raft| {
+            let monitor = monitor::start(&raft.node.core, &raft.node.log, interval, &thread_tasks);
+            Ok((raft, monitor.map_err(StartError::Thread)?))
+        });
         let stopping = thread_tasks.stopping();
         drop((metrics, thread_tasks));
         run(opened, ready, stopping).await;
@@ -88,23 +94,26 @@ pub(crate) async fn start(
 /// Reports the result of the start, then shuts openraft down once the agent stops or the node is
 /// dropped.
 async fn run(
-    opened: Result<Raft, StartError>,
+    opened: Result<(Raft, MonitorGuard), StartError>,
     ready: oneshot::Sender<Result<Raft, StartError>>,
     stopping: CancellationToken,
 ) {
-    let Ok(Raft { node, .. }) = &opened else {
-        return drop(ready.send(opened));
+    let (handle, monitor) = match opened {
+        Ok(opened) => opened,
+        Err(error) => return drop(ready.send(Err(error))),
     };
+    let node = &handle.node;
     // Keep only these parts of the node. Holding the node itself would prevent it from ever being
     // dropped.
     let (raft, log) = (node.core.openraft.clone(), node.log.clone());
     let node_dropped = node.shutdown_guard.token().clone();
     // If the caller is gone, the node is dropped here, which ends the wait below.
-    drop(ready.send(opened));
+    drop(ready.send(Ok(handle)));
     tokio::select! {
         () = stopping.cancelled() => {}
         () = node_dropped.cancelled() => {}
     }
+    drop(monitor);
     let shutdown = tokio::time::timeout(SHUTDOWN_TIMEOUT, raft.shutdown());
     if shutdown.await.is_err() {
         tracing::warn!("Raft did not shut down within {SHUTDOWN_TIMEOUT:?}");

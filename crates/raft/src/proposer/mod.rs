@@ -36,6 +36,11 @@ pub(super) const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// their callers are still waiting.
 const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
+/// The error for a command that does not fit in the backlog.
+pub(super) const BACKLOG_FULL: ProposeError = ProposeError::Backlog {
+    max_bytes: MAX_BACKLOG_BYTES,
+};
+
 /// Limits of the proposal queue.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct QueueLimits {
@@ -143,10 +148,8 @@ impl ForwardInbox {
         let count = commands.len();
         let (responder, outcomes) = oneshot::channel();
         let bytes: usize = commands.iter().map(Bytes::len).sum();
-        // A full backlog is reported like a full disk. In both cases nothing was applied, so the
-        // follower retries.
         let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
-            return vec![Err(SubmitError::DiskFull); count];
+            return vec![Err(SubmitError::Backlog); count];
         };
         let forwarded = ForwardedBatch {
             commands,
@@ -219,10 +222,7 @@ impl Proposer {
         drop(command);
         validate_size(&encoded)?;
         let Some(reservation) = self.backlog.try_reserve(encoded.len()).map(Arc::new) else {
-            self.metrics.rejected.inc();
-            return Err(ProposeError::Backlog {
-                max_bytes: MAX_BACKLOG_BYTES,
-            });
+            return Err(self.backlog_full());
         };
         loop {
             let (command, reservation) = (encoded.clone(), Arc::clone(&reservation));
@@ -232,6 +232,8 @@ impl Proposer {
                 // The command may be in the log, so a retry could apply it twice.
                 Err(SubmitError::Unknown) => return Err(self.timed_out(limit)),
                 Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
+                // Sending the command again would only add to the load.
+                Err(SubmitError::Backlog) => return Err(self.backlog_full()),
                 // With a full disk this server cannot follow a new leader, so fail immediately and
                 // let the caller try another server.
                 Err(SubmitError::NotLeader) if self.core.is_disk_full() => {
@@ -290,6 +292,11 @@ impl Proposer {
         // After a timeout the command may already be on its way to the log.
         let result = result.ok().and_then(Result::ok);
         Ok(result.unwrap_or(Err(SubmitError::Unknown)))
+    }
+
+    fn backlog_full(&self) -> ProposeError {
+        self.metrics.rejected.inc();
+        BACKLOG_FULL
     }
 
     fn timed_out(&self, limit: Duration) -> ProposeError {

@@ -150,6 +150,12 @@ impl StateMachine {
         })
     }
 
+    /// Returns the lock that is held while commands are applied.
+    #[cfg(test)]
+    pub(super) fn applier(&self) -> Arc<Mutex<impl Send + use<>>> {
+        Arc::clone(&self.thread.applier)
+    }
+
     async fn apply_batch(
         &mut self,
         batch: Vec<io::Result<EntryResponder<Types>>>,

@@ -42,7 +42,7 @@ enum Work {
 pub(super) struct ApplyThread {
     work: mpsc::Sender<Work>,
     /// Never contended, because the state machine awaits each piece of work.
-    applier: Arc<Mutex<Applier>>,
+    pub(super) applier: Arc<Mutex<Applier>>,
 }
 
 fn thread_exited<E>(_: E) -> io::Error {
@@ -123,7 +123,7 @@ fn decode_all(batch: &[CommittedEntry]) -> io::Result<Vec<(Index, Command)>> {
 }
 
 #[derive(Debug)]
-struct Applier {
+pub(super) struct Applier {
     writer: Writer,
     progress: ApplyProgress,
 }

@@ -8,7 +8,7 @@ use herald_types::{Address, Check, CheckType, Meta, Node, Status as Health};
 use super::*;
 
 /// Returns a command that registers a check with an output of the given size.
-fn large_command(bytes: usize) -> Command {
+pub(super) fn large_command(bytes: usize) -> Command {
     let node = Node {
         id: None,
         name: "one".parse().unwrap(),

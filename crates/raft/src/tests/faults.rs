@@ -1,6 +1,9 @@
 //! Tests of network partitions. `network.cut(from, to)` drops messages in one direction only.
 //! `server.write()` commits a command and returns its Raft index.
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
 use super::*;
 use crate::types::Proposal;
 
@@ -308,5 +311,38 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
     })
     .await;
     assert_eq!(cluster.network.snapshots(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn follower_reports_the_backlog_of_the_leader_as_such() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.leader().await.write().await;
+    let [leader, follower, _] = cluster.roles().await;
+    let leader = cluster.server(leader);
+    // As with a slow disk, the leader's writes stay in its backlog.
+    let writer = leader.block_writer().await;
+    let context = RequestContext::default();
+    let large = || super::compaction::large_command(3 << 20);
+    let mut pending: FuturesUnordered<_> = (0..22)
+        .map(|_| leader.raft.propose(&context, large()))
+        .collect();
+    let first = pending.next().await.unwrap();
+    assert!(
+        matches!(first, Err(ProposeError::Backlog { .. })),
+        "{first:?}"
+    );
+
+    let forwarded = cluster
+        .server(follower)
+        .raft
+        .propose(&context, large())
+        .await;
+
+    assert!(
+        matches!(forwarded, Err(ProposeError::Backlog { .. })),
+        "{forwarded:?}"
+    );
+    drop((pending, writer));
     cluster.stop().await;
 }

@@ -70,6 +70,20 @@ fn command(node: &str) -> Command {
     )
 }
 
+/// Blocks a thread until it is dropped.
+struct Blocker {
+    _release: std::sync::mpsc::SyncSender<()>,
+}
+
+impl Blocker {
+    /// Also returns the function that blocks.
+    fn new() -> (Self, impl FnOnce() + Send) {
+        let (release, released) = std::sync::mpsc::sync_channel(0);
+        let block = move || released.recv().unwrap_or_default();
+        (Self { _release: release }, block)
+    }
+}
+
 struct TestServer {
     raft: Raft,
     reader: Reader,
@@ -115,6 +129,23 @@ impl TestServer {
             Ok(Outcome::Applied { index, .. }) => index,
             other => panic!("the command was not applied: {other:?}"),
         }
+    }
+
+    /// Keeps the `Writer` from applying large commands until the result is dropped. A small one would
+    /// block the Raft thread.
+    async fn block_writer(&self) -> Blocker {
+        let openraft = &self.raft.node.core.openraft;
+        let applier = openraft.with_state_machine(|machine| Box::pin(async { machine.applier() }));
+        let applier = applier.await.unwrap();
+        let (blocker, block) = Blocker::new();
+        let (locked, is_locked) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || {
+            let _applier = applier.lock();
+            locked.send(()).unwrap();
+            block();
+        });
+        is_locked.await.unwrap();
+        blocker
     }
 
     /// Stops the server and returns its configuration, with which it can be restarted.
@@ -172,6 +203,7 @@ fn config(number: u128, directory: Option<PathBuf>) -> Config {
         compaction: CompactionConfig::default(),
         hold_timeout: Duration::from_secs(5),
         queue_limits: QueueLimits::default(),
+        monitor_interval: Duration::from_secs(1),
         tls: None,
     }
 }

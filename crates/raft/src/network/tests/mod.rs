@@ -749,7 +749,10 @@ fn errors_and_consistency_modes_keep_their_wire_format() {
     let too_large = ProposeError::TooLarge { bytes: 9, limit: 8 };
     assert_eq!(encoded(&too_large), [3, 9, 8]);
     assert_eq!(postcard::from_bytes(&[3, 9, 8]), Ok(too_large));
-    assert!(postcard::from_bytes::<ProposeError>(&[4]).is_err());
+    let backlog = ProposeError::Backlog { max_bytes: 9 };
+    assert_eq!(encoded(&backlog), [4, 9]);
+    assert_eq!(postcard::from_bytes(&[4, 9]), Ok(backlog));
+    assert!(postcard::from_bytes::<ProposeError>(&[5]).is_err());
     assert_eq!(
         encoded(&[FreshnessError::NoLeader, FreshnessError::NotReady]),
         [0, 1]

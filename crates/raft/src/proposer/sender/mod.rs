@@ -264,14 +264,11 @@ async fn submit_to(
     }
 }
 
-/// Converts a remote leader's result. Errors that show that the command was not applied become
-/// `NotLeader`, which makes the proposer retry.
+/// Converts a remote leader's result. `NotLeader` makes the proposer retry.
 fn from_remote_result(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
-        ProposeError::NoLeader
-        | ProposeError::Busy { .. }
-        | ProposeError::Backlog { .. }
-        | ProposeError::DiskFull => SubmitError::NotLeader,
+        ProposeError::NoLeader | ProposeError::DiskFull => SubmitError::NotLeader,
+        ProposeError::Busy { .. } | ProposeError::Backlog { .. } => SubmitError::Backlog,
         // `TooLarge` is unexpected: this server has already validated the size, so the leader must
         // have a different limit.
         ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,

@@ -1,0 +1,105 @@
+//! Measures the log's writes, to tell a slow disk from other trouble.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// A write that takes this long is slow. Each write of a caller waits for one or two of them.
+const SLOW_WRITE: Duration = Duration::from_millis(100);
+/// A write that has been in flight for this long makes the disk slow by itself.
+const STALLED_WRITE: Duration = Duration::from_secs(2);
+/// The number of writes that are looked at. The disk is slow if most of them were.
+const RECENT_WRITES: usize = 5;
+/// How long a write says something about the disk.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// The durations of the latest writes.
+#[derive(Debug, Default)]
+pub(super) struct WriteTimes {
+    in_flight_since: Option<Instant>,
+    recent: VecDeque<FinishedWrite>,
+}
+
+#[derive(Debug)]
+struct FinishedWrite {
+    ended_at: Instant,
+    duration: Duration,
+}
+
+impl WriteTimes {
+    pub(super) fn begin(&mut self, now: Instant) {
+        self.in_flight_since = Some(now);
+    }
+
+    pub(super) fn end(&mut self, now: Instant) {
+        let Some(start) = self.in_flight_since.take() else {
+            return;
+        };
+        if self.recent.len() == RECENT_WRITES {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(FinishedWrite {
+            ended_at: now,
+            duration: now - start,
+        });
+    }
+
+    /// Returns how long a write takes, if the disk is slow.
+    pub(super) fn slow_write(&self, now: Instant) -> Option<Duration> {
+        let in_flight = self
+            .in_flight_since
+            .map(|start| now.saturating_duration_since(start));
+        if in_flight >= Some(STALLED_WRITE) {
+            return in_flight;
+        }
+        let slow: Vec<_> = self
+            .recent
+            .iter()
+            .filter(|write| write.duration >= SLOW_WRITE && now < write.ended_at + MAX_AGE)
+            .collect();
+        if slow.len() <= RECENT_WRITES / 2 {
+            return None;
+        }
+        slow.iter().map(|write| write.duration).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_base::clock;
+
+    use super::*;
+
+    /// Returns the record of consecutive writes that take these times in ms, and when the last ends.
+    fn after_writes(durations: &[u64]) -> (WriteTimes, Instant) {
+        let mut times = WriteTimes::default();
+        let mut now = clock::monotonic();
+        for millis in durations {
+            times.begin(now);
+            now += Duration::from_millis(*millis);
+            times.end(now);
+        }
+        (times, now)
+    }
+
+    #[test]
+    fn disk_is_slow_while_most_recent_writes_are() {
+        for (durations, expected) in [
+            (&[][..], None),
+            (&[900, 1, 900, 1, 1], None),
+            (&[900, 1, 150, 1, 300], Some(150)),
+            (&[900, 900, 900, 1, 1, 1], None),
+        ] {
+            let (times, now) = after_writes(durations);
+            assert_eq!(times.slow_write(now), expected.map(Duration::from_millis));
+            assert_eq!(times.slow_write(now + MAX_AGE), None);
+        }
+    }
+
+    #[test]
+    fn write_that_does_not_end_makes_the_disk_slow() {
+        let (mut times, start) = after_writes(&[1, 1]);
+        times.begin(start);
+        assert_eq!(times.slow_write(start + SLOW_WRITE), None);
+        assert_eq!(times.slow_write(start + MAX_AGE), Some(MAX_AGE));
+    }
+}
