@@ -103,7 +103,7 @@ pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Op
         let command = Command::new(0, vec![operation]);
         (Index(index), command)
     });
-    let outcomes = writer.apply(batch.collect());
+    let outcomes = writer.apply(batch);
     outcomes.expect("the indexes are consecutive");
 }
 

@@ -111,7 +111,7 @@ impl Recovery {
         let result = match &mut server {
             _ if (term, index) == (0, 0) => Err(RecoverError::Missing(self.directory.clone())),
             Some(server) if survivor == self.own_id => server
-                .force_new_cluster()
+                .force_new_cluster(None)
                 .await
                 .map(|_| self.directory.clone()),
             Some(server) => server.move_aside(),

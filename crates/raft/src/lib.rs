@@ -296,22 +296,26 @@ impl Raft {
         let (proposer, timer) = (self.proposer.clone(), self.commit_times.start(&command));
         let limit = context.deadline.unwrap_or(self.node.core.write_timeout);
         let context = context.clone();
-        let started = Arc::new(AtomicBool::new(false));
-        let started_flag = Arc::clone(&started);
+        // Whichever comes first sets this: the start of the proposal, or its abandonment.
+        let is_claimed = Arc::new(AtomicBool::new(false));
+        let claim = Arc::clone(&is_claimed);
         let proposal = async move {
-            started_flag.store(true, Ordering::Relaxed);
+            // The caller has been told that nothing changed.
+            if claim.swap(true, Ordering::Relaxed) {
+                return Err(ProposeError::NoLeader);
+            }
             let outcome = proposer.propose(&context, command).await;
             // The guard is dropped here, on the Raft thread, so that cancelling the caller does not
             // drop it early.
             drop(guard);
             outcome
         };
-        // `None` means that the Raft thread stopped before the proposal finished.
+        // `None` means that the Raft thread stopped or got stuck before the proposal finished.
         let outcome = self.node.run_on_raft_thread(proposal).await;
         timer();
         outcome.unwrap_or_else(|| {
             // A proposal that was dropped part-way may already be in the log.
-            Err(if started.load(Ordering::Relaxed) {
+            Err(if is_claimed.swap(true, Ordering::Relaxed) {
                 ProposeError::Deadline { limit }
             } else {
                 ProposeError::NoLeader
@@ -344,7 +348,10 @@ impl Raft {
         &self,
         consistency: Consistency,
     ) -> Result<Index, FreshnessError> {
-        // Fast path: this avoids a task on the Raft thread.
+        // These avoid a task on the Raft thread, and a stale read must work even if that is stuck.
+        if consistency == Consistency::Stale {
+            return Ok(*self.node.core.applied.borrow());
+        }
         if let Some(index) = self.node.try_lease_read(consistency).await {
             return Ok(index);
         }
@@ -364,6 +371,12 @@ impl Raft {
     /// Returns whether the log is waiting for space on the disk.
     pub fn is_disk_full(&self) -> bool {
         *self.node.core.log_status.borrow() == log_store::LogStatus::DiskFull
+    }
+
+    /// Returns whether the `Writer` or the Raft thread makes no progress without a reason. Waiting for
+    /// the disk, a restore or a quorum is a reason, and so is a stop after an error.
+    pub fn is_stuck(&self) -> bool {
+        self.node.core.problems.has(problem::ProblemKind::Stuck)
     }
 
     /// Returns what keeps this server from doing its part in the cluster.

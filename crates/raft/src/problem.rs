@@ -34,6 +34,12 @@ pub enum Problem {
     /// The server has refused a leader for a while, because that has not admitted it.
     #[display("it has started without a complete log, and the leader has not admitted it")]
     NotAdmitted,
+    /// A restore, or the installation of the leader's snapshot, has been running for a while.
+    #[display("it is restoring a snapshot, and applies no writes meanwhile")]
+    Restoring,
+    /// The thread with this description makes no progress, and has no reason to wait.
+    #[display("it is stuck, and its answers are stale: {_0} makes no progress")]
+    Stuck(&'static str),
 }
 
 impl Problem {
@@ -56,18 +62,24 @@ impl Problem {
             Self::NotAdmitted => {
                 "that needs a majority of the voters without this server: start the missing ones"
             }
+            Self::Restoring => "wait for it to finish",
+            Self::Stuck(_) => "restart this server, as systemd's watchdog does, and report a bug",
         }
     }
 
     fn log(&self) {
         let remedy = self.remedy();
         match self {
-            Self::Stopped(_) | Self::DamagedSnapshot(_) | Self::CannotFollow(_) => {
+            Self::Stopped(_)
+            | Self::Stuck(_)
+            | Self::DamagedSnapshot(_)
+            | Self::CannotFollow(_) => {
                 tracing::error!("{self}; {remedy}");
             }
             Self::SnapshotFailed(_)
             | Self::CannotBeCalled(_)
             | Self::SlowDisk(_)
+            | Self::Restoring
             | Self::NotAdmitted => tracing::warn!("{self}; {remedy}"),
         }
     }
@@ -106,6 +118,11 @@ impl Problems {
         let problem = problems.remove(position);
         drop(problems);
         tracing::info!("resolved: {problem}");
+    }
+
+    pub(crate) fn has(&self, kind: ProblemKind) -> bool {
+        let problems = self.0.lock();
+        problems.iter().any(|known| known.discriminant() == kind)
     }
 
     pub(crate) fn list(&self) -> Vec<Problem> {

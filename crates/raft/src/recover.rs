@@ -27,7 +27,7 @@ use herald_base::task::Tasks;
 use super::log_store::{LogStore, OpenError};
 use super::snapshots::SnapshotStore;
 use super::status::Server;
-use super::types::{Entry, LogId, Peer, ServerId, Vote};
+use super::types::{Entry, LogId, Peer, ServerId, SnapshotMeta, Vote};
 
 /// Maximum wait for the log to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +53,19 @@ pub enum RecoverError {
     /// Nothing was changed.
     #[error("no server {0} is in this server's cluster: nothing was changed")]
     Unknown(ServerId),
+    /// The entries from this index on cannot be discarded. Nothing was changed.
+    #[error(
+        "cannot discard the log from entry {index}: only the entries {first} to {last} follow the \
+         latest snapshot; nothing was changed"
+    )]
+    NotDiscardable {
+        /// The first entry to discard.
+        index: u64,
+        /// The lowest index that can be given.
+        first: u64,
+        /// The last entry of the log.
+        last: u64,
+    },
     /// The disk failed.
     #[error("the disk failed: {0}")]
     Io(#[from] io::Error),
@@ -113,13 +126,23 @@ impl StoppedServer {
 
     /// Makes this server the only member of a new cluster, keeping its whole log.
     ///
+    /// With `discard_from`, the log is kept only up to the entry before that one. This is for an entry
+    /// that no server can apply: neither it nor any later entry has been acknowledged.
+    ///
     /// # Errors
-    /// [`RecoverError::NoMembership`] or [`RecoverError::Io`]. After an I/O error the call is safe
-    /// to retry.
-    pub async fn force_new_cluster(&mut self) -> Result<Peer, RecoverError> {
+    /// [`RecoverError::NoMembership`], [`RecoverError::NotDiscardable`] or [`RecoverError::Io`].
+    /// After an I/O error the call is safe to retry.
+    pub async fn force_new_cluster(
+        &mut self,
+        discard_from: Option<u64>,
+    ) -> Result<Peer, RecoverError> {
         let this_server = self.servers.iter().find(|server| server.id == self.id);
         let peer = this_server.ok_or(RecoverError::NoMembership)?.peer.clone();
         let last_log_id = self.log.last_log_id().ok_or(RecoverError::NoMembership)?;
+        let last_kept = match discard_from {
+            Some(index) => self.entry_before(index, last_log_id).await?,
+            None => last_log_id,
+        };
         let last_vote = self.log.read_vote().await?;
         let term = last_vote.map_or(0, |vote| vote.leader_id.term);
         // Use a term above any that this server has seen, so that the new entry supersedes its log.
@@ -130,14 +153,47 @@ impl StoppedServer {
         // recovery is interrupted.
         self.log.set_cluster_id(rand::random()).await?;
         self.log.save_vote(&vote).await?;
+        if last_kept != last_log_id {
+            let committed = self.log.read_committed().await?;
+            self.log
+                .save_committed(committed.min(Some(last_kept)))
+                .await?;
+            self.log.truncate_after(Some(last_kept)).await?;
+        }
         let entry = Entry {
-            log_id: LogId::new(vote.leader_id, last_log_id.index + 1),
+            log_id: LogId::new(vote.leader_id, last_kept.index + 1),
             payload: EntryPayload::Membership(membership.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
         // This log now defines the cluster's history, so nothing can be missing from it.
         self.log.set_complete().await?;
         Ok(peer)
+    }
+
+    /// Returns the entry before `index`, provided that the entries from `index` on can be discarded.
+    async fn entry_before(&mut self, index: u64, last: LogId) -> Result<LogId, RecoverError> {
+        let snapshot_end = latest_snapshot(&self.directory)?.and_then(|meta| meta.last_log_id);
+        // Entry 0 is the first membership, so there is always an entry to keep.
+        let first = snapshot_end.map_or(1, |end| end.index + 1);
+        let not_discardable = RecoverError::NotDiscardable {
+            index,
+            first,
+            last: last.index,
+        };
+        if !(first..=last.index).contains(&index) {
+            return Err(not_discardable);
+        }
+        // The log may have been purged up to the end of the snapshot.
+        if let Some(end) = snapshot_end
+            && index == first
+        {
+            return Ok(end);
+        }
+        let entries = self.log.try_get_log_entries(index - 1..index).await?;
+        entries
+            .first()
+            .map(|entry| entry.log_id)
+            .ok_or(not_discardable)
     }
 
     /// Renames the log directory, so that this server starts as a new one. Returns the new path.
@@ -181,11 +237,15 @@ async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>
         }
     }
     if latest_membership.is_none() {
-        let snapshots = SnapshotStore::open(Some(directory));
-        let (snapshots, _) = snapshots.map_err(|error| RecoverError::Open(error.to_string()))?;
-        let meta = snapshots.latest().map(|(meta, _)| meta);
+        let meta = latest_snapshot(directory)?;
         latest_membership = meta.map(|meta| meta.last_membership.membership().clone());
     }
     let servers = latest_membership.as_ref().map(Server::from_membership);
     Ok(servers.unwrap_or_default())
+}
+
+fn latest_snapshot(directory: &Path) -> Result<Option<SnapshotMeta>, RecoverError> {
+    let snapshots = SnapshotStore::open(Some(directory));
+    let (snapshots, _) = snapshots.map_err(|error| RecoverError::Open(error.to_string()))?;
+    Ok(snapshots.latest().map(|(meta, _)| meta))
 }

@@ -61,8 +61,8 @@ pub struct Status {
     pub leader_address: Option<SocketAddr>,
     /// Whether this server may be missing committed writes. If so, reads fail immediately unless
     /// they allow stale results. The flag is set if the server has had no leader for longer than an
-    /// election takes, if it is behind and has applied nothing for 5 s, or if Raft has stopped on
-    /// it.
+    /// election takes, if it is behind and has applied nothing for 5 s, or if Raft has stopped or
+    /// is stuck on it.
     pub leader_lost: bool,
     /// When this server last heard from a leader or, as the leader, from a majority. `None` if it
     /// never has.
@@ -93,6 +93,18 @@ impl Status {
             Role::Leader => Some(Duration::ZERO),
             _ => Some(now.saturating_duration_since(self.last_heard?)),
         }
+    }
+
+    /// Makes this the status of a server that has been stuck since `since`, and so has missed whatever
+    /// has happened after that.
+    pub(super) fn mark_stuck(&mut self, since: Instant) {
+        if self.role == Role::Leader {
+            self.role = Role::Follower;
+        }
+        self.leader = None;
+        self.leader_address = None;
+        self.leader_lost = true;
+        self.last_heard = self.last_heard.min(Some(since));
     }
 
     /// Returns whether this server is the leader.

@@ -55,6 +55,14 @@ impl Command {
         })
     }
 
+    /// Returns whether the command replaces the whole state, which can take minutes.
+    pub fn is_restore(&self) -> bool {
+        use crate::cluster::Operation::{Import, Restore};
+        let is_restore =
+            |operation| matches!(operation, &Operation::Cluster(Restore(..) | Import(..)));
+        self.operations.iter().any(is_restore)
+    }
+
     /// Names the token behind the command, by accessor ID, if the history records the command.
     #[must_use]
     pub fn with_author(mut self, accessor: Option<Arc<str>>) -> Self {

@@ -74,7 +74,10 @@ impl Writer {
     ///
     /// # Errors
     /// [`CorruptState`]: nothing of the batch is published.
-    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<Vec<Outcome>, CorruptState> {
+    pub fn apply(
+        &mut self,
+        batch: impl IntoIterator<Item = (Index, Command)>,
+    ) -> Result<Vec<Outcome>, CorruptState> {
         let mut changes = Changes::default();
         let outcomes = batch
             .into_iter()
@@ -231,7 +234,10 @@ impl Recovery {
     ///
     /// # Errors
     /// [`CorruptState`]: the recovered state is unusable.
-    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), CorruptState> {
+    pub fn apply(
+        &mut self,
+        batch: impl IntoIterator<Item = (Index, Command)>,
+    ) -> Result<(), CorruptState> {
         // Nothing is published during recovery, so the collected changes are discarded.
         let mut changes = Changes::default();
         for (index, command) in batch {

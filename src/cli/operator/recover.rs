@@ -28,6 +28,10 @@ pub(super) struct Options {
     /// the others have.
     #[arg(long, value_name = "id")]
     keep: Vec<NodeId>,
+    /// Discard the log from this entry on. Use it only if every server has failed to apply that entry,
+    /// with the highest index that their logs name. Neither it nor a later write was acknowledged.
+    #[arg(long, value_name = "index")]
+    discard_from: Option<u64>,
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
@@ -39,18 +43,25 @@ pub(super) fn run(options: &Options) -> Result<()> {
         );
     }
     let keep = options.keep.first().copied();
-    print(&block_on(recover(data_dir, keep))??);
+    if keep.is_none() && options.discard_from.is_some() {
+        bail!("-discard-from needs -keep");
+    }
+    print(&block_on(recover(data_dir, keep, options.discard_from))??);
     Ok(())
 }
 
 /// Performs this server's part of the recovery, and returns the text to print. `keep` is the server
 /// whose data survives. If it is `None`, changes nothing and only reports this server's state.
-async fn recover(data_dir: &Path, keep: Option<NodeId>) -> Result<String> {
+async fn recover(
+    data_dir: &Path,
+    keep: Option<NodeId>,
+    discard_from: Option<u64>,
+) -> Result<String> {
     let mut server =
         StoppedServer::open(&raft_directory(&herald_import::own_directory(data_dir))).await?;
     let result = match keep {
         None => Ok(describe(&server, data_dir)),
-        Some(id) if server.id() == id.into() => continue_alone(&mut server).await,
+        Some(id) if server.id() == id.into() => continue_alone(&mut server, discard_from).await,
         // Check that the ID belongs to a known server. A mistyped ID must not make every server
         // discard its Raft log.
         Some(id) if !server.servers().iter().any(|it| it.id == id.into()) => {
@@ -90,11 +101,19 @@ fn describe(server: &StoppedServer, data_dir: &Path) -> String {
 }
 
 /// Makes this server the only member of its cluster, and returns the instructions to print.
-async fn continue_alone(server: &mut StoppedServer) -> Result<String, RecoverError> {
-    let (id, (term, index)) = (server.id(), server.last_term_and_index());
-    let peer = server.force_new_cluster().await?;
+async fn continue_alone(
+    server: &mut StoppedServer,
+    discard_from: Option<u64>,
+) -> Result<String, RecoverError> {
+    let id = server.id();
+    let (term, index) = server.last_term_and_index();
+    let kept = match discard_from {
+        Some(discarded) => format!("before index {discarded}"),
+        None => format!("up to term {term}, index {index}"),
+    };
+    let peer = server.force_new_cluster(discard_from).await?;
     Ok(format!(
-        "Server {} will continue alone with everything up to term {term}, index {index}, once it is \
+        "Server {} will continue alone with everything {kept}, once it is \
          started.\n\
          No other server may run with its old data: enough of them would continue as the old cluster, \
          alongside this one. Run this on each of them before it starts:\n   \

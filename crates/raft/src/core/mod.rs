@@ -29,6 +29,7 @@ use super::log_store::LogStatus;
 use super::peer::PeerClient;
 use super::problem::Problems;
 use super::state_machine::StateMachine;
+use super::state_machine::activity::Activity;
 use super::status::Status;
 use super::types::{LogId, Proposal, ServerId, Types};
 
@@ -73,6 +74,10 @@ pub(super) struct Core {
     pub(super) timestamp_rule: Arc<OnceLock<TimestampRule>>,
     pub(super) log_status: watch::Receiver<LogStatus>,
     pub(super) problems: Problems,
+    /// What the `Writer` is doing.
+    pub(super) activity: Activity,
+    /// Since when the `Writer` or the Raft thread has made no progress, if that makes answers stale.
+    pub(super) stuck_since: watch::Sender<Option<Instant>>,
     pub(super) callers: Arc<callers::Callers>,
     pub(super) vote_guard: Arc<vote_guard::VoteGuard>,
     /// When this server last heard from a leader.
@@ -193,6 +198,16 @@ impl Core {
         let mut status = self.status.subscribe();
         // The wait cannot fail, because `self` owns the sender.
         drop(status.wait_for(|status| status.leader_lost).await);
+    }
+
+    /// Awaits `work`, which needs the Raft thread. Returns `None` as soon as this server is stuck.
+    pub(super) async fn unless_stuck<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut stuck_since = self.stuck_since.subscribe();
+        tokio::select! {
+            biased;
+            _ = stuck_since.wait_for(Option::is_some) => None,
+            result = work => Some(result),
+        }
     }
 
     /// Waits until the status changes, or for a short random time, so that callers do not all retry

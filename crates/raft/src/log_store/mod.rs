@@ -155,6 +155,11 @@ impl LogStore {
         self.shared().slow_write()
     }
 
+    /// Returns whether a write is in flight, or waits for space.
+    pub(super) fn is_waiting_for_disk(&self) -> bool {
+        self.shared().is_waiting_for_disk()
+    }
+
     /// Returns whether the log has ever had an entry, even one that has since been purged.
     ///
     /// A vote alone does not count, since the candidate need not belong to any cluster. A server

@@ -43,6 +43,10 @@ impl WriteTimes {
         });
     }
 
+    pub(super) fn is_writing(&self) -> bool {
+        self.in_flight_since.is_some()
+    }
+
     /// Returns how long a write takes, if the disk is slow.
     pub(super) fn slow_write(&self, now: Instant) -> Option<Duration> {
         let in_flight = self

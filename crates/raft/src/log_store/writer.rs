@@ -147,6 +147,11 @@ impl Shared {
         self.write_times.lock().slow_write(clock::monotonic())
     }
 
+    /// Returns whether a write is in flight, or waits for space.
+    pub(super) fn is_waiting_for_disk(&self) -> bool {
+        self.write_times.lock().is_writing() || *self.status.borrow() == LogStatus::DiskFull
+    }
+
     /// Runs a closure on the in-memory state of the log.
     pub(super) fn with_window<T>(&self, read: impl FnOnce(&Window) -> T) -> T {
         read(&self.state.lock().window)
@@ -301,14 +306,19 @@ impl Shared {
         self.status.send_replace(status);
     }
 
+    /// Runs `write`, and records how long it takes.
+    fn timed(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        self.write_times.lock().begin(clock::monotonic());
+        let written = write();
+        self.write_times.lock().end(clock::monotonic());
+        written
+    }
+
     /// Writes a batch, waiting for space if the disk is full.
     fn write_batch(&self, disk: &Disk, queue: &Queue) -> io::Result<()> {
         let mut was_disk_full = false;
         loop {
-            self.write_times.lock().begin(clock::monotonic());
-            let written = disk.write(&queue.changes);
-            self.write_times.lock().end(clock::monotonic());
-            let error = match written {
+            let error = match self.timed(|| disk.write(&queue.changes)) {
                 Ok(()) => {
                     if was_disk_full {
                         tracing::info!("disk space is available again: the log accepts writes");
@@ -388,7 +398,7 @@ impl Shared {
             }
             if state.shrink_at.take_if(|at| *at <= now).is_some() {
                 MutexGuard::unlocked(&mut state, || {
-                    if let Err(error) = disk.shrink() {
+                    if let Err(error) = self.timed(|| disk.shrink()) {
                         tracing::warn!("cannot shrink {}: {error}", disk.directory.display());
                     }
                 });

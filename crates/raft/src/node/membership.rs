@@ -96,15 +96,20 @@ impl Node {
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
     ) -> Result<T, ChangeError> {
         let done = self.run_on_raft_thread(work).await;
-        done.unwrap_or_else(|| Err(change_failed("this server is shutting down")))
+        done.unwrap_or_else(|| Err(change_failed("this server is shutting down, or is stuck")))
     }
 
-    /// Runs `work` on openraft's thread, using its clock. Returns `None` if that thread has exited.
-    pub(crate) async fn run_on_raft_thread<T: Send + 'static>(
+    /// Runs `work` on openraft's thread, using its clock. Returns `None` if that thread has exited,
+    /// or this server is stuck.
+    pub(crate) fn run_on_raft_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Option<T> {
-        self.runtime.spawn(work).await.ok()
+    ) -> impl Future<Output = Option<T>> {
+        // Nothing may pile up on a stuck thread. Spawning before the first poll keeps `work`, which
+        // can be large, out of the caller's future.
+        let is_stuck = self.core.stuck_since.borrow().is_some();
+        let task = (!is_stuck).then(|| self.runtime.spawn(work));
+        async { self.core.unless_stuck(task?).await?.ok() }
     }
 }
 
@@ -202,6 +207,11 @@ impl Core {
         if !self.status.borrow().is_leader() {
             return true;
         }
+        self.hand_over(target).await
+    }
+
+    /// Like [`Core::transfer_leadership`], whatever the published status says.
+    pub(super) async fn hand_over(&self, target: Option<ServerId>) -> bool {
         let contacts = self.contacts();
         let status = Arc::clone(&self.status.borrow());
         let voters = status.servers.iter().filter(|server| server.voter);

@@ -50,7 +50,7 @@ pub(super) struct Node {
     snapshots: SnapshotStore,
     reads: reads::ReadQueues,
     /// The runtime on openraft's thread.
-    runtime: tokio::runtime::Handle,
+    pub(super) runtime: tokio::runtime::Handle,
     /// Held during a membership change.
     membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether this process has created the cluster.

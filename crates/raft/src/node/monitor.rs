@@ -1,26 +1,42 @@
 //! Looks for the problems that show only over time, on a thread of its own.
 //!
 //! It counts its own checks instead of measuring time, so a pause of the whole process is no problem.
+//!
+//! The most serious one is a `Writer` or a Raft thread that is stuck, since the server would go on
+//! answering from a state that no longer changes. The monitor then marks the status as stale, and
+//! has a leader hand over.
 
 use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+use herald_base::clock;
 use herald_base::task::Tasks;
 
 use crate::core::Core;
 use crate::log_store::LogStore;
 use crate::problem::{Problem, ProblemKind};
+use crate::state_machine::activity::Work;
+use crate::status::Role;
 
 /// The number of consecutive checks after which a condition counts as lasting.
 const LASTING_CHECKS: u32 = 10;
+/// The number of consecutive checks without a sign of the Raft thread after which answers are stale.
+/// That is harmless and ends with the stall, so it comes earlier than what restarts the process.
+const STALE_CHECKS: u32 = 5;
 
 /// Stops the thread when dropped.
 pub(super) struct MonitorGuard {
     _stop: SyncSender<()>,
 }
 
-/// Spawns the thread, which checks once per `interval`.
+/// Spawns the thread, which checks once per `interval`. Call this on the Raft thread.
 ///
 /// # Errors
 /// The thread cannot be spawned.
@@ -30,9 +46,22 @@ pub(super) fn start(
     interval: Duration,
     tasks: &Tasks,
 ) -> io::Result<MonitorGuard> {
+    let runtime = Handle::current();
+    let has_pulsed = Arc::<AtomicBool>::default();
+    drop(runtime.spawn(pulse(core.clone(), Arc::clone(&has_pulsed), interval / 2)));
     let mut monitor = Monitor {
         core: core.clone(),
         log: log.clone(),
+        interval,
+        runtime,
+        raft_thread: Path::new("/proc/thread-self").canonicalize().ok(),
+        has_pulsed,
+        last_work: Work::Idle,
+        handover: None,
+        raft_silent: Streak::default(),
+        raft_stalled: Streak::default(),
+        writer_stalled: Streak::default(),
+        restoring: Streak::default(),
         not_admitted: Streak::default(),
     };
     let (stop, stopped) = mpsc::sync_channel(0);
@@ -44,28 +73,141 @@ pub(super) fn start(
     Ok(MonitorGuard { _stop: stop })
 }
 
+/// Sets `has_pulsed` whenever openraft has answered a request.
+async fn pulse(core: Core, has_pulsed: Arc<AtomicBool>, interval: Duration) {
+    loop {
+        // After a stop, only the thread itself is watched.
+        if core.status.borrow().role != Role::Stopped {
+            drop(core.openraft.is_initialized().await);
+        }
+        has_pulsed.store(true, Ordering::Relaxed);
+        tokio::time::sleep(interval).await;
+    }
+}
+
 struct Monitor {
     core: Core,
     log: LogStore,
+    interval: Duration,
+    /// The runtime of the Raft thread.
+    runtime: Handle,
+    /// The directory of the Raft thread in `/proc`.
+    raft_thread: Option<PathBuf>,
+    has_pulsed: Arc<AtomicBool>,
+    /// What the `Writer` was doing at the previous check.
+    last_work: Work,
+    /// The latest attempt to give up the leadership.
+    handover: Option<JoinHandle<bool>>,
+    /// The Raft thread does not run, perhaps because it is blocked on a disk.
+    raft_silent: Streak,
+    /// It does not run, and has no reason.
+    raft_stalled: Streak,
+    writer_stalled: Streak,
+    restoring: Streak,
     not_admitted: Streak,
 }
 
 impl Monitor {
     fn check(&mut self) {
-        let problems = &self.core.problems;
-        match self.log.slow_write() {
-            Some(duration) => problems.report(Problem::SlowDisk(duration)),
-            None => problems.resolve(ProblemKind::SlowDisk),
-        }
-        if self
+        let work = self.core.activity.current();
+        let stuck = self.find_stuck(work);
+        let is_restoring = self.restoring.lasts(work == Work::Restoring);
+        let is_refusing = self
             .not_admitted
-            .lasts(self.core.vote_guard.awaits_admission())
-        {
-            problems.report(Problem::NotAdmitted);
+            .lasts(self.core.vote_guard.awaits_admission());
+        // This comes before anything is logged, since writing the log may be what is stuck.
+        let is_silent = self.raft_silent.0 >= STALE_CHECKS;
+        self.set_stale(is_silent || stuck.is_some());
+        if stuck.is_some() {
+            self.hand_over();
+        }
+
+        let problems = &self.core.problems;
+        let update = |kind, problem: Option<Problem>| match problem {
+            Some(problem) => problems.report(problem),
+            None => problems.resolve(kind),
+        };
+        update(ProblemKind::Stuck, stuck.map(Problem::Stuck));
+        // If the thread is silent but not about to count as stuck, it is blocked on the disk.
+        let is_blocked = is_silent && self.raft_stalled.0 == 0;
+        let blocked_for = is_blocked.then(|| self.interval * self.raft_silent.0);
+        let slow_write = self.log.slow_write().max(blocked_for);
+        update(ProblemKind::SlowDisk, slow_write.map(Problem::SlowDisk));
+        update(
+            ProblemKind::Restoring,
+            is_restoring.then_some(Problem::Restoring),
+        );
+        update(
+            ProblemKind::NotAdmitted,
+            is_refusing.then_some(Problem::NotAdmitted),
+        );
+    }
+
+    /// Returns what is stuck, if anything is.
+    fn find_stuck(&mut self, work: Work) -> Option<&'static str> {
+        let has_pulsed = self.has_pulsed.swap(false, Ordering::Relaxed);
+        let is_same_batch = matches!(work, Work::Applying(_)) && work == self.last_work;
+        self.last_work = work;
+        // The Raft thread hands each batch to the `Writer`, so both wait when it does.
+        let is_in_disk_wait =
+            !has_pulsed && self.raft_thread.as_deref().is_some_and(is_in_disk_wait);
+        // openraft waits for the log when it stores a vote, and when either of its queues is full.
+        let is_waiting = work == Work::Restoring || self.log.is_waiting_for_disk();
+        let has_reason = is_in_disk_wait || is_waiting;
+        // While only openraft waits, the thread still publishes how old the last contact is.
+        self.raft_silent
+            .record(!has_pulsed && (is_in_disk_wait || !is_waiting));
+
+        let is_writer_stuck = self.writer_stalled.lasts(is_same_batch && !is_in_disk_wait);
+        let is_raft_stuck = self.raft_stalled.lasts(!has_pulsed && !has_reason);
+        if is_raft_stuck {
+            Some("the Raft thread")
+        } else if is_writer_stuck {
+            Some("the thread that applies writes")
         } else {
-            problems.resolve(ProblemKind::NotAdmitted);
+            None
         }
     }
+
+    fn set_stale(&self, is_stale: bool) {
+        let core = &self.core;
+        let was_stale = core.stuck_since.borrow().is_some();
+        if is_stale == was_stale {
+            return;
+        }
+        let now = clock::now();
+        let checks = self.raft_silent.0.max(self.writer_stalled.0);
+        let since = now.checked_sub(self.interval * checks).unwrap_or(now);
+        core.stuck_since.send_replace(is_stale.then_some(since));
+        // A stuck Raft thread publishes no status. It does again as soon as it recovers.
+        if is_stale {
+            core.status
+                .send_modify(|status| Arc::make_mut(status).mark_stuck(since));
+        }
+    }
+
+    /// With a stuck `Writer`, a leader still sends heartbeats, but completes no write.
+    fn hand_over(&mut self) {
+        let core = &self.core;
+        let is_handing_over = self
+            .handover
+            .as_ref()
+            .is_some_and(|task| !task.is_finished());
+        if core.openraft.is_leader() && !is_handing_over {
+            let core = core.clone();
+            self.handover = Some(
+                self.runtime
+                    .spawn(async move { core.hand_over(None).await }),
+            );
+        }
+    }
+}
+
+/// Returns whether the thread with this directory in `/proc` is blocked on a disk, as when it
+/// creates a file or writes the commit index.
+fn is_in_disk_wait(thread: &Path) -> bool {
+    let status = std::fs::read_to_string(thread.join("status")).unwrap_or_default();
+    status.lines().any(|line| line.starts_with("State:\tD"))
 }
 
 /// The number of consecutive checks in which a condition has held.
@@ -73,9 +215,14 @@ impl Monitor {
 struct Streak(u32);
 
 impl Streak {
+    /// Records one check.
+    fn record(&mut self, holds: bool) {
+        self.0 = if holds { self.0.saturating_add(1) } else { 0 };
+    }
+
     /// Records one check, and returns whether the condition has become lasting.
     fn lasts(&mut self, holds: bool) -> bool {
-        self.0 = if holds { self.0.saturating_add(1) } else { 0 };
+        self.record(holds);
         self.0 >= LASTING_CHECKS
     }
 }

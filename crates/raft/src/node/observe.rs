@@ -314,6 +314,9 @@ impl Observer {
             // Leaders and followers measure the time of the last contact differently. A server that
             // has just changed role has no new measurement yet, so keep the previous one.
             status.last_heard = status.last_heard.max(published.last_heard);
+            if let Some(since) = *self.core.stuck_since.borrow() {
+                status.mark_stuck(since);
+            }
             if status.leader != published.leader {
                 self.log_leader(&status);
             }

@@ -166,7 +166,7 @@ impl Node {
         let (sender, response) = oneshot::channel();
         // Any failure falls back to `wait_until_fresh`, which retries and picks the error.
         self.reads.leased.try_send(sender).ok()?;
-        let index = response.await.ok()?.ok()?;
+        let index = self.core.unless_stuck(response).await?.ok()?.ok()?;
         (index <= *self.core.applied.borrow()).then_some(index)
     }
 
@@ -177,8 +177,7 @@ impl Node {
         consistency: Consistency,
     ) -> Result<Index, FreshnessError> {
         let queue = match consistency {
-            Consistency::Stale => return Ok(*self.core.applied.borrow()),
-            Consistency::Default => &self.reads.leased,
+            Consistency::Stale | Consistency::Default => &self.reads.leased,
             Consistency::Consistent => &self.reads.confirmed,
         };
         let deadline = clock::now() + self.core.hold_timeout;

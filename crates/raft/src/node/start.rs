@@ -168,6 +168,8 @@ async fn open(
         timestamp_rule: Arc::default(),
         log_status: log.subscribe_status(),
         problems,
+        activity: progress.activity.clone(),
+        stuck_since: watch::Sender::default(),
         callers: Arc::default(),
         vote_guard: Arc::new(VoteGuard::new(log.is_complete())),
         last_heard: Arc::default(),

@@ -10,7 +10,9 @@
 //! **Invariant**: an entry that cannot be applied stops Raft on this server, with nothing of its
 //! batch published. Reads continue.
 
+pub(super) mod activity;
 mod applied_bytes;
+mod failure;
 mod recovery;
 mod thread;
 
@@ -19,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use activity::{Activity, Work};
 use applied_bytes::AppliedBytes;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -77,6 +80,7 @@ pub(super) struct ApplyProgress {
     pub(super) applied: watch::Sender<Index>,
     /// Notified when enough has been applied that a snapshot may be due.
     pub(super) compaction_check: Arc<Notify>,
+    pub(super) activity: Activity,
     applied_bytes: Arc<Mutex<AppliedBytes>>,
     snapshot_bytes: Arc<AtomicU64>,
     metrics: ApplyMetrics,
@@ -96,6 +100,7 @@ impl ApplyProgress {
         Self {
             applied: watch::channel(Index::ZERO).0,
             compaction_check: Arc::default(),
+            activity: Activity::default(),
             applied_bytes: Arc::default(),
             snapshot_bytes,
             metrics: ApplyMetrics::new(metrics),
@@ -181,6 +186,8 @@ impl StateMachine {
             committed.push(CommittedEntry { index, command });
             responders.push(responder);
         }
+        let first = committed.first().map_or(0, |entry| entry.index.0);
+        let _applying = self.progress.activity.begin(Work::Applying(first));
         let outcomes = self.thread.apply(committed).await?;
         // Advance the position only after the batch is applied, so that a snapshot's metadata never
         // names an entry that its state lacks.
@@ -240,6 +247,7 @@ impl RaftStateMachine<Types> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotImage,
     ) -> io::Result<()> {
+        let _restoring = self.progress.activity.begin(Work::Restoring);
         let (snapshots, expected) = (self.snapshots.clone(), meta.clone());
         let image = snapshot.clone();
         let load = move || {

@@ -17,6 +17,7 @@ use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;
 
 use super::applied_bytes::AppliedBytes;
+use super::failure::{REMEDY, apply_guarded};
 use crate::log_store::LogStore;
 use crate::snapshots::LoadedSnapshot;
 use crate::types::{Entry, LogId, StoredMembership};
@@ -64,7 +65,8 @@ pub(crate) async fn recover(
     // Closing the channel ends the apply loop, also after a read error.
     drop(chunks);
     // If both fail, the apply failure is the root cause.
-    let writer = applying.await.map_err(io::Error::other)??;
+    let panicked = |_| unrecoverable("publishing the state has caused a panic");
+    let writer = applying.await.map_err(panicked)??;
     read.map(|()| (writer, position))
 }
 
@@ -131,7 +133,7 @@ fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Chunk>) -> io::
     let corrupt = |corrupt: CorruptState| unrecoverable(&corrupt.to_string());
     let mut recovery = writer.recover(state).map_err(corrupt)?;
     while let Some(chunk) = queue.blocking_recv() {
-        recovery.apply(chunk).map_err(corrupt)?;
+        apply_guarded(chunk, |commands| recovery.apply(commands)).map_err(corrupt)?;
     }
     tracing::debug!("the log was applied in {:?}", start.elapsed());
     let start = clock::monotonic();
@@ -142,9 +144,5 @@ fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Chunk>) -> io::
 
 /// Returns an error that says why the server cannot start, and what to do about it.
 fn unrecoverable(cause: &str) -> io::Error {
-    io::Error::other(format!(
-        "{cause}; start the newest release that this cluster has run; if this is that release and a majority of \
-         the servers is running, move the directory raft in the data directory away: the server then gets \
-         everything from the others"
-    ))
+    io::Error::other(format!("{cause}; {REMEDY}"))
 }

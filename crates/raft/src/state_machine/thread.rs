@@ -12,8 +12,9 @@ use herald_base::task::Tasks;
 use herald_store::{Command, Outcome, State, Writer};
 use herald_types::Index;
 
-use super::ApplyProgress;
+use super::failure::{REMEDY, apply_guarded};
 use super::recovery::decode;
+use super::{ApplyProgress, activity};
 
 /// Maximum length of a batch that is applied without the thread.
 const MAX_INLINE_ENTRIES: usize = 8;
@@ -147,10 +148,13 @@ impl Applier {
     ) -> io::Result<Outcomes> {
         let start = clock::monotonic();
         let last = batch.last().map(|entry| entry.index);
+        let is_restore = commands.iter().any(|(_, command)| command.is_restore());
+        let _restoring =
+            is_restore.then(|| self.progress.activity.begin(activity::Work::Restoring));
         let outcomes = if commands.is_empty() {
             Vec::new()
         } else {
-            let outcomes = self.writer.apply(commands);
+            let outcomes = apply_guarded(commands, |commands| self.writer.apply(commands));
             outcomes.map_err(|corrupt| fatal_error(corrupt.to_string()))?
         };
         self.progress.metrics.commands.inc_by(outcomes.len() as u64);
@@ -187,9 +191,7 @@ impl Applier {
 /// Logs a fatal apply error with its remedy, and returns it.
 pub(super) fn fatal_error(cause: String) -> io::Error {
     tracing::error!(
-        "{cause}; this server accepts no more writes, but still serves reads from memory. Run the \
-         release that the other servers run; if it is the same, move this server's data directory \
-         away and start it again: it then gets everything from the others"
+        "{cause}; this server accepts no more writes, but still serves reads from memory; {REMEDY}"
     );
     io::Error::other(cause)
 }

@@ -10,6 +10,7 @@ mod leases;
 mod membership;
 mod recovery;
 mod restarts;
+mod stuck;
 
 use std::path::PathBuf;
 

@@ -1,8 +1,11 @@
 //! Tests of recovery from a lost quorum. In these tests, `server.write()` commits a command and
 //! returns its Raft index.
 
+use openraft::async_runtime::watch::WatchReceiver as _;
+
 use super::*;
 use crate::peer::PeerService as _;
+use crate::types::Proposal;
 use crate::{RecoverError, StoppedServer};
 
 #[tokio::test]
@@ -20,7 +23,10 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let mut first = StoppedServer::open(&data_dir("1")).await.unwrap();
     assert_eq!((first.id(), first.servers().len()), (ServerId(1), 3));
     assert!(first.last_term_and_index().1 >= index.0);
-    assert_eq!(first.force_new_cluster().await.unwrap(), configs[0].peer);
+    assert_eq!(
+        first.force_new_cluster(None).await.unwrap(),
+        configs[0].peer
+    );
     first.close().await;
     let second = StoppedServer::open(&data_dir("2")).await.unwrap();
     let aside = second.move_aside().unwrap();
@@ -54,4 +60,38 @@ async fn directory_without_a_log_is_left_unchanged() {
     let opened = StoppedServer::open(&directory.0).await;
     assert!(matches!(opened, Err(RecoverError::Missing(_))));
     assert!(!directory.0.join("segments").exists());
+}
+
+#[tokio::test]
+async fn cluster_starts_again_without_an_entry_that_no_server_can_apply() {
+    let directory = TempDir::new();
+    let mut cluster = Cluster::from_configs(directory.configs(3)).await;
+    let leader = cluster.leader().await;
+    let acknowledged = leader.write().await;
+    let unusable = Proposal(bytes::Bytes::from_static(b"not a command"));
+    let openraft = &leader.raft.node.core.openraft;
+    openraft.client_write(unusable).await.unwrap_err();
+    let unusable_index = openraft.metrics().borrow_watched().last_log_index.unwrap();
+    let config = leader.config.clone();
+    cluster.stop().await;
+    let data_dir = config.directory.clone().unwrap();
+
+    let mut stopped = StoppedServer::open(&data_dir).await.unwrap();
+    for index in [0, 1_000] {
+        let refused = stopped.force_new_cluster(Some(index)).await;
+        assert!(
+            matches!(refused, Err(RecoverError::NotDiscardable { .. })),
+            "{refused:?}"
+        );
+    }
+    stopped
+        .force_new_cluster(Some(unusable_index))
+        .await
+        .unwrap();
+    stopped.close().await;
+
+    let mut cluster = Cluster::without_bootstrap(vec![config]).await;
+    assert!(cluster.servers[0].reader.applied() >= acknowledged);
+    assert!(cluster.leader().await.write().await > acknowledged);
+    cluster.stop().await;
 }

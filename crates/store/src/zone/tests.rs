@@ -109,7 +109,7 @@ fn serial_is_independent_of_batching() {
         let (mut writer, _) = open_server();
         let entries = (1..).zip(log()).take(length);
         let batch = entries.map(|(index, (operations, _))| (Index(index), command(operations, 1)));
-        writer.apply(batch.collect()).unwrap();
+        writer.apply(batch).unwrap();
         let serial = writer.state().zone.version().map(|it| it.serial.0);
         assert_eq!(serial, log()[length - 1].1);
     }

@@ -110,7 +110,7 @@ proptest! {
                 let operations = operations.clone();
                 (index, Command { request: 0, operations })
             });
-            recovery.apply(batch.collect()).unwrap();
+            recovery.apply(batch).unwrap();
             prop_assert_eq!(reader.applied(), Index::ZERO);
             prop_assert_eq!(reader.catalog().node_count(), 0);
         }

@@ -1,0 +1,67 @@
+//! Turns any failure to apply a command, even a panic, into an error that names its log entry.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use herald_store::{Command, CorruptState};
+use herald_types::Index;
+
+/// Runs `apply` on the commands, which it must take one at a time.
+///
+/// # Errors
+/// `apply` has failed or panicked. Its state must not be used again.
+pub(super) fn apply_guarded<T>(
+    commands: Vec<(Index, Command)>,
+    apply: impl FnOnce(&mut dyn Iterator<Item = (Index, Command)>) -> Result<T, CorruptState>,
+) -> Result<T, CorruptState> {
+    let first = commands.first().map_or(Index::ZERO, |(index, _)| *index);
+    let current = Cell::new(first);
+    let mut remaining = commands.into_iter();
+    let mut commands = std::iter::from_fn(|| {
+        let next = remaining.next();
+        // Once all are taken, they are published together, so any of them may be the cause.
+        current.set(next.as_ref().map_or(first, |(index, _)| *index));
+        next
+    });
+    // The panic hook has already printed the message.
+    catch_unwind(AssertUnwindSafe(|| apply(&mut commands))).unwrap_or_else(|_| {
+        Err(CorruptState {
+            index: current.get(),
+            what: "applying this entry has caused a panic".to_owned(),
+        })
+    })
+}
+
+/// What to do about an entry that cannot be applied.
+pub(super) const REMEDY: &str = "run the newest release that this cluster has run. If this is that \
+    release and a majority of the servers is working, move the directory raft in the data directory \
+    away: the server then gets everything from the others. If all servers fail at this entry, see \
+    -discard-from in `herald operator raft recover -h`";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries_4_to_8() -> Vec<(Index, Command)> {
+        let empty = || Command::new(0, Vec::<herald_store::Operation>::new());
+        (4..9).map(|index| (Index(index), empty())).collect()
+    }
+
+    #[test]
+    fn panic_becomes_an_error_that_names_the_entry() {
+        let applied = apply_guarded(entries_4_to_8(), |commands| {
+            commands.for_each(|(index, _)| assert_ne!(index, Index(6)));
+            Ok(())
+        });
+        assert_eq!(applied.unwrap_err().index, Index(6));
+    }
+
+    #[test]
+    fn panic_after_the_last_command_names_the_first_entry() {
+        let applied = apply_guarded(entries_4_to_8(), |commands| {
+            assert_eq!(commands.count(), 0, "publishing fails");
+            Ok(())
+        });
+        assert_eq!(applied.unwrap_err().index, Index(4));
+    }
+}
