@@ -1,4 +1,5 @@
-//! Applies `limits.request_limits` to the calls on the server port.
+//! Applies `limits.request_limits` to the calls on the server port. A server that a recovery has
+//! left out rejects all of them.
 //!
 //! **Invariant**: the limits never reject the traffic that keeps a cluster together. Raft does not
 //! pass through here, and status calls and all calls of other servers are exempt.
@@ -36,6 +37,9 @@ const WRITE_VERBS: [&str; 16] = [
     "Update",
 ];
 
+/// The error of a server that a recovery has left out. Its start makes agents try another server.
+const LEFT_OUT: &str = "No cluster leader: the cluster was recovered without this server";
+
 /// An RPC service behind the rate limits.
 pub(super) struct LimitedService<S> {
     pub(super) service: S,
@@ -67,6 +71,11 @@ impl<S> LimitedService<S> {
 
 impl<S: Service> Service for LimitedService<S> {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
+        // Consul's agents do not know the gossip tag that keeps herald's away from such a server.
+        if self.raft.as_ref().is_some_and(Raft::is_left_out) {
+            let error = ServiceError::Method(LEFT_OUT.to_owned());
+            return Box::pin(std::future::ready(Err(error)));
+        }
         let is_server = || self.is_server(call.peer);
         if self.limiter.is_enabled()
             && let Some(kind) = classify(call.method)

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools as _;
+
 use herald_api::Api;
 use herald_base::clock;
 use herald_base::task::Tasks;
@@ -13,9 +15,9 @@ use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
-use herald_raft::{AddressHints, Raft, Role, ServerId, Status};
+use herald_raft::{AddressHints, Raft, RecoveryProof, Role, ServerId, Status};
 use herald_store::{Phase, Reader};
-use herald_types::MemberStatus;
+use herald_types::{Member, MemberStatus};
 
 use super::leave::RaftMembership;
 use crate::config::Config;
@@ -116,13 +118,59 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let (membership, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {
-        if status.wait_for(|it| it.role == Role::Stopped).await.is_err() {
+        if status
+            .wait_for(|it| it.role == Role::Stopped)
+            .await
+            .is_err()
+        {
             return;
         }
-        if let Err(error) = membership.set_tag(tags::RAFT_STOPPED, "1").await {
-            tracing::warn!(target: "herald::agent", "cannot announce that Raft has stopped: {error}");
-        }
+        announce(&membership, tags::RAFT_STOPPED, "1").await;
     });
+}
+
+/// Announces the recoveries that have led to this server's cluster, and has this server stand down
+/// if another one announces a recovery that has left it out.
+pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tasks) {
+    let membership = membership.clone();
+    let raft = raft.clone();
+    let mut members_changed = membership.lan.members_changed();
+    let mut status = raft.subscribe_status();
+    tasks.spawn(async move {
+        let mut announced = Vec::new();
+        while !raft.is_left_out() {
+            // A new server gets the proofs just before its first entries, which change its status.
+            let proofs = raft.recovery_proofs();
+            if proofs != announced {
+                announce(&membership, tags::RECOVERED, &proofs.iter().join(",")).await;
+                announced = proofs;
+            }
+            for proof in announced_proofs(&membership.lan.members()) {
+                raft.stand_down_if_replaced(proof).await;
+            }
+            tokio::select! {
+                Ok(()) = members_changed.changed() => {}
+                Ok(()) = status.changed() => {}
+                else => return,
+            }
+        }
+        announce(&membership, tags::LEFT_OUT, "1").await;
+    });
+}
+
+/// Returns the recovery proofs in the members' tags. Whether a member is alive does not matter.
+fn announced_proofs(members: &[Member]) -> Vec<RecoveryProof> {
+    let lists = members
+        .iter()
+        .filter_map(|member| member.tags.get(tags::RECOVERED));
+    let texts = lists.flat_map(|list| list.split(',')).unique();
+    texts.filter_map(|text| text.parse().ok()).collect()
+}
+
+async fn announce(membership: &Membership, tag: &str, value: &str) {
+    if let Err(error) = membership.set_tag(tag, value).await {
+        tracing::warn!(target: "herald::agent", "cannot set the gossip tag {tag}: {error}");
+    }
 }
 
 /// Returns the server's Raft membership, which it gives up when it leaves.

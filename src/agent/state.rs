@@ -122,6 +122,7 @@ pub(super) async fn open(
         }
     };
     let raft = raft::start(storage, writer, peers, metrics, &layers.back).await?;
+    servers::watch_recoveries(membership, &raft, tasks);
     let freshness = Arc::clone(&server.freshness);
     let readiness = Readiness::start(lan.clone(), reader.clone(), raft.clone(), freshness, tasks);
     leader::start_history(lan.clone(), reader.clone(), &raft, tasks);

@@ -29,7 +29,8 @@
 //!    in gossip (`AddressHints`). It must prove that it knows the cluster id before it is sent
 //!    anything.
 //! 4. If a majority is lost for good, `StoppedServer` makes one server the only voter of a new
-//!    cluster. The new cluster rejects servers that still have the old log.
+//!    cluster. The new cluster rejects servers that still have the old log, and those stand down
+//!    once they are shown its [`RecoveryProof`].
 //!
 //! # Invariants
 //!
@@ -53,6 +54,7 @@ mod peer;
 mod problem;
 mod proposer;
 mod recover;
+mod recovery_proof;
 mod signals;
 #[cfg(test)]
 mod simulated;
@@ -92,6 +94,7 @@ pub use problem::Problem;
 pub use proposer::LOCAL_APPLY_TIMEOUT;
 pub use proposer::QueueLimits;
 pub use recover::{RecoverError, StoppedServer};
+pub use recovery_proof::RecoveryProof;
 #[cfg(fuzzing)]
 pub use snapshots::reencode_header;
 pub use status::{Role, Server, Status};
@@ -371,6 +374,37 @@ impl Raft {
     /// Returns whether the log is waiting for space on the disk.
     pub fn is_disk_full(&self) -> bool {
         *self.node.core.log_status.borrow() == log_store::LogStatus::DiskFull
+    }
+
+    /// Returns the proofs of the latest recoveries that have led to this server's cluster.
+    pub fn recovery_proofs(&self) -> Vec<RecoveryProof> {
+        let mut proofs = self.node.log.recovery_proofs();
+        // A recovery that was interrupted has stored its proof, but has not replaced the cluster.
+        let own = self.node.log.cluster_id().map(RecoveryProof::replacing);
+        proofs.retain(|proof| Some(*proof) != own);
+        proofs
+    }
+
+    /// Stops Raft for good if `proof` shows that a recovery has replaced this server's cluster. The
+    /// log is kept, and records this for later starts.
+    pub async fn stand_down_if_replaced(&self, proof: RecoveryProof) {
+        let own_cluster = self.node.log.cluster_id();
+        if own_cluster.map(RecoveryProof::replacing) != Some(proof) || self.is_left_out() {
+            return;
+        }
+        // With a full disk the record has to wait, but the server must not.
+        let (recorded, ()) = tokio::join!(
+            self.node.log.set_left_out(true),
+            self.node.core.stand_down()
+        );
+        if let Err(error) = recorded {
+            tracing::warn!("cannot record that a recovery has left this server out: {error}");
+        }
+    }
+
+    /// Returns whether this server has stood down because a recovery has left it out.
+    pub fn is_left_out(&self) -> bool {
+        self.node.log.is_left_out()
     }
 
     /// Returns whether the `Writer` or the Raft thread makes no progress without a reason. Waiting for

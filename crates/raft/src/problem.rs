@@ -16,6 +16,11 @@ pub enum Problem {
     /// Raft has stopped, for this reason.
     #[display("Raft has stopped: {_0}")]
     Stopped(String),
+    /// A recovery has replaced this server's cluster.
+    #[display(
+        "the cluster was recovered without this server, which has stood down and keeps its data"
+    )]
+    LeftOut,
     /// The latest snapshot cannot be read, for this reason.
     #[display("its latest snapshot is damaged, and is being replaced: {_0}")]
     DamagedSnapshot(String),
@@ -62,6 +67,11 @@ impl Problem {
             Self::NotAdmitted => {
                 "that needs a majority of the voters without this server: start the missing ones"
             }
+            Self::LeftOut => {
+                "to join the recovered cluster, stop this server, move `raft` out of its data \
+                 directory and start it again. To undo the recovery and use this data \
+                 instead, see `herald operator raft recover -h`"
+            }
             Self::Restoring => "wait for it to finish",
             Self::Stuck(_) => "restart this server, as systemd's watchdog does, and report a bug",
         }
@@ -71,6 +81,7 @@ impl Problem {
         let remedy = self.remedy();
         match self {
             Self::Stopped(_)
+            | Self::LeftOut
             | Self::Stuck(_)
             | Self::DamagedSnapshot(_)
             | Self::CannotFollow(_) => {

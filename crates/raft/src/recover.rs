@@ -10,7 +10,7 @@
 //!
 //! **Invariant**: the new cluster and any server that still has the old log reject each other. The
 //! old voters can therefore neither outvote the new cluster nor join it. They could still run as a
-//! second cluster, so no server may be started with its old log.
+//! second cluster, which is why the new one has a [`RecoveryProof`] to show them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,6 +24,7 @@ use openraft::{EntryPayload, Membership};
 
 use herald_base::task::Tasks;
 
+use super::RecoveryProof;
 use super::log_store::{LogStore, OpenError};
 use super::snapshots::SnapshotStore;
 use super::status::Server;
@@ -149,8 +150,12 @@ impl StoppedServer {
         let vote = Vote::new_committed(term.max(last_log_id.leader_id.term) + 1, self.id);
         let peers = BTreeMap::from([(self.id, peer.clone())]);
         let membership = Membership::new(vec![[self.id].into()], peers);
-        // Write the new cluster id first, so that the old cluster rejects this server even if
-        // recovery is interrupted.
+        if let Some(replaced) = self.log.cluster_id() {
+            let proofs = RecoveryProof::replacing(replaced).append_to(self.log.recovery_proofs());
+            self.log.set_recovery_proofs(proofs).await?;
+        }
+        // Write the new cluster id before the log changes, so that the old cluster rejects this
+        // server even if recovery is interrupted.
         self.log.set_cluster_id(rand::random()).await?;
         self.log.save_vote(&vote).await?;
         if last_kept != last_log_id {
@@ -167,6 +172,8 @@ impl StoppedServer {
         self.log.append_durably(entry).await?;
         // This log now defines the cluster's history, so nothing can be missing from it.
         self.log.set_complete().await?;
+        // Recovering from a server that an earlier recovery has left out undoes that one.
+        self.log.set_left_out(false).await?;
         Ok(peer)
     }
 

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use herald_store::Outcome;
 use herald_types::{Index, NodeId};
 
+use crate::RecoveryProof;
+
 openraft::declare_raft_types!(
     /// The openraft type configuration.
     pub Types:
@@ -62,6 +64,8 @@ pub(super) struct Admission {
     pub(super) leader: Vote,
     /// The index of an entry that follows everything that the server can have acknowledged before.
     pub(super) entry: u64,
+    /// The proofs of the cluster's recoveries, which every server of it announces.
+    pub(super) recovery_proofs: Vec<RecoveryProof>,
 }
 
 impl From<AppendResult> for AppendResponse {

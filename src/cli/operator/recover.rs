@@ -18,6 +18,10 @@ use crate::config::raft_directory;
 /// To recover, run it with the same -keep=ID on every remaining server. The server with that ID
 /// keeps its data and restarts as a single-server cluster. On the other servers, the command moves
 /// the old Raft log aside, so that they join as new servers.
+///
+/// A lost server that returns stands down, and keeps its data. To undo a recovery, stop all servers,
+/// move the directory raft out of the data directory of each server of the recovered cluster, and
+/// recover again from the servers that were left out. That loses the writes since the recovery.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Data directory of the server, which must be stopped.
@@ -115,8 +119,8 @@ async fn continue_alone(
     Ok(format!(
         "Server {} will continue alone with everything {kept}, once it is \
          started.\n\
-         No other server may run with its old data: enough of them would continue as the old cluster, \
-         alongside this one. Run this on each of them before it starts:\n   \
+         A server that starts with its old data stands down once gossip tells it of this recovery. Run \
+         this on each of them before it starts, so that it joins instead:\n   \
             herald operator raft recover -data-dir=DIR -keep={id}\n",
         peer.name
     ))

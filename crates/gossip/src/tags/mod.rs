@@ -35,6 +35,13 @@ pub const ROTATION: &str = "rotation";
 /// The tag in which a server that found `peers.json` announces where its log ends, as `TERM:INDEX`.
 pub const RECOVERY: &str = "recovery";
 
+/// The tag in which a server of a recovered cluster announces the proofs of its recoveries, in
+/// hexadecimal and separated by commas.
+pub const RECOVERED: &str = "recovered";
+
+/// The tag of a server that a recovery has left out. It serves no other agent.
+pub const LEFT_OUT: &str = "left_out";
+
 /// The tag of a server that can import Consul's state. Its value is where that server's log ends.
 pub const IMPORT: &str = "import";
 

@@ -5,11 +5,12 @@ use std::num::NonZeroU16;
 
 use herald_types::{Datacenter, Member, MemberStatus, NodeId};
 
-use super::{HERALD_IMPL_PREFIX, Role, tag_value};
+use super::{HERALD_IMPL_PREFIX, LEFT_OUT, Role, tag_value};
 use crate::node::Tags;
 
 /// A member of a LAN or WAN pool that is usable as a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a tag of its own")]
 pub struct Server {
     /// The name in the pool. In the WAN pool it ends with the datacenter.
     pub name: String,
@@ -39,7 +40,9 @@ pub struct Server {
     pub implementation: String,
     /// The number of the newest kind of Raft command that the server can apply, if advertised.
     pub max_command_kind: Option<u16>,
-    /// The member's status in the pool.
+    /// Whether the agent is alive, but a recovery has left its server out.
+    pub is_left_out: bool,
+    /// The member's status. A server that a recovery has left out counts as failed.
     pub status: MemberStatus,
 }
 
@@ -105,6 +108,8 @@ impl Server {
             return None;
         }
         let port: NonZeroU16 = tag_value(tags, "port").parse().ok()?;
+        // The agent is alive, but its data has been superseded, so nobody may use it as a server.
+        let is_left_out = status == MemberStatus::Alive && tags.contains_key(LEFT_OUT);
         Some(Self {
             name: name.to_owned(),
             id: tag_value(tags, "id").parse().ok(),
@@ -120,7 +125,12 @@ impl Server {
             tls: tags.contains_key("use_tls"),
             implementation: tag_value(tags, "impl").to_owned(),
             max_command_kind: parse_optional(tags, "cmd")?,
-            status,
+            is_left_out,
+            status: if is_left_out {
+                MemberStatus::Failed
+            } else {
+                status
+            },
         })
     }
 

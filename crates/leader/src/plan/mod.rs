@@ -333,7 +333,9 @@ fn is_leader_created(entry: &NodeEntry) -> bool {
 
 /// Returns the `consul` service of a member that is a server.
 fn service(member: &Member) -> Option<Service> {
-    Server::from_member(member).map(|server| entries::servers_service(member, &server))
+    // The agent of a server that a recovery has left out is alive, but must not be used as a server.
+    let server = Server::from_member(member).filter(|server| !server.is_left_out)?;
+    Some(entries::servers_service(member, &server))
 }
 
 fn has_check(entry: &NodeEntry, check: &Check) -> bool {

@@ -27,7 +27,7 @@ use self::timers::Timers;
 use super::lease::Lease;
 use super::log_store::LogStatus;
 use super::peer::PeerClient;
-use super::problem::Problems;
+use super::problem::{Problem, Problems};
 use super::state_machine::StateMachine;
 use super::state_machine::activity::Activity;
 use super::status::Status;
@@ -198,6 +198,14 @@ impl Core {
         let mut status = self.status.subscribe();
         // The wait cannot fail, because `self` owns the sender.
         drop(status.wait_for(|status| status.leader_lost).await);
+    }
+
+    /// Stops openraft, because a recovery has left this server out.
+    pub(super) async fn stand_down(&self) {
+        self.lease.revoke();
+        self.problems.report(Problem::LeftOut);
+        // An error means that it has stopped already.
+        drop(self.openraft.shutdown().await);
     }
 
     /// Awaits `work`, which needs the Raft thread. Returns `None` as soon as this server is stuck.

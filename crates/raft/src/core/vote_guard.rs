@@ -147,6 +147,7 @@ mod tests {
             incarnation,
             leader: leader_of(2),
             entry: 7,
+            recovery_proofs: Vec::new(),
         }
     }
 

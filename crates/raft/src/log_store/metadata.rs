@@ -2,6 +2,7 @@
 
 use herald_store::stored::{Decoder, Encoder, Stored, StoredError};
 
+use crate::RecoveryProof;
 use crate::codec::{decode_log_id, decode_vote, encode_log_id, encode_vote};
 use crate::types::{Entry, LogId, ServerId, Vote};
 
@@ -32,6 +33,10 @@ pub(super) struct LogMetadata {
     /// Whether the log has every entry that this server has ever acknowledged. A new log does not
     /// count as complete, because it may replace one that was lost.
     pub(super) is_complete: bool,
+    /// The proofs of the latest recoveries that have led to this cluster, oldest first.
+    pub(super) recovery_proofs: Vec<RecoveryProof>,
+    /// Whether a recovery has replaced this cluster, without this server.
+    pub(super) is_left_out: bool,
 }
 
 /// A new value for one field of [`LogMetadata`].
@@ -43,6 +48,8 @@ pub(super) enum MetadataUpdate {
     Cluster(u128),
     Owner(ServerId),
     Complete(bool),
+    RecoveryProofs(Vec<RecoveryProof>),
+    LeftOut(bool),
 }
 
 impl LogMetadata {
@@ -55,6 +62,8 @@ impl LogMetadata {
             MetadataUpdate::Cluster(cluster) => self.cluster = Some(cluster),
             MetadataUpdate::Owner(owner) => self.owner = Some(owner),
             MetadataUpdate::Complete(is_complete) => self.is_complete = is_complete,
+            MetadataUpdate::RecoveryProofs(proofs) => self.recovery_proofs = proofs,
+            MetadataUpdate::LeftOut(is_left_out) => self.is_left_out = is_left_out,
         }
     }
 
@@ -67,6 +76,8 @@ impl LogMetadata {
             self.cluster.map(MetadataUpdate::Cluster),
             self.owner.map(MetadataUpdate::Owner),
             Some(MetadataUpdate::Complete(self.is_complete)),
+            Some(MetadataUpdate::RecoveryProofs(self.recovery_proofs.clone())),
+            Some(MetadataUpdate::LeftOut(self.is_left_out)),
         ];
         updates
             .into_iter()
@@ -104,6 +115,14 @@ impl Stored for MetadataUpdate {
                 5_u16.encode(out);
                 is_complete.encode(out);
             }
+            Self::RecoveryProofs(proofs) => {
+                6_u16.encode(out);
+                proofs.encode(out);
+            }
+            Self::LeftOut(is_left_out) => {
+                7_u16.encode(out);
+                is_left_out.encode(out);
+            }
         }
     }
 
@@ -115,6 +134,8 @@ impl Stored for MetadataUpdate {
             3 => from.required().map(Self::Cluster),
             4 => from.required().map(Self::Owner),
             5 => from.required().map(Self::Complete),
+            6 => from.required().map(Self::RecoveryProofs),
+            7 => from.required().map(Self::LeftOut),
             _ => Err(from.malformed("the kind of a metadata value is unknown")),
         }
     }

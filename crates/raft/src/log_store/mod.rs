@@ -46,6 +46,7 @@ use self::disk::Disk;
 use self::metadata::{LogChange, LogMetadata, MetadataUpdate};
 use self::window::Window;
 use self::writer::{Shared, Waiter};
+use super::RecoveryProof;
 use super::lease::Lease;
 use super::types::{Entry, LogId, LogPosition, ServerId, Types, Vote};
 
@@ -181,6 +182,35 @@ impl LogStore {
     /// The disk fails, or has failed.
     pub(super) async fn set_complete(&self) -> io::Result<()> {
         let update = MetadataUpdate::Complete(true);
+        self.shared().set_metadata(update).await
+    }
+
+    /// Returns the proofs of the latest recoveries that have led to this cluster.
+    pub(super) fn recovery_proofs(&self) -> Vec<RecoveryProof> {
+        self.shared()
+            .with_window(|log| log.metadata.recovery_proofs.clone())
+    }
+
+    /// Persists those proofs, returning once they are durable.
+    ///
+    /// # Errors
+    /// The disk fails, or has failed.
+    pub(super) async fn set_recovery_proofs(&self, proofs: Vec<RecoveryProof>) -> io::Result<()> {
+        let update = MetadataUpdate::RecoveryProofs(proofs);
+        self.shared().set_metadata(update).await
+    }
+
+    /// Returns whether a recovery has replaced this cluster, without this server.
+    pub(super) fn is_left_out(&self) -> bool {
+        self.shared().with_window(|log| log.metadata.is_left_out)
+    }
+
+    /// Persists whether that is so, returning once it is durable.
+    ///
+    /// # Errors
+    /// The disk fails, or has failed.
+    pub(super) async fn set_left_out(&self, is_left_out: bool) -> io::Result<()> {
+        let update = MetadataUpdate::LeftOut(is_left_out);
         self.shared().set_metadata(update).await
     }
 

@@ -18,6 +18,7 @@ use herald_store::stored::{self, StoredError};
 use super::message::{Purpose, Request, SNAPSHOT_CHUNK_BYTES, invalid_data};
 use super::split;
 use crate::peer::PeerService;
+use crate::recovery_proof::MAX_PROOFS;
 use crate::types::{
     AppendRequest, LogId, LogPosition, MAX_SERVERS, Peer, Proposal, ServerId, SnapshotMeta,
     TransferRequest, Vote, VoteRequest,
@@ -61,6 +62,8 @@ pub(super) fn validate_request(
         (Purpose::Heartbeats, Request::Vote { request, .. }) => validator().check_vote(request),
         (Purpose::Heartbeats, Request::Transfer(request)) => validator().check_transfer(request),
         (Purpose::Heartbeats, Request::Admit(admission)) => {
+            let reason = "an admission has too many proofs";
+            reject_if(admission.recovery_proofs.len() > MAX_PROOFS, reason)?;
             validator().check_is_leader(&admission.leader)
         }
         (Purpose::Snapshot, Request::SnapshotChunk(bytes))

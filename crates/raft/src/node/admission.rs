@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::core::Core;
+use crate::log_store::LogStore;
 use crate::signals::Signals;
 use crate::types::{Admission, Incarnation, ServerId, Vote};
 
@@ -31,12 +32,12 @@ struct Confirmation {
 }
 
 /// Spawns the task. It runs on openraft's thread and ends with it.
-pub(super) fn start(core: &Core, signals: &Signals) {
-    let task = run(core.clone(), signals.applicants.clone());
+pub(super) fn start(core: &Core, log: &LogStore, signals: &Signals) {
+    let task = run(core.clone(), log.clone(), signals.applicants.clone());
     drop(tokio::runtime::Handle::current().spawn(task));
 }
 
-async fn run(core: Core, waiting: watch::Sender<Applicants>) {
+async fn run(core: Core, log: LogStore, waiting: watch::Sender<Applicants>) {
     let mut changes = waiting.subscribe();
     loop {
         // The wait cannot fail, because this task owns a sender.
@@ -47,9 +48,15 @@ async fn run(core: Core, waiting: watch::Sender<Applicants>) {
         let Some(confirmation) = confirm(&core, &applicants).await else {
             continue;
         };
-        let admissions = applicants
-            .iter()
-            .map(|(id, incarnation)| admit(&core, *id, *incarnation, confirmation));
+        let admissions = applicants.iter().map(|(id, incarnation)| {
+            let admission = Admission {
+                incarnation: *incarnation,
+                leader: confirmation.leader,
+                entry: confirmation.entry,
+                recovery_proofs: log.recovery_proofs(),
+            };
+            admit(&core, *id, admission)
+        });
         join_all(admissions).await;
         // Forget the refusals that were on their way, so that they do not cost another entry.
         waiting.send_modify(|late| late.retain(|id, new| applicants.get(id) != Some(new)));
@@ -93,7 +100,7 @@ fn confirm_alone(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
     })
 }
 
-async fn admit(core: &Core, id: ServerId, incarnation: Incarnation, confirmation: Confirmation) {
+async fn admit(core: &Core, id: ServerId, admission: Admission) {
     let membership = core
         .openraft
         .metrics()
@@ -103,11 +110,6 @@ async fn admit(core: &Core, id: ServerId, incarnation: Incarnation, confirmation
     // The server may have been removed meanwhile.
     let Some(peer) = membership.get_node(&id) else {
         return;
-    };
-    let admission = Admission {
-        incarnation,
-        leader: confirmation.leader,
-        entry: confirmation.entry,
     };
     let sent = core.peer_client.admit(id, peer.address, admission);
     let name = &peer.name;

@@ -97,10 +97,12 @@ impl PeerService for Node {
     }
 
     async fn admit(&self, admission: Admission) -> Result<(), NodeFailure> {
-        if self.core.vote_guard.admit(&admission) {
-            tracing::debug!("admitted by the leader {}", admission.leader);
+        if !self.core.vote_guard.admit(&admission) {
+            return Ok(());
         }
-        Ok(())
+        // Every server that joins a recovered cluster passes through here.
+        let stored = self.log.set_recovery_proofs(admission.recovery_proofs);
+        stored.await.map_err(node_failure)
     }
 
     fn check_in(&self, from: ServerId) {

@@ -42,7 +42,7 @@ pub(super) struct Node {
     pub(super) core: Core,
     /// The queue for commands that followers forward to this server.
     inbox: ForwardInbox,
-    log: LogStore,
+    pub(super) log: LogStore,
     /// Publishes this server's cluster id to the network.
     cluster: watch::Sender<Option<u128>>,
     /// The name and address of this server.

@@ -153,7 +153,8 @@ async fn open(
     let network = network.with_signals(signals.clone());
     let raft = start_openraft(config.id, raft_config, network, &log, machine).await?;
     // A server that may be missing entries must not stand for election.
-    raft.runtime_config().elect(log.is_complete());
+    raft.runtime_config()
+        .elect(log.is_complete() && !log.is_left_out());
     let core = Core {
         id: config.id,
         openraft: raft,
@@ -175,9 +176,6 @@ async fn open(
         last_heard: Arc::default(),
     };
     observe::start(&core, progress, &log, metrics);
-    admission::start(&core, &signals);
-    check_in::start(&core);
-    repair::start(&core, &snapshots, &signals);
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     let node = Node {
         reads: reads::ReadQueues::start(&core),
@@ -192,6 +190,7 @@ async fn open(
         has_bootstrapped: false.into(),
         shutdown_guard: CancellationToken::new().drop_guard(),
     };
+    start_background_tasks(&node, &signals).await;
     let node = Arc::new(node);
     Ok(Raft {
         status: node.core.status.subscribe(),
@@ -200,6 +199,16 @@ async fn open(
         proposer,
         commit_times: CommitTimes::new(metrics),
     })
+}
+
+/// Spawns the tasks that look after a running server, unless a recovery has left this one out.
+async fn start_background_tasks(node: &Node, signals: &Signals) {
+    if node.log.is_left_out() {
+        return node.core.stand_down().await;
+    }
+    admission::start(&node.core, &node.log, signals);
+    check_in::start(&node.core);
+    repair::start(&node.core, &node.snapshots, signals);
 }
 
 /// Starts openraft, and waits until its metrics show the stored log. Without that wait, the status

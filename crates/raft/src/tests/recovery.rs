@@ -14,6 +14,10 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     let index = cluster.leader().await.write().await;
     cluster.converge().await;
+    // The simulated network has no handshake, in which the servers would learn the id.
+    for server in &cluster.servers {
+        server.raft.node.log.set_cluster_id(1).await.unwrap();
+    }
     let network = cluster.network.clone();
     let data_dir = |number: &str| directory.0.join(number);
     let running = StoppedServer::open(&data_dir("1")).await;
@@ -49,9 +53,46 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     // Recovery created a new cluster, and a server that kept its old log does not belong to it.
     let third = TestServer::start(third, &network).await.unwrap();
     assert_ne!(third.raft.node.cluster_id(), first.raft.node.cluster_id());
-    for server in [first, second, third] {
+    // It stands down on the proof that every server of the new cluster has, and on no other.
+    let proofs = second.raft.recovery_proofs();
+    assert_eq!(proofs, first.raft.recovery_proofs());
+    third
+        .raft
+        .stand_down_if_replaced(RecoveryProof::replacing(7))
+        .await;
+    assert!(!third.raft.is_left_out());
+    for server in [&first, &third] {
+        server.raft.stand_down_if_replaced(proofs[0]).await;
+    }
+    assert!(!first.raft.is_left_out() && third.raft.is_left_out());
+    for server in [first, second] {
         server.stop().await;
     }
+
+    let third = TestServer::start(third.stop().await, &network)
+        .await
+        .unwrap();
+    eventually("the server stands down again", async || {
+        third.status().role == Role::Stopped
+    })
+    .await;
+    assert_eq!(third.raft.problems(), [Problem::LeftOut]);
+    assert!(third.reader.applied() >= index);
+
+    assert_recovery_can_be_undone(third.stop().await, proofs[0], index).await;
+}
+
+/// Recovers from a server that `proof` has made stand down, and whose log reaches `index`.
+async fn assert_recovery_can_be_undone(config: Config, proof: RecoveryProof, index: Index) {
+    let directory = config.directory.as_ref().unwrap();
+    let mut stopped = StoppedServer::open(directory).await.unwrap();
+    stopped.force_new_cluster(None).await.unwrap();
+    stopped.close().await;
+    let mut cluster = Cluster::without_bootstrap(vec![config]).await;
+    let leader = cluster.leader().await;
+    leader.raft.stand_down_if_replaced(proof).await;
+    assert!(leader.write().await > index);
+    cluster.stop().await;
 }
 
 #[tokio::test]

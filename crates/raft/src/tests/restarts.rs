@@ -216,6 +216,7 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         incarnation,
         leader: request.vote,
         entry: request.leader_commit.unwrap().index,
+        recovery_proofs: Vec::new(),
     };
     node.admit(admission).await.unwrap();
     let response = node.append(request).await;
