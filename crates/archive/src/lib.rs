@@ -33,6 +33,34 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// The size of the largest state that can be restored.
 pub const MAX_STATE_BYTES: u64 = 4 << 30;
 
+/// Checks that an archive which is passed on in pieces is complete, without storing it.
+#[derive(Debug)]
+pub struct CompletenessCheck(flate2::write::GzDecoder<io::Sink>);
+
+impl Default for CompletenessCheck {
+    fn default() -> Self {
+        Self(flate2::write::GzDecoder::new(io::sink()))
+    }
+}
+
+impl CompletenessCheck {
+    /// Takes the next piece.
+    ///
+    /// # Errors
+    /// The bytes are not those of a gzip stream.
+    pub fn update(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.0.write_all(piece)
+    }
+
+    /// Ends the check.
+    ///
+    /// # Errors
+    /// The length and the checksum that end a gzip stream (RFC 1952 §2.3) are missing or wrong.
+    pub fn finish(self) -> io::Result<()> {
+        self.0.finish().map(drop)
+    }
+}
+
 /// The content of `meta.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

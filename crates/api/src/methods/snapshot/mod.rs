@@ -7,6 +7,8 @@
 //!
 //! **Invariant**: nothing of an archive enters the log before every record has been decoded.
 
+mod download;
+
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -56,8 +58,8 @@ fn permissions() -> [Permission<'static>; 1] {
 }
 
 impl Api {
-    /// Starts to save a snapshot, and returns the stream of its archive. If saving fails later, the
-    /// stream ends early.
+    /// Starts to save a snapshot, and returns the stream of its archive. If the server that sends it
+    /// fails later, so does the stream.
     ///
     /// # Errors
     /// The caller lacks `acl:write`, no server can provide the requested consistency, or four saves
@@ -69,7 +71,9 @@ impl Api {
         let server = match self.route(context)? {
             Route::Local(server) => server,
             Route::Forward(servers) => {
-                return forward(&servers, None, context, (SAVE, &mut empty())).await;
+                let (meta, archive) =
+                    forward(&servers, None, context, (SAVE, &mut empty())).await?;
+                return Ok((meta, download::checked(archive)));
             }
         };
         let result = server.save(context).await;
