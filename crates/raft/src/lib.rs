@@ -433,11 +433,6 @@ impl Raft {
         self.node.run_change(bootstrap).await
     }
 
-    /// Returns whether this process has bootstrapped the cluster.
-    pub fn has_bootstrapped(&self) -> bool {
-        self.node.has_bootstrapped.load(Ordering::Relaxed)
-    }
-
     /// Returns the interval at which the leader sends heartbeats.
     pub fn heartbeat_interval(&self) -> Duration {
         self.node.core.timers.heartbeat

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -52,12 +51,7 @@ impl Node {
         // A server that starts without a log does not stand for election, in case it has lost
         // entries. A bootstrapping server has lost nothing, so lift that restriction.
         self.mark_log_complete().await.map_err(change_failed)?;
-        // Set this first, so that it is visible to anything that sees the first leader.
-        self.has_bootstrapped.store(true, Ordering::Relaxed);
-        let initialized = raft.initialize(servers).await;
-        self.has_bootstrapped
-            .store(initialized.is_ok(), Ordering::Relaxed);
-        initialized.map_err(change_failed)?;
+        raft.initialize(servers).await.map_err(change_failed)?;
         // A single server elects itself. Wait for that, so that the caller can rely on a leader.
         // With more servers, the election needs the votes of the others.
         if is_single {

@@ -23,7 +23,6 @@ mod start;
 mod storage;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
@@ -53,8 +52,6 @@ pub(super) struct Node {
     pub(super) runtime: tokio::runtime::Handle,
     /// Held during a membership change.
     membership_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Whether this process has created the cluster.
-    pub(super) has_bootstrapped: AtomicBool,
     /// Stops the thread when dropped.
     shutdown_guard: DropGuard,
 }

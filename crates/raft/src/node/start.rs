@@ -187,7 +187,6 @@ async fn open(
         snapshots,
         runtime: tokio::runtime::Handle::current(),
         membership_lock: Arc::default(),
-        has_bootstrapped: false.into(),
         shutdown_guard: CancellationToken::new().drop_guard(),
     };
     start_background_tasks(&node, &signals).await;

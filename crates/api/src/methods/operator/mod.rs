@@ -160,7 +160,7 @@ pub(super) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         return;
     };
     let metrics = AutopilotMetrics::new(metrics);
-    tasks.spawn(upgrade::initialize_format(server.clone()));
+    tasks.spawn(upgrade::initialize_format_as_leader(server.clone()));
     tasks.spawn(async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -15,7 +15,7 @@ use herald_acl::Access;
 use herald_base::clock;
 use herald_store::cluster::{Format, Operation};
 use herald_store::{Command, LATEST_KIND};
-use herald_types::RequestContext;
+use herald_types::{Consistency, RequestContext};
 
 use super::{LeaderCall, nanoseconds};
 use crate::MethodError;
@@ -24,6 +24,11 @@ use crate::wire::record;
 
 /// Delay between attempts to store the format of a new cluster.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The format that every server reads which can be in a cluster with this one. A new cluster gets it
+/// if one of its servers is older, or is not known to gossip.
+const OLDEST_FORMAT: u16 = 41;
+/// The release that has introduced [`OLDEST_FORMAT`].
+const OLDEST_RELEASE: &str = "0.2.0";
 
 record! {
     /// The progress of an upgrade. `Format` is the cluster's data format, `Release` the oldest release
@@ -117,7 +122,7 @@ impl Server {
     }
 
     /// Raises the format to the latest, unless it is that already.
-    pub(crate) async fn finalize_upgrade(&self) -> Result<(), MethodError> {
+    pub(super) async fn finalize_upgrade(&self) -> Result<(), MethodError> {
         if !self.has_old_format() {
             return Ok(());
         }
@@ -127,40 +132,62 @@ impl Server {
                 "Invalid request: upgrade or remove {outdated} first, which may not read format {LATEST_KIND}"
             )));
         }
-        let format = Format {
-            kind: LATEST_KIND,
-            release: env!("CARGO_PKG_VERSION").into(),
+        self.store_format(latest_format()).await?;
+        tracing::info!(
+            "the cluster now has format {LATEST_KIND}, which earlier releases cannot read"
+        );
+        Ok(())
+    }
+
+    /// Stores a format if the cluster has none. Such a cluster is new, whoever has bootstrapped it
+    /// and whenever, so it has no release to go back to.
+    pub(crate) async fn initialize_format(&self) -> Result<(), MethodError> {
+        if self.has_stored_format() {
+            return Ok(());
+        }
+        // This server may just not have the entry yet.
+        self.raft.wait_until_fresh(Consistency::Default).await?;
+        if self.has_stored_format() {
+            return Ok(());
+        }
+        if self.outdated_servers().is_empty() {
+            return self.store_format(latest_format()).await;
+        }
+        let oldest = Format {
+            kind: OLDEST_FORMAT,
+            release: OLDEST_RELEASE.into(),
         };
+        self.store_format(oldest).await
+    }
+
+    fn has_stored_format(&self) -> bool {
+        self.reader.peek(|state| state.cluster.format().is_some())
+    }
+
+    async fn store_format(&self, format: Format) -> Result<(), MethodError> {
         // `Server::commit` would reject this operation, which is itself of the new format.
         let command = Command::new(rand::random(), [Operation::SetFormat(format)]);
         self.raft
             .propose(&RequestContext::default(), command)
             .await?;
-        if !self.raft.has_bootstrapped() {
-            tracing::info!(
-                "the cluster now has format {LATEST_KIND}, which earlier releases cannot read"
-            );
-        }
         Ok(())
     }
 }
 
-/// Gives a cluster that this server bootstraps the latest format, since it has no release to go back
-/// to.
-pub(super) async fn initialize_format(server: Server) {
-    let mut status = server.raft.subscribe_status();
-    if status
-        .wait_for(|it| it.leader.is_some() && it.is_initialized())
-        .await
-        .is_err()
-    {
-        return;
+fn latest_format() -> Format {
+    Format {
+        kind: LATEST_KIND,
+        release: env!("CARGO_PKG_VERSION").into(),
     }
-    // A cluster that was bootstrapped together with older servers is in the middle of an upgrade.
-    while server.raft.has_bootstrapped()
-        && server.outdated_servers().is_empty()
-        && server.finalize_upgrade().await.is_err()
-    {
+}
+
+/// Gives the cluster its first format, once this server is the leader.
+pub(super) async fn initialize_format_as_leader(server: Server) {
+    let mut status = server.raft.subscribe_status();
+    while status.wait_for(|status| status.is_leader()).await.is_ok() {
+        if server.initialize_format().await.is_ok() {
+            return;
+        }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -139,8 +139,8 @@ impl Api {
     /// The catalog is not empty, or the commands cannot be committed. Safe to retry.
     pub async fn import(&self, state: &[u8]) -> Result<(), MethodError> {
         let (server, context) = (self.server()?, RequestContext::default());
-        // The server that has bootstrapped the cluster does this too, unless it has restarted since.
-        server.finalize_upgrade().await?;
+        // The leader may not have got to this yet.
+        server.initialize_format().await?;
         let (id, count) = server.stage(&context, state).await?;
         server
             .commit(&context, vec![Operation::Import(id, count, true)])
@@ -196,6 +196,8 @@ impl Server {
             .min(archive::MAX_STATE_BYTES);
         let (contents, needed_format, is_converted) =
             receive(upload, max_bytes, self.config.convert_archive).await?;
+        // A restore is often the first thing that a new cluster is asked for.
+        self.initialize_format().await?;
         let (format, before) = self
             .reader
             .peek(|it| (it.cluster.format_kind(), it.cluster.restored_at()));
