@@ -105,6 +105,7 @@ impl Doctor {
                 check_disks(&reached),
                 check_backups(&reached),
             ]);
+            findings.extend(reached.iter().copied().flat_map(check_problems));
         }
         findings.extend(check_descriptors());
         if let Some(directory) = self.raft_directory.clone() {
@@ -280,6 +281,12 @@ fn check_disks(servers: &[&ServerReport]) -> Finding {
         ),
         None => Status::Ok.finding("disk space", "every server has more than its reserve", ""),
     }
+}
+
+/// Returns a finding for each problem that a server reports about itself.
+fn check_problems(server: &ServerReport) -> impl Iterator<Item = Finding> {
+    let problems = server.problems.iter();
+    problems.map(|problem| Status::Warning.finding("Raft", &problem.text, &problem.fix))
 }
 
 fn check_backups(servers: &[&ServerReport]) -> Finding {

@@ -34,7 +34,7 @@ const MAX_TLS_MISMATCHES: usize = 10;
 /// if something is degraded, and 3 if there is an outage. An outage means that a service is down,
 /// that there is no leader, or that Raft has stopped on a server. Agents whose TLS settings keep
 /// them from calling a server are listed on standard error, and count as degraded, as do an overdue
-/// backup, a full disk and a server that is unhealthy or removed. A notice
+/// backup, a full disk and a server that is unhealthy, is removed or reports a problem. A notice
 /// that the cluster is open goes there too, but does not change the exit code. With ACLs, the command
 /// needs `operator:read`.
 #[derive(Debug, clap::Parser)]

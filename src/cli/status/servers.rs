@@ -43,9 +43,20 @@ fn newest_backup(summary: &Value) -> Option<&Value> {
     })
 }
 
+/// Describes the problems that the servers report about themselves.
+fn problems(summary: &Value) -> Vec<String> {
+    let servers = items(&summary["Servers"]).iter();
+    servers
+        .flat_map(|server| items(&server["Problems"]))
+        .map(|problem| format!("{}; {}", plain(&problem["Text"]), plain(&problem["Fix"])))
+        .collect()
+}
+
 /// Returns whether the servers need attention, although they work.
 pub(super) fn is_degraded(summary: &Value) -> bool {
     summary["Health"]["Healthy"] == false
+        || !items(&summary["Health"]["LeftOut"]).is_empty()
+        || !problems(summary).is_empty()
         || newest_backup(summary).is_some_and(|it| it["Backup"]["Overdue"] == true)
         || ["DiskLow", "Outside"]
             .iter()
@@ -79,6 +90,11 @@ pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
             "not in the Raft configuration, so its data is outdated; the leader's log says why",
         ),
         (
+            "Left out:",
+            items(&health["LeftOut"]).iter().map(plain).join(", "),
+            "not in the Raft configuration since the recovery; its log says how to add it",
+        ),
+        (
             "Removed:",
             items(&health["Removed"]).iter().map(plain).join(", "),
             "dead, and no longer a voter",
@@ -86,6 +102,11 @@ pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
     ] {
         rows.extend((!names.is_empty()).then(|| row![label, format!("{names}: {consequence}")]));
     }
+    rows.extend(
+        problems(summary)
+            .into_iter()
+            .map(|text| row!["Problem:", text]),
+    );
     rows
 }
 

@@ -19,12 +19,14 @@ use crate::wire::record;
 
 record! {
     /// The health of the servers. `FailureTolerance` is the number of voters that may still fail.
-    /// `Removed` names the dead servers that are no longer in the Raft configuration.
+    /// `Removed` names the dead servers that are no longer in the Raft configuration, and `LeftOut`
+    /// those that have stood down after a recovery.
     ClusterHealth {
         "Healthy" is_healthy: bool,
         "FailureTolerance" failure_tolerance: i64,
         "Servers" servers: Vec<ServerHealth>,
         "Removed" removed: Vec<String> => omit_zero,
+        "LeftOut" left_out: Vec<String> => omit_zero,
     }
 
     /// The health of one server. `Lag` is the number of log entries by which it trails the leader,
@@ -145,13 +147,15 @@ impl ClusterHealth {
         let failed = gossip
             .0
             .iter()
-            .filter(|it| it.status == MemberStatus::Failed);
+            .filter(|it| it.status == MemberStatus::Failed && !it.is_left_out);
+        let left_out = gossip.0.iter().filter(|server| server.is_left_out);
         let is_peer = |id: NodeId| servers.iter().any(|it| it.id == id.to_string());
         let removed = failed.filter(|it| !it.id.is_some_and(is_peer));
         Self {
             is_healthy: servers.iter().all(|it| it.is_healthy),
             failure_tolerance: spare.try_into().unwrap_or_default(),
             removed: removed.map(|it| it.name.clone()).collect(),
+            left_out: left_out.map(|server| server.name.clone()).collect(),
             servers,
         }
     }

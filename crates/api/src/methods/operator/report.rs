@@ -42,6 +42,14 @@ record! {
         "DiskLow" is_disk_low: bool,
         "Outside" is_outside: bool,
         "Backup" backup: Option<Backup> => omit_zero,
+        "Problems" problems: Vec<ServerProblem> => omit_zero,
+    }
+
+    /// Something that keeps a server from doing its part in the cluster, such as a slow disk, and what
+    /// an operator can do about it. `Text` begins with the server's name.
+    ServerProblem {
+        "Text" text: String,
+        "Fix" fix: String,
     }
 
     /// The scheduled snapshots of a server. `Error` is that of the last attempt. They are `Overdue` if
@@ -82,17 +90,31 @@ impl Lookup for GetReport {
             server.unreplicated_state::<Mutex<Option<Backup>>>(),
         );
         let backup = backup.lock().clone();
+        let name = server
+            .membership
+            .as_ref()
+            .map_or("", |pools| pools.lan.name());
+        let role = if status.is_leader() {
+            ", the leader"
+        } else {
+            ""
+        };
+        let problems = server
+            .raft
+            .problems()
+            .into_iter()
+            .map(|problem| ServerProblem {
+                text: format!("{name}{role}: {problem}"),
+                fix: problem.remedy().to_owned(),
+            });
         ServerReport {
-            name: server
-                .membership
-                .as_ref()
-                .map(|it| it.lan.name().to_owned())
-                .unwrap_or_default(),
+            name: name.to_owned(),
             address: server.config.address.to_string(),
             time: clock::timestamp().0,
             is_disk_low: server.capacity.is_disk_low() || server.raft.is_disk_full(),
             is_outside: !status.servers.iter().any(|it| it.id == server.raft.id()),
             backup,
+            problems: problems.collect(),
             ..ServerReport::default()
         }
     }
