@@ -23,7 +23,7 @@
 //!    catalog data, kept current from the servers) and DNS.
 //! 5. Local services and checks start, then HTTP. Before it serves HTTP, a restarted client agent
 //!    waits up to a second to learn of a server. Then the RPC server accepts connections, and
-//!    systemd is notified.
+//!    systemd is notified, and the agent starts to feed its watchdog.
 //! 6. `join` contacts the agents listed in `start_join` before startup completes, and those listed
 //!    in `retry_join` in the background. If a server sees another server in the LAN pool but not
 //!    in the WAN pool, it joins that server in the WAN pool too.
@@ -529,6 +529,7 @@ async fn start_components(
     });
     // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
+    herald_operator::watchdog::start(raft.clone(), &layers.back);
     // The background joins start first, so that they do not wait for a slow `start_join`.
     join::spawn_retry_join(config, (&membership, raft.as_ref()), &exit, middle);
     join::spawn_flood_join(config.identity.datacenter.clone(), &membership, middle);

@@ -6,6 +6,7 @@
 //! - [`doctor`] looks for common faults, and names their fixes.
 //! - [`activity`] counts queries and changes for the console's chart.
 //! - [`statsd`] pushes the metrics to `StatsD` and `DogStatsD`.
+//! - [`watchdog`] tells systemd that the agent is not stuck.
 //! - [`host_info`] and [`process_metrics`] describe the machine and this process.
 //!
 //! The requests that change a cluster, such as a restore, are methods of `herald_api`.
@@ -18,6 +19,7 @@ pub mod host_info;
 pub mod process_metrics;
 pub mod recovery;
 pub mod statsd;
+pub mod watchdog;
 
 use std::io;
 
