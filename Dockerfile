@@ -11,7 +11,7 @@ ARG FILES=compiled
 ARG SYSTEM=shell
 
 FROM ${RUST} AS compiled
-RUN apt-get update && apt-get install -y --no-install-recommends clang musl-tools valgrind bind9-dnsutils curl python3
+RUN apt-get update && apt-get install -y --no-install-recommends clang musl-tools bind9-dnsutils dnsperf curl python3
 WORKDIR /source
 COPY . .
 RUN binary=$(packaging/build) && packaging/image-files "$binary" /image

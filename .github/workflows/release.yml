@@ -24,7 +24,7 @@ jobs:
         run: |
           # The checkout belongs to the runner's user, and the container runs as root.
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          .ci/install bind9-dnsutils clang curl musl-tools python3-venv valgrind
+          .ci/install bind9-dnsutils clang curl dnsperf musl-tools python3-venv
           # The two builds run at once, and rustup is not safe to run concurrently.
           rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
       - run: packaging/release target/packages
