@@ -181,7 +181,7 @@ pub enum MembershipChange {
     AddLearner(ServerId, Peer),
     /// Promotes learners to voters, in one step.
     Promote(BTreeSet<ServerId>),
-    /// Removes servers in one step. They must be all voters or all learners.
+    /// Removes servers. Voters first lose their votes, together.
     Remove(BTreeSet<ServerId>),
     /// Updates the name or address of a server.
     Update(ServerId, Peer),

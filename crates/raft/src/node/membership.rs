@@ -160,34 +160,59 @@ impl Core {
     }
 
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
-        // With `retain`, openraft keeps a removed voter as a learner. It is `false` only when
-        // voters are removed, so that they leave the cluster.
-        let (members, retain) = match change {
+        let members = match change {
             MembershipChange::AddLearner(id, _) if !self.can_add(id) => {
                 return Err(too_many_servers());
             }
-            MembershipChange::AddLearner(id, peer) => {
-                (ChangeMembers::AddNodes([(id, peer)].into()), true)
-            }
+            MembershipChange::AddLearner(id, peer) => ChangeMembers::AddNodes([(id, peer)].into()),
             MembershipChange::Promote(ids) => {
                 self.wait_until_admitted(&ids).await?;
-                (ChangeMembers::AddVoterIds(ids), true)
+                ChangeMembers::AddVoterIds(ids)
             }
-            MembershipChange::Remove(ids) if ids.iter().any(|id| self.is_voter(*id)) => {
-                (ChangeMembers::RemoveVoters(ids), false)
+            MembershipChange::Remove(ids) => {
+                if ids.iter().any(|id| self.is_voter(*id)) {
+                    self.demote(&ids).await?;
+                }
+                ChangeMembers::RemoveNodes(ids)
             }
-            MembershipChange::Remove(ids) => (ChangeMembers::RemoveNodes(ids), true),
-            MembershipChange::Update(id, peer) => {
-                (ChangeMembers::SetNodes([(id, peer)].into()), true)
-            }
+            MembershipChange::Update(id, peer) => ChangeMembers::SetNodes([(id, peer)].into()),
             // This is an empty change, which only makes openraft leave joint consensus.
-            MembershipChange::LeaveJoint => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+            MembershipChange::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
         };
-        let changing = self.openraft.change_membership(members, retain);
+        self.commit_change(members).await.map(drop)
+    }
+
+    /// Turns voters into learners, and gives those that respond a moment to learn of it. A server
+    /// never receives the entry that removes it, and one that is leaving waits to lose its vote.
+    async fn demote(&self, ids: &BTreeSet<ServerId>) -> Result<(), ChangeError> {
+        let entry = self
+            .commit_change(ChangeMembers::RemoveVoters(ids.clone()))
+            .await?;
+        let mut responding = self.contacts();
+        responding.retain(|id, contact| ids.contains(id) && contact.responsive);
+        let have_entry = |metrics: &RaftMetrics<Types>| {
+            let mut matched = metrics.replication.iter().flatten();
+            matched.all(|(id, last)| !responding.contains_key(id) || *last >= Some(entry))
+        };
+        let wait = self.openraft.wait(Some(self.timers.max_silence));
+        drop(
+            wait.metrics(have_entry, "the former voters have the entry")
+                .await,
+        );
+        Ok(())
+    }
+
+    /// Returns the last entry of the change, once that is committed.
+    async fn commit_change(
+        &self,
+        members: ChangeMembers<ServerId, Peer>,
+    ) -> Result<LogId, ChangeError> {
+        // With `true`, a server that loses its vote stays a learner.
+        let changing = self.openraft.change_membership(members, true);
         let changed = timeout(CHANGE_TIMEOUT, changing).await;
         let timed_out = |_| change_failed(format!("not committed within {CHANGE_TIMEOUT:?}"));
-        let changed = changed.map_err(timed_out)?;
-        changed.map(drop).map_err(to_change_error)
+        let response = changed.map_err(timed_out)?.map_err(to_change_error)?;
+        Ok(response.log_id)
     }
 
     /// Transfers leadership to another voter if this server is the leader. Returns whether this
