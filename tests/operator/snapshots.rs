@@ -348,3 +348,26 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
     );
     assert!(server.metric("herald_backup_failures_total").await > Some(0));
 }
+
+/// The answers are those that herald 0.2.0 gave when it saved the snapshot.
+#[tokio::test]
+async fn snapshot_of_release_0_2_0_restores_with_equal_answers() {
+    let vectors = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/snapshots");
+    let cluster = TestCluster::start(3).await;
+    let answers = fs::read(format!("{vectors}/0.2.0.json")).unwrap();
+    let answers: serde_json::Map<String, Value> = serde_json::from_slice(&answers).unwrap();
+
+    succeeds(
+        &cluster.servers[0],
+        &format!("snapshot restore {vectors}/0.2.0.snap"),
+    )
+    .await;
+
+    for server in &cluster.servers {
+        for (path, expected) in &answers {
+            assert_eq!(&server.get(path).await.unwrap(), expected, "{path}");
+        }
+    }
+    let healthy = [WEB, Ipv4Addr::new(10, 0, 0, 2)];
+    cluster.wait_for_addresses("web", &healthy).await;
+}
