@@ -1,7 +1,7 @@
 //! Linearizability tests under faults.
 //!
 //! Clients register, deregister, read and take locks on all servers, while servers are killed,
-//! frozen, partitioned, terminated and restarted. The recorded history of operations must be
+//! frozen, partitioned, terminated, restarted and wiped. The recorded history of operations must be
 //! linearizable, and every change must reach every watcher.
 //!
 //! The test prints its random seed. The seed determines the operations and the faults, but not
@@ -102,6 +102,9 @@ async fn read(http: &HttpClient, key: &str, mode: &str) -> OperationOutcome {
     }))
 }
 
+/// The name under which wipes are counted.
+const WIPED: &str = "a server wiped";
+
 /// Injects faults one at a time, and counts them by kind.
 struct Faults {
     random: StdRng,
@@ -126,10 +129,15 @@ impl Faults {
                 self.random.random_range(0..cluster.servers.len()),
             )
         };
-        let server = &mut cluster.servers[index];
         let partition_ms =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
         let force_partition = partition_ms.is_some() && self.counts.is_empty();
+        // Every run has a wipe among its first faults.
+        let is_wipe_due = self.counts.len() == 1 && !self.counts.contains_key(WIPED);
+        if !force_partition && (is_wipe_due || self.random.random_range(0..8) == 0) {
+            return self.wipe(cluster, index, network).await;
+        }
+        let server = &mut cluster.servers[index];
         // Kinds 0 and 1 kill the server, 2 and 3 freeze it, 4 and 5 terminate it, and 6 kills all
         // servers. Kinds 7 and 8 partition the server, or kill it if there is no `network`.
         let kind = if force_partition {
@@ -172,19 +180,48 @@ impl Faults {
                 "killed with all others"
             }
         };
-        let name = match (fault, victim) {
-            ("killed", "the leader") => "the leader killed",
-            ("stopped", "the leader") => "the leader stopped",
-            ("ended", "the leader") => "the leader ended",
-            ("cut off", "the leader") => "the leader cut off",
-            ("cut off", _) => "a server cut off",
-            ("killed", _) => "a server killed",
-            ("stopped", _) => "a server stopped",
-            ("ended", _) => "a server ended",
-            _ => "all killed",
-        };
-        *self.counts.entry(name).or_default() += 1;
+        *self.counts.entry(count_name(fault, victim)).or_default() += 1;
         self.random_delay(100..1_000).await;
+    }
+
+    /// Restarts a server without its Raft directory. With a `network`, another server is cut off
+    /// beforehand, and returns to find the wiped one.
+    async fn wipe(&mut self, cluster: &mut TestCluster, index: usize, network: Option<&Network>) {
+        // Raft survives the loss of only one log out of three. A server answers DNS queries only once
+        // its log is complete, so this waits for the end of the previous wipe.
+        for server in &cluster.servers {
+            let addresses = async || server.try_addresses("consul").await.unwrap_or_default();
+            wait_until(async || !addresses().await.is_empty()).await;
+        }
+        let other = (index + self.random.random_range(1..3)) % cluster.servers.len();
+        if let Some(network) = network {
+            network.partition(other, Partition::Full);
+            self.random_delay(1_000..2_000).await;
+        }
+        let server = &mut cluster.servers[index];
+        server.kill();
+        std::fs::remove_dir_all(server.directory.0.join("data/raft")).unwrap();
+        server.start();
+        if let Some(network) = network {
+            network.heal(other);
+        }
+        *self.counts.entry(WIPED).or_default() += 1;
+        self.random_delay(100..1_000).await;
+    }
+}
+
+/// Returns the name under which a fault is counted.
+fn count_name(fault: &str, victim: &str) -> &'static str {
+    match (fault, victim) {
+        ("killed", "the leader") => "the leader killed",
+        ("stopped", "the leader") => "the leader stopped",
+        ("ended", "the leader") => "the leader ended",
+        ("cut off", "the leader") => "the leader cut off",
+        ("cut off", _) => "a server cut off",
+        ("killed", _) => "a server killed",
+        ("stopped", _) => "a server stopped",
+        ("ended", _) => "a server ended",
+        _ => "all killed",
     }
 }
 
