@@ -3,6 +3,7 @@
 
 mod autopilot;
 mod doctor;
+mod faults;
 mod ghosts;
 mod snapshots;
 mod storage;
