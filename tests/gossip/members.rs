@@ -95,14 +95,17 @@ async fn tag_changes_reach_all_members() {
     let nodes = Node::cluster(["a", "b", "c"], 30).await;
     let mut changed = nodes[2].pool.members_changed();
     changed.mark_unchanged();
-    nodes[0].pool.set_tags(tags(&[("v", "2")])).await.unwrap();
+    let pool = &nodes[0].pool;
+    let mut expected = (*pool.members()[0].tags).clone();
+    expected.extend(tags(&[("v", "2"), ("w", "3")]));
+    // Neither of two concurrent changes may undo the other.
+    tokio::try_join!(pool.set_tag("v", Some("2")), pool.set_tag("w", Some("3"))).unwrap();
     changed.changed().await.unwrap();
     for node in &nodes {
-        eventually(async || *node.pool.members()[0].tags == tags(&[("v", "2")])).await;
+        eventually(async || *node.pool.members()[0].tags == expected).await;
     }
     // The encoded tags are limited to 512 bytes.
-    let long = tags(&[("v", &"x".repeat(600))]);
-    let rejected = nodes[0].pool.set_tags(long).await.unwrap_err();
+    let rejected = pool.set_tag("v", Some(&"x".repeat(600))).await.unwrap_err();
     assert!(rejected.to_string().contains("512"), "{rejected}");
     for node in nodes {
         node.kill().await;

@@ -192,8 +192,7 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
         node.pool.members()[1].tags["kind"] == "changed"
     })
     .await;
-    let tags = super::tags(&[("of", "other")]);
-    node.pool.set_tags(tags).await.unwrap();
+    node.pool.set_tag("of", Some("other")).await.unwrap();
     wait_for("serf receives herald's tags", async || {
         serf.member("h").await["tags"]["of"] == "other"
     })

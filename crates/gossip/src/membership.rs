@@ -40,16 +40,7 @@ impl Membership {
     async fn change_tag(&self, name: &str, value: Option<&str>) -> Result<(), PoolError> {
         let mut result = Ok(());
         for pool in std::iter::once(&self.lan).chain(&self.wan) {
-            let members = pool.members();
-            let Some(local) = members.iter().find(|it| it.name == pool.name()) else {
-                continue;
-            };
-            let mut tags = (*local.tags).clone();
-            match value {
-                Some(value) => tags.insert(name.to_owned(), value.to_owned()),
-                None => tags.remove(name),
-            };
-            result = result.and(pool.set_tags(tags).await);
+            result = result.and(pool.set_tag(name, value).await);
         }
         result
     }

@@ -39,7 +39,7 @@ pub use outgoing::JoinFailure;
 
 use super::admission::Admission;
 use super::coordinate::Coordinate;
-use super::serf::{self, Input, KeyOperation, LamportTime, Outcome, Query, Tags, UserEvent};
+use super::serf::{self, Input, KeyOperation, LamportTime, Outcome, Query, UserEvent};
 use super::snapshot::SnapshotFile;
 use super::swim::{self, FastProbeInput, Reachability};
 use herald_base::metrics::Metrics;
@@ -212,12 +212,16 @@ impl Pool {
         Ok(keys::build_report(responses?))
     }
 
-    /// Replaces this node's tags.
+    /// Sets one of this node's tags, or removes it if `value` is `None`.
     ///
     /// # Errors
     /// The encoded tags are too long.
-    pub async fn set_tags(&self, tags: Tags) -> Result<(), PoolError> {
-        self.apply(Input::SetTags(tags)).await.map(drop)
+    pub async fn set_tag(&self, name: &str, value: Option<&str>) -> Result<(), PoolError> {
+        let input = Input::SetTag {
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+        };
+        self.apply(input).await.map(drop)
     }
 
     /// Returns this node's coordinate.

@@ -147,7 +147,7 @@ impl Serf {
                 self.handle_swim(now, swim::Input::Tick, actions)?;
                 self.layer.tick(now, actions);
             }
-            Input::SetTags(tags) => self.set_tags(now, &tags, actions)?,
+            Input::SetTag { name, value } => self.set_tag(now, name, value, actions)?,
             Input::FireEvent {
                 name,
                 payload,
@@ -207,9 +207,20 @@ impl Serf {
         Ok(())
     }
 
-    fn set_tags(&mut self, now: Time, tags: &Tags, actions: &mut Actions) -> Result<(), SerfError> {
+    fn set_tag(
+        &mut self,
+        now: Time,
+        name: String,
+        value: Option<String>,
+        actions: &mut Actions,
+    ) -> Result<(), SerfError> {
         self.layer.ensure_not_leaving()?;
-        let meta = encode_tags(tags)?;
+        let mut tags = meta::decode(&self.swim.own().meta).expect("this node has encoded them");
+        match value {
+            Some(value) => tags.insert(name, value),
+            None => tags.remove(&name),
+        };
+        let meta = encode_tags(&tags)?;
         self.handle_swim(now, swim::Input::Update { meta }, actions)?;
         // SWIM reports no event for this node's own update, so notify the layer directly.
         self.layer.on_updated(self.swim.own(), actions);

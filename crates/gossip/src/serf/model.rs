@@ -57,8 +57,13 @@ pub enum Input<'a> {
     },
     /// [`Serf::deadline`](super::Serf::deadline) has been reached.
     Tick,
-    /// Replace this node's tags.
-    SetTags(Tags),
+    /// Change one of this node's tags.
+    SetTag {
+        /// The tag's name.
+        name: String,
+        /// Its new value, or `None` to remove it.
+        value: Option<String>,
+    },
     /// Broadcast a user event.
     FireEvent {
         /// The event's name.

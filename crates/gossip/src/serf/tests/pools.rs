@@ -270,17 +270,20 @@ fn nodes_that_join_see_each_other_with_their_tags() {
 #[test]
 fn tag_changes_propagate() {
     let mut network = Network::with_nodes(3);
-    let tags = tags(&[("role", "db")]);
-    network.feed(2, Input::SetTags(tags.clone())).unwrap();
+    let tags = tags(&[("number", "2"), ("role", "db")]);
+    let set_tag = |name: &str, value: &str| Input::SetTag {
+        name: name.to_owned(),
+        value: Some(value.to_owned()),
+    };
+    network.feed(2, set_tag("role", "db")).unwrap();
     network.advance(Duration::from_secs(2));
     for number in 1..=3 {
         assert_eq!(network.changes(number), [(MemberChange::Updated, name(2))]);
         let members = network.nodes[&address(number)].members();
         assert_eq!(*members[1].tags, tags);
     }
-    let long = self::tags(&[("k", &"v".repeat(600))]);
-    let result = network.feed(2, Input::SetTags(long));
-    assert_eq!(result, Err(SerfError::TagsTooLarge { bytes: 607 }));
+    let result = network.feed(2, set_tag("k", &"v".repeat(600)));
+    assert_eq!(result, Err(SerfError::TagsTooLarge { bytes: 624 }));
 }
 
 #[test]
