@@ -195,7 +195,7 @@ pub enum MembershipChange {
 #[debug("Raft {{ .. }}")]
 pub struct Raft {
     node: Arc<node::Node>,
-    proposer: proposer::Proposer,
+    proposer: Arc<proposer::Proposer>,
     status: watch::Receiver<Arc<Status>>,
     handler: Arc<dyn ConnectionHandler>,
     commit_times: commit_times::CommitTimes,
@@ -296,7 +296,8 @@ impl Raft {
         command: Command,
         guard: impl Send + 'static,
     ) -> Result<Outcome, ProposeError> {
-        let (proposer, timer) = (self.proposer.clone(), self.commit_times.start(&command));
+        let proposer = Arc::clone(&self.proposer);
+        let timer = self.commit_times.start(&command);
         let limit = context.deadline.unwrap_or(self.node.core.write_timeout);
         let context = context.clone();
         // Whichever comes first sets this: the start of the proposal, or its abandonment.

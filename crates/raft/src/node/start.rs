@@ -195,7 +195,7 @@ async fn open(
         status: node.core.status.subscribe(),
         handler: network::handler(config.id, Arc::<Node>::clone(&node), metrics, tasks),
         node,
-        proposer,
+        proposer: Arc::new(proposer),
         commit_times: CommitTimes::new(metrics),
     })
 }

@@ -56,8 +56,7 @@ pub struct QueueLimits {
     pub deadline: Duration,
 }
 
-/// Queues commands. Clones share the queue.
-#[derive(Clone)]
+/// Queues commands.
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     max_queue_length: usize,
