@@ -6,12 +6,14 @@
 
 use std::sync::Arc;
 
-use herald_types::{Check, NodeName, Service, ServiceId};
+use herald_types::{Check, NodeName, Service, ServiceId, ServiceName};
 
 use super::{Affects, EditResult, Editor, InvariantViolation};
 use crate::catalog::instance::{CheckEntry, Instance, distinct_tags, is_same_service};
 use crate::catalog::keyed::{AddressEntry, ByCheckId, ById, ByNodeAndId};
 use crate::catalog::keys::WatchKey;
+use crate::catalog::service_view::ServiceView;
+use crate::catalog::slot::Slot;
 use crate::catalog::state::ServiceEntry;
 use crate::catalog::transition::{Transition, Versions};
 
@@ -168,19 +170,15 @@ impl Editor<'_> {
 
     fn add_to_service(&mut self, new: &Arc<Instance>, affects: Affects) {
         let name = &new.service.name;
-        let (published, index) = (self.published, self.index);
-        let (services, totals) = (&mut self.state.services, &mut self.state.totals);
-        let entry = services.entry(name.clone()).or_insert_with(|| {
-            totals.count_service(name, true);
-            // Each service has a slot, a cell that holds the data from which DNS answers are built.
-            // Reuse the slot from the last published state, because DNS workers may have cached it.
-            let published_entry = published.services.get(name);
-            let slot = published_entry.map_or_else(Arc::default, |published_entry| {
-                Arc::clone(&published_entry.slot)
-            });
-            Arc::new(ServiceEntry::new(name.clone(), slot, index))
-        });
-        let entry = Arc::make_mut(entry);
+        let index = self.index;
+        // The map's `entry` API would search for the name up to three times.
+        let mut created = None;
+        let entry = if let Some(entry) = self.state.services.get_mut(name) {
+            Arc::make_mut(entry)
+        } else {
+            self.state.totals.count_service(name, true);
+            created.insert(ServiceEntry::new(name.clone(), self.slot_for(name), index))
+        };
         entry.instances.insert(ByNodeAndId(Arc::clone(new)));
         entry.touch(index, affects);
         // A change of checks alone leaves tags and addresses as they are. `remove_from_service`
@@ -199,8 +197,20 @@ impl Editor<'_> {
                 self.state.service_addresses.add(owner);
             }
         }
+        if let Some(entry) = created {
+            self.state.services.insert(name.clone(), Arc::new(entry));
+        }
         self.add_watch_keys(name, affects);
         self.mark_dirty(new);
+    }
+
+    /// Returns the slot for a service that is being created. That is the cell which holds the data
+    /// from which DNS answers are built.
+    fn slot_for(&self, name: &ServiceName) -> Arc<Slot<ServiceView>> {
+        // If the service has been removed since the last publication, DNS workers may have cached
+        // its slot.
+        let entry = self.published.services.get(name);
+        entry.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
 
     fn remove_from_service(
