@@ -56,6 +56,12 @@ impl Daemon {
         Ok(1_024 * kibibytes.context("the process has exited")?)
     }
 
+    /// Returns the resident memory that no other process can share, such as the heap.
+    pub(crate) fn private_bytes(&self) -> Result<u64> {
+        let kibibytes = status(self.process.id())?.rssanon;
+        Ok(1_024 * kibibytes.context("the process has exited")?)
+    }
+
     pub(crate) fn peak_resident_bytes(&self) -> Result<u64> {
         let kibibytes = status(self.process.id())?.vmhwm;
         Ok(1_024 * kibibytes.context("the process has exited")?)

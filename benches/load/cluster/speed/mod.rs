@@ -17,7 +17,7 @@ use herald_base::clock;
 
 use super::tokens::with_acls;
 use super::{Cluster, idle};
-use crate::agent::connect;
+use crate::agent::{Agent, connect};
 use crate::bench::{Bench, Program, full_or_smoke, locate};
 use crate::dns::{kernel, paths};
 use crate::http::Connection;
@@ -70,11 +70,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     };
     let programs = bench.programs()?;
     // Allocators take a while to release the memory of startup, which the other parts put to use.
-    let sized: Vec<_> = [&glibc]
-        .into_iter()
-        .chain(bench.builds())
-        .filter(|_| has(Part::Size))
-        .collect();
+    let sized: Vec<_> = if has(Part::Size) {
+        bench.builds()
+    } else {
+        Vec::new()
+    };
     let idle = try_join_all(sized.iter().map(|it| idle::start(bench, it, 1))).await?;
     let idle_at = clock::now() + Duration::from_secs(full_or_smoke(60, 0));
     if has(Part::Reads) {
@@ -108,31 +108,50 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// The memory of an agent, in MB.
+struct Memory {
+    resident: f64,
+    private: f64,
+}
+
+impl Memory {
+    fn largest(agents: &[Agent]) -> Result<Self> {
+        let mut private_bytes = 0;
+        for agent in agents {
+            private_bytes = private_bytes.max(agent.daemon.private_bytes()?);
+        }
+        Ok(Self {
+            resident: idle::max_megabytes(agents)?,
+            private: private_bytes as f64 / 1e6,
+        })
+    }
+}
+
 async fn print_sizes(
     programs: &[&Program],
     mut clusters: Vec<Cluster>,
     idle_at: Instant,
 ) -> Result<()> {
     sleep_until(idle_at).await;
-    let resident = async |it: &mut Cluster, _| {
+    let measure = async |cluster: &mut Cluster, _| {
         Ok([
-            idle::max_megabytes(&it.servers)?,
-            idle::max_megabytes(&it.clients)?,
+            Memory::largest(&cluster.servers)?,
+            Memory::largest(&cluster.clients)?,
         ])
     };
-    let resident = side_by_side(1, &mut clusters, resident).await?;
+    let memory = side_by_side(1, &mut clusters, measure).await?;
     let size = async |it: &mut &Program, _| Ok(std::fs::metadata(&it.path)?.len() as f64 / 1e6);
     let sizes = side_by_side(1, &mut programs.to_vec(), size).await?;
     let mut table = Table::new("size, MB", programs.iter().map(|it| it.name));
-    table
-        .median("binary", &sizes, |it| *it)
-        .target("glibc <= 22");
-    table
-        .median("RSS of an idle server", &resident, |it| it[0])
-        .target("glibc <= 20");
-    table
-        .median("RSS of an idle client agent", &resident, |it| it[1])
-        .target("glibc <= 17");
+    table.median("binary", &sizes, |size| *size).target("<= 45");
+    for (position, agent) in ["server", "client agent"].into_iter().enumerate() {
+        table.median(format!("RSS of an idle {agent}"), &memory, |both| {
+            both[position].resident
+        });
+        table.median("… private (RssAnon)", &memory, |both| {
+            both[position].private
+        });
+    }
     table.print();
     Ok(())
 }
