@@ -306,6 +306,10 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
             return true;
         };
         let text = error.to_string();
+        // With the tests' timers, gossip can notice the failure before Raft does.
+        if text.contains("s3 is alive") {
+            return false;
+        }
         let is_transient = text.contains("is not the leader") || text.contains("in progress");
         interrupted |= is_transient;
         // The next leader may complete an interrupted removal, in which case the retry gets "not
