@@ -316,7 +316,14 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
 
 #[tokio::test]
 async fn follower_reports_the_backlog_of_the_leader_as_such() {
-    let mut cluster = Cluster::start(3).await;
+    // Filling the backlog can take many seconds on a busy machine. Meanwhile the leader must neither
+    // count as stuck nor lose an election.
+    let patient = |number| Config {
+        monitor_interval: Duration::from_secs(60),
+        multiplier: 10,
+        ..config(number, None)
+    };
+    let mut cluster = Cluster::from_configs((1..=3).map(patient).collect()).await;
     cluster.leader().await.write().await;
     let [leader, follower, _] = cluster.roles().await;
     let leader = cluster.server(leader);
