@@ -96,6 +96,23 @@ async fn assert_recovery_can_be_undone(config: Config, proof: RecoveryProof, ind
 }
 
 #[tokio::test]
+async fn proof_is_withheld_until_the_recovery_has_replaced_the_cluster() {
+    let mut cluster = Cluster::from_configs(vec![config(1, None)]).await;
+    let raft = &cluster.leader().await.raft;
+    let log = &raft.node.log;
+    let proof = RecoveryProof::replacing(1);
+    log.set_cluster_id(1).await.unwrap();
+
+    // A recovery may be interrupted between these two writes.
+    log.set_recovery_proofs(vec![proof]).await.unwrap();
+    assert_eq!(raft.recovery_proofs(), []);
+    log.set_cluster_id(2).await.unwrap();
+    assert_eq!(raft.recovery_proofs(), [proof]);
+
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn directory_without_a_log_is_left_unchanged() {
     let directory = TempDir::new();
     let opened = StoppedServer::open(&directory.0).await;

@@ -60,6 +60,29 @@ async fn stuck_raft_thread_fails_requests_until_it_recovers() {
 }
 
 #[tokio::test]
+async fn answers_are_stale_before_a_silent_raft_thread_counts_as_stuck() {
+    // The longer interval leaves seconds between the two.
+    let config = Config {
+        monitor_interval: 3 * MONITOR_INTERVAL,
+        ..config(1, None)
+    };
+    let mut cluster = Cluster::from_configs(vec![config]).await;
+    let server = cluster.leader().await;
+    let (blocker, block) = Blocker::new();
+
+    server.raft.node.runtime.spawn(async { block() });
+
+    eventually("the answers are stale", async || {
+        server.status().leader_lost
+    })
+    .await;
+    assert!(!server.raft.is_stuck());
+    drop(blocker);
+    eventually("the server recovers", async || server.status().is_leader()).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn leader_with_a_stuck_writer_hands_over() {
     let mut cluster = start_watched(3).await;
     let [leader, follower, _] = cluster.roles().await;

@@ -113,3 +113,26 @@ async fn identity_reports_the_cluster_relation() {
         );
     }
 }
+
+#[tokio::test]
+async fn check_in_fails_once_a_new_connection_for_forwarding_is_refused() {
+    let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+    let forwarder = fixture.network.peer_client();
+    // Like a firewall that keeps established connections, this relays one and refuses all others.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let leader_address = fixture.address;
+    fixture.tasks.spawn(async move {
+        let (mut incoming, _) = listener.accept().await.unwrap();
+        drop(listener);
+        let mut outgoing = TcpStream::connect(leader_address).await.unwrap();
+        drop(tokio::io::copy_bidirectional(&mut incoming, &mut outgoing).await);
+    });
+    forwarder.check_in(FOLLOWER, address).await.unwrap();
+    forwarder.check_in(FOLLOWER, address).await.unwrap();
+
+    let read = forwarder.read_index(FOLLOWER, address, Consistency::Default);
+    read.await.unwrap_err();
+
+    forwarder.check_in(FOLLOWER, address).await.unwrap_err();
+}
