@@ -7,6 +7,7 @@ mod commands;
 mod dns;
 mod guards;
 mod https;
+mod recovery;
 
 use std::io;
 use std::net::SocketAddr;

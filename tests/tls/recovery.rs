@@ -1,0 +1,92 @@
+//! Servers that lose their log, and recoveries, in a closed cluster that denies by default.
+
+use std::fs;
+
+use super::closed::{create, secret, secret_flag};
+use super::*;
+use crate::acl::{ROOT, acl_flag};
+use crate::cli::herald_with;
+
+/// Starts three servers and a client agent, and writes `old` to the key `cluster`.
+async fn start() -> (TestCluster, Server, Directory) {
+    let acl = acl_flag("");
+    let mut cluster = create(&["-bootstrap-expect=3", &acl]).await;
+    let secrets = Directory::new();
+    let server_secret = secret_flag(&secrets, &secret(&cluster.servers[0], "server"));
+    let client_secret = secret_flag(&secrets, &secret(&cluster.servers[0], "client"));
+    for number in [2, 3] {
+        cluster.add(number, &["-bootstrap-expect=3", &acl, &server_secret]);
+    }
+    let client = cluster.client_with("c1", 9, &[&acl, &client_secret]);
+    write(&client, "old").await;
+    for server in &cluster.servers {
+        wait_for_output(server, "kv get -stale cluster", "old").await;
+    }
+    (cluster, client, secrets)
+}
+
+/// Runs a command against `agent`. `token` may be empty.
+async fn cli(agent: &Server, token: &str, line: &str) -> Finished {
+    let address = format!("{}:8500", agent.client);
+    let environment = [
+        ("CONSUL_HTTP_ADDR", &*address),
+        ("CONSUL_HTTP_TOKEN", token),
+    ];
+    let arguments: Vec<_> = line.split_whitespace().collect();
+    herald_with(&environment, &arguments).await
+}
+
+async fn write(agent: &Server, value: &str) {
+    let line = format!("kv put cluster {value}");
+    wait_until(async || cli(agent, ROOT, &line).await.code == 0).await;
+}
+
+async fn wait_for_output(agent: &Server, line: &str, text: &str) {
+    wait_until(async || cli(agent, ROOT, line).await.out.contains(text)).await;
+}
+
+#[tokio::test]
+async fn server_that_lost_its_log_counts_only_after_a_majority_has_admitted_it() {
+    let (mut cluster, client, _secrets) = start().await;
+    cluster.servers[1].kill();
+    cluster.servers[2].kill();
+    fs::remove_dir_all(data_file(&cluster.servers[2], "raft")).unwrap();
+
+    cluster.servers[2].start();
+
+    assert_ne!(cli(&client, ROOT, "kv put cluster lost").await.code, 0);
+    cluster.servers[1].start();
+    write(&client, "admitted").await;
+    wait_for_output(&cluster.servers[2], "kv get -stale cluster", "admitted").await;
+    cluster.servers[1].kill();
+    write(&client, "new").await;
+}
+
+#[tokio::test]
+async fn majority_that_a_recovery_has_left_out_stands_down() {
+    let (mut cluster, client, _secrets) = start().await;
+    cluster.servers.iter_mut().for_each(Server::kill);
+    let mut left_out = cluster.servers.split_off(1);
+    let survivor = &mut cluster.servers[0];
+    let id = fs::read_to_string(data_file(survivor, "node-id")).unwrap();
+    let peers = json!([{"id": id.trim(), "address": format!("{}:8300", survivor.ip)}]);
+    fs::write(data_file(survivor, "raft/peers.json"), peers.to_string()).unwrap();
+    survivor.start();
+    write(&client, "new").await;
+
+    left_out.iter_mut().for_each(Server::start);
+
+    for server in &left_out {
+        wait_for_log(server, "To undo the recovery").await;
+    }
+    wait_for_output(&client, "status", "Left out:").await;
+    let without_token = cli(&client, "", "status").await;
+    assert!(
+        !without_token.out.contains("Left out:"),
+        "{without_token:?}"
+    );
+    for mode in ["", "-stale"].repeat(5) {
+        let read = cli(&client, ROOT, &format!("kv get {mode} cluster")).await;
+        assert_eq!(read.out, "new\n");
+    }
+}
