@@ -119,7 +119,7 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
     let (membership, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {
         if status
-            .wait_for(|it| it.role == Role::Stopped)
+            .wait_for(|status| status.role == Role::Stopped)
             .await
             .is_err()
         {

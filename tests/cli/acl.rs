@@ -85,7 +85,8 @@ impl Site {
     /// Writes `config.json`, for an auth method that maps the claim `team`, and `jwt`, which that
     /// method accepts and whose team is `web`.
     pub(crate) fn write_login_files(&self) {
-        let (key, random) = (herald_pki::generate_key().unwrap(), SystemRandom::new());
+        let key = herald_pki::generate_key().unwrap();
+        let random = SystemRandom::new();
         let config = json!({
             "JWTValidationPubKeys": [key.public_key_pem()],
             "JWTSupportedAlgs": ["ES256"],

@@ -127,7 +127,7 @@ impl Doctor {
             .iter()
             .filter(|it| it.status == MemberStatus::Alive && it.name != self.lan.name());
         let others = others
-            .sorted_by_key(|it| Role::from_tags(&it.tags) != Role::Server)
+            .sorted_by_key(|member| Role::from_tags(&member.tags) != Role::Server)
             .take(MAX_PINGED)
             .collect_vec();
         let mut pings = Vec::new();

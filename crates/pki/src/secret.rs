@@ -207,7 +207,8 @@ mod tests {
 
     #[test]
     fn secret_parses_only_when_complete_and_debug_hides_it() {
-        let (root, key) = (RootKey::derive(b"one"), crate::generate_key().unwrap());
+        let root = RootKey::derive(b"one");
+        let key = crate::generate_key().unwrap();
         let secret = JoinSecret {
             proof: root.proof(Role::Server, 7),
             gossip_key: root.gossip_key(),

@@ -200,9 +200,12 @@ impl Connection {
             .state()
             .blocked_calls
             .contains(&(self.from, self.to));
-        let Some(node) = node.filter(|_| delivery.arrives && !is_blocked) else {
-            tokio::time::sleep(LOSS_TIMEOUT).await;
-            return Err(CallFailure::RequestLost);
+        let node = match node {
+            Some(node) if delivery.arrives && !is_blocked => node,
+            _ => {
+                tokio::time::sleep(LOSS_TIMEOUT).await;
+                return Err(CallFailure::RequestLost);
+            }
         };
         let response = handle(node).await;
         let delivery = self.network.draw_delivery(self.to, self.from);

@@ -118,7 +118,7 @@ pub(super) fn prepare_identities(
     services.dedup_by(|next, kept| {
         next.name == kept.name && merge(&mut kept.datacenters, &next.datacenters)
     });
-    nodes.sort_by_key(|it| (it.name.clone(), it.datacenter.clone()));
+    nodes.sort_by_key(|node| (node.name.clone(), node.datacenter.clone()));
     nodes.dedup();
     let key = |it: &TemplatedPolicy| (it.id.clone(), it.variables.clone().map(|it| it.name));
     templated.sort_by_key(key);

@@ -86,7 +86,7 @@ impl Token {
     /// Returns the IDs of the token's policies, including those of its `roles`.
     pub fn policy_ids(&self, roles: &[Role]) -> Vec<String> {
         let links = chain(&self.policies, roles.iter().flat_map(|it| &it.policies));
-        links.map(|it| it.id.clone()).sorted().dedup().collect()
+        links.map(|link| link.id.clone()).sorted().dedup().collect()
     }
 
     /// Returns those of the linked `policies` that apply in `datacenter`, and a policy without an ID

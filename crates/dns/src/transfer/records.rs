@@ -249,7 +249,7 @@ impl Origin {
     fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
         let omitted = all.len().saturating_sub(self.settings.max_records.into());
         if omitted > 0 {
-            all.sort_by_key(|it| crc32c::crc32c(rdata(it)));
+            all.sort_by_key(|record| crc32c::crc32c(rdata(record)));
             all.truncate(all.len() - omitted);
         }
         (all, omitted)

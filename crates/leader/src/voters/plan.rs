@@ -281,7 +281,12 @@ impl Planner<'_> {
             return None;
         }
         // Prefer servers whose machine was replaced, then those silent the longest.
-        dead.sort_by_key(|it| (!self.is_replaced(it), Reverse(self.silent_for(it.id))));
+        dead.sort_by_key(|server| {
+            (
+                !self.is_replaced(server),
+                Reverse(self.silent_for(server.id)),
+            )
+        });
         dead.truncate(removals_needed);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
         let (verb, remaining) = (

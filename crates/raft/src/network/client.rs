@@ -260,7 +260,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             // Taking input only with free capacity passes backpressure on to openraft.
             let wants_input = self.has_capacity() && self.parts.is_empty() && self.input.is_some();
             let input = self.input.as_mut().filter(|_| wants_input);
-            let (lease, due_at) = (&self.signals.lease, self.held.as_ref().map(|(_, at)| *at));
+            let lease = &self.signals.lease;
+            let due_at = self.held.as_ref().map(|(_, due_at)| *due_at);
             let sent_commit = self.sent.map(|(_, committed)| committed);
             let is_due = async move {
                 let mut awaited = lease.awaited.subscribe();

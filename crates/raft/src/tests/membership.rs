@@ -224,7 +224,7 @@ async fn interrupted_change_can_be_completed() {
     .await;
     let has_three_voters = |server: &TestServer| {
         let status = server.status();
-        !status.joint_consensus && status.servers.iter().filter(|it| it.voter).count() == 3
+        !status.joint_consensus && status.servers.iter().filter(|server| server.voter).count() == 3
     };
     let rejected = second
         .raft

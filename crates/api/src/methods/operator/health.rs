@@ -147,7 +147,7 @@ impl ClusterHealth {
         let failed = gossip
             .0
             .iter()
-            .filter(|it| it.status == MemberStatus::Failed && !it.is_left_out);
+            .filter(|server| server.status == MemberStatus::Failed && !server.is_left_out);
         let left_out = gossip.0.iter().filter(|server| server.is_left_out);
         let is_peer = |id: NodeId| servers.iter().any(|it| it.id == id.to_string());
         let removed = failed.filter(|it| !it.id.is_some_and(is_peer));
