@@ -8,6 +8,7 @@ use serde_json::json;
 use herald_base::clock;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
+use crate::support::http::{Connection, get};
 use crate::support::load::Load;
 use crate::support::network::Network;
 
@@ -231,5 +232,32 @@ async fn client_switches_away_from_a_partitioned_server() {
         assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
         network.heal(index);
         cluster.wait_for_addresses("web", &[new_ip]).await;
+    }
+}
+
+#[tokio::test]
+async fn each_of_many_different_blocking_queries_sees_its_change() {
+    const KEYS: u64 = 300;
+    let cluster = TestCluster::start(1).await;
+    let client = cluster.client("c1", 9);
+    wait_until(async || client.put("/v1/kv/first", &json!(1)).await.is_ok()).await;
+    let address = (client.client, 8500).into();
+    let index = get(address, "/v1/kv/missing").await.index();
+    let mut queries = Vec::new();
+    for number in 0..KEYS {
+        let mut connection = Connection::open(address).await;
+        let head = format!("GET /v1/kv/{number}?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        connection.send(head.as_bytes()).await;
+        queries.push((number, connection));
+    }
+    wait_until(async || client.metric("herald_http_blocking_queries").await == Some(KEYS)).await;
+
+    for (number, connection) in queries.iter_mut().rev() {
+        client
+            .put(&format!("/v1/kv/{number}"), &json!(1))
+            .await
+            .unwrap();
+
+        assert_eq!(connection.reply().await.unwrap().status, 200);
     }
 }

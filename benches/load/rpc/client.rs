@@ -32,7 +32,7 @@ impl Session {
             dial_timeout: scaled(Duration::from_secs(10)),
             idle_timeout: Duration::from_secs(3_600),
             max_idle_streams: 256,
-            max_streams: 256,
+            max_calls: 256,
             max_response_bytes: 16 << 20,
             ..PoolConfig::default()
         };

@@ -47,7 +47,7 @@ impl Api {
 
     /// Returns a context for the agent's own work, with its token for `kind`.
     pub fn own_context(&self, kind: TokenKind) -> RequestContext {
-        RequestContext::with_token(self.access().tokens.get(kind))
+        RequestContext::own(self.access().tokens.get(kind))
     }
 
     /// Returns the caller's permissions, provided that they include all of `needed`.

@@ -117,7 +117,7 @@ pub enum RemoteError {
     /// There was no leader, or no server was reachable. No state changed; a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// This agent exceeded the server's rate limit. No state changed; a retry may succeed.
+    /// This agent exceeded a limit on its calls. No state changed; a retry may succeed.
     #[error("{0}")]
     RateLimited(String),
     /// Any other failure. A write may have been applied.
@@ -300,6 +300,9 @@ impl From<CallerError> for MethodError {
         match error {
             CallerError::NoServers => Self::NoServers,
             CallerError::Call(CallError::Remote(message)) => Self::from_server(&message),
+            CallerError::Call(error @ CallError::TooManyQueries { .. }) => {
+                RemoteError::RateLimited(error.to_string()).into()
+            }
             // The request was never sent, so no state changed.
             CallerError::Call(error @ CallError::Connect { .. }) => {
                 RemoteError::Unavailable(error.to_string()).into()

@@ -219,6 +219,7 @@ pub(super) async fn fetch(
     let mut context = RequestContext {
         token: Some(secret.into()),
         consistency: Consistency::Stale,
+        is_own: true,
         deadline: context.deadline.or(Some(CALL_TIMEOUT)),
         ..context.clone()
     };

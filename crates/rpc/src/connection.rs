@@ -90,6 +90,8 @@ pub(super) struct Server {
     pub(super) response_memory: QuotaPool,
     /// Quota of open streams, across all muxes.
     pub(super) streams: QuotaPool,
+    /// A second quota, with a small share for each peer, for when `streams` is used up.
+    pub(super) reserved_streams: QuotaPool,
     pub(super) tasks: Tasks,
     pub(super) drain: Drain,
 }
@@ -261,8 +263,9 @@ impl Server {
     ) {
         // The quotas are per address, so a peer gains nothing by opening more muxes.
         let context = Arc::new(self.peer_context(peer, verified));
-        let stream_quota = self.streams.for_address(peer.ip());
-        let accept = |stream| self.serve_stream(stream, &context, &stream_quota);
+        let quotas =
+            [&self.streams, &self.reserved_streams].map(|pool| pool.for_address(peer.ip()));
+        let accept = |stream| self.serve_stream(stream, &context, &quotas);
         let (_open, draining) = (self.drain.muxes.token(), self.drain.started.cancelled());
         let close_reason = yamux::serve_until(connection, self.mux.clone(), draining, accept).await;
         tracing::debug!("session with {peer} ended: {close_reason}");
@@ -274,10 +277,10 @@ impl Server {
         self: &Arc<Self>,
         stream: yamux::Stream,
         context: &Arc<PeerContext>,
-        stream_quota: &Quota,
+        quotas: &[Quota],
     ) {
         // Dropping a stream that is over the limit resets it.
-        let Some(permit) = stream_quota.try_reserve(1) else {
+        let Some(permit) = quotas.iter().find_map(|quota| quota.try_reserve(1)) else {
             self.metrics.streams_rejected.inc();
             return;
         };

@@ -60,7 +60,7 @@ use herald_base::conn_limit::quota::SharedBytes;
 pub use self::dial::dial;
 pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
-pub use self::pool::{CallError, Pool, PoolConfig};
+pub use self::pool::{CallClass, CallError, Pool, PoolConfig};
 pub use self::retries::RetryBudget;
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
 pub use self::snapshot::{Archive, SnapshotClient, Upload, copy};

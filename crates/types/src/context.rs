@@ -66,6 +66,9 @@ pub struct RequestContext {
     pub leader_only: bool,
     /// The caller's address; `None` is the agent itself.
     pub source: Option<IpAddr>,
+    /// Whether the call is part of the agent's own work, which never waits for its callers'. Never
+    /// forwarded.
+    pub is_own: bool,
 }
 
 impl RequestContext {
@@ -74,6 +77,14 @@ impl RequestContext {
         Self {
             token,
             ..Self::default()
+        }
+    }
+
+    /// Like [`RequestContext::with_token`], for the agent's own work.
+    pub fn own(token: Option<TokenSecret>) -> Self {
+        Self {
+            is_own: true,
+            ..Self::with_token(token)
         }
     }
 }

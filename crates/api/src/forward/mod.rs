@@ -105,14 +105,12 @@ impl Forwarder {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
             let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
-            // The number of open RPC streams is limited, and a blocking query holds one for minutes.
-            // Blocking queries therefore use a separate `Caller`, with its own limit, so that they
-            // cannot starve short calls.
+            let callers = servers.callers(context);
             let wait = self.config.wait_time(context);
             let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
-                Some(_) if is_stale => (&servers.blocking_queries, wait),
-                Some(_) => (&servers.consistent_blocking_queries, wait),
-                None => (&servers.calls, Duration::ZERO),
+                Some(_) if is_stale => (&callers.stale_queries, wait),
+                Some(_) => (&callers.consistent_queries, wait),
+                None => (&callers.calls, Duration::ZERO),
             };
             // Look up the target server before the call, because the order of the servers may change
             // during the wait.
@@ -147,7 +145,7 @@ impl Forwarder {
         let header = Header::new(context, datacenter, Duration::from_secs(1));
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
-        let pool = self.servers.calls.pool();
+        let pool = self.servers.callers(context).calls.pool();
         let response = pool.call(server, method, &request, deadline).await;
         Ok(response.map_err(CallerError::Call)?)
     }
@@ -168,7 +166,7 @@ impl Forwarder {
         self.prepare_for_wan(&mut header.shared, context);
         let mut error = CallerError::NoServers;
         for server in target.map_or_else(|| self.addresses(), |it| vec![it]) {
-            match self.servers.calls.pool().dial_snapshot(server).await {
+            match self.servers.own.calls.pool().dial_snapshot(server).await {
                 Ok(client) => return Ok((client, with_header(request, &header)?)),
                 Err(failure) => error = CallerError::Call(failure),
             }
@@ -187,7 +185,8 @@ impl Forwarder {
         self.prepare_for_wan(&mut header, context);
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
-        Ok(self.servers.calls.call(method, &request, deadline).await?)
+        let caller = &self.servers.callers(context).calls;
+        Ok(caller.call(method, &request, deadline).await?)
     }
 
     /// Adapts a header if its call leaves the datacenter.
@@ -272,7 +271,11 @@ impl Forwarder {
             // If no server is reachable, a read that is not stale must fail quickly. Lock holders
             // rely on such reads to learn that they may have lost their lock.
             if context.consistency != Consistency::Stale {
-                self.servers.calls.ensure_reachable().await?;
+                self.servers
+                    .callers(context)
+                    .calls
+                    .ensure_reachable()
+                    .await?;
             }
             let (target, sent_at) = (self.servers.rotation.first(), clock::now());
             match caller.call_with(method, &request, deadline).await {

@@ -11,17 +11,9 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_rpc::{Caller, Pool, PoolConfig, RotatePolicy, Rotation};
-use herald_types::{Consistency, Datacenter};
+use herald_rpc::{CallClass, Caller, Pool, PoolConfig, RotatePolicy, Rotation};
+use herald_types::{Consistency, Datacenter, RequestContext};
 
-/// Maximum number of concurrent blocking queries that keep views up to date. Views are this agent's
-/// copies of parts of the catalog, from which it answers DNS queries.
-const MAX_VIEW_WATCHES: usize = 1_024;
-/// Like `MAX_VIEW_WATCHES`, but for a client agent's views of all remote datacenters together.
-const MAX_RELAYED_VIEW_WATCHES: usize = 2_000;
-/// Maximum number of blocking queries per remote server. A server accepts 4,096 streams on one
-/// yamux connection.
-const MAX_WAN_BLOCKING_QUERIES: usize = 2_800;
 /// Timeout for connecting to a server in a remote datacenter.
 const WAN_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle time after which a remote server is pinged. The ping times out after twice this time.
@@ -46,20 +38,25 @@ pub struct Servers {
     pub(super) path: ServerPath,
     /// The servers' addresses, in the order in which they are tried.
     pub(super) rotation: Arc<Rotation>,
-    /// For non-blocking calls. Each call holds one of its `Caller`'s stream permits, which limit
-    /// the number of concurrent calls.
-    pub(super) calls: Caller,
-    /// For blocking queries, which hold their stream permits for a long time.
-    pub(super) blocking_queries: Caller,
-    /// For blocking queries that do not allow stale results. Shares its permits with
-    /// `blocking_queries`.
-    pub(super) consistent_blocking_queries: Caller,
-    /// For the blocking queries that keep views up to date. These can be very numerous, and must
-    /// not delay the queries of API clients.
-    pub(super) view_watches: Caller,
+    /// For the calls that this agent forwards.
+    forwarded: Callers,
+    /// For the agent's own work, which must not wait for those.
+    pub(super) own: Callers,
     has_consul: Arc<AtomicBool>,
     /// The time and consistency mode of the last read that failed on all servers.
     last_failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
+}
+
+/// The callers for one source of calls. Blocking queries last for minutes, so they have a limit of
+/// their own.
+#[derive(Clone, Debug)]
+pub(super) struct Callers {
+    /// For non-blocking calls.
+    pub(super) calls: Caller,
+    /// For blocking queries that allow stale results.
+    pub(super) stale_queries: Caller,
+    /// For other blocking queries. It shares its limit with `stale_queries`.
+    pub(super) consistent_queries: Caller,
 }
 
 impl Servers {
@@ -91,7 +88,7 @@ impl Servers {
     /// handle has its own stream permits, so that an unresponsive datacenter cannot delay local
     /// calls.
     pub(crate) fn as_relays(&self) -> Self {
-        let (pool, rotation) = (self.calls.pool(), Arc::clone(&self.rotation));
+        let (pool, rotation) = (self.own.calls.pool(), Arc::clone(&self.rotation));
         Self {
             has_consul: Arc::clone(&self.has_consul),
             ..Self::with_pool(pool, rotation, ServerPath::Relayed)
@@ -101,35 +98,38 @@ impl Servers {
     /// Builds all callers on one pool. They share one yamux connection per server, because servers
     /// limit the connections per client address.
     fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath) -> Self {
-        let default_limit = pool.max_streams();
-        let (rotate_policy, max_blocking_queries, max_view_watches) = match path {
-            ServerPath::Local => (RotatePolicy::AnyError, default_limit, MAX_VIEW_WATCHES),
+        let rotate_policy = match path {
+            ServerPath::Local => RotatePolicy::AnyError,
             // An error relayed from another datacenter says nothing about the local server.
-            ServerPath::Relayed => (
-                RotatePolicy::ConnectionErrors,
-                default_limit,
-                MAX_RELAYED_VIEW_WATCHES,
-            ),
-            ServerPath::Wan => (
-                RotatePolicy::ExceptRejections,
-                MAX_WAN_BLOCKING_QUERIES,
-                MAX_VIEW_WATCHES,
-            ),
+            ServerPath::Relayed => RotatePolicy::ConnectionErrors,
+            ServerPath::Wan => RotatePolicy::ExceptRejections,
         };
-        let caller_with_limit = |permits| {
-            let pool = pool.with_separate_limit(permits);
-            Caller::new(pool, Arc::clone(&rotation), rotate_policy)
+        let caller =
+            |class| Caller::new(pool.for_class(class), Arc::clone(&rotation), rotate_policy);
+        let callers = |short, blocking| {
+            let stale_queries = caller(blocking);
+            Callers {
+                calls: caller(short),
+                consistent_queries: stale_queries.blocking(),
+                stale_queries,
+            }
         };
-        let blocking_queries = caller_with_limit(max_blocking_queries);
         Self {
             path,
-            calls: caller_with_limit(default_limit),
-            consistent_blocking_queries: blocking_queries.blocking(),
-            blocking_queries,
-            view_watches: caller_with_limit(max_view_watches),
+            forwarded: callers(CallClass::Short, CallClass::Blocking),
+            own: callers(CallClass::OwnShort, CallClass::OwnBlocking),
             has_consul: Arc::default(),
             last_failure: Arc::default(),
             rotation,
+        }
+    }
+
+    /// Returns the callers for a call with this context.
+    pub(super) fn callers(&self, context: &RequestContext) -> &Callers {
+        if context.is_own {
+            &self.own
+        } else {
+            &self.forwarded
         }
     }
 
@@ -144,7 +144,7 @@ impl Servers {
             self.rotation.set(live);
         }
         for server in failed {
-            self.calls.evict(*server);
+            self.own.calls.evict(*server);
         }
     }
 
@@ -180,6 +180,6 @@ impl Servers {
     /// Starts a task that switches back to this agent's preferred server every few minutes, so that
     /// agents stay balanced across the servers.
     pub fn start_rebalancing(&self, tasks: &Tasks) {
-        self.calls.spawn_rebalancer(tasks);
+        self.own.calls.spawn_rebalancer(tasks);
     }
 }

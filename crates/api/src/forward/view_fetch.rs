@@ -74,7 +74,7 @@ impl ViewSource for Forwarder {
             });
             // Allow for the server's jitter of up to 1/16 of the wait.
             let deadline = clock::now() + wait + wait / 16 + timeout;
-            let caller = &servers.view_watches;
+            let caller = &servers.own.stale_queries;
             let response = caller.call(HEARTBEAT, &request, deadline).await;
             let bytes = response.ok()?;
             let update = empty_update(decode(&bytes).ok()?);
@@ -223,6 +223,7 @@ impl Forwarder {
             consistency: options.consistency,
             index: Some(options.index),
             deadline: Some(options.timeout),
+            is_own: true,
             ..RequestContext::default()
         }
     }
@@ -234,12 +235,10 @@ impl Forwarder {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
-        // Watches (the blocking queries that keep views up to date) have their own limit on RPC
-        // streams, so that they cannot delay the initial fetch of a name.
         let (caller, wait) = if options.is_watch {
-            (&self.servers.view_watches, options.wait)
+            (&self.servers.own.stale_queries, options.wait)
         } else {
-            (&self.servers.calls, Duration::ZERO)
+            (&self.servers.own.calls, Duration::ZERO)
         };
         self.send_hedged(caller, context, wait, method, request)
             .await

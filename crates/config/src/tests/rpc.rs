@@ -34,7 +34,10 @@ fn only_servers_have_rpc_config() {
     let bound = read(r#"{"server": false, "bind_addr": "127.0.0.1"}"#).unwrap();
     assert_eq!(bound.rpc_pool.source, Some([127, 0, 0, 1].into()));
     assert_eq!(rpc.handshake_timeout, Duration::from_secs(5));
-    assert_eq!((rpc.max_streams, rpc.max_request_bytes), (4_096, 4_194_304));
+    assert_eq!(
+        (rpc.max_streams, rpc.max_request_bytes),
+        (32_768, 4_194_304)
+    );
     assert!(rpc.tls.is_none() && !rpc.tls_only);
     assert_eq!(server.tls.rpc(), TlsConfig::default());
     assert!(read(r#"{"server": false}"#).unwrap().rpc.is_none());

@@ -422,7 +422,7 @@ impl Syncer {
         let check_ownership = |id| Operation::CheckOwnership(node.name.clone(), id);
         let ownership = node.id.map(check_ownership);
         let operations = ownership.into_iter().chain(operations.iter().cloned());
-        let context = RequestContext::with_token(token);
+        let context = RequestContext::own(token);
         match self.api.apply(&context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),

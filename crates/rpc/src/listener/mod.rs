@@ -40,8 +40,13 @@ const MAX_REQUEST_MEMORY: usize = 64 << 20;
 const MAX_REQUEST_MEMORY_PER_PEER: usize = 16 << 20;
 /// Maximum open streams, across all yamux sessions (muxes).
 const MAX_STREAMS: usize = 65_536;
-/// Maximum open streams per peer address.
-const MAX_STREAMS_PER_PEER: usize = 16_384;
+/// Maximum open streams per peer address: enough for a blocking query from each HTTP connection of
+/// an agent, and for its own calls.
+const MAX_STREAMS_PER_PEER: usize = 32_768;
+/// Further streams for when a few agents have used up [`MAX_STREAMS`], so that the others can sync.
+const RESERVED_STREAMS: usize = 32_768;
+/// Maximum number of those per peer address.
+const RESERVED_STREAMS_PER_PEER: usize = 128;
 /// Maximum unread bytes across the streams of one mux.
 const MAX_UNREAD_BYTES: usize = 2 << 20;
 /// Idle time after which the server pings an agent. Agents send their own ping after 30 s, so the
@@ -71,7 +76,7 @@ keys! {
             => duration_within("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
                 .shown_as("RPCHandshakeTimeout", as_go_duration),
         /// Maximum streams per yamux session. Each blocking query from an agent uses one stream.
-        max_streams: usize = 4_096,
+        max_streams: usize = MAX_STREAMS_PER_PEER,
         /// Maximum size of a request, in bytes.
         max_request_bytes: usize = 4 * 1_024 * 1_024,
         /// TLS; `None` if no certificate is configured.
@@ -207,6 +212,7 @@ fn build_server(
         request_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
         response_memory: serve::response_quota(),
         streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
+        reserved_streams: QuotaPool::new(RESERVED_STREAMS, RESERVED_STREAMS_PER_PEER),
         tasks: tasks.clone(),
         drain: Drain::default(),
     })

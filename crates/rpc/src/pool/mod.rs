@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -34,14 +34,15 @@ use herald_base::metrics::{GaugeGuard, Metrics, metrics};
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
+pub use self::call_limits::CallClass;
 use self::call_limits::CallLimits;
-use self::mux::{InFlightGuard, Mux};
+use self::mux::{CallStream, InFlightGuard, Mux};
 use self::probe::Probe;
-use super::codec::{MemoryBudget, ValueReader};
+use super::codec::MemoryBudget;
 use super::dial::{self, dial_from};
 use super::snapshot::SnapshotClient;
-use super::yamux::{Opener, Settings, Stream};
-use super::{IoStream, protocol};
+use super::yamux::{Opener, Settings};
+use super::{IoStream, RATE_LIMIT_EXCEEDED, protocol};
 
 /// Maximum bytes of partly read responses, across all muxes. The limit is high because a listing of
 /// KV keys can be as large as the whole store.
@@ -59,10 +60,14 @@ pub struct PoolConfig {
     /// Maximum idle streams retained per mux. Default 32.
     #[default(32)]
     pub max_idle_streams: usize,
-    /// Maximum streams in use on one mux; further calls wait. Default 256, because Consul 1.8
-    /// servers reset new streams once 256 are waiting to be accepted.
+    /// Maximum concurrent calls to one server, apart from blocking queries. Further calls wait.
+    /// Default 256.
     #[default(256)]
-    pub max_streams: usize,
+    pub max_calls: usize,
+    /// Maximum number of callers' blocking queries at one server. Further ones fail. Default
+    /// 16,384, the most connections that the HTTP API accepts.
+    #[default(16_384)]
+    pub max_blocking_queries: usize,
     /// Maximum size of a response, in bytes. Default 2 GiB.
     #[default(MAX_RESPONSE_MEMORY)]
     pub max_response_bytes: usize,
@@ -85,6 +90,12 @@ pub enum CallError {
         server: SocketAddr,
         /// The underlying error.
         source: io::Error,
+    },
+    /// Too many blocking queries are open. Nothing was sent, so a retry is safe.
+    #[error("{RATE_LIMIT_EXCEEDED}: {limit} blocking queries to one server are open already")]
+    TooManyQueries {
+        /// The maximum number.
+        limit: usize,
     },
     /// The server returned an error. Its message says whether state changed.
     #[error("rpc error making call: {0}")]
@@ -150,15 +161,15 @@ struct MuxSlot {
 /// calls.
 struct Checkout {
     mux: Arc<Mux>,
-    stream: ValueReader<Stream>,
+    stream: CallStream,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Pool {
-    /// Creates an empty pool.
+    /// Creates an empty pool for calls of [`CallClass::Short`].
     pub fn new(config: PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
-            limits: Arc::new(CallLimits::new(config.max_streams)),
+            limits: Arc::new(CallLimits::new(CallClass::Short, &config)),
             inner: Arc::new(Inner {
                 config,
                 budget: MemoryBudget::new(MAX_RESPONSE_MEMORY),
@@ -169,18 +180,13 @@ impl Pool {
         }
     }
 
-    /// Returns [`PoolConfig::max_streams`].
-    pub fn max_streams(&self) -> usize {
-        self.inner.config.max_streams
-    }
-
-    /// Returns a pool that shares this pool's muxes but has its own limit on concurrent calls per
-    /// server. Calls through one pool therefore never wait for the permits of the other.
+    /// Returns a pool for calls of `class` that shares this pool's muxes, but has its own limit on
+    /// concurrent calls per server.
     #[must_use]
-    pub fn with_separate_limit(&self, max_streams: usize) -> Self {
+    pub fn for_class(&self, class: CallClass) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
-            limits: Arc::new(CallLimits::new(max_streams)),
+            limits: Arc::new(CallLimits::new(class, &self.inner.config)),
         }
     }
 
@@ -200,8 +206,9 @@ impl Pool {
         // The call is counted here rather than in `Inner::call`, so that the liveness pings of the
         // module `probe` are not counted.
         inner.metrics.calls.inc();
-        let permits = self.limits.for_server(server);
-        let outcome = inner.call(server, permits, method, body, deadline).await;
+        let outcome = inner
+            .call(server, &self.limits, method, body, deadline)
+            .await;
         outcome.inspect_err(|error| {
             inner.metrics.failures.with([error.into()]).inc();
         })
@@ -242,7 +249,7 @@ impl Inner {
     async fn call(
         &self,
         address: SocketAddr,
-        permits: Arc<Semaphore>,
+        limits: &CallLimits,
         method: &str,
         body: &[u8],
         deadline: Instant,
@@ -250,15 +257,11 @@ impl Inner {
         let started = clock::now();
         let server = self.server_state(address);
         // Nothing has been sent yet, so an eviction here is a `Connect` error and safe to retry.
-        let checkout = tokio::select! {
+        let mut checkout = tokio::select! {
             biased;
-            checkout = self.checkout(&server, permits, deadline) => checkout,
-            () = server.evicted.cancelled() => Err(evicted_error()),
+            checkout = self.checkout(&server, limits, deadline) => checkout?,
+            () = server.evicted.cancelled() => return Err(server.connect_error(evicted_error())),
         };
-        let mut checkout = checkout.map_err(|source| CallError::Connect {
-            server: address,
-            source,
-        })?;
         let mux = Arc::clone(&checkout.mux);
         // The guard stops the idle timer from dropping the mux during a long blocking query.
         let _in_flight = InFlightGuard::new(&mux);
@@ -276,11 +279,11 @@ impl Inner {
         if let Err(CallError::Remote(_)) = &result {
             // Close the stream cleanly, as Consul agents do. If the shutdown times out, the stream
             // is reset when it is dropped.
-            drop(timeout_at(deadline, checkout.stream.stream().shutdown()).await);
+            drop(timeout_at(deadline, checkout.stream.reader.stream().shutdown()).await);
         }
         // After an error the stream may hold half a response, so it is dropped, not reused.
         let result = result?;
-        mux.recycle(checkout.stream, self.config.max_idle_streams);
+        mux.recycle(checkout.stream.reader, self.config.max_idle_streams);
         Ok(result)
     }
 
@@ -288,19 +291,21 @@ impl Inner {
     async fn checkout(
         &self,
         server: &Arc<ServerState>,
-        permits: Arc<Semaphore>,
+        limits: &CallLimits,
         deadline: Instant,
-    ) -> io::Result<Checkout> {
-        let message = "no stream became free in time";
-        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, message);
-        let permit = timeout_at(deadline, permits.acquire_owned()).await;
-        let permit = permit.map_err(timed_out)?.map_err(io::Error::other)?;
-        let opened = timeout_at(deadline, self.open_stream(server)).await;
-        let (mux, stream) = opened.unwrap_or_else(|_| Err(dial::timeout_error(server.address)))?;
-        // `timeout_at` ignores the deadline if its future is immediately ready.
-        if clock::now() >= deadline {
-            return Err(dial::timeout_error(server.address));
-        }
+    ) -> Result<Checkout, CallError> {
+        let Ok(permit) = timeout_at(deadline, limits.acquire(server.address)).await else {
+            let error = io::Error::new(io::ErrorKind::TimedOut, "no stream became free in time");
+            return Err(server.connect_error(error));
+        };
+        let permit = permit?;
+        let opened = match timeout_at(deadline, self.open_stream(server, limits.class)).await {
+            // `timeout_at` ignores the deadline if its future is immediately ready.
+            Ok(Ok(opened)) if clock::now() < deadline => Ok(opened),
+            Ok(Err(error)) => Err(error),
+            _ => Err(dial::timeout_error(server.address)),
+        };
+        let (mux, stream) = opened.map_err(|error| server.connect_error(error))?;
         Ok(Checkout {
             mux,
             stream,
@@ -311,14 +316,15 @@ impl Inner {
     async fn open_stream(
         &self,
         server: &Arc<ServerState>,
-    ) -> io::Result<(Arc<Mux>, ValueReader<Stream>)> {
+        class: CallClass,
+    ) -> io::Result<(Arc<Mux>, CallStream)> {
         let mux = self.get_or_dial(server).await?;
-        if let Ok(stream) = mux.take_stream(&self.budget) {
+        if let Ok(stream) = mux.take_stream(class, &self.budget).await {
             return Ok((mux, stream));
         }
         // The mux has just closed or accepts no more streams. Retry once with a new one.
         let mux = self.get_or_dial(server).await?;
-        let stream = mux.take_stream(&self.budget)?;
+        let stream = mux.take_stream(class, &self.budget).await?;
         Ok((mux, stream))
     }
 
@@ -414,6 +420,13 @@ impl Inner {
 }
 
 impl ServerState {
+    fn connect_error(&self, source: io::Error) -> CallError {
+        CallError::Connect {
+            server: self.address,
+            source,
+        }
+    }
+
     fn is_connected(&self) -> bool {
         let slot = self.slot.try_lock();
         // A held lock means that the slot is in use, probably by a dial.

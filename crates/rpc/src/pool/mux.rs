@@ -2,18 +2,20 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
 
-use super::CallError;
+use super::{CallClass, CallError};
 use crate::codec::{
     FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
 };
@@ -21,6 +23,9 @@ use crate::yamux::{Opener, Stream};
 
 /// Maximum size of the error message in a response header, in bytes.
 const MAX_ERROR_BYTES: usize = 64 << 10;
+/// Maximum number of callers' streams that the server has yet to accept. The agent's own calls may
+/// have as many again. Consul's servers reset new streams once 256 are waiting.
+pub(super) const MAX_OPENING_STREAMS: usize = 128;
 
 /// A mux to one server. It closes once it and all its streams are dropped.
 #[derive(Debug)]
@@ -29,7 +34,18 @@ pub(super) struct Mux {
     /// Sequence number of the last call.
     sequence: AtomicU64,
     state: Mutex<State>,
+    /// Limits the streams that are being opened for callers.
+    opening: Arc<Semaphore>,
+    /// Limits those for the agent's own calls.
+    own_opening: Arc<Semaphore>,
     _gauge: GaugeGuard,
+}
+
+/// The stream for one call.
+pub(super) struct CallStream {
+    pub(super) reader: ValueReader<Stream>,
+    /// A new stream holds this until the server has accepted it.
+    opening_permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
@@ -53,6 +69,8 @@ impl Mux {
                 in_flight: 0,
                 idle_since: clock::now(),
             }),
+            opening: Arc::new(Semaphore::new(MAX_OPENING_STREAMS)),
+            own_opening: Arc::new(Semaphore::new(MAX_OPENING_STREAMS)),
             _gauge: gauge,
         }
     }
@@ -66,17 +84,36 @@ impl Mux {
     ///
     /// # Errors
     /// The mux has closed or accepts no more streams. Nothing was sent.
-    pub(super) fn take_stream(&self, budget: &MemoryBudget) -> io::Result<ValueReader<Stream>> {
+    pub(super) async fn take_stream(
+        &self,
+        class: CallClass,
+        budget: &MemoryBudget,
+    ) -> io::Result<CallStream> {
+        if let Some(reader) = self.take_idle_stream() {
+            return Ok(CallStream {
+                reader,
+                opening_permit: None,
+            });
+        }
+        let opening = if class.is_own() {
+            &self.own_opening
+        } else {
+            &self.opening
+        };
+        let permit = Arc::clone(opening).acquire_owned().await;
+        Ok(CallStream {
+            opening_permit: Some(permit.map_err(io::Error::other)?),
+            reader: ValueReader::new(self.opener.open()?, budget.clone()),
+        })
+    }
+
+    fn take_idle_stream(&self) -> Option<ValueReader<Stream>> {
         loop {
-            // Release the lock before polling the stream.
-            let idle = self.state.lock().idle.pop();
-            let Some(mut stream) = idle else {
-                let stream = self.opener.open()?;
-                return Ok(ValueReader::new(stream, budget.clone()));
-            };
+            // The lock is released before the stream is polled.
+            let mut stream = self.state.lock().idle.pop()?;
             // The server may have closed the stream while it was idle.
             if is_reusable(&mut stream) {
-                return Ok(stream);
+                return Some(stream);
             }
         }
     }
@@ -100,7 +137,7 @@ impl Mux {
     /// Any [`CallError`] except `Connect`. The stream is unusable afterwards.
     pub(super) async fn exchange(
         &self,
-        reader: &mut ValueReader<Stream>,
+        stream: &mut CallStream,
         method: &str,
         body: &[u8],
         max_bytes: usize,
@@ -109,7 +146,7 @@ impl Mux {
             method: method.to_owned(),
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
         };
-        let response = round_trip(reader, &request, body, max_bytes).await;
+        let response = round_trip(stream, &request, body, max_bytes).await;
         let (header, response_body) =
             response.map_err(|error| CallError::Broken(to_consul_error(error)))?;
         // Calls on a stream are sequential, so a mismatch means the stream is out of sync.
@@ -157,7 +194,7 @@ impl Drop for InFlightGuard<'_> {
 
 /// Sends a request in a single write and reads the response.
 async fn round_trip(
-    reader: &mut ValueReader<Stream>,
+    stream: &mut CallStream,
     header: &RequestHeader,
     body: &[u8],
     max_bytes: usize,
@@ -165,9 +202,13 @@ async fn round_trip(
     let mut request = Vec::with_capacity(64 + header.method.len() + body.len());
     header.write(&mut request);
     request.extend_from_slice(body);
+    let reader = &mut stream.reader;
     reader.stream().write_all(&request).await?;
     // Free the copy before what may be a long blocking query.
     drop(request);
+    if let Some(_permit) = stream.opening_permit.take() {
+        reader.stream().accepted().await;
+    }
     let eof = || io::Error::from(io::ErrorKind::UnexpectedEof);
     let max_header_bytes = MAX_HEADER_BYTES + MAX_ERROR_BYTES;
     let header = reader.next_value(max_header_bytes).await?.ok_or_else(eof)?;

@@ -7,15 +7,13 @@
 //! **Invariant**: a server gets at most one ping per second, however many calls are waiting for it.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use herald_base::clock;
 
-use super::{CallError, Pool};
+use super::{CallClass, CallError, CallLimits, Pool};
 
 /// The interval between pings, which is also their timeout.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -46,11 +44,11 @@ impl Pool {
         while probe.last_missed.is_none_or(|missed| missed < started) {
             sleep_until(probe.last_sent.map_or(started, |sent| sent + INTERVAL)).await;
             let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;
-            // Use a separate permit, since the waiting calls may hold all the permits of the pool.
-            let permits = Arc::new(Semaphore::new(1));
+            // Use a separate limit, since the waiting calls may hold all the permits of the pool.
             let inner = &self.inner;
+            let limits = CallLimits::new(CallClass::OwnShort, &inner.config);
             // 0x80 is an empty msgpack map.
-            let ping = inner.call(address, permits, "Status.Ping", &[0x80], deadline);
+            let ping = inner.call(address, &limits, "Status.Ping", &[0x80], deadline);
             // An error response also shows that the server is alive.
             if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {
                 probe.last_missed = Some(clock::now());

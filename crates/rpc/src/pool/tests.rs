@@ -6,6 +6,7 @@
 //! `Test.Park` never responds, so a call to it stays "parked".
 
 use futures_util::FutureExt;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{pause, resume};
@@ -82,7 +83,8 @@ fn assert_clock_at(point: Instant) {
 
 fn small_config() -> PoolConfig {
     PoolConfig {
-        max_streams: 2,
+        max_calls: 2,
+        max_blocking_queries: 300,
         max_idle_streams: 1,
         idle_timeout: Duration::from_secs(20),
         ..PoolConfig::default()
@@ -104,26 +106,77 @@ async fn silent_server() -> (TcpListener, SocketAddr, TestPool) {
 
 #[tokio::test]
 async fn separate_limits_share_a_connection_without_blocking_each_other() {
-    let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
-    let limited = client.pool.with_separate_limit(1);
-    let parked = limited.clone();
-    let address = server.address;
+    let server = TestServer::start().await;
+    let client = TestPool::new(small_config());
+    let own = client.pool.for_class(CallClass::OwnShort);
+    client.park(server.address);
+    client.park(server.address);
+    server.wait_for(|stats| stats.count("Test.Park") == 2).await;
+
+    let own_call = own.call(server.address, "Test.Echo", EMPTY_REQUEST, far_deadline());
+    own_call.await.unwrap();
+
+    // The parked calls hold all permits of their own pool, so another call through it times out.
+    let soon = clock::now() + Duration::from_millis(50);
+    let call = client
+        .pool
+        .call(server.address, "Test.Echo", EMPTY_REQUEST, soon);
+    let error = call.await.unwrap_err();
+    assert!(matches!(error, CallError::Connect { .. }), "{error:?}");
+    assert_eq!(server.stats().connections, 1);
+}
+
+#[tokio::test]
+async fn blocking_query_beyond_the_limit_fails_instead_of_waiting() {
+    let server = TestServer::start().await;
+    let mut client = TestPool::new(small_config());
+    client.pool = client.pool.for_class(CallClass::Blocking);
+    for _ in 0..300 {
+        client.park(server.address);
+    }
+    server
+        .wait_for(|stats| stats.count("Test.Park") == 300)
+        .await;
+
+    let error = client.call(server.address, "Test.Echo").await.unwrap_err();
+
+    assert!(
+        matches!(error, CallError::TooManyQueries { limit: 300 }),
+        "{error:?}"
+    );
+    client.pool = client.pool.for_class(CallClass::OwnBlocking);
+    client.call(server.address, "Test.Echo").await.unwrap();
+}
+
+#[tokio::test]
+async fn own_call_passes_the_streams_that_wait_for_the_server_to_accept_others() {
+    // This server reads, but accepts no stream.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let mut client = TestPool::new(small_config());
+    client.pool = client.pool.for_class(CallClass::Blocking);
+    for _ in 0..300 {
+        client.park(address);
+    }
+    let (mut connection, _) = listener.accept().await.unwrap();
+    let mut received = Vec::new();
+    let count = |bytes: &[u8], method: &str| String::from_utf8_lossy(bytes).matches(method).count();
+    while count(&received, "Test.Park") < mux::MAX_OPENING_STREAMS {
+        connection.read_buf(&mut received).await.unwrap();
+    }
+
+    let own = client.pool.for_class(CallClass::OwnShort);
     client.tasks.spawn(async move {
         drop(
-            parked
-                .call(address, "Test.Park", EMPTY_REQUEST, far_deadline())
+            own.call(address, "Test.Echo", EMPTY_REQUEST, far_deadline())
                 .await,
         );
     });
-    server.wait_for(|stats| stats.count("Test.Park") == 1).await;
-    client.call(address, "Test.Echo").await.unwrap();
-    // The parked call holds the only permit of `limited`, so another call through it times out.
-    let soon = clock::now() + Duration::from_millis(50);
-    let error = limited
-        .call(address, "Test.Echo", EMPTY_REQUEST, soon)
-        .await;
-    assert!(matches!(error, Err(CallError::Connect { .. })), "{error:?}");
-    assert_eq!(server.stats().connections, 1);
+
+    while count(&received, "Test.Echo") == 0 {
+        connection.read_buf(&mut received).await.unwrap();
+    }
+    assert_eq!(count(&received, "Test.Park"), mux::MAX_OPENING_STREAMS);
 }
 
 #[tokio::test]

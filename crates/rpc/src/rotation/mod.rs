@@ -173,6 +173,7 @@ impl RotatePolicy {
         match error {
             CallError::Connect { .. } | CallError::Broken(_) => true,
             // A change of server moves all blocking queries, which would cause even more calls.
+            CallError::TooManyQueries { .. } => false,
             CallError::Remote(message) if message.starts_with(RATE_LIMIT_EXCEEDED) => false,
             CallError::Remote(message) if !message.contains(NO_LEADER) => self == Self::AnyError,
             CallError::Remote(_) | CallError::Deadline(_) => self != Self::ConnectionErrors,

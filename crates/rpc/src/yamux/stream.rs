@@ -36,6 +36,16 @@ impl Stream {
         token.cancelled_owned()
     }
 
+    /// Waits until the peer has accepted this stream, or never will. The peer learns of a stream
+    /// with its first bytes, so write those before.
+    pub(crate) async fn accepted(&mut self) {
+        let accepted = std::future::poll_fn(|cx| {
+            self.with(|entry, mux_closed| entry.poll_accepted(cx, mux_closed).map(Ok))
+        });
+        // The next read reports any error.
+        drop(accepted.await);
+    }
+
     /// Calls `operation` with this stream's state and whether the mux has closed.
     fn with<T>(
         &self,

@@ -32,6 +32,8 @@ pub(super) enum OpenPhase {
     SynPending,
     /// The peer opened the stream and we have not sent ACK yet.
     AckPending,
+    /// We have sent SYN, and the peer has not sent ACK yet.
+    SynSent,
     /// Both sides know the stream.
     Established,
 }
@@ -223,6 +225,14 @@ impl StreamState {
         }
     }
 
+    /// Handles the peer's ACK.
+    pub(super) fn on_ack(&mut self, wakes: &mut WakeList) {
+        if self.opening == OpenPhase::SynSent {
+            self.opening = OpenPhase::Established;
+            wakes.wake(&mut self.reader);
+        }
+    }
+
     /// Handles the peer's FIN. Returns whether the stream can be removed.
     pub(super) fn on_fin(&mut self, wakes: &mut WakeList) -> bool {
         self.peer_finished = true;
@@ -270,6 +280,16 @@ impl StreamState {
         // Without FIN the data may be truncated, so this is an error rather than a clean EOF.
         if mux_closed {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "EOF")));
+        }
+        register_waker(&mut self.reader, cx);
+        Poll::Pending
+    }
+
+    /// Waits until the peer has accepted the stream, or until a read would not wait.
+    pub(super) fn poll_accepted(&mut self, cx: &Context<'_>, mux_closed: bool) -> Poll<()> {
+        let has_ended = self.peer_finished || self.reset != Reset::No || mux_closed;
+        if self.opening == OpenPhase::Established || !self.received.is_empty() || has_ended {
+            return Poll::Ready(());
         }
         register_waker(&mut self.reader, cx);
         Poll::Pending
@@ -454,12 +474,13 @@ impl StreamState {
             return;
         };
         // SYN goes with the first data, so that a server never sees an empty stream.
-        let flags = match self.opening {
-            OpenPhase::SynPending => Flags::SYN,
-            OpenPhase::AckPending | OpenPhase::Established => Flags::NONE,
+        let flags = if self.opening == OpenPhase::SynPending {
+            self.opening = OpenPhase::SynSent;
+            Flags::SYN
+        } else {
+            Flags::NONE
         };
         Header::new(Kind::Data, flags, stream, length).write(out);
-        self.opening = OpenPhase::Established;
         self.send_window = self.send_window.saturating_sub(length);
         self.unsent
             .take(payload_len, |part| out.extend_from_slice(part));

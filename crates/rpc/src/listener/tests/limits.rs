@@ -186,8 +186,10 @@ async fn one_peer_cannot_take_all_request_memory() {
 #[tokio::test]
 async fn stream_over_the_per_peer_limit_is_reset() {
     let mut listener = TestListener::start(config());
-    // Allow three streams in all, and one per peer.
-    Arc::get_mut(&mut listener.server).unwrap().streams = QuotaPool::new(3, 1);
+    // Others have used up all streams, and the reserve has one per peer.
+    let server = Arc::get_mut(&mut listener.server).unwrap();
+    server.streams = QuotaPool::new(0, 0);
+    server.reserved_streams = QuotaPool::new(3, 1);
     let park = request(1, "Test.Park", b"\x80");
     let mut first = listener.duplex(&[protocol::MUX]).await;
     first.write_all(&frame(0, SYN, 1, &park)).await.unwrap();

@@ -209,6 +209,11 @@ impl MuxState {
         if header.flags.has(Flags::SYN) {
             self.accept_stream(header, opened)?;
         }
+        if header.flags.has(Flags::ACK)
+            && let Some(entry) = self.streams.get_mut(&header.stream)
+        {
+            entry.on_ack(&mut self.wakes);
+        }
         let body = match header.kind {
             Kind::Data => self.handle_data(header)?,
             _ => self.handle_update(header),
