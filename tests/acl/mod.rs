@@ -5,6 +5,7 @@ mod datacenters;
 mod guards;
 mod logins;
 mod objects;
+mod partitions;
 mod records;
 mod rollout;
 mod shared_responses;

@@ -5,6 +5,7 @@
 //! its own endpoints, cached reads and DNS.
 //!
 //! **Invariant**: a server does not refuse a token merely because it lags behind its leader.
+//! **Invariant**: a write is authorized against a state that is as new as the leader's, or refused.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -71,6 +72,22 @@ impl Api {
             None => Box::pin(self.caches.tokens.resolve(servers, token)).await,
         };
         count_denial(access, require(resolved, needed))
+    }
+
+    /// Like [`Api::authorize`], for a change that reaches beyond this agent without passing through
+    /// Raft, such as a user event. A server first catches up with its leader.
+    ///
+    /// # Errors
+    /// As [`Api::authorize`], or this server reaches no leader.
+    pub async fn authorize_change(
+        &self,
+        context: &RequestContext,
+        needed: &[Permission<'_>],
+    ) -> Result<Arc<Permissions>, MethodError> {
+        if let Ok(server) = self.server() {
+            server.catch_up_for_write().await?;
+        }
+        self.authorize(context, needed).await
     }
 
     /// Waits until the caller's permissions may differ from `permissions`, which
@@ -196,11 +213,17 @@ impl Server {
 
     /// Catches up with the leader, so that a write is not authorized by a token that has been
     /// deleted, nor for an entry that has changed hands.
-    pub(super) async fn catch_up_for_write(&self) {
-        if self.config.access.config.enabled && !self.raft.status().is_leader() {
-            // Without a leader, the write itself waits for an election and reports the failure.
-            drop(self.raft.wait_until_fresh(Consistency::Default).await);
+    ///
+    /// # Errors
+    /// No leader responds in time. The write must then be refused, since it could still be
+    /// committed once there is one.
+    pub(super) async fn catch_up_for_write(&self) -> Result<(), MethodError> {
+        // A server that believes itself the leader may have been deposed, so it is no exception.
+        // Within its lease, this does not wait.
+        if self.config.access.config.enabled {
+            self.raft.wait_until_fresh(Consistency::Default).await?;
         }
+        Ok(())
     }
 
     /// Records a write in the audit log, if there is one.

@@ -103,7 +103,7 @@ impl Api {
         operations: Vec<Operation>,
     ) -> Result<Index, MethodError> {
         if let Route::Local(server) = self.route(context)? {
-            server.catch_up_for_write().await;
+            server.catch_up_for_write().await?;
             let state = server.reader.state();
             let needed = required_permissions(&operations, &state);
             let authorized = server.authorize(context, &needed).await;

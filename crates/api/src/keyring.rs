@@ -14,7 +14,7 @@ use super::server::Server;
 use super::wire::{
     KEYRING_OPERATION, KeyringReply, KeyringRequest, KeyringResponse, Map, decode, encode,
 };
-use super::{Api, MethodError};
+use super::{Api, MethodError, Resource};
 
 /// The error for a remote datacenter that is skipped because this server does not verify TLS
 /// certificates.
@@ -77,6 +77,25 @@ pub struct PoolKeys {
 }
 
 impl Api {
+    /// Requires the permission for `operation`.
+    ///
+    /// # Errors
+    /// As [`Api::authorize_change`].
+    pub async fn authorize_keyring(
+        &self,
+        context: &RequestContext,
+        operation: &KeyOperation,
+    ) -> Result<(), MethodError> {
+        if *operation == KeyOperation::List {
+            self.authorize(context, &[Resource::Keyring.read("")])
+                .await?;
+        } else {
+            self.authorize_change(context, &[Resource::Keyring.write("")])
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Runs a keyring operation on the members of the LAN and WAN pools. Returns one result per
     /// pool: first for the WAN pool, if it was queried, then for the local LAN pool, then for the
     /// LAN pools of remote datacenters.

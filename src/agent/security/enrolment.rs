@@ -280,7 +280,7 @@ impl Permit for NodeWrite {
         Box::pin(async move {
             let context = RequestContext::with_token(token.map(Into::into));
             let needed = [Resource::Node.write(node.as_str())];
-            let permissions = self.0.authorize(&context, &needed).await;
+            let permissions = self.0.authorize_change(&context, &needed).await;
             permissions.map(drop).map_err(|error| error.to_string())
         })
     }

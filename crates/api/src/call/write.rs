@@ -107,7 +107,7 @@ impl Api {
         method: &dyn AnyWrite,
     ) -> Result<Dispatched<'a>, MethodError> {
         if method.changes_state() {
-            server.catch_up_for_write().await;
+            server.catch_up_for_write().await?;
         }
         let state = server.reader.state();
         if let Some(primary) = self

@@ -87,7 +87,11 @@ async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
         let (name, payload) = (call.tail.clone(), event.encode());
         call.write(EventFire { name, payload }).await?;
     } else {
-        call.authorize(&[Resource::Event.write(&call.tail)]).await?;
+        let needed = [Resource::Event.write(&call.tail)];
+        call.app
+            .api
+            .authorize_change(&call.context, &needed)
+            .await?;
         let fired = event.fire(&call.app.membership()?.lan).await;
         fired.map_err(|error| fire_error(&error))?;
     }

@@ -7,7 +7,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Serialize;
 
-use herald_acl::{Access, Resource};
 use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, keyring_errors, multi_error};
 use herald_base::document::{Dialect, Fields};
 use herald_gossip::keyring::Key;
@@ -214,12 +213,9 @@ async fn query_keyring(
     operation: &KeyOperation,
     options: KeyQueryOptions,
 ) -> ApiResult<Vec<PoolKeys>> {
-    let access = if *operation == KeyOperation::List {
-        Access::Read
-    } else {
-        Access::Write
-    };
-    call.authorize(&[Resource::Keyring.access(access, "")])
+    call.app
+        .api
+        .authorize_keyring(&call.context, operation)
         .await?;
     // Only servers are members of the WAN pool.
     if !call.app.control.description().server {

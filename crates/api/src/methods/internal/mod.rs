@@ -290,11 +290,7 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
         return Err(invalid_request(reason));
     }
     let context = RequestContext::with_token(token(call));
-    let permission = match operation {
-        KeyOperation::List => Resource::Keyring.read(""),
-        _ => Resource::Keyring.write(""),
-    };
-    service.api.authorize(&context, &[permission]).await?;
+    service.api.authorize_keyring(&context, &operation).await?;
     // For a forwarded request, the server that forwarded it queries the WAN pool and the other
     // datacenters itself.
     let lan_only = request.local_only || request.forwarded;

@@ -1,0 +1,71 @@
+//! A token that is deleted while one follower is cut off from the other servers.
+
+use std::time::Duration;
+
+use super::*;
+use crate::support::network::Network;
+
+/// Three servers, of which one still has a token that the others have deleted.
+struct Deletion {
+    cluster: TestCluster,
+    /// The position of that server.
+    outdated: usize,
+    secret: String,
+}
+
+impl Deletion {
+    async fn prepare(network: &Network) -> Self {
+        let cluster = network.cluster_with(3, &[&acl_flag("")]).await;
+        let leader = &cluster.servers[cluster.wait_for_leader().await];
+        let outdated = cluster
+            .servers
+            .iter()
+            .position(|server| server.ip != leader.ip)
+            .unwrap();
+        wait_until_ready(leader).await;
+        let token = grant(
+            leader,
+            "key:write:a event:write:* keyring:write agent:read:*",
+        )
+        .await;
+        wait_until_ready(&cluster.servers[outdated]).await;
+        assert_eq!(
+            status(&cluster.servers[outdated], &token.secret, "GET /v1/kv/a").await,
+            404
+        );
+        let servers: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
+        network.partition_raft(outdated, &servers);
+        token.delete(leader).await;
+        Self {
+            cluster,
+            outdated,
+            secret: token.secret,
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn deleted_token_changes_nothing_at_a_follower_that_is_cut_off() {
+    let network = Network::new("deleted-write", 3);
+    let deletion = Deletion::prepare(&network).await;
+    let follower = &deletion.cluster.servers[deletion.outdated];
+    let secret = &deletion.secret;
+    let new_key = json!({"Key": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="}).to_string();
+    let (event, keyring) = tokio::join!(
+        call(follower, secret, "PUT /v1/event/fire/deploy", ""),
+        call(follower, secret, "POST /v1/operator/keyring", &new_key),
+    );
+    assert_eq!(event.text(), "No cluster leader");
+    assert_eq!(keyring.text(), "No cluster leader");
+
+    // The cut heals after the wait for a leader (3 s), but within a second such wait.
+    let heal = async {
+        tokio::time::sleep(Duration::from_millis(3_500)).await;
+        network.heal(deletion.outdated);
+    };
+    let (written, ()) = tokio::join!(status(follower, secret, "PUT /v1/kv/a"), heal);
+
+    assert_ne!(written, 200);
+    wait_until(async || status(follower, ROOT, "GET /v1/kv/a").await == 404).await;
+}
