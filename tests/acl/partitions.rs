@@ -69,3 +69,31 @@ async fn deleted_token_changes_nothing_at_a_follower_that_is_cut_off() {
     assert_ne!(written, 200);
     wait_until(async || status(follower, ROOT, "GET /v1/kv/a").await == 404).await;
 }
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn deleted_token_does_not_come_back_at_a_client_agent() {
+    let network = Network::new("deleted-read", 4);
+    let mut deletion = Deletion::prepare(&network).await;
+    let client = network.start(4, &[acl_flag("")]);
+    wait_until_ready(&client).await;
+    let secret = &deletion.secret;
+    let stale_requests = ["GET /v1/agent/self", "GET /v1/kv/a?stale"];
+    wait_until(async || status(&client, secret, "GET /v1/kv/a").await == 403).await;
+
+    for line in stale_requests.repeat(5) {
+        assert_eq!(status(&client, secret, line).await, 403, "{line}");
+    }
+
+    // Now the agent has only the outdated server.
+    for (position, server) in deletion.cluster.servers.iter_mut().enumerate() {
+        if position != deletion.outdated {
+            server.kill();
+        }
+    }
+    wait_until(async || status(&client, ROOT, "GET /v1/kv/a?stale").await == 404).await;
+    for line in stale_requests {
+        let status = status(&client, secret, line).await;
+        assert!(matches!(status, 403 | 500), "{line}: {status}");
+    }
+}

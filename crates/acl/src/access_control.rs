@@ -23,6 +23,7 @@ use crate::object::{ANONYMOUS_SECRET, Digest, Object as _, Policy, Role, Token};
 use crate::permission::AccessDenied;
 use crate::permissions::{Permissions, SourcedRule};
 use crate::rule;
+use crate::unknown_tokens::UnknownTokens;
 
 /// The cache is emptied when its tokens have more rules than this together. Each token counts as
 /// [`TOKEN_WEIGHT`] more, for its fixed size.
@@ -36,6 +37,8 @@ pub struct AccessControl {
     pub config: Config,
     /// The agent's own tokens.
     pub tokens: AgentTokens,
+    /// The tokens that other servers have reported as unknown to this agent.
+    pub unknown_tokens: UnknownTokens,
     /// What `default_policy = "deny"` would have refused.
     pub dry_run: DryRun,
     /// The audit log, if it is enabled.

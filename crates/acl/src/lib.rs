@@ -28,6 +28,7 @@ mod permission;
 mod permissions;
 pub mod rule;
 pub mod template;
+mod unknown_tokens;
 
 pub use self::access_control::{AccessControl, StartError};
 pub use self::agent_tokens::{AgentTokens, TokenFileError, TokenKind};
@@ -36,3 +37,4 @@ pub use self::config::{Config, DefaultPolicy, DownPolicy, LEGACY_KEYS};
 pub use self::dry_run::{DryRun, suggest_rules};
 pub use self::permission::{Access, AccessDenied, Permission, Resource};
 pub use self::permissions::{Permissions, Viewer};
+pub use self::unknown_tokens::UnknownTokens;

@@ -276,7 +276,8 @@ impl Server {
             drop(timeout(CATCH_UP_TIMEOUT, caught_up).await);
         }
         let resolved = self.resolve(context);
-        // The token may be in the primary datacenter, and not replicated yet.
+        // The token may be in the primary datacenter, and not replicated yet. Only the leader there
+        // can tell that from a token whose deletion has been replicated.
         if matches!(resolved, Err(AccessDenied::UnknownToken))
             && let Some(primary) = access.remote_primary()
             && let Ok(servers) = self.remote(primary)

@@ -6,6 +6,7 @@ use herald_acl::AccessDenied;
 use herald_raft::{FreshnessError, ProposeError};
 use herald_response::EncodeError;
 use herald_rpc::{CallError, CallerError, RATE_LIMIT_EXCEEDED, ServiceError};
+pub(super) use herald_rpc::{HOP_PREFIX, UNREACHABLE_PREFIX};
 use herald_store::{StoreError, UnknownKind, catalog, cluster};
 
 use super::TableFullError;
@@ -14,12 +15,6 @@ use super::wire::DecodeError;
 
 /// Consul's error for an ACL method while ACLs are disabled.
 pub(crate) const ACL_DISABLED: &str = "ACL support disabled";
-
-/// Prefix that each hop adds to an error that it relays from the next hop.
-pub(super) const HOP_PREFIX: &str = "rpc error making call: ";
-
-/// Prefix of the error from a server that could not reach the next hop.
-pub(super) const UNREACHABLE_PREFIX: &str = "rpc error getting client: ";
 
 /// The failure of a method. No state changed unless a variant says otherwise. The messages match
 /// Consul's.

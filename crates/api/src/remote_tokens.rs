@@ -3,8 +3,11 @@
 //! A client agent keeps a blocking query open for each token in use. herald's servers answer it as
 //! soon as the token or any policy changes. Consul's do not do that for policies, so the query also
 //! ends after `acl.token_ttl`.
+//!
+//! **Invariant**: an answer about a token never replaces a newer one, unless it is the leader's.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -70,7 +73,11 @@ impl TokenWatches {
             let status = watched.status.borrow();
             (Arc::clone(&status.permissions), status.is_down)
         });
-        let context = RequestContext::with_token(token.cloned());
+        // A stale read lets tokens work while there is no leader.
+        let context = RequestContext {
+            consistency: Consistency::Stale,
+            ..RequestContext::with_token(token.cloned())
+        };
         let failure = match watched {
             Some((it, _))
                 if it
@@ -154,7 +161,7 @@ impl TokenWatches {
                         .get(&digest)
                         .is_some_and(|it| it.last_used.elapsed() < MAX_IDLE)
                 };
-                follow(&servers, (context, index), &status, is_used).await;
+                follow(&servers, context, index, &status, is_used).await;
                 by_digest.lock().remove(&digest);
             });
         }
@@ -165,17 +172,21 @@ impl TokenWatches {
 /// Keeps `status` up to date, starting after `index`, until the token is gone or unused.
 async fn follow(
     servers: &Forwarder,
-    (mut context, index): (RequestContext, Index),
+    mut context: RequestContext,
+    mut newest_index: Index,
     status: &watch::Sender<Status>,
     is_used: impl Fn() -> bool,
 ) {
     let ttl = servers.config.access.config.token_ttl;
-    (context.index, context.wait) = (Some(index), Some(ttl.max(RETRY_DELAY)));
+    context.index = Some(newest_index);
+    context.wait = Some(ttl.max(RETRY_DELAY));
     // While the servers are down, a token that is dropped could not be resolved again.
     while is_used() || status.receiver_count() > 0 || context.index.is_none() {
-        match fetch(servers, &context).await {
+        match fetch_newer(servers, &context, newest_index).await {
             Ok((mut permissions, index)) => {
-                (context.index, permissions.is_watched) = (Some(index), true);
+                newest_index = index;
+                context.index = Some(index);
+                permissions.is_watched = true;
                 let is_unchanged =
                     status.borrow().permissions.fingerprint == permissions.fingerprint;
                 status.send_replace(Status {
@@ -187,7 +198,12 @@ async fn follow(
                     sleep(MIN_INTERVAL).await;
                 }
             }
-            Err(MethodError::Denied(_)) => return,
+            Err(MethodError::Denied(denied)) => {
+                if let (AccessDenied::UnknownToken, Some(token)) = (denied, &context.token) {
+                    servers.config.access.unknown_tokens.insert_deleted(token);
+                }
+                return;
+            }
             Err(MethodError::Remote(RemoteError::RateLimited(_))) => sleep(RETRY_DELAY).await,
             Err(error) => {
                 tracing::debug!("failed to refresh a token: {error}");
@@ -200,6 +216,25 @@ async fn follow(
             }
         }
     }
+}
+
+/// Like [`fetch`], but asks the leader if the answer is older than `known`.
+async fn fetch_newer(
+    servers: &Forwarder,
+    context: &RequestContext,
+    known: Index,
+) -> Result<(Permissions, Index), MethodError> {
+    let (permissions, index) = fetch(servers, context).await?;
+    if index >= known {
+        return Ok((permissions, index));
+    }
+    // Either that server is outdated, or the cluster is new and its indexes have started over.
+    let context = RequestContext {
+        consistency: Consistency::Default,
+        index: None,
+        ..context.clone()
+    };
+    fetch(servers, &context).await
 }
 
 fn unresolved(reason: &str) -> AccessDenied {
@@ -218,7 +253,6 @@ pub(super) async fn fetch(
     let secret = context.token.as_deref().unwrap_or(ANONYMOUS_SECRET);
     let mut context = RequestContext {
         token: Some(secret.into()),
-        consistency: Consistency::Stale,
         is_own: true,
         deadline: context.deadline.or(Some(CALL_TIMEOUT)),
         ..context.clone()
@@ -226,13 +260,15 @@ pub(super) async fn fetch(
     let fetched = async {
         let request = encode(&ObjectRequest::for_secret(secret));
         let reply: TokenReply = decode(&servers.read(&context, Token::READ, &request).await?)?;
+        let server = servers.current_server();
         let is_ours = reply.source_datacenter == servers.config.datacenter.as_str();
         let token = reply.token.filter(|it| is_ours || !it.is_local);
         let token = token.ok_or(AccessDenied::UnknownToken)?;
         context.index = None;
         let role_ids = token.roles.iter().map(|it| it.id.clone()).collect();
-        let roles = fetch_linked::<Role>(servers, &context, role_ids).await?;
-        let policies = fetch_linked::<Policy>(servers, &context, token.policy_ids(&roles)).await?;
+        let roles = fetch_linked::<Role>(servers, server, &context, role_ids).await?;
+        let policy_ids = token.policy_ids(&roles);
+        let policies = fetch_linked::<Policy>(servers, server, &context, policy_ids).await?;
         let permissions = servers.config.access.compile(&token, &roles, &policies)?;
         Ok::<_, MethodError>((permissions, Index(reply.index.max(1))))
     };
@@ -243,8 +279,10 @@ pub(super) async fn fetch(
     })
 }
 
+/// Fetches the roles or policies of a token that has come from `token_server`.
 async fn fetch_linked<T: Methods>(
     servers: &Forwarder,
+    token_server: Option<SocketAddr>,
     context: &RequestContext,
     ids: Vec<String>,
 ) -> Result<Vec<T>, MethodError> {
@@ -252,7 +290,15 @@ async fn fetch_linked<T: Methods>(
         return Ok(Vec::new());
     }
     let request = encode(&ObjectRequest::for_ids(T::KIND, ids));
-    let reply = servers.read(context, T::RESOLVE, &request).await?;
+    let mut reply = servers.read(context, T::RESOLVE, &request).await?;
+    // The objects of another server may be older than the token's index says.
+    if servers.current_server() != token_server {
+        let context = RequestContext {
+            consistency: Consistency::Default,
+            ..context.clone()
+        };
+        reply = servers.read(&context, T::RESOLVE, &request).await?;
+    }
     Ok(Vec::read(&mut response_field(&reply, T::LIST_FIELD)?)?)
 }
 

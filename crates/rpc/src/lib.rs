@@ -90,6 +90,12 @@ pub mod protocol {
 /// status 429 to an error that contains these words.
 pub const RATE_LIMIT_EXCEEDED: &str = "RPC rate limit exceeded";
 
+/// Prefix that each hop adds to an error that it relays from the next hop.
+pub const HOP_PREFIX: &str = "rpc error making call: ";
+
+/// Prefix of the error from a server that could not reach the next hop.
+pub const UNREACHABLE_PREFIX: &str = "rpc error getting client: ";
+
 /// An incoming RPC.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {

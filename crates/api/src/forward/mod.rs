@@ -11,6 +11,9 @@
 //!
 //! **Invariant**: the Raft index of a forwarded response is the one that the server reported.
 //!
+//! **Invariant**: once a server has reported a token as unknown, no stale read is sent with it
+//! until the leader has accepted it.
+//!
 //! Source: calls observed from Consul agents.
 
 mod catalog_fetch;
@@ -37,7 +40,7 @@ use super::{Config, MethodError};
 use herald_base::clock;
 use herald_rpc::{CallError, Caller, CallerError, RetryBudget, SnapshotClient};
 use herald_store::Reader;
-use herald_types::{Consistency, Datacenter, Index, RequestContext};
+use herald_types::{Consistency, Datacenter, Index, RequestContext, TokenSecret};
 
 /// Timeout of a non-blocking call, including the wait for a leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,6 +88,11 @@ impl Forwarder {
         self.servers.rotation.len()
     }
 
+    /// Returns the server that gets the next call.
+    pub(super) fn current_server(&self) -> Option<SocketAddr> {
+        self.servers.rotation.first()
+    }
+
     /// Returns the addresses of the live servers.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
         self.servers.rotation.all()
@@ -104,31 +112,73 @@ impl Forwarder {
     ) -> BoxFuture<'a, Result<Vec<u8>, MethodError>> {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
-            let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
-            let callers = servers.callers(context);
-            let wait = self.config.wait_time(context);
-            let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
-                Some(_) if is_stale => (&callers.stale_queries, wait),
-                Some(_) => (&callers.consistent_queries, wait),
-                None => (&callers.calls, Duration::ZERO),
-            };
-            // Look up the target server before the call, because the order of the servers may change
-            // during the wait.
-            let target = servers.rotation.first();
-            let response = self
-                .send_hedged(caller, context, wait, method, request)
-                .await?;
-            // A server without a leader sees no changes, so make the next query go to another server.
-            // This does not apply if the local server only relayed the call to another datacenter,
-            // because the response then describes a server in that datacenter.
-            if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
-                && servers.path != ServerPath::Relayed
-                && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
-            {
-                servers.rotation.mark_failed(server);
+            let unknown_tokens = &self.config.access.unknown_tokens;
+            let doubtful_token = self
+                .tracked_token(context)
+                .filter(|token| unknown_tokens.contains(token));
+            let mut context = Cow::Borrowed(context);
+            // This server may be older than the one that did not know the token.
+            if doubtful_token.is_some() && context.consistency == Consistency::Stale {
+                context.to_mut().consistency = Consistency::Default;
             }
-            Ok(response)
+            let response = self.send_read(&context, method, request).await;
+            match (&response, doubtful_token) {
+                (Ok(_), Some(token)) => unknown_tokens.remove(token),
+                (Err(error), None) => self.note_refusal(&context, error),
+                _ => {}
+            }
+            response
         })
+    }
+
+    /// Returns the caller's token, if the servers that get the call decide whether it exists.
+    fn tracked_token<'a>(&self, context: &'a RequestContext) -> Option<&'a TokenSecret> {
+        let token = context.token.as_ref()?;
+        let target = self.config.target_datacenter(context);
+        let is_primary = self.config.access.remote_primary() == Some(target);
+        (is_primary || *target == self.config.datacenter).then_some(token)
+    }
+
+    /// Remembers the caller's token if `error` says that it does not exist.
+    fn note_refusal(&self, context: &RequestContext, error: &MethodError) {
+        if let Some(token) = self.tracked_token(context)
+            && error.is_unknown_token()
+        {
+            self.config.access.unknown_tokens.insert(token);
+        }
+    }
+
+    async fn send_read(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        let servers = &self.servers;
+        let is_stale = context.consistency == Consistency::Stale;
+        let callers = servers.callers(context);
+        let wait = self.config.wait_time(context);
+        let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
+            Some(_) if is_stale => (&callers.stale_queries, wait),
+            Some(_) => (&callers.consistent_queries, wait),
+            None => (&callers.calls, Duration::ZERO),
+        };
+        // Look up the target server before the call, because the order of the servers may change
+        // during the wait.
+        let target = servers.rotation.first();
+        let response = self
+            .send_hedged(caller, context, wait, method, request)
+            .await?;
+        // A server without a leader sees no changes, so make the next query go to another server.
+        // This does not apply if the local server only relayed the call to another datacenter,
+        // because the response then describes a server in that datacenter.
+        if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
+            && servers.path != ServerPath::Relayed
+            && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
+        {
+            servers.rotation.mark_failed(server);
+        }
+        Ok(response)
     }
 
     /// Sends a read to one specific server, without failing over.
@@ -186,7 +236,10 @@ impl Forwarder {
         let request = with_header(request, &header)?;
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
         let caller = &self.servers.callers(context).calls;
-        Ok(caller.call(method, &request, deadline).await?)
+        let reply = caller.call(method, &request, deadline).await;
+        reply
+            .map_err(MethodError::from)
+            .inspect_err(|error| self.note_refusal(context, error))
     }
 
     /// Adapts a header if its call leaves the datacenter.

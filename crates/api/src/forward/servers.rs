@@ -99,10 +99,9 @@ impl Servers {
     /// limit the connections per client address.
     fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath) -> Self {
         let rotate_policy = match path {
-            ServerPath::Local => RotatePolicy::AnyError,
+            ServerPath::Local | ServerPath::Wan => RotatePolicy::ExceptRejections,
             // An error relayed from another datacenter says nothing about the local server.
             ServerPath::Relayed => RotatePolicy::ConnectionErrors,
-            ServerPath::Wan => RotatePolicy::ExceptRejections,
         };
         let caller =
             |class| Caller::new(pool.for_class(class), Arc::clone(&rotation), rotate_policy);

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_base::task::Tasks;
 
-use super::{CallError, Pool, RATE_LIMIT_EXCEEDED};
+use super::{CallError, HOP_PREFIX, Pool, UNREACHABLE_PREFIX};
 
 /// Total time for which a call waits for a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(7);
@@ -159,10 +159,8 @@ pub enum CallerError {
 /// Which errors move a server to the back of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotatePolicy {
-    /// Every error except an exceeded rate limit.
-    AnyError,
     /// Every error except a server's rejection of the call, since another server would reject it
-    /// too.
+    /// too, unless it is outdated.
     ExceptRejections,
     /// Only connection errors. This is for calls that the server merely forwards to another server.
     ConnectionErrors,
@@ -174,9 +172,12 @@ impl RotatePolicy {
             CallError::Connect { .. } | CallError::Broken(_) => true,
             // A change of server moves all blocking queries, which would cause even more calls.
             CallError::TooManyQueries { .. } => false,
-            CallError::Remote(message) if message.starts_with(RATE_LIMIT_EXCEEDED) => false,
-            CallError::Remote(message) if !message.contains(NO_LEADER) => self == Self::AnyError,
-            CallError::Remote(_) | CallError::Deadline(_) => self != Self::ConnectionErrors,
+            _ if self == Self::ConnectionErrors => false,
+            CallError::Deadline(_) => true,
+            CallError::Remote(message) => {
+                let message = message.trim_start_matches(HOP_PREFIX);
+                message.starts_with(NO_LEADER) || message.starts_with(UNREACHABLE_PREFIX)
+            }
         }
     }
 }

@@ -44,7 +44,7 @@ impl TestCaller {
             preferred: servers.to_vec(),
         };
         Self {
-            caller: Caller::new(pool, rotation, RotatePolicy::AnyError),
+            caller: Caller::new(pool, rotation, RotatePolicy::ExceptRejections),
             metrics,
             tasks,
         }
@@ -109,10 +109,32 @@ fn failed_server_moves_to_the_end_only_if_it_is_first() {
 }
 
 #[test]
-fn exceeded_rate_limit_does_not_rotate() {
-    let rotates = |text: &str| RotatePolicy::AnyError.rotates_on(&CallError::Remote(text.into()));
-    assert!(!rotates("RPC rate limit exceeded: details"));
-    assert!(rotates("another error"));
+fn only_a_server_that_reaches_no_leader_is_left_after_its_error() {
+    for (message, rotates) in [
+        ("No cluster leader", true),
+        ("rpc error making call: No cluster leader", true),
+        (
+            "rpc error getting client: failed to get conn: refused",
+            true,
+        ),
+        ("RPC rate limit exceeded: details", false),
+        ("ACL not found", false),
+        (
+            "Permission denied: lacks 'key:read' on \"No cluster leader\"",
+            false,
+        ),
+    ] {
+        let error = CallError::Remote(message.to_owned());
+        assert_eq!(
+            RotatePolicy::ExceptRejections.rotates_on(&error),
+            rotates,
+            "{message}"
+        );
+        assert!(
+            !RotatePolicy::ConnectionErrors.rotates_on(&error),
+            "{message}"
+        );
+    }
 }
 
 #[test]
@@ -153,17 +175,17 @@ async fn call_without_servers_fails() {
 }
 
 #[tokio::test]
-async fn any_error_rotates_to_the_next_server() {
+async fn rejection_does_not_change_the_server() {
     let (first, second) = (TestServer::start().await, TestServer::start().await);
     let client = TestCaller::new(&[first.address, second.address]);
     client.call("Test.Echo").await.unwrap();
     client.call("Test.Echo").await.unwrap();
     let error = client.call("Test.Fail").await.unwrap_err();
     assert_eq!(error.to_string(), "rpc error making call: no such node");
-    assert_eq!(client.order(), [second.address, first.address]);
+    assert_eq!(client.order(), [first.address, second.address]);
     client.call("Test.Echo").await.unwrap();
-    assert_eq!(first.stats().calls, ["Test.Echo", "Test.Echo", "Test.Fail"]);
-    assert_eq!(second.stats().calls, ["Test.Echo"]);
+    assert_eq!(first.stats().count("Test.Echo"), 3);
+    assert_eq!(second.stats().connections, 0);
 }
 
 #[tokio::test]

@@ -1,0 +1,95 @@
+//! Remembers which tokens a server has reported as unknown, so that an outdated server cannot
+//! bring them back.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use herald_base::clock;
+use herald_base::negative_cache::NegativeCache;
+use herald_types::TokenSecret;
+
+use crate::object::Digest;
+
+/// Maximum number of tokens of each of the two kinds.
+const MAX_TOKENS: usize = 4_096;
+/// A server that is cut off for longer than this has been removed from the member list.
+const RETENTION: Duration = Duration::from_secs(72 * 3_600);
+
+/// The tokens that only the leader may declare valid again.
+#[derive(Debug)]
+pub struct UnknownTokens(Mutex<Digests>);
+
+#[derive(Debug)]
+struct Digests {
+    /// Tokens that this agent knew to be valid before.
+    deleted: NegativeCache<Digest>,
+    /// Any others. Anyone can make these up, so they must not displace the deleted ones.
+    others: NegativeCache<Digest>,
+}
+
+impl UnknownTokens {
+    /// Records that a server does not know `token`.
+    pub fn insert(&self, token: &TokenSecret) {
+        let digest = Digest::of(token);
+        self.0.lock().others.put(digest, clock::now());
+    }
+
+    /// Records that a server does not know `token`, which was valid before.
+    pub fn insert_deleted(&self, token: &TokenSecret) {
+        let digest = Digest::of(token);
+        let now = clock::now();
+        let deleted = &mut self.0.lock().deleted;
+        // Each repetition would take the place of another token.
+        if !deleted.contains(&digest, now) {
+            deleted.put(digest, now);
+        }
+    }
+
+    /// Returns whether a server has reported `token` as unknown.
+    pub fn contains(&self, token: &TokenSecret) -> bool {
+        let digest = Digest::of(token);
+        let now = clock::now();
+        let digests = self.0.lock();
+        digests.deleted.contains(&digest, now) || digests.others.contains(&digest, now)
+    }
+
+    /// Records that the leader knows `token`.
+    pub fn remove(&self, token: &TokenSecret) {
+        let digest = Digest::of(token);
+        let mut digests = self.0.lock();
+        digests.deleted.remove(&digest);
+        digests.others.remove(&digest);
+    }
+}
+
+impl Default for UnknownTokens {
+    fn default() -> Self {
+        Self(Mutex::new(Digests {
+            deleted: NegativeCache::new(MAX_TOKENS, RETENTION),
+            others: NegativeCache::new(MAX_TOKENS, RETENTION),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn made_up_tokens_do_not_displace_a_deleted_one() {
+        let tokens = UnknownTokens::default();
+        let deleted = TokenSecret::from("deleted");
+        tokens.insert_deleted(&deleted);
+
+        for number in 0..=MAX_TOKENS {
+            tokens.insert(&number.to_string().as_str().into());
+        }
+
+        assert!(tokens.contains(&deleted));
+        assert!(tokens.contains(&"1".into()));
+        assert!(!tokens.contains(&"0".into()));
+        tokens.remove(&deleted);
+        assert!(!tokens.contains(&deleted));
+    }
+}
