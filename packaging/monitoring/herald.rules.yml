@@ -101,6 +101,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot sync its registrations to the catalog."
 
+      - alert: HeraldAclReplicationFailing
+        expr: max by (job) (herald_acl_replication_failing) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} cannot replicate tokens from the primary datacenter. Run herald status."
+
       - alert: HeraldDnsFailing
         expr: |
           sum by (job, instance) (rate(herald_dns_answers_total{rcode="2"}[5m]))

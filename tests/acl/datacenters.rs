@@ -1,13 +1,19 @@
 //! Replication from the primary datacenter.
 
 use super::*;
+use crate::cli::herald;
 use crate::datacenters::datacenter;
 
 /// Starts the primary datacenter and a secondary one, with one server each.
 async fn start_both() -> (TestCluster, TestCluster) {
+    start_both_with("").await
+}
+
+/// Like `start_both`, with more `settings` in the `acl` block.
+async fn start_both_with(settings: &str) -> (TestCluster, TestCluster) {
     let replication = format!(r#"-hcl=acl {{ tokens {{ replication = "{ROOT}" }} }}"#);
     let flags = [
-        &*acl_flag(""),
+        &*acl_flag(settings),
         r#"-hcl=primary_datacenter = "dc1""#,
         &replication,
     ];
@@ -98,4 +104,49 @@ async fn weak_replication_token_damages_nothing_and_is_reported() {
     set_agent_token(secondary, "replication", ROOT).await;
     user.delete(primary).await;
     wait_until(async || !copies().await.contains(&user.accessor)).await;
+}
+
+#[tokio::test]
+async fn deletion_takes_effect_while_replication_fails() {
+    for (down_policy, without_primary) in [("extend-cache", 404), ("deny", 403)] {
+        let settings = format!(r#"token_ttl = "1s" down_policy = "{down_policy}""#);
+        let (mut dc1, dc2) = start_both_with(&settings).await;
+        let primary = &dc1.servers[0];
+        let secondary = &dc2.servers[0];
+        let kept = grant(primary, "key:read:b").await;
+        let deleted = grant(primary, "key:read:b").await;
+        let copies = async || call(secondary, ROOT, "GET /v1/acl/tokens", "").await.text();
+        wait_until(async || copies().await.contains(&deleted.accessor)).await;
+        let body = json!({"Local": true, "Policies": [{"Name": "global-management"}]});
+        let local = text(&manage(secondary, "PUT /v1/acl/token", body).await["SecretID"]);
+        let read = async |secret| status(secondary, secret, "GET /v1/kv/b").await;
+        set_agent_token(secondary, "replication", UNKNOWN).await;
+        let flags = [
+            format!("-http-addr={}:8500", secondary.ip),
+            format!("-token={local}"),
+        ];
+        wait_until(async || {
+            let status = herald(&["status", &flags[0], &flags[1]]).await;
+            status.code == 2 && status.out.contains("ACL replication fails: ")
+        })
+        .await;
+        let metrics = call(
+            secondary,
+            &local,
+            "GET /v1/agent/metrics?format=prometheus",
+            "",
+        )
+        .await;
+        assert!(metrics.text().contains("herald_acl_replication_failing 1"));
+        wait_until(async || read(&deleted.secret).await == 404).await;
+
+        deleted.delete(primary).await;
+
+        wait_until(async || read(&deleted.secret).await == 403).await;
+        wait_until(async || read(&kept.secret).await == 404).await;
+        dc1.servers[0].kill();
+        wait_until(async || read(&kept.secret).await == without_primary).await;
+        assert_eq!(read(&deleted.secret).await, 403);
+        assert_eq!(read(&local).await, 404);
+    }
 }

@@ -9,7 +9,6 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 
-use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store::acl::{Acl, Kind};
@@ -150,10 +149,10 @@ impl AccessControl {
         let cached = cached.map(|it| Arc::clone(&it.permissions));
         drop(entries);
         let permissions = cached.map_or_else(|| self.refresh(acl, digest, token), Ok)?;
-        match permissions.expires.known() {
-            Some(expiry) if expiry <= clock::timestamp() => Err(AccessDenied::UnknownToken),
-            _ => Ok(permissions),
+        if permissions.has_expired() {
+            return Err(AccessDenied::UnknownToken);
         }
+        Ok(permissions)
     }
 
     /// Returns whether `token` is a local token of the datacenter whose objects are `acl`.

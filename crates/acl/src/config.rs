@@ -34,14 +34,15 @@ keys! {
         /// agent records what `deny` would refuse, for `herald acl suggest`. Default: `"allow"`.
         default_policy: DefaultPolicy
             => renamed("acl.default_policy").shown_as("ACLResolverSettings.ACLDefaultPolicy", as_string),
-        /// What a client agent allows at its own endpoints and in DNS while no server responds.
-        /// `extend-cache` and `async-cache` retain the permissions of the tokens that it knows,
-        /// `deny` refuses everything, and `allow` allows everything. Default: `"extend-cache"`.
+        /// What a client agent allows at its own endpoints and in DNS while no server responds, and what
+        /// a server allows to global tokens while the primary datacenter does not. `extend-cache` and `async-cache` retain the permissions of the tokens that it knows,
+        /// `deny` refuses everything, and `allow` allows everything, except at a server. Default: `"extend-cache"`.
         down_policy: DownPolicy
             => renamed("acl.down_policy").shown_as("ACLResolverSettings.ACLDownPolicy", as_string),
         /// How long a client agent relies on a token without hearing from a server, before
         /// `acl.down_policy` applies. herald servers report changes immediately; from Consul
-        /// servers, changed policies are also fetched at this interval.
+        /// servers, changed policies are also fetched at this interval. It is also how long a server
+        /// relies on its copies of global tokens while replication fails.
         token_ttl: Duration = Duration::from_secs(30) => renamed("acl.token_ttl"),
         /// Saves the tokens that are set with `herald acl set-agent-token` in `data_dir`. They then
         /// take precedence over `acl.tokens`.

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use strum::{EnumCount as _, VariantArray as _};
 
+use herald_base::clock;
 use herald_types::{NameRules, Timestamp, Visibility};
 
 use crate::dry_run::Recorder;
@@ -85,6 +86,13 @@ impl Permissions {
     /// Returns whether the caller sent no token.
     pub fn is_anonymous(&self) -> bool {
         self.accessor.as_deref() == Some(ANONYMOUS_ID)
+    }
+
+    /// Returns whether the token has expired.
+    pub fn has_expired(&self) -> bool {
+        self.expires
+            .known()
+            .is_some_and(|expiry| expiry <= clock::timestamp())
     }
 
     /// Returns whether rules let the token read every name of each of `resources`.

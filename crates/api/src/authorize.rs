@@ -21,8 +21,8 @@ use herald_store::acl::{Acl, Kind};
 use herald_types::{Consistency, Index, RequestContext};
 
 use super::call::Api;
-use super::datacenters::PRIMARY_TIMEOUT;
 use super::error::MethodError;
+use super::methods::acl::replicas;
 use super::remote_tokens;
 use super::server::{Server, any_changed};
 
@@ -192,7 +192,15 @@ impl Server {
         }
         // An empty table may only mean that the state is not loaded yet.
         let is_loaded = self.reader.peek(|it| it.acl.last_change() != Index::ZERO);
-        is_loaded.then(|| self.resolve(context).ok())?
+        if !is_loaded {
+            return None;
+        }
+        let permissions = self.resolve(context).ok()?;
+        let is_copy = access.remote_primary().is_some() && !permissions.is_local;
+        if is_copy && self.replicas().are_outdated() {
+            return None;
+        }
+        Some(permissions)
     }
 
     /// Resolves the caller's token from this server's current state.
@@ -264,6 +272,15 @@ impl Server {
         if let Some(recovery) = access.resolve_recovery(token) {
             return Ok(Ok(Arc::new(recovery)));
         }
+        // Replication would not bring a newer token, so catching up is pointless.
+        if let Some(primary) = access.remote_primary()
+            && self.replicas().are_outdated()
+        {
+            let copy = self.resolve(context);
+            if copy.as_ref().is_ok_and(|permissions| !permissions.is_local) {
+                return Ok(replicas::resolve_outdated(self, primary, token, copy).await);
+            }
+        }
         // Without a state, fail as any read would. Clients take a refusal to be permanent.
         let meta = self.ensure_consistency(Consistency::Stale).await?;
         if meta.known_leader {
@@ -282,11 +299,7 @@ impl Server {
             && let Some(primary) = access.remote_primary()
             && let Ok(servers) = self.remote(primary)
         {
-            let context = RequestContext {
-                datacenter: Some(primary.clone()),
-                deadline: Some(PRIMARY_TIMEOUT),
-                ..RequestContext::with_token(context.token.clone())
-            };
+            let context = replicas::primary_context(primary, token);
             if let Ok((permissions, _)) = remote_tokens::fetch(&servers, &context).await {
                 return Ok(Ok(Arc::new(permissions)));
             }
@@ -309,7 +322,12 @@ impl Server {
                 any_changed(&mut watchers).await;
             }
         };
-        until_expiry(permissions, changed).await;
+        if self.config.access.remote_primary().is_none() {
+            return until_expiry(permissions, changed).await;
+        }
+        let replicas = self.replicas();
+        let changed = replicas.permissions_changed(context.token.as_ref(), permissions, changed);
+        Box::pin(until_expiry(permissions, changed)).await;
     }
 }
 

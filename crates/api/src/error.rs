@@ -182,6 +182,11 @@ impl MethodError {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
     }
 
+    /// Returns whether the call has exceeded a limit on this agent's calls.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        matches!(self, Self::Remote(RemoteError::RateLimited(_)))
+    }
+
     /// Returns whether a server has answered that it runs without ACLs.
     pub(crate) fn is_acl_disabled(&self) -> bool {
         matches!(self, Self::Remote(RemoteError::Failed(it)) if strip_hop_prefixes(it) == ACL_DISABLED)

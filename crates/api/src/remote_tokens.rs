@@ -21,7 +21,7 @@ use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
-use crate::error::{MethodError, RemoteError};
+use crate::error::MethodError;
 use crate::forward::Forwarder;
 use crate::methods::acl::{Methods, ObjectRequest, TokenReply};
 use crate::wire::{Decode as _, decode, encode, response_field};
@@ -37,7 +37,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Delay after a response that changed nothing, which bounds the rate of calls.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The tokens that a client agent watches.
+/// Why the servers gave a token no permissions.
+#[derive(Debug, derive_more::From)]
+pub(super) enum ResolveError {
+    /// They refuse it.
+    #[from]
+    Denied(AccessDenied),
+    /// They do not respond, for this reason.
+    Down(String),
+}
+
+/// The tokens that an agent watches.
 #[derive(Default, derive_more::Debug)]
 pub(crate) struct TokenWatches {
     #[debug(skip)]
@@ -52,6 +62,7 @@ struct Watched {
     last_used: Instant,
 }
 
+#[derive(Clone)]
 struct Status {
     permissions: Arc<Permissions>,
     /// Since when calls have been failing.
@@ -61,54 +72,71 @@ struct Status {
 }
 
 impl TokenWatches {
-    /// Returns the permissions of a token, or of the anonymous token.
+    /// Returns the permissions of a token, or of the anonymous token. If no server responds,
+    /// `acl.down_policy` decides.
     pub(super) async fn resolve(
         &self,
         servers: &Forwarder,
         token: Option<&TokenSecret>,
     ) -> Result<Arc<Permissions>, AccessDenied> {
-        let (access, digest) = (&servers.config.access, digest(token));
-        let watched = self.by_digest.lock().get_mut(&digest).map(|watched| {
-            watched.last_used = clock::now();
-            let status = watched.status.borrow();
-            (Arc::clone(&status.permissions), status.is_down)
-        });
+        let access = &servers.config.access;
         // A stale read lets tokens work while there is no leader.
         let context = RequestContext {
             consistency: Consistency::Stale,
             ..RequestContext::with_token(token.cloned())
         };
-        let failure = match watched {
-            Some((it, _))
-                if it
-                    .expires
-                    .known()
-                    .is_some_and(|it| it <= clock::timestamp()) =>
-            {
-                return Err(AccessDenied::UnknownToken);
+        match self.try_resolve(servers, context).await {
+            Ok(permissions) => Ok(permissions),
+            Err(ResolveError::Denied(denied)) => Err(denied),
+            Err(ResolveError::Down(_)) if access.config.down_policy == DownPolicy::Allow => {
+                Ok(Arc::clone(&access.unrestricted))
             }
-            Some((_, true)) if access.config.down_policy != DownPolicy::ExtendCache => {
-                "no server responds".to_owned()
-            }
-            Some((permissions, _)) => return Ok(permissions),
-            None => match fetch(servers, &context).await {
-                Ok(fetched) => return Ok(self.watch(servers, context, fetched)),
-                Err(MethodError::Denied(denied)) => return Err(denied),
-                // No token exists yet, so every caller is anonymous, and the default policy decides.
-                Err(error) if error.is_acl_disabled() => {
-                    return access.compile(&Token::anonymous(), &[], &[]).map(Arc::new);
-                }
-                // The servers are up, and any caller can exhaust the limit.
-                Err(error @ MethodError::Remote(RemoteError::RateLimited(_))) => {
-                    return Err(unresolved(&error.to_string()));
-                }
-                Err(error) => error.to_string(),
-            },
-        };
-        match access.config.down_policy {
-            DownPolicy::Allow => Ok(Arc::clone(&access.unrestricted)),
-            _ => Err(unresolved(&failure)),
+            Err(ResolveError::Down(reason)) => Err(unresolved(&reason)),
         }
+    }
+
+    /// Returns the permissions of the token of `context`, from its watch or else from the servers.
+    pub(super) async fn try_resolve(
+        &self,
+        servers: &Forwarder,
+        context: RequestContext,
+    ) -> Result<Arc<Permissions>, ResolveError> {
+        let access = &servers.config.access;
+        if let Some(status) = self.status(context.token.as_ref()) {
+            if status.permissions.has_expired() {
+                return Err(AccessDenied::UnknownToken.into());
+            }
+            if status.is_down && access.config.down_policy != DownPolicy::ExtendCache {
+                return Err(ResolveError::Down("no server responds".to_owned()));
+            }
+            return Ok(status.permissions);
+        }
+        match fetch(servers, &context).await {
+            Ok(fetched) => Ok(self.watch(servers, context, fetched)),
+            Err(MethodError::Denied(denied)) => Err(denied.into()),
+            // No token exists yet, so every caller is anonymous, and the default policy decides.
+            Err(error) if error.is_acl_disabled() => {
+                Ok(Arc::new(access.compile(&Token::anonymous(), &[], &[])?))
+            }
+            // The servers are up, and any caller can exhaust the limit.
+            Err(error) if error.is_rate_limited() => Err(unresolved(&error.to_string()).into()),
+            Err(error) => Err(ResolveError::Down(error.to_string())),
+        }
+    }
+
+    /// Returns the latest permissions of a token that is watched.
+    pub(super) fn watched(&self, token: Option<&TokenSecret>) -> Option<Arc<Permissions>> {
+        self.status(token).map(|status| status.permissions)
+    }
+
+    /// Returns the status of a token that is watched, and notes that it is in use.
+    fn status(&self, token: Option<&TokenSecret>) -> Option<Status> {
+        let digest = digest(token);
+        let mut by_digest = self.by_digest.lock();
+        let watched = by_digest.get_mut(&digest)?;
+        watched.last_used = clock::now();
+        let status = watched.status.borrow().clone();
+        Some(status)
     }
 
     /// Waits until a token's permissions are no longer `permissions`, or the servers are down.
@@ -204,7 +232,7 @@ async fn follow(
                 }
                 return;
             }
-            Err(MethodError::Remote(RemoteError::RateLimited(_))) => sleep(RETRY_DELAY).await,
+            Err(error) if error.is_rate_limited() => sleep(RETRY_DELAY).await,
             Err(error) => {
                 tracing::debug!("failed to refresh a token: {error}");
                 // The next call does not block, so that it shows at once whether servers are back.
@@ -237,7 +265,7 @@ async fn fetch_newer(
     fetch(servers, &context).await
 }
 
-fn unresolved(reason: &str) -> AccessDenied {
+pub(super) fn unresolved(reason: &str) -> AccessDenied {
     AccessDenied::Refused(format!("the token cannot be resolved: {reason}"))
 }
 

@@ -344,6 +344,8 @@ impl Api {
             datacenter: Some(primary.clone()),
             // An index of this datacenter means nothing there.
             index: None,
+            // An outdated server there would bring back what replication has deleted here.
+            consistency: Consistency::Default,
             deadline: Some(PRIMARY_TIMEOUT),
             ..context.clone()
         };

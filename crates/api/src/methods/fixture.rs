@@ -75,7 +75,9 @@ impl Fixture {
         };
         let api = Api::new(config, server.reader.clone(), server.raft.clone());
         self.service.api = api.with_gossip(Some(self.service.membership.clone()));
-        self.service.api.start_acl_tasks(&self.tasks);
+        self.service
+            .api
+            .start_acl_tasks(&Metrics::new(), &self.tasks);
         self
     }
 

@@ -120,7 +120,7 @@ pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);
     operator::start(api, metrics, tasks);
-    api.start_acl_tasks(tasks);
+    api.start_acl_tasks(metrics, tasks);
 }
 
 impl Service for RpcService {

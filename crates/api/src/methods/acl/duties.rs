@@ -6,11 +6,13 @@ use tokio::time::sleep;
 
 use herald_acl::DefaultPolicy;
 use herald_acl::object::{Object as _, Token, missing_builtins};
+use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store::acl::{Kind, Mode, Operation};
 use herald_store::cluster::Cluster;
 use herald_types::{Consistency, RequestContext};
 
+use super::replicas::{self, ReplicaMetrics};
 use super::{dry_run, replication};
 use crate::authorize::Initialized;
 use crate::server::Server;
@@ -25,19 +27,35 @@ const MAX_DELETIONS: usize = 256;
 
 impl Api {
     /// Starts the background tasks of access control, if ACLs are enabled.
-    pub fn start_acl_tasks(&self, tasks: &Tasks) {
-        start(self, tasks);
+    pub fn start_acl_tasks(&self, metrics: &Metrics, tasks: &Tasks) {
+        start(self, metrics, tasks);
     }
 }
 
-fn start(api: &Api, tasks: &Tasks) {
+fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     let config = &api.access().config;
     if config.enabled && config.default_policy == DefaultPolicy::Allow {
         tasks.spawn(dry_run::report_findings(api.clone()));
     }
-    let Some(server) = api.server().ok().filter(|_| config.enabled).cloned() else {
+    let Ok(server) = api.server().cloned() else {
         return;
     };
+    let replica_metrics = ReplicaMetrics::new(metrics);
+    if !config.enabled {
+        return;
+    }
+    if let Some(primary) = api.access().remote_primary() {
+        server
+            .replicas()
+            .watches
+            .tasks
+            .get_or_init(|| tasks.clone());
+        tasks.spawn(replicas::monitor(
+            server.clone(),
+            primary.clone(),
+            replica_metrics,
+        ));
+    }
     let api = api.clone();
     tasks.spawn(async move {
         let mut restores = server.reader.watch(&Cluster::restore_scope().into());

@@ -2,7 +2,7 @@
 //!
 //! The five types share their `read` and `write` methods, which differ only in their names. `login`
 //! creates tokens for callers without one, `dry_run` stores findings, and `duties` and
-//! `replication` run in the background.
+//! `replication` run in the background. `replicas` decides whether to rely on what was replicated.
 //!
 //! Policies, roles and global tokens belong to the primary datacenter. A server elsewhere forwards
 //! their writes to it, and also a read of one that it does not have.
@@ -11,6 +11,7 @@ mod dry_run;
 mod duties;
 mod login;
 mod read;
+pub(crate) mod replicas;
 mod replication;
 mod write;
 

@@ -37,10 +37,11 @@ const MAX_COMMAND_BYTES: usize = 512 * 1024;
 
 record! {
     /// The state of replication. The indexes are those of the primary datacenter's policies, roles
-    /// and tokens.
+    /// and tokens. The copies are `Current` if the last round has succeeded.
     ReplicationStatus {
         "Enabled" is_enabled: bool,
         "Running" is_running: bool,
+        "Current" is_current: bool => omit_zero,
         "SourceDatacenter" source: String,
         "ReplicationType" replication_type: String,
         "ReplicatedIndex" policy_index: u64,
@@ -133,12 +134,15 @@ pub(super) async fn run(api: &Api, server: &Server) {
         let Ok([policies, roles, token_index]) = result else {
             let message = last_failure.clone().unwrap_or_default();
             update(&status, |it| {
-                (it.last_error, it.last_error_message) = (now, message);
+                it.is_current = false;
+                it.last_error = now;
+                it.last_error_message = message;
             });
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
         update(&status, |it| {
+            it.is_current = true;
             it.last_success = now;
             [it.policy_index, it.role_index, it.token_index] = [policies.0, roles.0, token_index.0];
         });

@@ -99,14 +99,22 @@ impl Lookup for GetReport {
         } else {
             ""
         };
-        let problems = server
+        let mut problems: Vec<_> = server
             .raft
             .problems()
             .into_iter()
             .map(|problem| ServerProblem {
                 text: format!("{name}{role}: {problem}"),
                 fix: problem.remedy().to_owned(),
+            })
+            .collect();
+        if let Some(reason) = server.replicas().outage_reason() {
+            problems.push(ServerProblem {
+                text: format!("{name}{role}: ACL replication fails: {reason}"),
+                fix: "check acl.tokens.replication and the connection to the primary datacenter"
+                    .to_owned(),
             });
+        }
         ServerReport {
             name: name.to_owned(),
             address: server.config.address.to_string(),
@@ -114,7 +122,7 @@ impl Lookup for GetReport {
             is_disk_low: server.capacity.is_disk_low() || server.raft.is_disk_full(),
             is_outside: !status.servers.iter().any(|it| it.id == server.raft.id()),
             backup,
-            problems: problems.collect(),
+            problems,
             ..ServerReport::default()
         }
     }

@@ -1,0 +1,226 @@
+//! Decides whether a server of a secondary datacenter may rely on its copies of global tokens.
+//!
+//! Each server asks its leader whether replication works. Once that has not been confirmed for
+//! `acl.token_ttl`, the server resolves global tokens in the primary datacenter, as a client agent
+//! does with its servers. If that datacenter does not respond, `acl.down_policy` applies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use herald_acl::{AccessDenied, DownPolicy, Permissions};
+use herald_base::clock;
+use herald_base::metrics::metrics;
+use herald_types::{Datacenter, RequestContext, TokenSecret};
+
+use super::GetReplicationStatus;
+use crate::datacenters::PRIMARY_TIMEOUT;
+use crate::method::Write as _;
+use crate::remote_tokens::{self, ResolveError, TokenWatches, unresolved};
+use crate::server::Server;
+
+/// The bounds of the interval between two checks, which is a third of `acl.token_ttl`.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+
+metrics! {
+    /// Metrics of replication.
+    pub(super) struct ReplicaMetrics {
+        outdated: Gauge = "acl_replication_failing",
+            "1 if this server's copies of the primary datacenter's tokens have not been confirmed for acl.token_ttl";
+    }
+}
+
+/// What a server knows about its copies.
+#[derive(Debug, Default)]
+pub(crate) struct Replicas {
+    /// `None` while the copies are current.
+    outage: watch::Sender<Option<Outage>>,
+    /// The tokens that were resolved in the primary datacenter.
+    pub(super) watches: TokenWatches,
+}
+
+#[derive(Clone, Debug)]
+struct Outage {
+    /// Why replication is not confirmed.
+    reason: String,
+    is_primary_down: bool,
+}
+
+impl Server {
+    /// Returns what this server knows about its copies of global tokens.
+    pub(crate) fn replicas(&self) -> Arc<Replicas> {
+        self.unreplicated_state()
+    }
+}
+
+impl Replicas {
+    /// Returns whether the copies of global tokens may be outdated.
+    pub(crate) fn are_outdated(&self) -> bool {
+        self.outage.borrow().is_some()
+    }
+
+    /// Returns why they may be outdated.
+    pub(crate) fn outage_reason(&self) -> Option<String> {
+        self.outage
+            .borrow()
+            .as_ref()
+            .map(|outage| outage.reason.clone())
+    }
+
+    fn is_primary_down(&self) -> bool {
+        self.outage
+            .borrow()
+            .as_ref()
+            .is_some_and(|outage| outage.is_primary_down)
+    }
+
+    /// Waits until `permissions` may have changed. `copy_changed` waits for a change of the local
+    /// copy of their token.
+    pub(crate) async fn permissions_changed(
+        &self,
+        token: Option<&TokenSecret>,
+        permissions: &Permissions,
+        copy_changed: impl Future<Output = ()>,
+    ) {
+        let mut outage = self.outage.subscribe();
+        let changed = async {
+            if !self.are_outdated() || permissions.is_local {
+                copy_changed.await;
+            } else if self.watches.watched(token).is_some() {
+                self.watches.changed(token, permissions).await;
+            } else if self.is_primary_down() {
+                copy_changed.await;
+            } else {
+                // The primary datacenter has yet to be asked, or did not respond just now.
+                sleep(PRIMARY_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            () = changed => {}
+            _ = outage.changed() => {}
+        }
+    }
+}
+
+/// Resolves a global token while the copies are outdated. `copy` is what they say about it.
+pub(crate) async fn resolve_outdated(
+    server: &Server,
+    primary: &Datacenter,
+    token: Option<&TokenSecret>,
+    copy: Result<Arc<Permissions>, AccessDenied>,
+) -> Result<Arc<Permissions>, AccessDenied> {
+    let access = &server.config.access;
+    let replicas = server.replicas();
+    // While it is down, each call would wait for it in vain.
+    if !replicas.is_primary_down()
+        && let Ok(servers) = server.remote(primary)
+    {
+        match replicas
+            .watches
+            .try_resolve(&servers, primary_context(primary, token))
+            .await
+        {
+            Ok(permissions) => return Ok(permissions),
+            Err(ResolveError::Denied(denied)) => {
+                if let (AccessDenied::UnknownToken, Some(token), Ok(_)) = (&denied, token, &copy) {
+                    access.unknown_tokens.insert_deleted(token);
+                }
+                return Err(denied);
+            }
+            Err(ResolveError::Down(_)) => {}
+        }
+    }
+    if token.is_some_and(|token| access.unknown_tokens.contains(token)) {
+        return Err(AccessDenied::UnknownToken);
+    }
+    match access.config.down_policy {
+        DownPolicy::Deny => Err(unresolved("the primary datacenter does not respond")),
+        // A server has every secret, so it never allows everything. What that datacenter has said last
+        // is newer than the copy.
+        DownPolicy::ExtendCache | DownPolicy::Allow => match replicas.watches.watched(token) {
+            Some(permissions) if permissions.has_expired() => Err(AccessDenied::UnknownToken),
+            Some(permissions) => Ok(permissions),
+            None => copy,
+        },
+    }
+}
+
+/// Returns the context in which to resolve `token` in the primary datacenter.
+pub(crate) fn primary_context(primary: &Datacenter, token: Option<&TokenSecret>) -> RequestContext {
+    RequestContext {
+        datacenter: Some(primary.clone()),
+        deadline: Some(PRIMARY_TIMEOUT),
+        ..RequestContext::with_token(token.cloned())
+    }
+}
+
+/// Keeps [`Server::replicas`] up to date. Never returns.
+pub(super) async fn monitor(server: Server, primary: Datacenter, metrics: ReplicaMetrics) {
+    let interval = (server.config.access.config.token_ttl / 3).clamp(MIN_INTERVAL, MAX_INTERVAL);
+    let max_age = server.config.access.config.token_ttl.max(interval);
+    let mut confirmed_at = clock::now();
+    loop {
+        let mut outage = None;
+        match find_failure(&server).await {
+            None => confirmed_at = clock::now(),
+            Some(reason) if confirmed_at.elapsed() >= max_age => {
+                outage = Some(Outage {
+                    reason,
+                    is_primary_down: !responds(&server, &primary).await,
+                });
+            }
+            Some(_) => {}
+        }
+        metrics.outdated.set(outage.is_some().into());
+        publish(&server.replicas(), &primary, outage);
+        sleep(interval).await;
+    }
+}
+
+fn publish(replicas: &Replicas, primary: &Datacenter, outage: Option<Outage>) {
+    match (&outage, replicas.are_outdated()) {
+        (Some(outage), false) => tracing::warn!(
+            "the copies of the tokens of {primary} are outdated, so resolving tokens there: {}",
+            outage.reason
+        ),
+        (None, true) => tracing::info!("the copies of the tokens of {primary} are current again"),
+        _ => {}
+    }
+    let mode = |outage: &Option<Outage>| outage.as_ref().map(|outage| outage.is_primary_down);
+    replicas.outage.send_if_modified(|current| {
+        // Another reason alone is not worth ending all blocking queries.
+        let has_changed = mode(current) != mode(&outage);
+        *current = outage;
+        has_changed
+    });
+}
+
+/// Returns why replication cannot be confirmed, if it cannot. A confirmation includes that this
+/// server has caught up with its leader.
+async fn find_failure(server: &Server) -> Option<String> {
+    let context = RequestContext::own(None);
+    match timeout(PRIMARY_TIMEOUT, GetReplicationStatus.run(server, &context)).await {
+        Ok(Ok(status)) if status.is_current => None,
+        Ok(Ok(status)) if status.last_error_message.is_empty() => {
+            Some("the leader has not completed a round of replication".to_owned())
+        }
+        Ok(Ok(status)) => Some(status.last_error_message),
+        Ok(Err(error)) => Some(error.to_string()),
+        Err(_) => Some("the leader does not respond".to_owned()),
+    }
+}
+
+/// Returns whether the primary datacenter can resolve tokens.
+async fn responds(server: &Server, primary: &Datacenter) -> bool {
+    let Ok(servers) = server.remote(primary) else {
+        return false;
+    };
+    match remote_tokens::fetch(&servers, &primary_context(primary, None)).await {
+        Ok(_) => true,
+        Err(error) => error.is_denied() || error.is_rate_limited(),
+    }
+}
