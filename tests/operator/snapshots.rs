@@ -45,7 +45,6 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
     register_at(&client, &json!({"Name": "before"})).await;
     server.register("web", WEB).await.unwrap();
     succeeds(server, "kv put a old").await;
-    let modified = server.get("/v1/kv/a").await.unwrap()[0]["ModifyIndex"].clone();
     let path = file(&client, "a.snap");
     save_one_key(&client, &path).await;
 
@@ -94,10 +93,8 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
 
     for agent in agents() {
         assert_eq!(succeeds(agent, "kv get a").await, "old\n");
-        assert_eq!(
-            agent.get("/v1/kv/a").await.unwrap()[0]["ModifyIndex"],
-            modified
-        );
+        let key = call(agent, "GET /v1/kv/a", "").await;
+        assert_eq!(key.json()[0]["ModifyIndex"], key.index());
         // The agent's services never pass through their old state.
         let services = agent.get("/v1/catalog/services").await.unwrap();
         assert_eq!(services, json!({"after": [], "consul": [], "web": []}));
@@ -349,13 +346,35 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
     assert!(server.metric("herald_backup_failures_total").await > Some(0));
 }
 
+/// Programs such as stolon take the index for `cas` from the header.
+#[tokio::test]
+async fn index_of_a_read_works_for_check_and_set_after_a_restore() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    succeeds(server, "kv put same old").await;
+    succeeds(server, "kv put undone old").await;
+    let path = file(server, "a.snap");
+    succeeds(server, &format!("snapshot save {path}")).await;
+    succeeds(server, "kv put undone new").await;
+
+    succeeds(server, &format!("snapshot restore {path}")).await;
+
+    for key in ["same", "undone"] {
+        let index = call(server, &format!("GET /v1/kv/{key}?consistent"), "")
+            .await
+            .index();
+        let written = call(server, &format!("PUT /v1/kv/{key}?cas={index}"), "next").await;
+        assert_eq!(written.json(), true, "{key}");
+    }
+}
+
 /// The answers are those that herald 0.2.0 gave when it saved the snapshot.
 #[tokio::test]
 async fn snapshot_of_release_0_2_0_restores_with_equal_answers() {
     let vectors = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/snapshots");
     let cluster = TestCluster::start(3).await;
     let answers = fs::read(format!("{vectors}/0.2.0.json")).unwrap();
-    let answers: serde_json::Map<String, Value> = serde_json::from_slice(&answers).unwrap();
+    let mut answers: serde_json::Map<String, Value> = serde_json::from_slice(&answers).unwrap();
 
     succeeds(
         &cluster.servers[0],
@@ -363,6 +382,13 @@ async fn snapshot_of_release_0_2_0_restores_with_equal_answers() {
     )
     .await;
 
+    // The keys are new to this cluster, so they get the index of the restore.
+    let restored_at = call(&cluster.servers[0], "GET /v1/kv/missing", "")
+        .await
+        .index();
+    for key in answers["/v1/kv/app/?recurse"].as_array_mut().unwrap() {
+        key["ModifyIndex"] = restored_at.into();
+    }
     for server in &cluster.servers {
         for (path, expected) in &answers {
             assert_eq!(&server.get(path).await.unwrap(), expected, "{path}");

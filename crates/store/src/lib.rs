@@ -336,8 +336,15 @@ impl State {
         indexes.max().unwrap_or(Index(1))
     }
 
-    /// Returns the last index that changed `scope`; at least 1. A restore changes every scope.
+    /// Returns the last index that changed `scope`; at least 1. A restore changes every scope but
+    /// that of an existing key.
     pub fn index_of(&self, scope: &Scope) -> Index {
+        // Programs pass the index of a read as `cas`, and wait with a key's `ModifyIndex`.
+        if let Scope::Names(names) = scope
+            && let Some(row) = self.kv.entries.row_of(names)
+        {
+            return row.modify_index;
+        }
         let index = match scope {
             Scope::Catalog(key) => self.catalog.index_of(key),
             // Every table except the one that the scope belongs to reports 0, so the maximum is the

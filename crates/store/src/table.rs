@@ -154,6 +154,33 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
         }
     }
 
+    /// Replaces the index of each row with what `index_of` returns, without recording a change.
+    pub(super) fn reindex(&mut self, index_of: impl Fn(&str, &Row<V>) -> Index)
+    where
+        V: Clone,
+    {
+        let mut changed = Vec::new();
+        for (name, row) in &self.rows {
+            let index = index_of(name, row);
+            if index != row.modify_index {
+                changed.push((Arc::clone(name), index));
+            }
+        }
+        for (name, index) in changed {
+            if let Some(row) = self.rows.get_mut(&name) {
+                Arc::make_mut(row).modify_index = index;
+            }
+        }
+    }
+
+    /// Returns the row that `names` selects, if that is a single row of this table.
+    pub(super) fn row_of(&self, names: &NameScope) -> Option<&Row<V>> {
+        if names.table != NUMBER || names.is_prefix {
+            return None;
+        }
+        self.get(str::from_utf8(&names.name).ok()?)
+    }
+
     /// Drops the older half of the tombstones. Pruning is done in bulk because each pass may raise
     /// the index of all missing names and prefixes.
     fn prune_tombstones(&mut self) {

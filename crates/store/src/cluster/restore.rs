@@ -7,18 +7,20 @@
 //! have reached this cluster yet.
 //!
 //! **Invariant**: every query index after a restore is above all those that this cluster or the
-//! snapshot's cluster has returned. Rows keep the indexes that they have in the snapshot.
+//! snapshot's cluster has returned, except that of an existing key, which is its modify index. Other
+//! rows keep the indexes that they have in the snapshot.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use itertools::chain;
 
-use herald_types::{Check, Node, Service};
+use herald_types::{Check, Index, Node, Service};
 
 use super::{Cluster, ClusterError, IMPORT_MARKER};
 use crate::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use crate::change::{ApplyContext, ApplyError};
+use crate::kv::Entries;
 use crate::table::Table;
 use crate::{Changes, State, StoreError, snapshot};
 
@@ -62,9 +64,9 @@ pub(super) fn restored(
     let mut state = snapshot::read(&mut Chunks(chunks)).map_err(|it| reject(it.to_string()))?;
 
     // Raft's index cannot jump ahead to the snapshot's, so query indexes get an offset instead.
-    let index = current.latest_index().max(herald_types::Index(
-        state.latest_index().0.saturating_add(1),
-    ));
+    let index = current
+        .latest_index()
+        .max(Index(state.latest_index().0.saturating_add(1)));
     if index.0 > u64::MAX / 4 {
         return Err(reject(format!("its index {index} is impossibly high")));
     }
@@ -86,6 +88,7 @@ pub(super) fn restored(
     if source == Source::Consul {
         state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
     }
+    reindex_keys(&mut state.kv.entries, &current.kv.entries, source, index);
     state.zone.resume_after(&current.zone, ctx);
     state.acl.mark_restored(ctx);
     // The policies come from the metadata of instances, so they follow those that are adopted.
@@ -106,6 +109,19 @@ pub(super) fn restored(
     state.history = current.history.clone();
     state.cluster.removed = current.cluster.removed.clone();
     Ok(state)
+}
+
+/// Gives the `saved` keys indexes that wake exactly the readers whose key changes. `index` is that of
+/// the restore.
+fn reindex_keys(saved: &mut Entries, current: &Entries, source: Source, index: Index) {
+    // In a takeover, all readers got their indexes from Consul.
+    if source == Source::Consul && current.last_change == Index::ZERO {
+        return;
+    }
+    saved.reindex(|key, row| match current.get(key) {
+        Some(running) if running.value == row.value => running.modify_index,
+        _ => index,
+    });
 }
 
 /// Returns the operations that give `saved` the same nodes with agents as `current` has.

@@ -3,7 +3,7 @@ use herald_types::{Check, CheckType, Node, NodeId, SERF_HEALTH, Status};
 use super::*;
 use crate::catalog::{Registration, WatchKey};
 use crate::zone::{Serial, Version};
-use crate::{Command, Outcome, Reader, Scope, Writer, open_server, snapshot, stored};
+use crate::{Command, Outcome, Reader, Scope, Writer, kv, open_server, snapshot, stored};
 
 /// A store whose commands pass through the encoding of the log.
 struct Store(Writer, Reader);
@@ -70,6 +70,30 @@ impl Store {
             count += 1;
         }
         self.apply(Operation::Restore(7, count))
+    }
+
+    fn put(&mut self, key: &str, value: &str) {
+        self.apply(kv::Operation {
+            verb: kv::Verb::Set,
+            key: key.into(),
+            value: value.as_bytes().into(),
+            flags: 0,
+            index: Index::ZERO,
+            session: "".into(),
+        })
+        .unwrap();
+    }
+
+    /// Returns the index of a read of an existing key, after checking that it is the modify index.
+    fn key_index(&self, key: &str) -> Index {
+        let state = self.1.state();
+        let index = state.index_of(&kv::Entries::name_scope(key).into());
+        assert_eq!(
+            state.kv.entries.get(key).unwrap().modify_index,
+            index,
+            "{key}"
+        );
+        index
     }
 
     /// Lists the instances as `node/service`, and checks that DNS knows exactly their services.
@@ -154,6 +178,48 @@ fn indexes_rise_even_if_the_snapshot_is_ahead_of_the_log() {
     );
     new.restore(&Store::new().save()).unwrap();
     assert!(new.index("db") > Index(1_002));
+}
+
+#[test]
+fn restore_gives_a_new_index_to_exactly_the_keys_that_it_changes() {
+    let mut store = Store::new();
+    for key in ["same", "undone", "redone"] {
+        store.put(key, "old");
+    }
+    let saved = store.save();
+    for (key, value) in [("undone", "new"), ("redone", "new"), ("redone", "old")] {
+        store.put(key, value);
+    }
+    let unchanged = ["same", "redone"].map(|key| store.key_index(key));
+
+    store.restore(&saved).unwrap();
+
+    assert_eq!(
+        ["same", "redone"].map(|key| store.key_index(key)),
+        unchanged
+    );
+    assert_eq!(store.key_index("undone"), store.1.state().latest_index());
+    let mut empty = Store::new();
+    empty.restore(&saved).unwrap();
+    assert_eq!(empty.key_index("same"), empty.1.state().latest_index());
+}
+
+#[test]
+fn takeover_keeps_the_indexes_of_keys() {
+    let mut consul = Store::new();
+    consul.put("first", "");
+    consul.put("second", "");
+    let mut store = Store::new();
+
+    store
+        .apply(Operation::Stage(7, 0, consul.save().into()))
+        .unwrap();
+    store.apply(Operation::Import(7, 1, true)).unwrap();
+
+    assert_eq!(
+        ["first", "second"].map(|key| store.key_index(key)),
+        [Index(1), Index(2)]
+    );
 }
 
 #[test]
