@@ -41,12 +41,14 @@ impl Editor<'_> {
             modify_index: self.index,
             service: Arc::new(service),
         });
-        // Reads of checks include the name and tags of the service, so those reads are affected if
-        // the name or the tags change.
         let affects_checks = previous.is_some_and(|old| {
-            let same_name_and_tags = old.service.name.same_spelling(&new.service.name)
+            // Reads of checks include the name and tags of the service.
+            let is_same_label = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
-            !old.checks.is_empty() && !same_name_and_tags
+            // They lack its endpoint, but programs such as fabio read that only when they wake.
+            let is_same_endpoint =
+                old.service.address == new.service.address && old.service.port == new.service.port;
+            !(old.checks.is_empty() || is_same_label && is_same_endpoint)
         });
         let affects = Affects::instances(affects_checks);
         if let Some(old) = &old {

@@ -40,13 +40,24 @@ impl Editor<'_> {
         }
         let (old_node, mut entry) = (Arc::clone(&entry.node), NodeEntry::clone(entry));
         self.unindex_node(&entry.node);
+        // As in `put_instance`, readers of checks learn of an endpoint that may have changed.
+        let has_moved = old_node.address != node.address;
+        let affects_checks = |instance: &Instance| has_moved && !instance.checks.is_empty();
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
+        if node_instances
+            .iter()
+            .any(|instance| affects_checks(instance))
+        {
+            entry.checks_index = self.index;
+            self.touch_check_keys(&name);
+        }
         self.insert_node(Some(&old_node), entry);
         // Reads of a service include the node's fields. Also, the DNS view of an instance (the data
         // from which its answers are built) points to the DNS view of its node.
         for instance in node_instances {
-            self.touch_service(&instance.service.name, Affects::instances(false))?;
+            let affects = Affects::instances(affects_checks(&instance));
+            self.touch_service(&instance.service.name, affects)?;
             self.mark_dirty(&instance);
         }
         Ok(())

@@ -137,8 +137,30 @@ fn node_check_advances_health_of_all_its_services() {
 fn node_change_advances_all_its_instances() {
     let mut catalog = catalog();
     let change = registration(node("n1", "10.0.0.9"), None, vec![]);
-    let expected = ["nodes", "node n1", "web", "health web"];
+    let expected = [
+        "nodes",
+        "checks",
+        "node n1",
+        "checks n1",
+        "web",
+        "checks web",
+        "health web",
+    ];
     assert_eq!(advanced_keys(&mut catalog, change), expected);
+}
+
+#[test]
+fn new_endpoint_of_an_instance_with_checks_advances_check_indexes() {
+    let mut catalog = catalog();
+    for (address, port) in [("", 81), ("10.0.0.9", 81)] {
+        let mut moved = service("web", "web", &["x"], address);
+        moved.port = port;
+        let advanced = advanced_keys(&mut catalog, register_on("n1", Some(moved), vec![]));
+        assert!(
+            advanced.contains(&"checks") && advanced.contains(&"checks web"),
+            "{advanced:?}"
+        );
+    }
 }
 
 #[test]

@@ -217,7 +217,9 @@ impl ModelNode {
         };
         let labelled = |check: &Check| {
             let service = check.service_id.as_ref().map(|id| &self.services[id]);
-            format!("{check:?} {:?}", service.map(|s| (&s.name, &s.tags)))
+            // Readers of checks also wake when the endpoint of the service changes.
+            let label = service.map(|s| (&s.name, &s.tags, &s.address, s.port, &self.node.address));
+            format!("{check:?} {label:?}")
         };
         match key {
             Scope::Catalog(Key::Nodes) => show(&self.node),
