@@ -86,6 +86,65 @@ async fn starting_and_ending_a_drain_both_survive_an_agent_crash() {
 }
 
 #[tokio::test]
+async fn catalog_has_consuls_maintenance_check_until_both_drain_and_maintenance_have_ended() {
+    let cluster = TestCluster::start(1).await;
+    let client = cluster.client("c1", 9);
+    register(&client).await;
+    for (change, expected) in [
+        ("drain/web?enable=true", Some("Service Drain")),
+        (
+            "maintenance/web?enable=true",
+            Some("Service Maintenance Mode"),
+        ),
+        ("maintenance/web?enable=false", Some("Service Drain")),
+        (
+            "maintenance/web?enable=true",
+            Some("Service Maintenance Mode"),
+        ),
+        ("drain/web?enable=false", Some("Service Maintenance Mode")),
+        ("maintenance/web?enable=false", None),
+    ] {
+        client
+            .put(&format!("/v1/agent/service/{change}"), &json!({}))
+            .await
+            .unwrap();
+
+        let expected = expected.map(|name| json!(["_service_maintenance:web", name]));
+        wait_until(async || {
+            let checks = client.get("/v1/health/state/critical").await.unwrap();
+            let checks = checks.as_array().unwrap().iter();
+            checks
+                .map(|check| json!([check["CheckID"], check["Name"]]))
+                .eq(expected.clone())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn drain_does_not_end_the_maintenance_that_the_console_has_put_into_the_catalog() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    register(server).await;
+    cluster.wait_for_addresses("web", &[server.ip]).await;
+    let name = "Catalog Maintenance Mode";
+    let check = json!({"CheckID": "_service_maintenance:web", "Name": name, "ServiceID": "web"});
+    let registration = json!({"Node": "s1", "SkipNodeUpdate": true, "Check": check});
+    server
+        .put("/v1/catalog/register", &registration)
+        .await
+        .unwrap();
+
+    for enable in [true, false] {
+        let path = format!("/v1/agent/service/drain/web?enable={enable}&wait=1s");
+        server.put(&path, &json!({})).await.unwrap();
+    }
+
+    let checks = server.get("/v1/health/checks/web").await.unwrap();
+    assert_eq!(checks[0]["Name"], name);
+}
+
+#[tokio::test]
 async fn drain_is_confirmed_for_ids_with_special_characters_or_different_case() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let agent = &cluster.servers[0];

@@ -121,13 +121,11 @@ async fn parameters_select_the_instances() {
 }
 
 #[tokio::test]
-async fn health_label_shows_maintenance_as_such_and_a_drain_as_critical() {
+async fn health_label_shows_maintenance_as_such() {
     let agent = TestAgent::start_registered().await;
-    // Each case registers a critical check with a special ID. The ID marks a drained service (one
-    // that was taken out of lookups before it stops), a service in maintenance, or a node in
-    // maintenance.
+    // Each case registers a critical check with a special ID. The ID marks a service in
+    // maintenance, which includes a drain, or a node in maintenance.
     for (check, service_id, health) in [
-        ("_service_drain:web", "web", "critical"),
         ("_service_maintenance:web", "web", "maintenance"),
         ("_node_maintenance", "", "maintenance"),
     ] {

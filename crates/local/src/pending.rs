@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use herald_types::{CheckId, ServiceId};
+use herald_types::{CheckId, SERVICE_MAINTENANCE, ServiceId};
 
 /// Entries that may differ between this agent and the catalog. The sync registers an ID if the
 /// agent has that service or check, and deregisters it otherwise.
@@ -58,6 +58,13 @@ impl DirtyEntries {
         let max_len = std::mem::replace(&mut self.max_len, usize::MAX);
         self.merge(other);
         self.max_len = max_len;
+    }
+
+    /// Returns whether the maintenance or the drain of a service is among the checks.
+    pub(super) fn has_service_maintenance(&self) -> bool {
+        self.checks
+            .iter()
+            .any(|id| id.as_str().starts_with(SERVICE_MAINTENANCE))
     }
 
     /// Returns the number of IDs.

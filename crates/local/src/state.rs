@@ -6,7 +6,9 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use herald_health::CheckResult;
-use herald_types::{Check, CheckId, Service, ServiceId, ServiceName, Status};
+use herald_types::{
+    Check, CheckId, SERVICE_DRAIN, SERVICE_MAINTENANCE, Service, ServiceId, ServiceName, Status,
+};
 
 use super::definition::CheckDefinition;
 
@@ -57,6 +59,20 @@ impl Health {
             Self::Maintenance => "maintenance",
         }
     }
+}
+
+/// Returns the ID under which the catalog has the local check `id`.
+///
+/// Programs recognise maintenance by Consul's ID for it, so a drain gets that ID too. If an instance
+/// has both, the catalog has only the maintenance.
+pub(super) fn catalog_id(id: &CheckId) -> CheckId {
+    let Some(service) = id.as_str().strip_prefix(SERVICE_DRAIN) else {
+        return id.clone();
+    };
+    // A drain is refused if this ID would be too long.
+    format!("{SERVICE_MAINTENANCE}{service}")
+        .parse()
+        .unwrap_or_else(|_| id.clone())
 }
 
 impl LocalState {
@@ -117,6 +133,27 @@ impl LocalState {
             Status::Critical => Health::Critical,
         });
         healths.max().unwrap_or(Health::Passing)
+    }
+
+    /// Returns the local check that the catalog has under `id`. See [`catalog_id`].
+    pub(super) fn check_for_catalog(&self, id: &CheckId) -> Option<&Arc<LocalCheck>> {
+        if id.as_str().starts_with(SERVICE_DRAIN) {
+            return None;
+        }
+        if let Some(local) = self.check(id) {
+            return Some(local);
+        }
+        let service = id.as_str().strip_prefix(SERVICE_MAINTENANCE)?;
+        self.check(&format!("{SERVICE_DRAIN}{service}").parse().ok()?)
+    }
+
+    /// Returns the check that the catalog is to have under `id`.
+    pub(super) fn catalog_check(&self, id: &CheckId) -> Option<Check> {
+        let check = &self.check_for_catalog(id)?.check;
+        Some(Check {
+            id: catalog_id(&check.id),
+            ..check.clone()
+        })
     }
 
     /// Returns the IDs of a service's checks.

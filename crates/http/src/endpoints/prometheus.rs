@@ -106,9 +106,7 @@ impl<'a> TargetGroup<'a> {
     }
 }
 
-/// Returns the health label as Prometheus computes it. Prometheus does not know herald's drains (a
-/// maintenance mode that ends when the service is registered again), so a drained instance is
-/// `critical` rather than `maintenance`.
+/// Returns the health label as Prometheus computes it.
 fn health(row: &CheckServiceNode<'_>) -> &'static str {
     let mut checks = row.checks.iter().flatten();
     if checks.any(|check| check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE))

@@ -34,7 +34,11 @@ impl ServiceMaintenance {
     pub fn check_id(self, service: &ServiceId) -> Result<CheckId, NameError> {
         match self {
             Self::Manual => format!("{SERVICE_MAINTENANCE}{service}").parse(),
-            Self::Drain => format!("{SERVICE_DRAIN}{service}").parse(),
+            Self::Drain => {
+                // The catalog has a drain under the other ID, which is the longer one.
+                Self::Manual.check_id(service)?;
+                format!("{SERVICE_DRAIN}{service}").parse()
+            }
         }
     }
 

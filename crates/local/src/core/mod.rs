@@ -29,7 +29,7 @@ use super::definition::{self, CheckDefinition, Checks, ServiceDefinition};
 use super::error::{RegisterError, ReportError, UnknownCheck, UnknownService};
 use super::pending::DirtyEntries;
 use super::scheduler::RunQueue;
-use super::state::{LocalCheck, LocalState};
+use super::state::{LocalCheck, LocalState, catalog_id};
 use files::FileEntries;
 pub use maintenance::ServiceMaintenance;
 use maintenance::{is_removed_by_registration, reject_reserved_check};
@@ -499,8 +499,9 @@ impl Core {
     fn mark_check_dirty(&mut self, id: CheckId) {
         self.generation += 1;
         // This sync includes the latest output, so a deferred one is no longer needed.
-        self.timers.set(&Timer::Output(id.clone()), None);
-        self.pending.add_check(id);
+        let catalog_id = catalog_id(&id);
+        self.timers.set(&Timer::Output(id), None);
+        self.pending.add_check(catalog_id);
     }
 }
 

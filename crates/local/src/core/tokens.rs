@@ -11,6 +11,7 @@ use herald_types::{CheckId, ServiceId, TokenSecret};
 
 use super::Core;
 use crate::pending::DirtyEntries;
+use crate::state::catalog_id;
 
 /// The token of a service or check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,14 +76,15 @@ impl Core {
     /// Retains the token of a check that is about to be removed, until the removal is synced.
     pub(super) fn retire_check_token(&mut self, id: &CheckId) {
         let has_room = self.removed_tokens.checks.len() < self.limits.max_checks;
-        if let Some(token) = self.check_token(id).filter(|_| has_room) {
-            self.removed_tokens.checks.insert(id.clone(), token);
+        let id = catalog_id(id);
+        if has_room && let Some(token) = self.check_token(&id) {
+            self.removed_tokens.checks.insert(id, token);
         }
     }
 
-    /// Returns the token of a check.
+    /// Returns the token of the check that has this ID in the catalog.
     pub(crate) fn check_token(&self, id: &CheckId) -> Option<EntryToken> {
-        let Some(local) = self.state.check(id) else {
+        let Some(local) = self.state.check_for_catalog(id) else {
             return self.removed_tokens.checks.get(id).cloned();
         };
         match (&local.definition.token, &local.check.service_id) {

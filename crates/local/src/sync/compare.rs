@@ -5,6 +5,7 @@ use herald_types::{Check, Node, SERVERS_SERVICE, Service};
 
 use crate::core::Core;
 use crate::pending::DirtyEntries;
+use crate::state::{LocalState, catalog_id};
 
 /// The name of a maintenance check that an operator has put into the catalog, as the console does for
 /// the nodes of other agents.
@@ -29,12 +30,15 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
         }
     }
     for local in state.checks() {
-        let id = &local.check.id;
+        let Some(check) = state.catalog_check(&catalog_id(&local.check.id)) else {
+            continue;
+        };
+        let id = &check.id;
         let stored = entry.and_then(|entry| entry.check(id));
         // If only a check's output changes, its sync is deferred for `check_update_interval`. Such
         // an output is expected to differ, and syncing it here would defeat that setting.
         let ignore_output = core.is_output_deferred(id);
-        if stored.is_none_or(|stored| !is_same_check(&stored.check, &local.check, ignore_output)) {
+        if stored.is_none_or(|stored| !is_same_check(&stored.check, &check, ignore_output)) {
             differences.add_check(id.clone());
         }
     }
@@ -49,13 +53,30 @@ pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry
         }
     }
     for check in entry.checks().map(|stored| &stored.check) {
-        let is_foreign =
-            check.is_serf_health() || check.is_maintenance() && &*check.name == CATALOG_MAINTENANCE;
-        if state.check(&check.id).is_none() && !is_foreign {
+        let is_foreign = check.is_serf_health() || is_catalog_maintenance(check);
+        if state.check_for_catalog(&check.id).is_none() && !is_foreign {
             differences.add_check(check.id.clone());
         }
     }
     differences
+}
+
+/// Removes from `work` the drains that would replace or end an operator's maintenance in the catalog,
+/// which has the same check ID.
+pub(super) fn spare_catalog_maintenance(
+    work: &mut DirtyEntries,
+    state: &LocalState,
+    entry: &NodeEntry,
+) {
+    work.checks.retain(|id| {
+        let stored = entry.check(id);
+        state.check(id).is_some()
+            || !stored.is_some_and(|stored| is_catalog_maintenance(&stored.check))
+    });
+}
+
+fn is_catalog_maintenance(check: &Check) -> bool {
+    check.is_maintenance() && &*check.name == CATALOG_MAINTENANCE
 }
 
 fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {

@@ -220,7 +220,7 @@ impl Syncer {
     ) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
         let node = self.shared.node.load_full();
         // Fetch before taking the pending entries, so that they are not lost if the read fails.
-        let catalog = if full_sync {
+        let catalog = if full_sync || self.shared.core().pending().has_service_maintenance() {
             // A stale read spares the leader; an outdated response is corrected by a later sync.
             let context = RequestContext {
                 consistency: Consistency::Stale,
@@ -238,9 +238,14 @@ impl Syncer {
         let mut work = core.pending().take();
         if let Some(catalog) = catalog {
             let entry = catalog.catalog.node(&node.name);
-            let differences = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
-            work.merge_unbounded(differences);
-            work.needs_full_sync = false;
+            if full_sync {
+                let differences = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
+                work.merge_unbounded(differences);
+                work.needs_full_sync = false;
+            }
+            if let Some(entry) = entry {
+                compare::spare_catalog_maintenance(&mut work, core.state(), entry);
+            }
         }
         self.shared.publish(&mut core);
         Ok((work, core.state().clone(), core.generation()))

@@ -30,16 +30,13 @@ pub(super) fn operations(
     if pending.node {
         operations.push(register(node, false, None, Vec::new()));
     }
-    let mut checks_by_service: BTreeMap<Option<&ServiceId>, Vec<Check>> = BTreeMap::new();
+    let mut checks_by_service: BTreeMap<Option<ServiceId>, Vec<Check>> = BTreeMap::new();
     let mut check_removals = Vec::new();
     for id in &pending.checks {
-        match state.check(id) {
-            Some(local) => {
-                let owner = local.check.service_id.as_ref();
-                checks_by_service
-                    .entry(owner)
-                    .or_default()
-                    .push(local.check.clone());
+        match state.catalog_check(id) {
+            Some(check) => {
+                let owner = check.service_id.clone();
+                checks_by_service.entry(owner).or_default().push(check);
             }
             None => check_removals.push(Operation::Deregister(Deregistration::Check(
                 node.name.clone(),
@@ -51,7 +48,9 @@ pub(super) fn operations(
     for id in &pending.services {
         service_operations.push(match state.service(id) {
             Some(service) => {
-                let service_checks = checks_by_service.remove(&Some(id)).unwrap_or_default();
+                let service_checks = checks_by_service
+                    .remove(&Some(id.clone()))
+                    .unwrap_or_default();
                 register(node, true, Some(Service::clone(service)), service_checks)
             }
             None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),

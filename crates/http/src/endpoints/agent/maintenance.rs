@@ -82,6 +82,8 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
     let deadline = clock::now() + drain_wait(context)?;
     let reason = enable.then_some(DRAIN_REASON);
     let check = set_maintenance(&call, id, ServiceMaintenance::Drain, reason).await?;
+    // Maintenance that an operator has enabled outlasts the drain.
+    let is_present = enable || app.local.state().check(&check).is_some();
     let node = app.local.node_name();
     // Wait until each live server has applied the change, since any of them may answer DNS queries.
     // The caller may lack the permission to read the node, which the agent's own token has.
@@ -94,7 +96,7 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
     let context = &RequestContext::with_token(token);
     let confirmation = app
         .api
-        .confirm_check(context, node, &check, enable, deadline);
+        .confirm_check(context, node, &check, is_present, deadline);
     let (confirmed, unconfirmed) = confirmation.await;
     Ok(Json(DrainReport {
         confirmed,
@@ -103,7 +105,7 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
 }
 
 /// Enables a service's maintenance if `reason` is `Some`, and disables it otherwise. Returns the ID
-/// of the maintenance check.
+/// that the maintenance check has in the catalog.
 async fn set_maintenance(
     call: &Call,
     id: &str,
@@ -125,7 +127,7 @@ async fn set_maintenance(
         }
         ChangeError::Persist(error) => error.into(),
     })?;
-    let check = kind.check_id(&service);
+    let check = ServiceMaintenance::Manual.check_id(&service);
     Ok(check.expect("the check ID was just validated"))
 }
 

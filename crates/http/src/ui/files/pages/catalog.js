@@ -396,7 +396,7 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
       writeButton(`Deregister ${name}`, () => remove(visit, { Node, Service, Checks })),
     );
   }
-  const isDrained = held?.CheckID.startsWith("_service_drain:");
+  const isDrained = held?.Name === "Service Drain";
   if (agent?.Config.NodeName !== Node.Node || visit.isForeign) {
     const there = `-http-addr=${hostPort(Node.Address, 8500)}`;
     const maintain = isDrained
