@@ -9,6 +9,7 @@ mod partitions;
 mod records;
 mod rollout;
 mod shared_responses;
+mod syncing;
 mod table;
 
 use std::net::SocketAddr;

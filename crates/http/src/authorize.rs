@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 
 use herald_acl::{Access, AuditEvent};
 use herald_api::{Api, Permission, Permissions, Resource, Viewer};
-use herald_local::LocalCheck;
+use herald_local::{Local, LocalCheck};
 use herald_types::{CheckId, RequestContext, ServiceId};
 
 use crate::app::App;
@@ -24,6 +24,11 @@ impl Call {
     /// 403: the token does not exist, or lacks a permission.
     pub(crate) async fn authorize(&self, needed: &[Permission<'_>]) -> ApiResult<Arc<Permissions>> {
         Ok(self.app.api.authorize(&self.context, needed).await?)
+    }
+
+    /// Returns the handle through which to change this agent's services and checks for the caller.
+    pub(crate) fn local_as_caller(&self) -> Local {
+        self.app.local.on_behalf_of(self.context.token.clone())
     }
 
     /// Returns the permissions with which to filter a list.

@@ -23,6 +23,7 @@ use herald_base::clock;
 use herald_base::conn_limit::quota::Reservation;
 use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
+use herald_types::TokenSecret;
 
 use super::Shared;
 use super::change::{Change, Rejection};
@@ -43,6 +44,8 @@ const FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// A change that waits for the journal.
 pub(super) struct QueuedChange {
     pub(super) change: Change,
+    /// The token of the caller who has made it.
+    pub(super) author: Option<TokenSecret>,
     /// The change's share of [`MAX_BACKLOG_BYTES`]. It is held here rather than by the caller,
     /// because the change stays queued if the caller is cancelled.
     pub(super) reservation: Reservation,
@@ -153,7 +156,9 @@ impl JournalWriter {
                 (None, Err(error)) => Err(ChangeError::Persist(error.clone())),
                 (None, Ok(())) => {
                     // An earlier change of this batch may still cause a rejection here.
-                    let apply = |core: &mut Core, now| queued.change.apply(core, now);
+                    let apply = |core: &mut Core, now| {
+                        core.with_author(queued.author, |core| queued.change.apply(core, now))
+                    };
                     let (result, generation) = self.shared.change(apply);
                     result.map(|()| generation).map_err(ChangeError::Rejected)
                 }

@@ -72,7 +72,7 @@ use herald_base::conn_limit::quota::Quota;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_health::{CheckRunner, RunnerConfig};
-use herald_types::{CheckId, Meta, Node, NodeName, ServiceId};
+use herald_types::{CheckId, Meta, Node, NodeName, ServiceId, TokenSecret};
 
 use self::change::{Change, Rejection};
 pub use self::config::{Config, Limits, SyncConfig};
@@ -122,6 +122,8 @@ pub struct Local {
     journal_queue: Option<mpsc::Sender<QueuedChange>>,
     /// Bounds the total size, in bytes, of the changes in `journal_queue`.
     backlog: Quota,
+    /// The token of the caller for whom this handle makes changes.
+    author: Option<TokenSecret>,
 }
 
 /// Starts the check timer and the task that syncs the catalog.
@@ -171,6 +173,7 @@ pub fn start_with_storage(
         runner,
         journal_queue,
         backlog: Quota::new(MAX_BACKLOG_BYTES),
+        author: None,
     };
     let sync = sync::Syncer {
         shared: Arc::clone(&shared),
@@ -201,6 +204,16 @@ pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), Fi
 }
 
 impl Local {
+    /// Returns a handle whose changes to existing entries are synced with `token`, which the caller
+    /// has been authorized with.
+    #[must_use]
+    pub fn on_behalf_of(&self, token: Option<TokenSecret>) -> Self {
+        Self {
+            author: token,
+            ..self.clone()
+        }
+    }
+
     /// Returns the latest state of the local services and checks. Lock-free.
     pub fn state(&self) -> Arc<LocalState> {
         self.shared.published.load_full()
@@ -297,7 +310,8 @@ impl Local {
     /// [`ReportError`]: nothing changed.
     pub async fn update_ttl(&self, id: &CheckId, report: CheckResult) -> Result<(), ReportError> {
         let apply_report = |core: &mut Core, now| {
-            let result = core.update_ttl(now, id, report);
+            let result =
+                core.with_author(self.author.clone(), |core| core.update_ttl(now, id, report));
             result.map(|()| core.state_change_count())
         };
         let (result, generation) = self.shared.change(apply_report);
@@ -402,8 +416,10 @@ impl Local {
 
     async fn persist_and_apply(&self, change: Change) -> Result<(), ChangeError<Rejection>> {
         let Some(queue) = &self.journal_queue else {
-            let applied = self.change(|core, now| change.apply(core, now)).await;
-            return applied.map_err(ChangeError::Rejected);
+            let apply = |core: &mut Core, now| {
+                core.with_author(self.author.clone(), |core| change.apply(core, now))
+            };
+            return self.change(apply).await.map_err(ChangeError::Rejected);
         };
         let max_bytes = MAX_BACKLOG_BYTES;
         let backlog_full = ChangeError::Persist(PersistError::Backlog { max_bytes });
@@ -412,6 +428,7 @@ impl Local {
         let (reply, outcome) = oneshot::channel();
         let queued = QueuedChange {
             change,
+            author: self.author.clone(),
             reservation,
             reply,
         };

@@ -35,7 +35,8 @@ pub use maintenance::ServiceMaintenance;
 use maintenance::{is_removed_by_registration, reject_reserved_check};
 use persist::UnsavedChanges;
 use runs::FirstRunLimiter;
-pub(crate) use tokens::{EntryToken, EntryTokens};
+use tokens::{Authors, EntryTokens};
+pub(crate) use tokens::{EntryToken, SyncTokens};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -79,6 +80,7 @@ pub(super) struct Core {
     service_tokens: BTreeMap<ServiceId, TokenSecret>,
     /// The tokens of removed entries whose removal has yet to be synced.
     removed_tokens: EntryTokens,
+    authors: Authors,
 }
 
 impl Core {
@@ -102,6 +104,7 @@ impl Core {
             expiring_drains: BTreeSet::new(),
             service_tokens: BTreeMap::new(),
             removed_tokens: EntryTokens::default(),
+            authors: Authors::default(),
         }
     }
 
@@ -183,7 +186,8 @@ impl Core {
         };
         for check in self.state.checks_of(id) {
             self.remove_check(now, &check);
-            self.mark_check_dirty(check);
+            // By then the check has gone with its service, so the caller's token would be refused.
+            self.with_author(None, |core| core.mark_check_dirty(check));
         }
         tracing::info!(service = %service.id, name = %service.name, "service deregistered");
         self.unsaved.mark_service(&service.id);
@@ -493,6 +497,7 @@ impl Core {
 
     fn mark_service_dirty(&mut self, id: ServiceId) {
         self.generation += 1;
+        self.note_service_author(&id);
         self.pending.add_service(id);
     }
 
@@ -501,6 +506,7 @@ impl Core {
         // This sync includes the latest output, so a deferred one is no longer needed.
         let catalog_id = catalog_id(&id);
         self.timers.set(&Timer::Output(id), None);
+        self.note_check_author(&catalog_id);
         self.pending.add_check(catalog_id);
     }
 }

@@ -3,6 +3,9 @@
 //! An entry is synced with the token that it was registered with. A check without one uses its
 //! service's. What remains falls to the agent's token for configuration files, or to its default
 //! token.
+//!
+//! A change that a caller makes to an existing entry is sent with that caller's token first. The
+//! entry's own may have expired, and the history should name who made the change.
 
 use std::collections::BTreeMap;
 
@@ -29,10 +32,78 @@ pub(crate) struct EntryTokens {
     pub(crate) checks: BTreeMap<CheckId, EntryToken>,
 }
 
+/// The tokens of the callers whose changes have yet to be synced.
+#[derive(Debug, Default)]
+pub(crate) struct Authors {
+    /// The token of the caller whose change is being applied.
+    current: Option<TokenSecret>,
+    tokens: EntryTokens,
+}
+
+/// The tokens for one round of syncing.
+#[derive(Debug)]
+pub(crate) struct SyncTokens {
+    /// Those that the entries were registered with.
+    pub(crate) registered: EntryTokens,
+    /// Those of the callers who have changed them.
+    pub(crate) authors: EntryTokens,
+}
+
 impl Core {
+    /// Runs `change` as that of a caller with the token `author`.
+    pub(crate) fn with_author<T>(
+        &mut self,
+        author: Option<TokenSecret>,
+        change: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let outer = std::mem::replace(&mut self.authors.current, author);
+        let result = change(self);
+        self.authors.current = outer;
+        result
+    }
+
+    /// Notes who has changed a service, if that is a caller.
+    pub(super) fn note_service_author(&mut self, id: &ServiceId) {
+        let Authors { current, tokens } = &mut self.authors;
+        if let Some(author) = current
+            && tokens.services.len() < self.limits.max_services
+        {
+            tokens
+                .services
+                .insert(id.clone(), EntryToken::Own(author.clone()));
+        }
+    }
+
+    /// Notes who has changed a check, if that is a caller.
+    pub(super) fn note_check_author(&mut self, id: &CheckId) {
+        let Authors { current, tokens } = &mut self.authors;
+        if let Some(author) = current
+            && tokens.checks.len() < self.limits.max_checks
+        {
+            tokens
+                .checks
+                .insert(id.clone(), EntryToken::Own(author.clone()));
+        }
+    }
+
+    /// Returns the tokens for syncing `work`, which has all entries that were pending.
+    pub(crate) fn take_sync_tokens(&mut self, work: &DirtyEntries) -> SyncTokens {
+        SyncTokens {
+            registered: self.tokens_of(work),
+            authors: std::mem::take(&mut self.authors.tokens),
+        }
+    }
+
+    /// Puts back the authors of a round that has failed. Those of later changes take precedence.
+    pub(crate) fn restore_authors(&mut self, mut authors: EntryTokens) {
+        authors.services.append(&mut self.authors.tokens.services);
+        authors.checks.append(&mut self.authors.tokens.checks);
+        self.authors.tokens = authors;
+    }
+
     /// Returns the tokens of the entries in `work`. An entry that was removed before the agent
     /// started has none.
-    pub(crate) fn tokens_of(&self, work: &DirtyEntries) -> EntryTokens {
+    fn tokens_of(&self, work: &DirtyEntries) -> EntryTokens {
         let service = |id: &ServiceId| Some((id.clone(), self.service_token(id)?));
         let check = |id: &CheckId| Some((id.clone(), self.check_token(id)?));
         EntryTokens {

@@ -8,9 +8,7 @@
 //! for this node. Full syncs are less frequent in larger clusters. A full sync also follows soon
 //! after a server joins, since that server may know nothing of this node.
 //!
-//! With ACLs, each entry is sent with its own token (see `core::tokens`). The agent's token goes first
-//! for removals and is the fallback for checks, so that a token which is deleted before its service
-//! leaves neither the service nor an outdated status behind.
+//! With ACLs, each entry is sent with one of several tokens, which the module `tokens` lists.
 //!
 //! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
 //! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
@@ -20,6 +18,7 @@ mod compare;
 mod deferred;
 mod plan;
 mod schedule;
+mod tokens;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +33,7 @@ use herald_base::metrics::metrics;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Consistency, RequestContext, TokenSecret};
 
-use super::core::{EntryToken, EntryTokens};
+use super::core::SyncTokens;
 use super::pending::DirtyEntries;
 use super::state::LocalState;
 use super::{Local, Shared, SyncConfig, sleep_until};
@@ -71,6 +70,16 @@ pub(super) struct Syncer {
     pub(super) api: Api,
     pub(super) config: SyncConfig,
     pub(super) metrics: SyncMetrics,
+}
+
+/// What one round sends.
+struct Round {
+    work: DirtyEntries,
+    /// The state to read the entries from.
+    state: LocalState,
+    tokens: SyncTokens,
+    /// The sequence number of the latest local change that is synced by this round.
+    generation: u64,
 }
 
 metrics! {
@@ -179,12 +188,15 @@ impl Syncer {
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
         // A registration that arrives during this round still has its own sync ahead.
         let round_start = self.shared.next_registration_number();
-        let (work, state, generation) = self.collect_work(is_full_sync).await?;
-        let tokens = self.shared.core().tokens_of(&work);
-        match self
-            .send_entries((&work, &tokens), &state, is_full_sync, deferred)
-            .await
-        {
+        let round = self.collect_work(is_full_sync).await?;
+        let sent = self.send_entries(&round, is_full_sync, deferred).await;
+        let Round {
+            work,
+            tokens,
+            generation,
+            ..
+        } = round;
+        match sent {
             Ok(all_accepted) => {
                 self.shared.core().forget_removed_tokens(&work);
                 self.shared
@@ -206,18 +218,15 @@ impl Syncer {
                 let mut core = self.shared.core();
                 // Put everything back. Resending what was already written is harmless.
                 core.pending().merge(work);
+                core.restore_authors(tokens.authors);
                 self.shared.publish(&mut core);
                 Err(error)
             }
         }
     }
 
-    /// Returns the entries to send, the state to read them from, and the generation (the sequence
-    /// number of the latest local change) that is synced once they have been sent.
-    async fn collect_work(
-        &self,
-        full_sync: bool,
-    ) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
+    /// Takes the pending entries. For a full sync, adds those that differ in the catalog.
+    async fn collect_work(&self, full_sync: bool) -> Result<Round, MethodError> {
         let node = self.shared.node.load_full();
         // Fetch before taking the pending entries, so that they are not lost if the read fails.
         let catalog = if full_sync || self.shared.core().pending().has_service_maintenance() {
@@ -248,7 +257,12 @@ impl Syncer {
             }
         }
         self.shared.publish(&mut core);
-        Ok((work, core.state().clone(), core.generation()))
+        Ok(Round {
+            tokens: core.take_sync_tokens(&work),
+            work,
+            state: core.state().clone(),
+            generation: core.generation(),
+        })
     }
 
     /// Sends the entries. Returns `false` if the catalog rejected one for a reason that a full sync
@@ -259,13 +273,13 @@ impl Syncer {
     /// the next full sync. Entries that exceed the catalog's capacity are deferred.
     async fn send_entries(
         &self,
-        (work, tokens): (&DirtyEntries, &EntryTokens),
-        state: &LocalState,
+        round: &Round,
         is_full_sync: bool,
         deferred: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
-        let operations = plan::operations(&self.shared.node.load(), state, work);
-        let first_token = |it: &Operation| self.tokens_for(it, tokens).swap_remove(0);
+        let tokens = &round.tokens;
+        let operations = plan::operations(&self.shared.node.load(), &round.state, &round.work);
+        let first_token = |operation: &Operation| self.tokens_for(operation, tokens).swap_remove(0);
         let runs = operations.chunk_by(|left, right| first_token(left) == first_token(right));
         let chunks: Vec<_> = runs.flat_map(|run| run.chunks(MAX_OPERATIONS)).collect();
         let (mut any_rejected, mut refused, mut refusal) = (false, Vec::new(), None);
@@ -332,7 +346,7 @@ impl Syncer {
     async fn resolve_removal(
         &self,
         operation: &Operation,
-        tokens: &EntryTokens,
+        tokens: &SyncTokens,
     ) -> Result<(), MethodError> {
         let Operation::Register(registration) = operation else {
             return Ok(());
@@ -364,31 +378,9 @@ impl Syncer {
     }
 
     /// Returns the tokens to try for an operation, in order. There is at least one.
-    fn tokens_for(&self, operation: &Operation, tokens: &EntryTokens) -> Vec<Option<TokenSecret>> {
-        let agent = Some(&EntryToken::Agent(TokenKind::Agent));
-        let candidates = match operation {
-            Operation::Register(it) => match (&it.service, it.checks.first()) {
-                // A new service must not get in on the agent's token.
-                (Some(service), _) => [
-                    tokens
-                        .services
-                        .get(&service.id)
-                        .or(Some(&EntryToken::Agent(TokenKind::Default))),
-                    None,
-                ],
-                (None, check) => [check.and_then(|it| tokens.checks.get(&it.id)), agent],
-            },
-            Operation::Deregister(Deregistration::Service(_, id)) => {
-                [agent, tokens.services.get(id)]
-            }
-            Operation::Deregister(Deregistration::Check(_, id)) => [agent, tokens.checks.get(id)],
-            _ => [agent, None],
-        };
-        let mut secrets: Vec<_> = candidates
-            .into_iter()
-            .flatten()
-            .map(|it| it.secret(&self.api))
-            .collect();
+    fn tokens_for(&self, operation: &Operation, tokens: &SyncTokens) -> Vec<Option<TokenSecret>> {
+        let candidates = tokens::candidates(operation, tokens).into_iter();
+        let mut secrets: Vec<_> = candidates.map(|token| token.secret(&self.api)).collect();
         secrets.dedup();
         secrets
     }
@@ -397,7 +389,7 @@ impl Syncer {
     async fn write_alone(
         &self,
         operation: &Operation,
-        tokens: &EntryTokens,
+        tokens: &SyncTokens,
     ) -> Result<Option<MethodError>, MethodError> {
         let mut rejection = None;
         for token in self.tokens_for(operation, tokens) {

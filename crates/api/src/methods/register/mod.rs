@@ -9,7 +9,7 @@ use herald_store::State;
 use herald_store::catalog::{
     Catalog, CatalogError, Deregistration, NodeEntry, Operation, Registration,
 };
-use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, is_dns_label};
+use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label};
 
 pub use self::remove::Remove;
 use crate::method::Write;
@@ -201,8 +201,11 @@ pub(crate) fn register_permissions<'a>(
         // A token that may write the node may remove this check, so it may also update it. An
         // agent relies on that after the token of the check's service has been deleted.
         let is_update = replaced_check.is_some_and(|old| old.service_id == check.service_id);
+        // It may remove the instance too, so it may also take that out of service.
+        let is_maintenance =
+            replaced_check.is_none() && check.is_maintenance() && check.status == Status::Critical;
         permissions.extend(other_owners.map(|owner| Permission {
-            or_node: is_update.then_some(node_entry.node.name.as_str()),
+            or_node: (is_update || is_maintenance).then_some(node_entry.node.name.as_str()),
             ..write_permission(node_entry, owner)
         }));
     }

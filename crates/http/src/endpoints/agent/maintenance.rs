@@ -39,7 +39,7 @@ async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     call.authorize_owner(None).await?;
     let reason = maintenance_reason(&call.query)?;
     // A change of node maintenance is never rejected; only writing it to disk can fail.
-    match call.app.local.set_node_maintenance(reason).await {
+    match call.local_as_caller().set_node_maintenance(reason).await {
         Ok(()) => Ok(()),
         Err(ChangeError::Persist(error)) => Err(error.into()),
     }
@@ -115,11 +115,12 @@ async fn set_maintenance(
     let unknown_service = || ApiError::not_found(format!("No service registered with ID {id:?}"));
     // The maintenance check's ID is built from the service ID as it was registered, not as it is
     // written in the request.
-    let (app, state) = (&call.app, call.app.local.state());
+    let state = call.app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown_service)?.id.clone();
     call.authorize_owner(Some(&service)).await?;
-    let change = app.local.set_service_maintenance(&service, kind, reason);
+    let local = call.local_as_caller();
+    let change = local.set_service_maintenance(&service, kind, reason);
     change.await.map_err(|error| match error {
         ChangeError::Rejected(MaintenanceError::Unknown(_)) => unknown_service(),
         ChangeError::Rejected(MaintenanceError::Id(error)) => {

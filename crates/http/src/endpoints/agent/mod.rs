@@ -311,7 +311,9 @@ async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
     // An invalid ID cannot be registered, so it is reported as unknown.
     let service_id = id.parse().map_err(|_| UnknownService { id })?;
     call.authorize_owner(Some(&service_id)).await?;
-    call.app.local.deregister_service(&service_id).await?;
+    call.local_as_caller()
+        .deregister_service(&service_id)
+        .await?;
     Ok(())
 }
 
@@ -332,7 +334,8 @@ async fn reload(LocalCall(call): LocalCall) -> ApiResult<()> {
 /// 400: the definition is invalid or names an unknown service. 429: the agent has too many checks,
 /// or is busy. 500: script checks are disabled, or a disk write failed.
 async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) -> ApiResult<()> {
-    let (local, log) = (&call.app.local, &call.app.rejection_log);
+    let local = &call.local_as_caller();
+    let log = &call.app.rejection_log;
     let call = &call;
     let register = |body: CheckBody| async move {
         let mut definition = body.validate()?;
@@ -364,7 +367,7 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
     }
     let check_id = id.parse().map_err(|_| UnknownCheck { id })?;
     call.authorize_check(&check_id).await?;
-    call.app.local.deregister_check(&check_id).await?;
+    call.local_as_caller().deregister_check(&check_id).await?;
     Ok(())
 }
 

@@ -70,7 +70,9 @@ async fn update(LocalCall(call): LocalCall, ApiJson(body): ApiJson<UpdateBody>) 
 
 /// Updates the TTL check that the path names, and logs the update if it is rejected.
 async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
-    let (local, log, id) = (&call.app.local, &call.app.rejection_log, &call.tail);
+    let local = call.local_as_caller();
+    let log = &call.app.rejection_log;
+    let id = &call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }

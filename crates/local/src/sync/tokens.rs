@@ -1,0 +1,44 @@
+//! Chooses the tokens with which an operation is sent.
+//!
+//! The token of the caller who made a change goes first. The agent's token is the fallback for checks
+//! and removals, so that a token which is deleted before its service leaves neither the service nor an
+//! outdated status behind.
+
+use herald_api::TokenKind;
+use herald_store::catalog::{Deregistration, Operation};
+
+use crate::core::{EntryToken, SyncTokens};
+
+/// Returns the tokens to try for an operation, in order. There is at least one.
+pub(super) fn candidates<'a>(operation: &Operation, tokens: &'a SyncTokens) -> Vec<&'a EntryToken> {
+    let SyncTokens {
+        registered,
+        authors,
+    } = tokens;
+    let agent = Some(&EntryToken::Agent(TokenKind::Agent));
+    let candidates = match operation {
+        Operation::Register(registration) => {
+            if let Some(service) = &registration.service {
+                // A new service must not get in on another token than its own.
+                let own = registered.services.get(&service.id);
+                return vec![own.unwrap_or(&EntryToken::Agent(TokenKind::Default))];
+            }
+            let checks = &registration.checks;
+            let author = checks
+                .iter()
+                .find_map(|check| authors.checks.get(&check.id));
+            let own = checks
+                .first()
+                .and_then(|check| registered.checks.get(&check.id));
+            [author, own, agent]
+        }
+        Operation::Deregister(Deregistration::Service(_, id)) => {
+            [authors.services.get(id), agent, registered.services.get(id)]
+        }
+        Operation::Deregister(Deregistration::Check(_, id)) => {
+            [authors.checks.get(id), agent, registered.checks.get(id)]
+        }
+        _ => [agent, None, None],
+    };
+    candidates.into_iter().flatten().collect()
+}
