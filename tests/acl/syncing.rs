@@ -1,6 +1,9 @@
 //! Agents whose tokens do not, or no longer, let them sync their services.
 
+use std::time::Duration;
+
 use super::*;
+use crate::cli::herald;
 
 /// Registers the service `web` at `agent` with a new token, and waits until it is passing.
 async fn register_web(agent: &Server) -> Granted {
@@ -49,4 +52,47 @@ async fn changes_reach_the_catalog_with_their_callers_token_after_that_of_the_se
             history.text()
         );
     }
+}
+
+#[tokio::test]
+async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refused() {
+    let (mut cluster, client) = start(1, "").await;
+    let token = register_web(&client).await;
+    let server = &mut cluster.servers[0];
+    let path = client.directory.0.join("a.snap").display().to_string();
+    let flags = [
+        format!("-http-addr={}:8500", server.ip),
+        format!("-token={ROOT}"),
+    ];
+    let snapshot = async |verb| {
+        let finished = herald(&["snapshot", verb, &flags[0], &flags[1], &path]).await;
+        assert_eq!(finished.code, 0, "{finished:?}");
+    };
+    snapshot("save").await;
+    server.kill();
+    std::fs::remove_dir_all(server.directory.0.join("data/raft")).unwrap();
+    server.start();
+    wait_until_ready(&client).await;
+    let failed = status(&client, ROOT, "PUT /v1/agent/check/warn/service:web").await;
+    assert_eq!(failed, 200);
+    wait_until(async || client.log().contains("lacks permission to sync")).await;
+
+    snapshot("restore").await;
+
+    let instances = async || manage(server, "GET /v1/health/service/web", Value::Null).await;
+    assert_eq!(instances().await.as_array().unwrap().len(), 1);
+    // The next regular full sync is a minute away.
+    let synced = wait_until(async || instances().await.to_string().contains("warning"));
+    tokio::time::timeout(Duration::from_secs(30), synced)
+        .await
+        .unwrap();
+    assert_eq!(
+        status(
+            &client,
+            &token.secret,
+            "PUT /v1/agent/check/pass/service:web"
+        )
+        .await,
+        200
+    );
 }

@@ -14,15 +14,16 @@ use std::time::Duration;
 use tokio::sync::{SetOnce, watch};
 use tokio::time::{sleep, timeout};
 
+use herald_acl::object::{ANONYMOUS_SECRET, Token};
 use herald_acl::{AccessControl, AccessDenied, AuditEvent, Permission, Permissions, TokenKind};
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_store::acl::{Acl, Kind};
-use herald_types::{Consistency, Index, RequestContext};
+use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use super::call::Api;
 use super::error::MethodError;
-use super::methods::acl::replicas;
+use super::methods::acl::{Get, ObjectRequest, replicas};
 use super::remote_tokens;
 use super::server::{Server, any_changed};
 
@@ -104,6 +105,40 @@ impl Api {
                     .changed(context.token.as_ref(), permissions);
                 until_expiry(permissions, changed).await;
             }
+        }
+    }
+
+    /// Waits until what was refused to `token` may be allowed: after a restore, or a change of that
+    /// token or of any policy or role. Never returns if the servers cannot tell.
+    pub async fn access_changed(&self, token: Option<TokenSecret>) {
+        let mut result = self.token_changed(token).await;
+        // A token that does not exist cannot be watched, but the anonymous one always can.
+        if result.as_ref().is_err_and(MethodError::is_denied) {
+            result = self.token_changed(None).await;
+        }
+        if result.is_err() {
+            pending::<()>().await;
+        }
+    }
+
+    async fn token_changed(&self, token: Option<TokenSecret>) -> Result<(), MethodError> {
+        let request = ObjectRequest::for_secret(token.as_deref().unwrap_or(ANONYMOUS_SECRET));
+        let mut context = RequestContext {
+            consistency: Consistency::Stale,
+            ..RequestContext::own(token)
+        };
+        loop {
+            let index = self
+                .read::<Get<Token>>(&context, &request)
+                .await?
+                .meta
+                .index;
+            if context.index.is_some_and(|known| known != index) {
+                return Ok(());
+            }
+            context.index = Some(index);
+            // A query may end early without a change, which must not make this spin.
+            sleep(STARTUP_POLL_INTERVAL).await;
         }
     }
 

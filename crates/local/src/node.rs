@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use herald_types::{Address, Meta, Node, NodeId, NodeName};
+use herald_types::{Address, Meta, Node, NodeId, NodeName, SEGMENT_KEY};
 
 /// Builds this node's entry. Its address is `lan`. Both `lan` and `wan` are also added as tagged
 /// addresses, under labels with and without the address family, as in `wan` and `wan_ipv4`. The
@@ -15,7 +15,7 @@ pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &M
             [pool.to_owned(), format!("{pool}_{family}")]
                 .map(|label| (label.into(), Address::from(ip)))
         });
-    let segment = ("consul-network-segment".to_owned(), String::new());
+    let segment = (SEGMENT_KEY.to_owned(), String::new());
     let pairs = meta.iter();
     let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
     Node {

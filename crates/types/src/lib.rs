@@ -53,7 +53,7 @@ pub use name::{
 };
 pub use name_rules::{NameRules, Visibility};
 pub use network::{Network, NetworkError};
-pub use node::{Node, NodeId, NodeIdError};
+pub use node::{Node, NodeId, NodeIdError, SEGMENT_KEY};
 pub use passthrough::PassthroughFields;
 pub use pattern::{Pattern, PatternError};
 pub use routing::{Locality, LocalityMode, RoutingHints, is_localhost};

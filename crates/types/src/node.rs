@@ -55,6 +55,9 @@ impl fmt::Debug for NodeId {
     }
 }
 
+/// The key that every agent, of Consul too, puts into the metadata of its own node.
+pub const SEGMENT_KEY: &str = "consul-network-segment";
+
 /// A node as registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
@@ -80,5 +83,10 @@ impl Node {
             tagged_addresses: BTreeMap::new(),
             meta: Meta::default(),
         }
+    }
+
+    /// Returns whether the node's own agent has registered it, as opposed to the leader or a user.
+    pub fn is_registered_by_agent(&self) -> bool {
+        self.id.is_some() && self.meta.get(SEGMENT_KEY).is_some()
     }
 }

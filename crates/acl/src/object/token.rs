@@ -15,8 +15,8 @@ use super::policy::{MANAGEMENT_POLICY_ID, Policy, Role};
 use super::value::{ContentHash, Digest, Time};
 use super::{Object, is_builtin, is_uuid, new_id, skip_versions};
 
-/// The accessor ID of the token of callers that send none.
-pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
+pub use herald_store::acl::ANONYMOUS_ID;
+
 /// The secret of the anonymous token.
 pub const ANONYMOUS_SECRET: &str = "anonymous";
 /// What a caller sees instead of a secret that it may not read.

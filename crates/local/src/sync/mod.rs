@@ -12,11 +12,13 @@
 //!
 //! Failed rounds are retried with exponential backoff, and entries stay pending until the catalog
 //! has them. A failure and the recovery are each logged once. Entries that the catalog rejects
-//! because it has reached its size limit are retried separately, by the module `deferred`.
+//! because it has reached its size limit are retried separately, by the module `deferred`, and those
+//! that lack a permission by the module `refusals`.
 
 mod compare;
 mod deferred;
 mod plan;
+mod refusals;
 mod schedule;
 mod tokens;
 
@@ -25,6 +27,7 @@ use std::time::Duration;
 
 use deferred::{CapacityEvent, DeferredEntries};
 use prometheus_client::metrics::counter::Counter;
+use refusals::{Refusals, Refused};
 use tokio::time::Instant;
 
 use herald_api::{Api, MethodError, TokenKind};
@@ -41,9 +44,6 @@ pub use schedule::NodeCount;
 
 /// Maximum number of operations per command, which bounds the command's size in the Raft log.
 const MAX_OPERATIONS: usize = 128;
-
-/// Maximum number of refused entries that one log line names.
-const MAX_LOGGED_ENTRIES: usize = 8;
 
 /// How long an agent may take to find a server before a warning is logged.
 const JOIN_GRACE: Duration = Duration::from_secs(10);
@@ -80,6 +80,14 @@ struct Round {
     tokens: SyncTokens,
     /// The sequence number of the latest local change that is synced by this round.
     generation: u64,
+}
+
+/// What the catalog did not take in one round.
+#[derive(Default)]
+struct Sent {
+    /// Whether it rejected an entry for a reason that a full sync might fix.
+    any_rejected: bool,
+    refused: Option<Refused>,
 }
 
 metrics! {
@@ -121,12 +129,14 @@ impl Syncer {
         let mut last_failure = LastFailure::default();
         let mut has_synced = false;
         let mut deferred = DeferredEntries::new(&self.config);
+        let mut refusals = Refusals::default();
         let mut tokens = self.api.access().tokens.subscribe();
         loop {
             tokio::select! {
                 () = self.shared.sync_wake.notified() => {}
                 () = sleep_until(deferred.retry_at()) => self.shared.core().pending().merge(deferred.take()),
                 () = tokio::time::sleep_until(full_sync_at) => {}
+                () = refusals.retry_due() => full_sync_at = clock::now(),
                 // A new token may allow what was refused so far.
                 Ok(()) = tokens.changed() => full_sync_at = clock::now(),
                 () = self.shared.servers_wake.notified() => {
@@ -136,7 +146,10 @@ impl Syncer {
                     continue;
                 }
             }
-            match self.sync_round(full_sync_at, &mut deferred).await {
+            match self
+                .sync_round(full_sync_at, &mut deferred, &mut refusals)
+                .await
+            {
                 Ok(did_full_sync) => {
                     has_synced = true;
                     log_capacity_event(deferred.finish_round(&self.config));
@@ -183,6 +196,7 @@ impl Syncer {
         &self,
         full_sync_at: Instant,
         deferred: &mut DeferredEntries,
+        refusals: &mut Refusals,
     ) -> Result<bool, MethodError> {
         let is_full_sync =
             full_sync_at <= clock::now() || self.shared.core().pending().needs_full_sync;
@@ -197,7 +211,12 @@ impl Syncer {
             ..
         } = round;
         match sent {
-            Ok(all_accepted) => {
+            Ok(sent) => {
+                match sent.refused {
+                    Some(refused) => refusals.record(refused, &self.api, self.config.interval),
+                    None if is_full_sync => refusals.clear(),
+                    None => {}
+                }
                 self.shared.core().forget_removed_tokens(&work);
                 self.shared
                     .new_registrations
@@ -206,7 +225,7 @@ impl Syncer {
                 // Release the callers that wait for this generation (the sequence number of their
                 // change), even if some entries were rejected.
                 self.shared.synced.send_replace(generation);
-                if !all_accepted && !is_full_sync {
+                if sent.any_rejected && !is_full_sync {
                     // The catalog has probably lost the service that a rejected check belongs to. A
                     // full sync will detect that.
                     self.shared.core().pending().needs_full_sync = true;
@@ -265,24 +284,22 @@ impl Syncer {
         })
     }
 
-    /// Sends the entries. Returns `false` if the catalog rejected one for a reason that a full sync
-    /// might fix.
+    /// Sends the entries.
     ///
     /// If a batch is rejected, its operations are sent one by one, so that one bad operation cannot
-    /// block the others. Entries that this agent has no permission to write count as synced until
-    /// the next full sync. Entries that exceed the catalog's capacity are deferred.
+    /// block the others. Entries that exceed the catalog's capacity are deferred.
     async fn send_entries(
         &self,
         round: &Round,
         is_full_sync: bool,
         deferred: &mut DeferredEntries,
-    ) -> Result<bool, MethodError> {
+    ) -> Result<Sent, MethodError> {
         let tokens = &round.tokens;
         let operations = plan::operations(&self.shared.node.load(), &round.state, &round.work);
         let first_token = |operation: &Operation| self.tokens_for(operation, tokens).swap_remove(0);
         let runs = operations.chunk_by(|left, right| first_token(left) == first_token(right));
         let chunks: Vec<_> = runs.flat_map(|run| run.chunks(MAX_OPERATIONS)).collect();
-        let (mut any_rejected, mut refused, mut refusal) = (false, Vec::new(), None);
+        let mut sent = Sent::default();
         for chunk in chunks {
             if self.write(chunk, first_token(&chunk[0])).await?.is_none() {
                 continue;
@@ -299,7 +316,7 @@ impl Syncer {
                 self.metrics.rejections.inc();
                 if !(rejection.is_full() || rejection.is_denied()) {
                     tracing::error!("the catalog rejected an entry of this node: {rejection}");
-                    any_rejected = true;
+                    sent.any_rejected = true;
                     continue;
                 }
                 // Send the checks on their own, so that a status change does not wait for an entry
@@ -310,25 +327,19 @@ impl Syncer {
                 if rejection.is_full() {
                     deferred.defer(operation, rejection);
                 } else if let Some(entry) = plan::describe(operation, is_full_sync) {
-                    refused.push(entry);
-                    refusal = Some(rejection);
+                    let mut entries = sent
+                        .refused
+                        .map_or_else(Vec::new, |refused| refused.entries);
+                    entries.push(entry);
+                    sent.refused = Some(Refused {
+                        entries,
+                        error: rejection,
+                        token: first_token(operation),
+                    });
                 }
             }
         }
-        // Log once per round, not per entry.
-        if let Some(refusal) = refusal {
-            let more = if refused.len() > MAX_LOGGED_ENTRIES {
-                ", …"
-            } else {
-                ""
-            };
-            refused.truncate(MAX_LOGGED_ENTRIES);
-            let refused = refused.join(", ");
-            tracing::warn!(
-                "this agent lacks permission to sync some of its entries to the catalog ({refused}{more}): {refusal}"
-            );
-        }
-        Ok(!any_rejected)
+        Ok(sent)
     }
 
     /// Makes a rejected registration count as new beyond this round, if it does now.

@@ -15,6 +15,8 @@ use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 use super::table::{AnyTable, Row, Table, Value};
 
+/// The accessor ID of the token of callers that send none.
+pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
 /// The number that identifies the operation in the Raft log, and the table of objects.
 pub(super) const KIND: u16 = 30;
 /// The number of the table of IDs by name.

@@ -3,8 +3,9 @@
 //! Everything comes from the snapshot, except what describes the running cluster: its format, its
 //! history, its removed instances, its zone, and the nodes that have an agent, with their services
 //! and checks. An agent owns those entries and would bring them back anyway, but DNS would be wrong
-//! until then. An import from Consul also keeps the snapshot's own entries of agents, which may not
-//! have reached this cluster yet.
+//! until then. The snapshot's own entries of an agent stay too if the agent may not have synced with
+//! this cluster: after an import from Consul, if it has not registered its node, or if this cluster
+//! lacks the snapshot's tokens and so has refused its services.
 //!
 //! **Invariant**: every query index after a restore is above all those that this cluster or the
 //! snapshot's cluster has returned, except that of an existing key, which is its modify index. Other
@@ -18,6 +19,7 @@ use itertools::chain;
 use herald_types::{Check, Index, Node, Service};
 
 use super::{Cluster, ClusterError, IMPORT_MARKER};
+use crate::acl::{ANONYMOUS_ID, Acl, Kind};
 use crate::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use crate::change::{ApplyContext, ApplyError};
 use crate::kv::Entries;
@@ -102,7 +104,8 @@ pub(super) fn restored(
             state.failovers.put(&name, row.value.clone(), ctx);
         }
     }
-    for operation in adopt_agents(&current.catalog, &Arc::clone(&state.catalog), source) {
+    let knows_tokens = source == Source::Backup && shares_tokens(&current.acl, &state.acl);
+    for operation in adopt_agents(&current.catalog, &state.catalog, source, knows_tokens) {
         state.apply(operation.into(), published, &mut scratch)?;
     }
     // These come last, because the operations above would add to the one and consult the other.
@@ -124,8 +127,22 @@ fn reindex_keys(saved: &mut Entries, current: &Entries, source: Source, index: I
     });
 }
 
+/// Returns whether `current` has any of the tokens of `saved`, or that has none.
+fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
+    let ids = saved.all(Kind::Token).map(|row| &*row.value.0.id);
+    // Every cluster has this one.
+    let mut ids = ids.filter(|id| *id != ANONYMOUS_ID).peekable();
+    ids.peek().is_none() || ids.any(|id| current.find(Kind::Token, id).is_some())
+}
+
 /// Returns the operations that give `saved` the same nodes with agents as `current` has.
-fn adopt_agents(current: &Catalog, saved: &Catalog, source: Source) -> Vec<Operation> {
+/// `knows_tokens` says whether the running cluster accepts the tokens of the agents' services.
+fn adopt_agents(
+    current: &Catalog,
+    saved: &Catalog,
+    source: Source,
+    knows_tokens: bool,
+) -> Vec<Operation> {
     let agents = || current.nodes().filter(|it| has_agent(it));
     let is_same_machine = |one: &Node, other: &Node| one.name == other.name && one.id == other.id;
     // Removals come first, because they free names and IDs.
@@ -142,11 +159,11 @@ fn adopt_agents(current: &Catalog, saved: &Catalog, source: Source) -> Vec<Opera
         |it: &Arc<NodeEntry>| Operation::Deregister(Deregistration::Node(it.node.name.clone()));
     let mut operations: Vec<_> = displaced.map(remove).collect();
     for entry in agents() {
+        // What an agent has not been able to register is not absent, so remove nothing.
+        let has_synced = knows_tokens && entry.node.is_registered_by_agent();
         let old = saved
             .node(&entry.node.name)
-            .filter(|it| is_same_machine(&it.node, &entry.node))
-            // An agent that has just joined has not registered its services yet, so remove nothing.
-            .filter(|_| source == Source::Backup);
+            .filter(|saved| has_synced && is_same_machine(&saved.node, &entry.node));
         adopt_node(entry, old.map(AsRef::as_ref), &mut operations);
     }
     operations

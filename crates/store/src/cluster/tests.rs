@@ -1,4 +1,4 @@
-use herald_types::{Check, CheckType, Node, NodeId, SERF_HEALTH, Status};
+use herald_types::{Check, CheckType, Meta, Node, NodeId, SEGMENT_KEY, SERF_HEALTH, Status};
 
 use super::*;
 use crate::catalog::{Registration, WatchKey};
@@ -45,6 +45,7 @@ impl Store {
         self.apply(catalog::Operation::from(Registration {
             node: Node {
                 id: (id > 0).then(|| NodeId::from_u128(id)),
+                meta: Meta::from_pairs([(SEGMENT_KEY.to_owned(), String::new())]),
                 ..Node::new(node.parse().unwrap(), address)
             },
             skip_node_update: false,

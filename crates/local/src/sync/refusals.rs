@@ -1,0 +1,90 @@
+//! Retries the entries that the servers refuse for lack of permission.
+//!
+//! A refusal may end at any time, for example when a snapshot with the token is restored. So a full
+//! sync is repeated with exponential backoff, and at once when the servers report a change.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use herald_api::{Api, MethodError};
+use herald_types::TokenSecret;
+
+use super::schedule;
+
+/// The delay before the first retry. It doubles with each further one.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum number of refused entries that one log line names.
+const MAX_LOGGED_ENTRIES: usize = 8;
+
+/// What the servers have refused in one round.
+#[derive(Debug)]
+pub(super) struct Refused {
+    /// Descriptions of the entries.
+    pub(super) entries: Vec<String>,
+    /// The last refusal.
+    pub(super) error: MethodError,
+    /// The first token that was tried for the last entry.
+    pub(super) token: Option<TokenSecret>,
+}
+
+/// Decides when to retry refused entries.
+#[derive(Default)]
+pub(super) struct Refusals {
+    /// The entries of the last warning.
+    logged: Vec<String>,
+    /// The last delay, or zero while nothing is refused.
+    backoff: Duration,
+    /// Completes when the next retry is due.
+    retry: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl Refusals {
+    /// Logs the entries unless that was just done, and schedules a retry within `max_backoff`.
+    pub(super) fn record(&mut self, refused: Refused, api: &Api, max_backoff: Duration) {
+        if refused.entries != self.logged {
+            log(&refused);
+            self.logged = refused.entries;
+        }
+        // Frequent changes must not put the retry off.
+        if self.retry.is_some() {
+            return;
+        }
+        self.backoff = (self.backoff * 2).max(MIN_BACKOFF).min(max_backoff);
+        let delay = schedule::with_jitter(self.backoff);
+        let api = api.clone();
+        let retry = async move {
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = api.access_changed(refused.token) => {}
+            }
+        };
+        self.retry = Some(Box::pin(retry));
+    }
+
+    /// Records a full sync in which nothing was refused.
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Waits until a retry is due, which is never while nothing is refused. Cancel-safe.
+    pub(super) async fn retry_due(&mut self) {
+        match &mut self.retry {
+            Some(retry) => retry.await,
+            None => std::future::pending().await,
+        }
+        self.retry = None;
+    }
+}
+
+fn log(refused: &Refused) {
+    let mut entries: Vec<_> = refused.entries.iter().map(String::as_str).collect();
+    if entries.len() > MAX_LOGGED_ENTRIES {
+        entries.truncate(MAX_LOGGED_ENTRIES);
+        entries.push("…");
+    }
+    tracing::warn!(
+        "this agent lacks permission to sync some of its entries to the catalog ({}): {}",
+        entries.join(", "),
+        refused.error
+    );
+}
