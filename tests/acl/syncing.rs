@@ -96,3 +96,42 @@ async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refu
         200
     );
 }
+
+#[tokio::test]
+async fn member_without_a_token_does_not_get_an_external_node() {
+    let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let server = &cluster.servers[0];
+    wait_until_ready(server).await;
+    let external = json!({"Node": "db", "Address": "10.0.0.1", "Service": {"Service": "web"}});
+    manage(server, "PUT /v1/catalog/register", external).await;
+    let before = manage(server, "GET /v1/health/service/web", Value::Null).await;
+
+    let mut member = cluster.client_with("db", 9, &["-hcl=acl { enabled = true }"]);
+
+    let node_checks = async || manage(server, "GET /v1/health/node/db", Value::Null).await;
+    wait_until(async || {
+        server.log().contains("of another node") || node_checks().await != json!([])
+    })
+    .await;
+    member.terminate().await;
+    assert_eq!(
+        manage(server, "GET /v1/health/service/web", Value::Null).await,
+        before
+    );
+}
+
+#[tokio::test]
+async fn rebuilt_agent_gets_its_node_with_its_token() {
+    let (cluster, mut client) = start(1, "").await;
+    register_web(&client).await;
+    client.kill();
+    std::fs::remove_dir_all(client.directory.0.join("data")).unwrap();
+
+    client.start();
+
+    wait_until(async || !client.leader().await.is_empty()).await;
+    let id = std::fs::read_to_string(client.directory.0.join("data/node-id")).unwrap();
+    let node = async || manage(&cluster.servers[0], "GET /v1/catalog/node/c1", Value::Null).await;
+    wait_until(async || node().await["Node"]["ID"] == id.trim()).await;
+    register_web(&client).await;
+}

@@ -123,6 +123,7 @@ fn start_leader_tasks(
         datacenter: "dc1".parse().unwrap(),
         interval: Duration::from_secs(60),
         verifies_servers: false,
+        has_acls: false,
     };
     leader::start(config, members(node), reader.clone(), proposer, tasks);
 }

@@ -65,6 +65,7 @@ pub(super) fn assemble(
     (values.components)(&mut config);
 
     validate_acl(&config, tree)?;
+    config.leader.has_acls = config.acl.enabled;
     if config.acl.enabled {
         // DNS reveals nothing until the running agent has resolved its token.
         config.dns_options.access = dns::Access::Unavailable;

@@ -192,6 +192,7 @@ keys! {
             datacenter: identity.datacenter.clone(),
             interval: Duration::from_secs(60),
             verifies_servers: false,
+            has_acls: false,
         },
         /// Options that determine the content of DNS answers.
         dns_options: dns::Options

@@ -22,6 +22,8 @@ pub struct ReconcilerConfig {
     /// Whether a member that claims to be a server gets its node only once it is in the Raft
     /// configuration. That takes a server's certificate, whereas the claim takes only the gossip key.
     pub verifies_servers: bool,
+    /// Whether ACLs are enabled. Gossip then changes only the nodes of the members themselves.
+    pub has_acls: bool,
 }
 
 /// The local server's identity and cluster settings.

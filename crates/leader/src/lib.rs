@@ -46,6 +46,7 @@ mod fixture;
 mod history;
 mod members;
 mod nodes;
+mod ownership;
 mod plan;
 mod reachability;
 mod voters;

@@ -10,6 +10,7 @@
 //! # Invariants
 //!
 //! - This server's own node is never removed because of gossip about it.
+//! - With ACLs, gossip about a client agent changes only that agent's own node.
 //! - Servers that do not run herald get no node.
 //! - A node whose agent was never a member is not removed, whatever checks it has. The exception is
 //!   an agent that was imported from Consul, and has not joined within a reconciliation interval.
@@ -52,6 +53,8 @@ const RECHECK_AFTER_REMOVAL: Duration = Duration::from_secs(5);
 const ISOLATED_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds while this leader is verifying that a member has failed or left.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between rounds while a member waits for its agent to register its node.
+const UNPROVEN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after a partition this server still ignores failed members. It considered all members
 /// dead during the partition, and gossip tries to reconnect to failed members only every 30 s.
 const REJOIN_GRACE: Duration = Duration::from_secs(35);
@@ -79,6 +82,8 @@ pub(super) struct Reconciler<M> {
     raft: Raft,
     /// Invalid member names that have already been logged.
     invalid_names: Vec<String>,
+    /// The members that are waiting for their agents to register their nodes.
+    unproven: Vec<String>,
     isolation: Isolation,
     verifier: Verifier,
     /// The index of the last import from Consul, and when this server noticed it.
@@ -142,6 +147,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
                     backoff = MIN_BACKOFF;
                     let max_delay = match (self.isolation.is_active(), removed_a_node) {
                         _ if !self.unconfirmed.is_empty() => VERIFY_INTERVAL,
+                        _ if !self.unproven.is_empty() => UNPROVEN_INTERVAL,
                         (true, _) => ISOLATED_INTERVAL,
                         (_, true) => RECHECK_AFTER_REMOVAL,
                         _ => self.config.interval,
@@ -176,6 +182,7 @@ impl<M: MemberSource> Reconciler<M> {
             reader,
             raft,
             invalid_names: Vec::new(),
+            unproven: Vec::new(),
             isolation: Isolation::default(),
             verifier: Verifier::default(),
             import: (Index::ZERO, clock::now()),
@@ -267,6 +274,12 @@ impl<M: MemberSource> Reconciler<M> {
         let plan = plan::plan(&self.config, &members, &state, &was_member);
         for name in replace_and_diff(&mut self.invalid_names, plan.invalid_names) {
             tracing::warn!("member {name:?} gets no node: its name is not a valid node name");
+        }
+        for name in replace_and_diff(&mut self.unproven, plan.unproven) {
+            tracing::warn!(
+                "member {name:?} has the name or the ID of another node, which it gets only once its agent has \
+                 registered with a token for that node (acl.tokens.agent)"
+            );
         }
         let removed = removals(&plan.operations, &state);
         // Release the snapshot before waiting for the commit.

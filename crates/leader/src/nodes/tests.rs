@@ -80,6 +80,7 @@ fn config(interval: Duration) -> ReconcilerConfig {
         datacenter: "dc1".parse().unwrap(),
         interval,
         verifies_servers: false,
+        has_acls: false,
     }
 }
 

@@ -1,7 +1,8 @@
 //! Computes the changes that make the catalog's nodes match the members of the LAN gossip pool.
 //!
-//! The pool is authoritative. A node name belongs to the member with that name, whatever node ID
-//! the catalog has for it. A node ID belongs to the member that advertises it.
+//! Without ACLs, the pool is authoritative. A node name belongs to the member with that name, whatever node ID
+//! the catalog has for it. A node ID belongs to the member that advertises it. With ACLs, that
+//! holds only for servers, and the module `ownership` limits the other members.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use herald_gossip::tags::{self, Role, Server};
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use herald_types::{Check, Member, MemberStatus, Node, NodeId, NodeName, SERVERS_SERVICE, Service};
 
-use super::{ReconcilerConfig, entries};
+use super::{ReconcilerConfig, entries, ownership};
 
 /// The changes that bring the catalog in line with the pool.
 #[derive(Debug, Default)]
@@ -19,6 +20,8 @@ pub(super) struct Plan {
     pub(super) operations: Vec<Operation>,
     /// Members whose names are not valid node names.
     pub(super) invalid_names: Vec<String>,
+    /// Members whose name or ID is that of another node, which only their agents' tokens can change.
+    pub(super) unproven: Vec<String>,
 }
 
 /// The state of a node name in the pool. If the names of two members differ only by case, the
@@ -26,9 +29,9 @@ pub(super) struct Plan {
 #[derive(Clone, Copy)]
 enum Presence<'a> {
     /// The member has left.
-    Left,
+    Left(&'a Member),
     /// The member has failed.
-    Failed,
+    Failed(&'a Member),
     /// No change is needed: the member is leaving, or of a kind that gets no node.
     Untouched,
     /// The member is alive, and advertises this ID.
@@ -38,8 +41,8 @@ enum Presence<'a> {
 impl Presence<'_> {
     fn rank(&self) -> u8 {
         match self {
-            Self::Left => 0,
-            Self::Failed => 1,
+            Self::Left(_) => 0,
+            Self::Failed(_) => 1,
             Self::Untouched => 2,
             Self::Alive(..) => 3,
         }
@@ -89,7 +92,7 @@ pub(super) fn plan(
         failed: entries::serf_health_check(false),
     };
     planner.plan_absent(was_member, &mut plan.operations);
-    planner.plan_alive(&mut plan.operations);
+    planner.plan_alive(&mut plan);
     plan
 }
 
@@ -114,8 +117,8 @@ fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presenc
         MemberStatus::Alive if is_self => Presence::Alive(member, config.node.id),
         MemberStatus::Alive => Presence::Alive(member, tags::node_id(member)),
         // Gossip that the leader itself has failed or left is ignored.
-        MemberStatus::Failed if !is_self => Presence::Failed,
-        MemberStatus::Left if !is_self => Presence::Left,
+        MemberStatus::Failed if !is_self => Presence::Failed(member),
+        MemberStatus::Left if !is_self => Presence::Left(member),
         _ => Presence::Untouched,
     })
 }
@@ -165,10 +168,15 @@ impl Planner<'_> {
                 continue;
             };
             match presence {
-                Presence::Failed if !has_check(entry, &self.failed) => {
-                    operations.push(set_check(entry, &self.failed));
+                Presence::Left(member) if self.may_change(entry, member) => {
+                    operations.push(deregister(entry));
                 }
-                Presence::Left => operations.push(deregister(entry)),
+                // Even if this is another machine, the node's own agent has given up the name.
+                Presence::Failed(member) | Presence::Left(member)
+                    if self.may_change(entry, member) || entry.node.is_registered_by_agent() =>
+                {
+                    operations.extend(self.mark_failed(entry));
+                }
                 _ => {}
             }
         }
@@ -180,6 +188,7 @@ impl Planner<'_> {
             has_serf_health
                 && !self.presences.contains_key(name)
                 && !self.is_renamed(entry)
+                && (!self.config.has_acls || ownership::is_node_of_a_member(entry))
                 && was_member(name)
         };
         let former_members = self.catalog.nodes().filter(is_former_member);
@@ -188,7 +197,8 @@ impl Planner<'_> {
 
     /// Plans the changes for alive members. Renames come first, so that the old name is free for
     /// its new owner.
-    fn plan_alive(&self, operations: &mut Vec<Operation>) {
+    fn plan_alive(&self, plan: &mut Plan) {
+        let operations = &mut plan.operations;
         let mut to_update = Vec::new();
         for (name, presence) in &self.presences {
             let Presence::Alive(member, id) = presence else {
@@ -197,7 +207,18 @@ impl Planner<'_> {
             // Of several members with one ID, only the owner uses it; the others get a node without
             // an ID.
             let id = id.filter(|id| self.owners.get(id) == Some(name));
-            match self.catalog.node(name) {
+            let entry = self.catalog.node(name);
+            if !self.may_claim(member, name, id) {
+                // The agent's own registration takes over a name only from a dead node.
+                if let Some(entry) = entry
+                    && entry.node.is_registered_by_agent()
+                {
+                    operations.extend(self.mark_failed(entry));
+                }
+                plan.unproven.push(member.name.clone());
+                continue;
+            }
+            match entry {
                 None => operations.push(self.add(name, member, id)),
                 // This node was created without an ID, because another node still had the member's
                 // ID. Remove this node, so that the other node can be renamed to this name.
@@ -211,6 +232,30 @@ impl Planner<'_> {
         for (entry, member, id) in to_update {
             self.update(entry, member, id, operations);
         }
+    }
+
+    /// Returns whether gossip about `member` may change `entry`, the node of its name.
+    fn may_change(&self, entry: &NodeEntry, member: &Member) -> bool {
+        !self.config.has_acls || ownership::is_node_of(entry, member)
+    }
+
+    /// Returns whether an alive member gets the node that has its name or its ID.
+    fn may_claim(&self, member: &Member, name: &NodeName, id: Option<NodeId>) -> bool {
+        // A server holds every token anyway.
+        if !self.config.has_acls || Role::from_tags(&member.tags) == Role::Server {
+            return true;
+        }
+        let by_id = id.and_then(|id| self.catalog.node_by_id(id));
+        by_id.is_none_or(|entry| entry.node.name == *name)
+            && self
+                .catalog
+                .node(name)
+                .is_none_or(|entry| self.may_change(entry, member))
+    }
+
+    /// Returns the operation that makes the `serfHealth` of a node critical, unless it is.
+    fn mark_failed(&self, entry: &NodeEntry) -> Option<Operation> {
+        (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed))
     }
 
     /// Adds a node, or renames the node that has this ID.
@@ -276,7 +321,7 @@ impl Planner<'_> {
     ) -> impl Iterator<Item = Operation> {
         // The catalog reassigns a name only from a dead node, so mark the old node as failed first.
         // It is known to be dead, because the pool's only member with that name is another machine.
-        let mark_failed = (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed));
+        let mark_failed = self.mark_failed(entry);
         let reassign = Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
             skip_node_update: false,
@@ -299,11 +344,16 @@ impl Planner<'_> {
 
     /// Returns whether an alive member now uses this node's ID under another name.
     fn is_renamed(&self, entry: &NodeEntry) -> bool {
-        let owner = entry.node.id.and_then(|id| self.owners.get(&id));
-        owner.is_some_and(|owner| {
-            let existing = self.catalog.node(owner);
-            *owner != entry.node.name && existing.is_none_or(|existing| existing.node.id.is_some())
-        })
+        let Some(owner) = entry.node.id.and_then(|id| self.owners.get(&id)) else {
+            return false;
+        };
+        let Some(Presence::Alive(member, _)) = self.presences.get(owner) else {
+            return false;
+        };
+        let existing = self.catalog.node(owner);
+        *owner != entry.node.name
+            && existing.is_none_or(|existing| existing.node.id.is_some())
+            && self.may_claim(member, owner, entry.node.id)
     }
 
     /// Builds the node of a member. The leader's own node comes from its configuration.

@@ -11,6 +11,8 @@ use herald_types::{Address, Index, Meta, Status};
 
 use super::*;
 
+mod with_acls;
+
 /// Returns a node ID that ends in the two digits of `number`.
 fn id(number: u8) -> NodeId {
     let text = format!("00000000-0000-0000-0000-0000000000{number:02}");
@@ -93,6 +95,7 @@ impl Leader {
             datacenter: "dc1".parse().unwrap(),
             interval: std::time::Duration::from_secs(60),
             verifies_servers: false,
+            has_acls: false,
         };
         Self {
             config,

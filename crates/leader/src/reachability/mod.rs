@@ -24,12 +24,13 @@ use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_gossip::swim::{FastProbeInput, Reachability};
 use herald_raft::{ProposeError, Raft};
-use herald_store::catalog::Operation;
+use herald_store::catalog::{NodeEntry, Operation};
 use herald_store::{Command, Reader};
-use herald_types::{MemberStatus, NodeName, RequestContext};
+use herald_types::{Member, MemberStatus, NodeName, RequestContext};
 
 use self::damping::FlapDamping;
 use super::duty::{Duty, MAX_OPERATIONS};
+use super::ownership::is_node_of;
 use super::{MemberSource, ReconcilerConfig, newest_kind};
 
 /// Interval at which the leader reviews the unreachable nodes.
@@ -192,9 +193,18 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// because the next missed probe or review reaches the same result.
     async fn write_marks(&self, marks: BTreeMap<NodeName, bool>) -> bool {
         let state = self.reader.catalog();
+        let members = self.pool.members();
+        let may_mark = |entry: &NodeEntry| {
+            let is_its_member = |member: &Member| {
+                member.name.eq_ignore_ascii_case(entry.node.name.as_str())
+                    && is_node_of(entry, member)
+            };
+            !self.config.has_acls || members.iter().any(is_its_member)
+        };
         let is_change = |(name, unreachable): &(NodeName, bool)| {
-            let entry = state.node(name);
-            entry.is_some_and(|entry| entry.unreachable != *unreachable)
+            state.node(name).is_some_and(|entry| {
+                entry.unreachable != *unreachable && (entry.unreachable || may_mark(entry))
+            })
         };
         let changes: Vec<_> = marks.into_iter().filter(is_change).collect();
         drop(state);

@@ -147,6 +147,7 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
         datacenter: "dc1".parse().unwrap(),
         interval: FLAP_WINDOW,
         verifies_servers: false,
+        has_acls: false,
     };
     let closed = broadcast::Sender::new(1);
     let (answers, mut probes) = (Arc::clone(&pool.answers), pool.probes.subscribe());

@@ -50,6 +50,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         datacenter: "dc1".parse().unwrap(),
         interval: SOON,
         verifies_servers: false,
+        has_acls: false,
     };
     leader::start(
         reconciler_config,

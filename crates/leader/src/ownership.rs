@@ -1,0 +1,42 @@
+//! Decides which nodes gossip may change while ACLs are enabled.
+//!
+//! Gossip has no tokens, so any member can claim any name and node ID. A member therefore speaks
+//! only for the node that its agent has registered with a token, or that the leader has created for
+//! it. Everything else, such as a rename, is left to the agent and its token.
+
+use herald_gossip::tags;
+use herald_store::catalog::NodeEntry;
+use herald_types::Member;
+
+use crate::entries::is_servers_service;
+
+/// Returns whether `entry`, which has the name of `member`, is the node of that member.
+pub(crate) fn is_node_of(entry: &NodeEntry, member: &Member) -> bool {
+    let has_same_id = entry.node.id == tags::node_id(member);
+    if entry.node.is_registered_by_agent() {
+        return has_same_id;
+    }
+    // An agent without a token for its node can still register services. Another machine must not
+    // get their traffic.
+    let has_same_address = entry.node.address.ip() == Some(member.address.to_canonical());
+    is_created_by_leader(entry) && (!has_services(entry) || has_same_id && has_same_address)
+}
+
+/// Returns whether `entry` is the node of any member, present or former.
+pub(crate) fn is_node_of_a_member(entry: &NodeEntry) -> bool {
+    entry.node.is_registered_by_agent()
+        || is_created_by_leader(entry) && (entry.node.id.is_some() || !has_services(entry))
+}
+
+fn is_created_by_leader(entry: &NodeEntry) -> bool {
+    let has_serf_health = entry
+        .node_checks()
+        .any(|stored| stored.check.is_serf_health());
+    has_serf_health && entry.node.meta.is_empty() && entry.node.tagged_addresses.is_empty()
+}
+
+fn has_services(entry: &NodeEntry) -> bool {
+    entry
+        .instances()
+        .any(|instance| !is_servers_service(&instance.service))
+}
