@@ -261,3 +261,36 @@ async fn each_of_many_different_blocking_queries_sees_its_change() {
         assert_eq!(connection.reply().await.unwrap().status, 200);
     }
 }
+
+#[tokio::test]
+async fn nobody_can_register_an_instance_of_the_servers_service() {
+    let cluster = TestCluster::start(1).await;
+    let client = cluster.client("c1", 9);
+    wait_until(async || client.put("/v1/kv/a", &json!(1)).await.is_ok()).await;
+    let service = json!({"ID": "other", "Service": "Consul"});
+    for agent in [&cluster.servers[0], &client] {
+        for (path, body) in [
+            (
+                REGISTER_SERVICE_PATH,
+                json!({"ID": "other", "Name": "consul"}),
+            ),
+            (
+                "/v1/catalog/register",
+                json!({"Node": "n", "Address": "10.0.0.1", "Service": service}),
+            ),
+            (
+                "/v1/txn",
+                json!([{"Service": {"Verb": "set", "Node": "s1", "Service": service}}]),
+            ),
+        ] {
+            let error = agent.put(path, &body).await.unwrap_err().to_string();
+            assert!(
+                error.contains("is managed by the servers"),
+                "{path}: {error}"
+            );
+        }
+    }
+    cluster
+        .wait_for_addresses("consul", &[cluster.servers[0].ip])
+        .await;
+}

@@ -56,7 +56,9 @@ pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
 }
 
 /// Returns whether `service` is the `consul` service that the leader registered for a server. The
-/// name alone does not prove that, because a user may register a service with the same name.
+/// name alone does not prove that, because a snapshot may hold a user's service with the same name.
 pub(super) fn is_servers_service(service: &Service) -> bool {
-    service.name.as_str() == SERVERS_SERVICE && service.meta.get(RAFT_VERSION).is_some()
+    service.name.is_servers()
+        && service.id.as_str() == SERVERS_SERVICE
+        && service.meta.get(RAFT_VERSION).is_some()
 }

@@ -74,6 +74,12 @@ impl ServiceName {
         }
         Ok(())
     }
+
+    /// Returns whether this is the service that lists the servers. Only the leader may register it,
+    /// since programs and the zone's NS records take its instances for servers.
+    pub fn is_servers(&self) -> bool {
+        self.as_str().eq_ignore_ascii_case(crate::SERVERS_SERVICE)
+    }
 }
 
 /// Whether `text` is a single host name label of letters, digits and hyphens, as Consul expects.

@@ -31,6 +31,9 @@ pub enum RegisterError {
     /// A service's address is `0.0.0.0` or `::`.
     #[error("Invalid service address")]
     ServiceAddress,
+    /// A service has the name under which the leader registers the servers.
+    #[error("service name {0:?} is managed by the servers and cannot be registered")]
+    ServersService(String),
     /// A port is out of range.
     #[error("Invalid port {0}: it must be between 0 and 65535")]
     Port(i64),

@@ -210,7 +210,10 @@ impl<M: MemberSource> Reconciler<M> {
                 peers.any(|peer| peer.name == claim.name && peer.address == claim.address)
             };
             let claims = members.iter().filter_map(tags::Server::from_member);
-            let unproven = claims.filter(|it| it.status == MemberStatus::Alive && !is_in_raft(it));
+            // One that has stood down no longer makes the claim, and must lose the service.
+            let unproven = claims.filter(|claim| {
+                claim.status == MemberStatus::Alive && !claim.is_left_out && !is_in_raft(claim)
+            });
             self.unconfirmed.extend(unproven.map(|it| it.name));
         }
         if !self.unconfirmed.is_empty() {

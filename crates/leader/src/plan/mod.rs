@@ -91,6 +91,7 @@ pub(super) fn plan(
         alive: entries::serf_health_check(true),
         failed: entries::serf_health_check(false),
     };
+    planner.plan_false_servers(&mut plan.operations);
     planner.plan_absent(was_member, &mut plan.operations);
     planner.plan_alive(&mut plan);
     plan
@@ -157,6 +158,26 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    /// Removes the instances of the service `consul` that no leader has registered. They can come
+    /// from a snapshot.
+    fn plan_false_servers(&self, operations: &mut Vec<Operation>) {
+        let name = SERVERS_SERVICE
+            .parse()
+            .expect("the constant is a valid service name");
+        let Some(service) = self.catalog.service(&name) else {
+            return;
+        };
+        for instance in service.instances() {
+            let node = self.catalog.node(&instance.node);
+            let has_agent = node.is_some_and(|entry| entry.check(&self.alive.id).is_some());
+            if !(has_agent && entries::is_servers_service(&instance.service)) {
+                let target =
+                    Deregistration::Service(instance.node.clone(), instance.service.id.clone());
+                operations.push(Operation::Deregister(target));
+            }
+        }
+    }
+
     /// Plans the changes for members that failed or left. These changes come first, because DNS
     /// still returns the instances of those members.
     fn plan_absent(&self, was_member: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
@@ -242,7 +263,7 @@ impl Planner<'_> {
     /// Returns whether an alive member gets the node that has its name or its ID.
     fn may_claim(&self, member: &Member, name: &NodeName, id: Option<NodeId>) -> bool {
         // A server holds every token anyway.
-        if !self.config.has_acls || Role::from_tags(&member.tags) == Role::Server {
+        if !self.config.has_acls || service(member).is_some() {
             return true;
         }
         let by_id = id.and_then(|id| self.catalog.node_by_id(id));
@@ -288,8 +309,7 @@ impl Planner<'_> {
         let stored_service = entry
             .instance(&service_id)
             .map(|stored_service| &*stored_service.service);
-        // If the member is no longer a server, remove its `consul` service, unless a user
-        // registered that service.
+        // If the member is no longer a server, remove its `consul` service.
         if desired_service.is_none() && stored_service.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), service_id);
             operations.push(Operation::Deregister(service));

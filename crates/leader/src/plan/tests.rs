@@ -233,13 +233,13 @@ fn consul_service_follows_changes_of_gossip_tags() {
 }
 
 #[test]
-fn consul_service_registered_by_a_client_is_not_removed() {
+fn consul_service_of_a_client_is_removed() {
     let mut leader = Leader::new();
     let members = [server("s1", 1), client("c1", 2)];
     leader.reconcile(&members);
     leader.register_service("c1", "consul");
     leader.reconcile(&members);
-    assert_eq!(leader.service_ids("c1"), ["consul"]);
+    assert_eq!(leader.service_ids("c1"), [""; 0]);
 }
 
 #[test]

@@ -337,6 +337,11 @@ impl Core {
         } else if self.server && service.id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE) {
             let (what, id) = ("service id", service.id.to_string());
             Err(RegisterError::Reserved { what, id })
+        } else if service.name.is_servers() {
+            Err(RegisterError::Reserved {
+                what: "service name",
+                id: service.name.to_string(),
+            })
         } else {
             Ok(())
         }

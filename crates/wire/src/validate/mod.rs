@@ -81,6 +81,9 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     }
     let service = row.into_model()?;
     service.name.reject_reserved()?;
+    if service.name.is_servers() {
+        return Err(RegisterError::ServersService(service.name.to_string()));
+    }
     Ok(service)
 }
 
