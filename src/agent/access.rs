@@ -30,6 +30,7 @@ pub(super) fn start(
         config.acl.clone(),
         names,
         data_dir.as_deref(),
+        &identity.operator_dirs(),
         metrics,
         tasks,
     )

@@ -102,6 +102,7 @@ pub use pid_file::PidFileError;
 pub use pools::PoolsError;
 pub use security::enrolment::CredentialsError;
 pub use security::{OPEN_NOTICE, join_instructions};
+pub use state::recovery_files;
 
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,6 +1,7 @@
 //! Opens the agent's access to shared state: a server's own catalog and Raft, or a client agent's
 //! connection to the servers.
 
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use herald_api::{Api, Capacity};
@@ -15,7 +16,7 @@ use herald_store as store;
 
 use super::readiness::Readiness;
 use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
-use crate::config::Config;
+use crate::config::{Config, raft_directory};
 
 /// The handles to shared state, and to DNS, which serves it.
 pub(super) struct StateHandles {
@@ -76,7 +77,7 @@ pub(super) async fn open_server(
     let mut recovery = None;
     if let Some(directory) = &config.raft.directory {
         data_dir::check_format(directory)?;
-        recovery = Recovery::find(directory, config.identity.node_id)?;
+        recovery = Recovery::read(recovery_files(config), directory, config.identity.node_id)?;
     }
     let log = match recovery {
         Some(recovery) => Log::Recovering(recovery),
@@ -197,4 +198,14 @@ pub(super) fn apply_memory_limits(capacity: &Capacity, config: &Config) {
     capacity.catalog.set_max_bytes(config.max_catalog_bytes);
     capacity.kv.set_max_bytes(config.max_kv_bytes);
     capacity.sessions.set_max_bytes(config.max_session_bytes);
+}
+
+/// Returns the `peers.json` files in which an operator asks this server for a recovery.
+pub fn recovery_files(config: &Config) -> Vec<PathBuf> {
+    let directories = config.identity.operator_dirs();
+    Recovery::find_files(
+        directories
+            .iter()
+            .map(|directory| raft_directory(directory)),
+    )
 }

@@ -296,3 +296,25 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
     let id = fs::read_to_string(data.join("node-id")).unwrap();
     assert_eq!(get(&agent, "agent/self").await["Config"]["NodeID"], id);
 }
+
+#[tokio::test]
+async fn files_for_a_recovery_and_a_bootstrap_work_in_the_configured_directory() {
+    let (mut server, assert_unchanged) = take_over().await;
+    let data = server.directory.0.join("data");
+    let refusal = call(&server, "PUT", "acl/bootstrap", "").await.text();
+    let index: String = refusal.chars().filter(char::is_ascii_digit).collect();
+    std::fs::write(data.join("acl-bootstrap-reset"), index).unwrap();
+    let bootstrap = call(&server, "PUT", "acl/bootstrap", "").await;
+    assert_eq!(bootstrap.status, 200, "{refusal}");
+
+    server.kill();
+    let id = SERVER_FLAGS[1].trim_start_matches("-node-id=");
+    let peers = serde_json::json!([{"id": id, "address": format!("{}:8300", server.ip)}]);
+    std::fs::write(data.join("raft/peers.json"), peers.to_string()).unwrap();
+    server.start();
+
+    wait_until(async || !server.leader().await.is_empty()).await;
+    assert!(server.log().contains("after successful recovery"));
+    assert_eq!(call(&server, "GET", "kv/app/name", "").await.status, 200);
+    assert_unchanged();
+}

@@ -42,8 +42,8 @@ pub struct AccessControl {
     pub dry_run: DryRun,
     /// The audit log, if it is enabled.
     pub audit: Option<AuditLog>,
-    /// The file in which an operator allows another bootstrap.
-    pub bootstrap_reset_file: Option<PathBuf>,
+    /// The files in any of which an operator can allow another bootstrap.
+    pub bootstrap_reset_files: Vec<PathBuf>,
     /// Signals that the DNS token or its permissions have changed, which invalidates whatever was
     /// fetched with it.
     pub dns_changes: watch::Sender<()>,
@@ -85,7 +85,7 @@ struct Cached {
 
 impl AccessControl {
     /// Loads the agent's tokens and opens the audit log, with blocking I/O. `data_dir` is `None` if
-    /// the agent persists nothing.
+    /// the agent persists nothing. `operator_dirs` are where an operator may put a file.
     ///
     /// # Errors
     /// [`StartError`].
@@ -93,6 +93,7 @@ impl AccessControl {
         config: Config,
         (datacenter, node): (&Datacenter, &NodeName),
         data_dir: Option<&Path>,
+        operator_dirs: &[PathBuf],
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Arc<Self>, StartError> {
@@ -103,7 +104,10 @@ impl AccessControl {
         Ok(Arc::new(Self {
             tokens: AgentTokens::load(&config, token_dir.map(|it| it.join("acl-tokens.json")))?,
             audit: audit.transpose().map_err(StartError::Audit)?,
-            bootstrap_reset_file: data_dir.map(|it| it.join("acl-bootstrap-reset")),
+            bootstrap_reset_files: operator_dirs
+                .iter()
+                .map(|dir| dir.join("acl-bootstrap-reset"))
+                .collect(),
             denials: metrics.register("acl_denials", help, Counter::default()),
             datacenter: datacenter.to_string(),
             node: node.to_string(),

@@ -271,6 +271,19 @@ impl Identity {
         self.data_dir.clone().filter(|_| !self.development)
     }
 
+    /// Returns the directories in which an operator may put a file for the agent, such as
+    /// `raft/peers.json`. After a takeover, that is `data_dir` and also herald's subdirectory of it.
+    pub fn operator_dirs(&self) -> Vec<PathBuf> {
+        let Some(own) = self.state_dir() else {
+            return Vec::new();
+        };
+        let mut directories = vec![own];
+        if let Some(consul) = &self.consul_directory {
+            directories.push(consul.path().to_owned());
+        }
+        directories
+    }
+
     /// Returns the default Raft configuration.
     pub(super) fn raft(&self) -> raft::Config {
         let (name, address) = (self.node.to_string(), self.server_address);

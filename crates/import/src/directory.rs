@@ -29,6 +29,8 @@ const COPIED: [&str; 6] = [
 ];
 /// Only herald has these. It creates the first before any other file.
 const HERALDS: [&str; 3] = ["local", "secure", "raft/segments"];
+/// An operator's request for a recovery, which means the same to both programs.
+const PEERS_FILE: &str = "raft/peers.json";
 /// Holds the checksum that Consul's `MEMBERS_FILE` had at the takeover.
 const STAMP_FILE: &str = "taken-over";
 /// Exists until the cluster has a state, so that a restart before that reads Consul's again.
@@ -52,6 +54,11 @@ impl Directory {
                 .into_iter()
                 .any(has);
         (is_consuls || has(&format!("{OWN_DIRECTORY}/local"))).then(|| Self(data_dir.to_owned()))
+    }
+
+    /// Returns the directory that is configured as `data_dir`.
+    pub fn path(&self) -> &Path {
+        &self.0
     }
 
     /// Returns herald's own directory, which may not exist yet.
@@ -96,6 +103,12 @@ impl Directory {
                  on with herald's, remove {own}/{STAMP_FILE}"
             );
             return Err(ImportError::new(&self.0, reason));
+        }
+        let peers = self.0.join(PEERS_FILE);
+        if is_new && is_server && peers.exists() {
+            let reason = "it asks Consul for a recovery, which herald would carry out on its own log: \
+                          let Consul recover first, or remove the file";
+            return Err(ImportError::new(peers, reason.to_owned()));
         }
         let needs_state = is_server && (is_new || own.join(PENDING_FILE).exists());
         let imported = if needs_state {

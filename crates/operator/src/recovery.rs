@@ -7,7 +7,6 @@
 //!
 //! **Invariant**: no log changes before all listed servers have been heard, so all choose the same one.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -55,32 +54,43 @@ struct Entry {
 /// A recovery that an operator has asked for.
 #[derive(Debug)]
 pub struct Recovery {
+    /// The files that ask for it. Any that remained would start another one.
+    files: Vec<PathBuf>,
     directory: PathBuf,
     own_id: NodeId,
     peers: Vec<(NodeId, SocketAddr)>,
 }
 
 impl Recovery {
-    /// Returns whether a Raft directory has the file. This does blocking I/O.
-    pub fn is_requested(directory: &Path) -> bool {
-        directory.join(FILE).exists()
+    /// Returns the files that the Raft directories have. This does blocking I/O.
+    pub fn find_files(directories: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {
+        let paths = directories
+            .into_iter()
+            .map(|directory| directory.join(FILE));
+        // A file that cannot be examined is reported when it is read.
+        paths
+            .filter(|path| path.try_exists().unwrap_or(true))
+            .collect()
     }
 
-    /// Reads the file in the Raft directory of the server `own_id`, if there is one. This does blocking
-    /// I/O.
+    /// Reads the first of `files`, if there is one, for the server `own_id`, whose log is in
+    /// `directory`. This does blocking I/O.
     ///
     /// # Errors
     /// [`RecoveryError::File`].
-    pub fn find(directory: &Path, own_id: NodeId) -> Result<Option<Self>, RecoveryError> {
-        let path = directory.join(FILE);
-        let peers = match std::fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read
-                .map_err(|it| it.to_string())
-                .and_then(|it| parse(&it, own_id)),
+    pub fn read(
+        files: Vec<PathBuf>,
+        directory: &Path,
+        own_id: NodeId,
+    ) -> Result<Option<Self>, RecoveryError> {
+        let Some(file) = files.first() else {
+            return Ok(None);
         };
-        let peers = peers.map_err(|reason| RecoveryError::File(path, reason))?;
+        let text = std::fs::read(file).map_err(|error| error.to_string());
+        let peers = text.and_then(|text| parse(&text, own_id));
+        let peers = peers.map_err(|reason| RecoveryError::File(file.clone(), reason))?;
         Ok(Some(Self {
+            files,
             directory: directory.to_owned(),
             own_id,
             peers,
@@ -120,7 +130,14 @@ impl Recovery {
         if let Some(server) = server {
             server.close().await;
         }
-        std::fs::remove_file(result?.join(FILE)).map_err(RecoverError::from)?;
+        let log_directory = result?;
+        for mut file in self.files {
+            // A file beside the log has moved with it.
+            if file.starts_with(&self.directory) {
+                file = log_directory.join(FILE);
+            }
+            std::fs::remove_file(file).map_err(RecoverError::from)?;
+        }
         tracing::warn!(
             "deleted {FILE} file after successful recovery: the cluster continues from the log of server \
              {survivor}, which ends in term {term} at index {index}"

@@ -14,12 +14,11 @@ pub(super) use options::Options;
 
 use super::{Exit, environment, flags, format_error, print};
 use crate::agent::logging::{self, LogGate};
-use crate::agent::{Agent, ExitReason, GREETING, banner};
+use crate::agent::{Agent, ExitReason, GREETING, banner, recovery_files};
 use crate::config::{Config, Flags, Leave, Setting, SettingValue};
 use herald_base::activation::InheritedSockets;
 use herald_base::clock;
 use herald_base::log::warn_if_unsupported;
-use herald_operator::recovery::Recovery;
 
 /// A second signal within this time counts as a duplicate of the first, because `timeout` and
 /// terminals send a signal to the program and then to its whole process group.
@@ -150,11 +149,7 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
     // A recovery can wait for other servers without end, so it must be visible and interruptible.
-    let is_recovering = config
-        .raft
-        .directory
-        .as_deref()
-        .is_some_and(Recovery::is_requested);
+    let is_recovering = config.identity.server && !recovery_files(config).is_empty();
     if is_recovering {
         gate.open();
     }

@@ -83,13 +83,9 @@ impl Write for Bootstrap {
         } else if !self.0.is_empty() {
             return Err(invalid(Kind::Token, "BootstrapSecret is not a valid UUID"));
         }
-        let file = access.bootstrap_reset_file.clone();
-        let text = spawn_blocking(move || std::fs::read_to_string(file?).ok()).await;
-        let reset = text
-            .ok()
-            .flatten()
-            .and_then(|it| it.trim().parse().ok())
-            .map(Index);
+        let files = access.bootstrap_reset_files.clone();
+        let read = move || files.iter().filter_map(|file| read_reset_index(file)).max();
+        let reset = spawn_blocking(read).await.ok().flatten();
         // Anyone can call this method, so a hopeless attempt must not reach the Raft log.
         let done = server.reader.peek(|it| it.acl.bootstrap_index());
         if let Some(index) = done.filter(|it| Some(*it) != reset) {
@@ -111,17 +107,21 @@ impl Write for Bootstrap {
             }
             stored => stored?,
         };
-        if let Some(file) = access
-            .bootstrap_reset_file
-            .clone()
-            .filter(|_| reset.is_some())
-        {
-            // A file that remains does no harm, because the reset index has changed.
-            drop(spawn_blocking(|| std::fs::remove_file(file)).await);
+        if reset.is_some() {
+            for file in access.bootstrap_reset_files.clone() {
+                // A file that remains does no harm, because the reset index has changed.
+                drop(spawn_blocking(|| std::fs::remove_file(file)).await);
+            }
         }
         tracing::info!(accessor = %token.accessor, "ACL bootstrap created a management token");
         Ok(token)
     }
+}
+
+/// Reads the index with which an operator allows another bootstrap. This does blocking I/O.
+fn read_reset_index(file: &std::path::Path) -> Option<Index> {
+    let text = std::fs::read_to_string(file).ok()?;
+    text.trim().parse().ok().map(Index)
 }
 
 /// Exchanges a JWT for a new token. The caller's own token is ignored.
