@@ -124,7 +124,9 @@ async fn failed_member_can_be_force_left_and_pruned() {
     first.pool.force_leave("a", true).await.unwrap();
     first.wait_for_status("a", Unknown).await;
     other.wait_for_status("a", Unknown).await;
-    assert!(first.pool.force_leave("nobody", false).await.is_err());
+    // Others may list a member that this agent does not.
+    first.pool.force_leave("unlisted", false).await.unwrap();
+    assert!(first.pool.was_member("unlisted"));
     first.kill().await;
     other.kill().await;
 }

@@ -286,3 +286,30 @@ async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn force_leave_works_at_agents_that_started_after_the_failure() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    let mut failed = cluster.client("failed", 7);
+    let health = async || call(server, "GET /v1/health/node/failed", "").await.text();
+    wait_until(async || health().await.contains("passing")).await;
+    failed.kill();
+    wait_until(async || health().await.contains("critical")).await;
+    let late = cluster.client("late", 8);
+    wait_until(async || late.get("/v1/catalog/nodes").await.is_ok()).await;
+    // This agent hears of the pool only from the other late one.
+    let join = format!("-retry-join={}", late.ip);
+    let later = TestCluster::empty().client_with("later", 9, &[&join]);
+    wait_until(async || later.get("/v1/catalog/nodes").await.is_ok()).await;
+
+    succeeds(&later, "force-leave failed").await;
+
+    wait_until(async || health().await == "[]").await;
+    fails(
+        &later,
+        "force-leave never",
+        "No node found with name 'never'",
+    )
+    .await;
+}

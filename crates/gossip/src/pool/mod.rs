@@ -165,10 +165,11 @@ impl Pool {
         self.call(Command::Leave).await
     }
 
-    /// Marks a failed member as left. With `prune`, also removes it immediately.
+    /// Marks a failed member as left. With `prune`, also removes it immediately. This agent need not
+    /// list the member.
     ///
     /// # Errors
-    /// No member has that name.
+    /// The agent is leaving or stopping.
     pub async fn force_leave(&self, node: &str, prune: bool) -> Result<(), PoolError> {
         let node = node.to_owned();
         let result = self.apply(Input::ForceLeave { node, prune });

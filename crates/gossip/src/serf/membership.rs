@@ -92,6 +92,10 @@ impl SerfLayer {
         }
         // The node's alive message may still be on its way, so buffer the intent.
         let Some(record) = self.members.get(leave.node) else {
+            // Or it has failed before this node joined, and its node in the catalog should go.
+            if is_valid_name(leave.node) {
+                self.former.insert(leave.node, MAX_FORMER_MEMBERS);
+            }
             let members = self.members.len();
             let intents = &mut self.intents;
             return intents.insert(leave.node, Intent::Leave, leave.time, now, members);
@@ -268,7 +272,8 @@ impl SerfLayer {
         !self.join_announced && !self.is_leaving()
     }
 
-    /// Applies and broadcasts a leave intent on behalf of another member.
+    /// Applies and broadcasts a leave intent on behalf of another member. This node need not list it,
+    /// since members do not learn of those that failed before they joined.
     pub(super) fn force_leave(
         &mut self,
         now: Time,
@@ -277,9 +282,6 @@ impl SerfLayer {
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
         self.ensure_not_leaving()?;
-        if self.members.get(node).is_none() {
-            return Err(SerfError::UnknownMember(node.to_owned()));
-        }
         let time = self.clock.increment();
         let leave = message::Leave { time, node, prune };
         // Apply it locally as if it had been received, which also refutes a forced leave of this

@@ -492,8 +492,8 @@ fn force_leave_marks_failed_node_as_left() {
         node: node.into(),
         prune,
     };
-    let unknown = network.feed(1, force("nobody", false));
-    assert_eq!(unknown, Err(SerfError::UnknownMember("nobody".to_owned())));
+    // An unknown name changes no member.
+    network.feed(1, force("nobody", false)).unwrap();
     network.feed(1, force("n2", false)).unwrap();
     network.advance(Duration::from_secs(5));
     assert_eq!(network.statuses_of(2), [Some(MemberStatus::Left); 3]);

@@ -1,23 +1,28 @@
 //! `/v1/agent/members`, `join`, `leave` and `force-leave`: gossip pool membership.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use tokio::time::timeout;
 
-use herald_acl::{Access, Resource};
+use herald_acl::{Access, Resource, TokenKind};
 use herald_api::filter::{MemberRow, RowKind};
 use herald_api::multi_error;
-use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, PoolError};
-use herald_gossip::serf::SerfError;
-use herald_types::MemberStatus;
+use herald_gossip::pool::{JoinFailure, JoinOutcome, JoinTarget, Pool, PoolError};
+use herald_types::{Consistency, MemberStatus, RequestContext};
 
 use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
 use super::visible_rows;
 use crate::App;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::LocalCall;
+use crate::extract::{Call, LocalCall};
 use crate::query::{Query, quote_truncated};
 use crate::routes::Routes;
+
+/// How long `force-leave` looks for an unknown member in the catalog.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -153,29 +158,64 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
         );
         return Ok((status, text).into_response());
     }
-    pool.force_leave(node, prune)
-        .await
-        .map_err(|error| force_leave_error(node, &error))?;
-    if let Some(wan) = membership.wan.as_ref().filter(|_| !is_wan(&call.query)) {
-        // Members of the WAN pool are named `node.datacenter`.
-        let name = format!("{node}.{}", app.control.description().datacenter);
-        match wan.force_leave(&name, prune).await {
-            // Only servers are in the WAN pool, so an unknown name is expected.
-            Ok(()) | Err(PoolError::Serf(SerfError::UnknownMember(_))) => {}
-            Err(error) => return Err(ApiError::internal(error.to_string())),
-        }
+    let is_known =
+        knows_member(pool, node) || !is_wan(&call.query) && has_agent_in_catalog(&call).await;
+    if !is_known {
+        return Err(unknown_member(node));
+    }
+    let to_api_error = |error: PoolError| ApiError::internal(error.to_string());
+    pool.force_leave(node, prune).await.map_err(to_api_error)?;
+    // Members of the WAN pool are named `node.datacenter`.
+    let wan_name = format!("{node}.{}", app.control.description().datacenter);
+    if let Some(wan) = &membership.wan
+        && !is_wan(&call.query)
+        && knows_member(wan, &wan_name)
+    {
+        wan.force_leave(&wan_name, prune)
+            .await
+            .map_err(to_api_error)?;
     }
     Ok(().into_response())
 }
 
-fn force_leave_error(node: &str, error: &PoolError) -> ApiError {
-    match error {
-        PoolError::Serf(SerfError::UnknownMember(_)) => ApiError::internal(format!(
-            "agent: No node found with name '{}'",
-            crate::query::escape_truncated(node)
-        )),
-        error => ApiError::internal(error.to_string()),
+/// Returns whether `name` is a member, or was one. An agent does not list the members that failed
+/// before it joined.
+fn knows_member(pool: &Pool, name: &str) -> bool {
+    pool.members().iter().any(|member| member.name == name) || pool.was_member(name)
+}
+
+/// Returns whether the catalog has an agent's node with the name in the request's path.
+async fn has_agent_in_catalog(call: &Call) -> bool {
+    let Ok(name) = call.tail.parse() else {
+        return false;
+    };
+    let api = &call.app.api;
+    // The token of either the caller or the agent may allow it to read the node.
+    for token in [
+        call.context.token.clone(),
+        api.access().tokens.get(TokenKind::Agent),
+    ] {
+        // The cluster may have no leader, or this agent no server, when members are removed.
+        let context = RequestContext {
+            consistency: Consistency::Stale,
+            ..RequestContext::with_token(token)
+        };
+        if let Ok(Ok(state)) = timeout(CATALOG_TIMEOUT, api.fetch_own_node(&context, &name)).await
+            && let Some(entry) = state.catalog.node(&name)
+        {
+            let has_agent = entry
+                .node_checks()
+                .any(|stored| stored.check.is_serf_health());
+            // Unlike the catalog, gossip tells spellings apart.
+            return has_agent && entry.node.name.as_str() == call.tail;
+        }
     }
+    false
+}
+
+fn unknown_member(node: &str) -> ApiError {
+    let node = crate::query::escape_truncated(node);
+    ApiError::internal(format!("agent: No node found with name '{node}'"))
 }
 
 fn is_wan(query: &Query) -> bool {
@@ -230,11 +270,8 @@ mod tests {
 
     #[test]
     fn force_leave_error_includes_the_name_of_the_unknown_member() {
-        let unknown = PoolError::Serf(SerfError::UnknownMember("x".to_owned()));
-        let error = force_leave_error("x", &unknown);
+        let error = unknown_member("x");
         assert_eq!(error.text(), "agent: No node found with name 'x'");
         assert_eq!(error.status().as_u16(), 500);
-        let stopped = force_leave_error("x", &PoolError::Stopped);
-        assert_eq!(stopped.text(), "the agent is stopping");
     }
 }
