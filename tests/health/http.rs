@@ -61,6 +61,28 @@ async fn response_status_determines_the_check_status() {
 }
 
 #[tokio::test]
+async fn output_has_no_secret_of_the_definition_even_if_the_response_repeats_it() {
+    let peer = Peer::http(None, |request| http_response("401 Unauthorized", request)).await;
+    let mut check = http(format!(
+        "http://secret-user@{}/?key=secret-query",
+        peer.address
+    ));
+    check.header = vec![("X-Api-Key".to_owned(), vec!["secret-header".to_owned()])];
+
+    let output = run(check).await.output;
+
+    assert!(
+        output.contains("401 Unauthorized Output: GET /?key=xxxxx"),
+        "{output}"
+    );
+    // The second is how the credentials begin in base64.
+    assert!(
+        !output.contains("secret") && !output.contains("c2VjcmV0"),
+        "{output}"
+    );
+}
+
+#[tokio::test]
 async fn method_headers_and_body_are_sent_as_registered() {
     let last_request = Arc::new(Mutex::new(String::new()));
     let recorded = Arc::clone(&last_request);

@@ -340,11 +340,12 @@ impl CheckDefinition {
         }
         // Suggest the same URL with `http://`, replacing any other scheme.
         let (_, without_scheme) = url.split_once("://").unwrap_or(("", url));
+        // The error is logged, so leave out the credentials and the query.
         let (host, path) =
             without_scheme.split_at(without_scheme.find('/').unwrap_or(without_scheme.len()));
-        // Strip credentials, so that the error message does not leak a password.
         let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
-        let example = format!("http://{host}{path}");
+        let mut example = format!("http://{host}{path}");
+        example.truncate(example.find(['?', '#']).unwrap_or(example.len()));
         Err(DefinitionError::Url { example })
     }
 }

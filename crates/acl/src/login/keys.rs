@@ -183,7 +183,10 @@ impl KeySource {
                 herald_client::http::RequestError::Status { status, .. } => {
                     format!("the response has status {status}")
                 }
-                error => error.to_string(),
+                // Nor is its query, which may hold a key.
+                error => error
+                    .to_string()
+                    .replace(&url[Position::AfterPath..Position::AfterQuery], ""),
             })?;
         let invalid = |_| format!("the response is not JSON of at most {MAX_DOCUMENT_BYTES} bytes");
         serde_json::from_slice(&body).map_err(invalid)

@@ -8,7 +8,6 @@ use hyper::header::{
     HeaderValue, LOCATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE, USER_AGENT,
 };
 use hyper::{Method, Request, Response, StatusCode};
-use percent_encoding::percent_decode_str;
 use url::{Position, Url};
 
 use herald_client::address::Target;
@@ -16,6 +15,7 @@ use herald_client::exchange::{self, Body, RequestLabel};
 use herald_types::Status;
 
 use super::address_filter::ALLOW_KEY;
+use super::secrets::{Secrets, basic_credentials, redact_url};
 use super::tls::{Alpn, TlsOptions};
 use super::{RunContext, RunResult, report, truncate_lossy};
 use crate::{CheckResult, HttpCheck};
@@ -51,6 +51,14 @@ struct CheckRequest {
 
 /// Sends the check's request, follows redirects, and evaluates the final response.
 pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
+    let secrets = Secrets::of(check);
+    match send_and_follow(run, check).await {
+        Ok(result) => Ok(report(result.status, secrets.mask(&result.output))),
+        Err(problem) => Err(secrets.mask(&problem)),
+    }
+}
+
+async fn send_and_follow(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
     let invalid_check =
         |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
     let mut request = CheckRequest::new(check).map_err(invalid_check)?;
@@ -71,7 +79,11 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
         let redirected = request.redirect(response.status(), &location);
         request = redirected.map_err(|why| {
             // A location can hold a secret too, such as the state of a login.
-            let shown = if may_quote { &*location } else { "…" };
+            let shown = if may_quote {
+                redact_url(&location)
+            } else {
+                "…".to_owned()
+            };
             format!("{label}: redirect to {shown:?} is not followed: {why}")
         })?;
         if may_quote {
@@ -142,23 +154,6 @@ async fn evaluate(
     run.deadline.within(reading).await;
     let body = truncate_lossy(&body, run.max_output_bytes);
     report(status, format!("{summary} Output: {body}"))
-}
-
-/// Returns the URL with its password masked, for the check's output.
-fn redact_url(url: &str) -> String {
-    match Url::parse(url) {
-        Ok(mut parsed) if parsed.password().is_some() => {
-            // This fails only for URLs that cannot have a password.
-            let _ = parsed.set_password(Some("xxxxx"));
-            parsed.into()
-        }
-        Ok(_) => url.to_owned(),
-        // An unparsable URL may still contain a password.
-        Err(_) => match url.rsplit_once('@') {
-            Some((_, rest)) => format!("xxxxx@{rest}"),
-            None => url.to_owned(),
-        },
-    }
 }
 
 impl HttpCheck {
@@ -267,10 +262,7 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
 
 /// Encodes the URL's user name and password as Basic credentials (RFC 7617 §2).
 fn basic_auth(url: &Url) -> HeaderValue {
-    let mut pair: Vec<u8> = percent_decode_str(url.username()).collect();
-    pair.push(b':');
-    pair.extend(percent_decode_str(url.password().unwrap_or_default()));
-    let value = format!("Basic {}", data_encoding::BASE64.encode(&pair));
+    let value = format!("Basic {}", basic_credentials(url));
     HeaderValue::try_from(value).expect("base64 is a valid header value")
 }
 

@@ -14,6 +14,7 @@ mod grpc;
 mod http;
 mod http2;
 mod script;
+mod secrets;
 mod tcp;
 mod tls;
 mod udp;
@@ -201,7 +202,7 @@ impl CheckRunner {
     }
 
     /// Sends the request that `http` describes, as an HTTP check would. This is for callers that
-    /// are not checks. Returns the output that a check would have.
+    /// are not checks. Returns the output that a check would have, but without a long path.
     ///
     /// # Errors
     /// No response within `timeout`, or a status other than 2xx.
@@ -214,10 +215,12 @@ impl CheckRunner {
         };
         // Reusing the HTTP check's code also blocks link-local and cloud metadata addresses, and
         // restricts redirects to the same host and port.
-        let report = http::run(run, http).await?;
-        match report.status {
-            Status::Passing => Ok(report.output),
-            _ => Err(report.output),
+        let result = http::run(run, http).await;
+        let path = secrets::Secrets::path_of(http);
+        match result {
+            Ok(report) if report.status == Status::Passing => Ok(path.mask(&report.output).into()),
+            Ok(report) => Err(path.mask(&report.output).into()),
+            Err(problem) => Err(path.mask(&problem).into()),
         }
     }
 
