@@ -75,3 +75,26 @@ async fn dry_run_leads_to_default_deny_under_load() {
     load.finish(&cluster).await;
     assert_eq!(status(&client, "", "PUT /v1/kv/a").await, 403);
 }
+
+#[tokio::test]
+async fn dry_run_reports_what_an_agent_in_sync_would_need_after_a_restart() {
+    let acl = acl_flag(r#"default_policy = "allow""#);
+    let cluster = TestCluster::start_with(1, &[&acl]).await;
+    let client = cluster.client_with("c1", 9, &[&acl, r#"-hcl=service { name = "web" }"#]);
+    cluster.wait_for_addresses("web", &[client.ip]).await;
+    let suggested = async || {
+        manage(&client, "GET /v1/acl/dry-run", Value::Null)
+            .await
+            .to_string()
+    };
+    let is_reported = async || {
+        let rules = suggested().await;
+        rules.contains(r#"service \"web\" { policy = \"write\" }"#)
+            && rules.contains("service_prefix")
+    };
+    wait_until(is_reported).await;
+
+    manage(&client, "DELETE /v1/acl/dry-run", Value::Null).await;
+
+    wait_until(is_reported).await;
+}

@@ -116,6 +116,11 @@ impl AccessControl {
         }))
     }
 
+    /// Returns whether this agent records what `default_policy = "deny"` would refuse.
+    pub fn is_dry_run(&self) -> bool {
+        self.config.enabled && self.config.default_policy == DefaultPolicy::Allow
+    }
+
     /// Returns the primary datacenter, unless ACLs are disabled or that is this agent's own.
     pub fn remote_primary(&self) -> Option<&Datacenter> {
         let primary = self.config.primary_datacenter.as_ref();

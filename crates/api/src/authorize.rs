@@ -34,6 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a client agent that knows no server yet tries to resolve its DNS token.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// How often a dry run evaluates the permissions that an agent needs without using them.
+pub const DRY_RUN_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The permissions of the DNS token, or why it has none. `None` until that is first known.
 pub type DnsPermissions = Option<Result<Arc<Permissions>, MethodError>>;
 
@@ -193,6 +196,10 @@ impl Api {
                 tokio::select! {
                     () = changed => {}
                     _ = tokens.changed() => {}
+                    () = sleep(DRY_RUN_REVIEW_INTERVAL), if api.access().is_dry_run() => {
+                        // DNS does this only once, so a reset of the findings would hide its needs.
+                        drop(resolved.as_ref().map(|permissions| permissions.visibility()));
+                    }
                 }
             }
         });

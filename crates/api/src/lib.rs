@@ -65,7 +65,7 @@ mod selection;
 mod server;
 pub mod views;
 
-pub use self::authorize::DnsPermissions;
+pub use self::authorize::{DRY_RUN_REVIEW_INTERVAL, DnsPermissions};
 pub use self::call::{Api, PreparedRead};
 pub use self::config::{Config, Limits};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};

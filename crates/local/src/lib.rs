@@ -42,6 +42,7 @@ mod change;
 mod config;
 mod core;
 mod definition;
+mod dry_run;
 mod error;
 pub mod events;
 mod files;
@@ -175,6 +176,9 @@ pub fn start_with_storage(
         backlog: Quota::new(MAX_BACKLOG_BYTES),
         author: None,
     };
+    if api.access().is_dry_run() {
+        tasks.spawn(dry_run::run(Arc::clone(&shared), api.clone()));
+    }
     let sync = sync::Syncer {
         shared: Arc::clone(&shared),
         local: local.clone(),

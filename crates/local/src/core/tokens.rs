@@ -8,9 +8,10 @@
 //! entry's own may have expired, and the history should name who made the change.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use herald_api::TokenKind;
-use herald_types::{CheckId, ServiceId, TokenSecret};
+use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
 use super::Core;
 use crate::pending::DirtyEntries;
@@ -151,6 +152,13 @@ impl Core {
         if has_room && let Some(token) = self.check_token(&id) {
             self.removed_tokens.checks.insert(id, token);
         }
+    }
+
+    /// Returns all services, each with its token.
+    pub(crate) fn services_with_tokens(&self) -> Vec<(Arc<Service>, EntryToken)> {
+        let with_token =
+            |service: &Arc<Service>| Some((Arc::clone(service), self.service_token(&service.id)?));
+        self.state.services().filter_map(with_token).collect()
     }
 
     /// Returns the token of the check that has this ID in the catalog.

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use herald_acl::DefaultPolicy;
 use herald_acl::object::{Object as _, Token, missing_builtins};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -34,7 +33,7 @@ impl Api {
 
 fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     let config = &api.access().config;
-    if config.enabled && config.default_policy == DefaultPolicy::Allow {
+    if api.access().is_dry_run() {
         tasks.spawn(dry_run::report_findings(api.clone()));
     }
     let Ok(server) = api.server().cloned() else {
