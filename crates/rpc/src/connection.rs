@@ -23,6 +23,7 @@ use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
 use herald_base::tls::{ServerStream, Tls};
 
+use super::admission::Admission;
 use super::codec::MemoryBudget;
 use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
@@ -98,25 +99,63 @@ pub(super) struct Server {
 
 impl Server {
     /// Serves a connection until it closes.
-    pub(super) async fn serve(self: &Arc<Self>, mut connection: impl Transport, peer: SocketAddr) {
-        // One deadline covers the whole handshake, so a peer gains no time by using TLS.
-        let deadline = clock::now() + self.handshake_timeout;
-        let result = match read_protocol_byte(&mut connection, deadline).await {
-            Ok(protocol::TLS) => self.serve_tls(connection, peer, deadline).await,
-            Ok(protocol::ENROLMENT) => self.serve_enrolment(connection, peer, deadline).await,
-            Ok(_) if self.tls_only => {
-                let reason = "it does not use TLS, which verify_incoming requires; that agent \
-                              needs the join secret, or verify_outgoing, cert_file and key_file";
-                self.warn_rejected(peer, reason);
-                Err(RejectReason::Plain)
-            }
-            Ok(protocol_byte) => self.dispatch(protocol_byte, connection, peer, false).await,
-            Err(reason) => Err(reason),
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        connection: impl Transport,
+        peer: SocketAddr,
+        mut admission: Admission,
+    ) {
+        let displaced = admission.displaced.clone();
+        let result = tokio::select! {
+            biased;
+            result = self.try_serve(connection, peer, &mut admission) => result,
+            () = displaced.cancelled() => Err(RejectReason::Displaced),
         };
         if let Err(reason) = result {
             tracing::debug!("closed connection from {peer}: {reason:?}");
             self.metrics.rejected.with([reason.into()]).inc();
         }
+    }
+
+    async fn try_serve(
+        self: &Arc<Self>,
+        mut connection: impl Transport,
+        peer: SocketAddr,
+        admission: &mut Admission,
+    ) -> Result<(), RejectReason> {
+        // One deadline covers the whole handshake, so a peer gains no time by using TLS.
+        let deadline = clock::now() + self.handshake_timeout;
+        match read_protocol_byte(&mut connection, deadline).await? {
+            protocol::TLS => self.serve_tls(connection, peer, deadline, admission).await,
+            // Its caller has proven nothing, so this counts as a handshake until it ends.
+            protocol::ENROLMENT => self.serve_enrolment(connection, peer, deadline).await,
+            _ if self.tls_only => {
+                let reason = "it does not use TLS, which verify_incoming requires; that agent \
+                              needs the join secret, or verify_outgoing, cert_file and key_file";
+                self.warn_rejected(peer, reason);
+                Err(RejectReason::Plain)
+            }
+            protocol_byte => {
+                self.finish_handshake(admission, protocol_byte, peer)?;
+                self.dispatch(protocol_byte, connection, peer, false).await
+            }
+        }
+    }
+
+    /// Applies the limit on all connections, now that the protocol is known.
+    fn finish_handshake(
+        &self,
+        admission: &mut Admission,
+        protocol_byte: u8,
+        peer: SocketAddr,
+    ) -> Result<(), RejectReason> {
+        if admission.finish_handshake(protocol_byte == protocol::RAFT) {
+            return Ok(());
+        }
+        let reason = "the total connection limit is reached (a quarter of ulimit -n, at most 16,384; \
+                      LimitNOFILE in its systemd unit raises that)";
+        self.warn_rejected(peer, reason);
+        Err(RejectReason::Connections)
     }
 
     /// Completes the TLS handshake, then serves the protocol selected inside the session.
@@ -125,6 +164,7 @@ impl Server {
         connection: impl Transport,
         peer: SocketAddr,
         deadline: Instant,
+        admission: &mut Admission,
     ) -> Result<(), RejectReason> {
         let Some(tls) = &self.tls else {
             let reason = "it requests TLS, but this server has no cert_file and key_file";
@@ -139,6 +179,7 @@ impl Server {
             self.warn_rejected(peer, &format!("it may not take part in Raft: {error}"));
             return Err(RejectReason::Role);
         }
+        self.finish_handshake(admission, protocol_byte, peer)?;
         let verified = tls.is_verified(&tls_stream);
         self.dispatch(protocol_byte, tls_stream, peer, verified)
             .await
@@ -301,9 +342,11 @@ impl Server {
     }
 
     /// Logs a rejection that only the operator can resolve, at most once a minute for each address.
-    fn warn_rejected(&self, peer: SocketAddr, reason: &str) {
-        if self.rejection_log.should_log(peer.ip()) {
-            tracing::warn!("rejected an RPC connection from {}: {reason}", peer.ip());
+    pub(super) fn warn_rejected(&self, peer: SocketAddr, reason: &str) {
+        // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
+        let address = peer.ip().to_canonical();
+        if self.rejection_log.should_log(address) {
+            tracing::warn!("rejected an RPC connection from {address}: {reason}");
         }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! # An inbound call
 //!
-//! 1. `Listener` accepts the connection, within a total and a per-address limit.
+//! 1. `Listener` accepts the connection, within the limits of `admission`.
 //! 2. `connection` reads the first byte, after a TLS handshake if the peer requests one. This
 //!    protocol byte selects plain RPC, a yamux session (called a mux in this crate), a snapshot
 //!    request, Raft, enrolment or subscriptions. The last three go to a `ConnectionHandler`. Any other connection is
@@ -34,6 +34,7 @@
 //!   that a peer has only announced.
 //! - The calls on a stream are answered in order, one at a time.
 
+mod admission;
 mod codec;
 mod connection;
 mod dial;

@@ -15,6 +15,8 @@ pub(super) enum RejectReason {
     ClientConnections,
     /// The protocol byte or the TLS handshake timed out.
     Silent,
+    /// Newer connections displaced it before it had finished its handshake.
+    Displaced,
     /// The peer disconnected before sending the protocol byte.
     Gone,
     /// TLS failed, or none is configured.

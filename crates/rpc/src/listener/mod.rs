@@ -1,6 +1,6 @@
 //! Listens on port 8300 and accepts connections, subject to limits.
 //!
-//! **Invariant**: a rejected connection is closed immediately and counted. Nothing is read from it.
+//! **Invariant**: a rejected connection is closed and counted. At most its handshake is read.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,13 +13,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 
 use herald_base::conn_limit::quota::QuotaPool;
-use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
 use herald_base::document::keys;
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::{GaugeGuard, Metrics};
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
 
+use super::admission::Limits;
 use super::codec::MemoryBudget;
 use super::connection::Server;
 use super::dial::set_socket_options;
@@ -168,11 +168,10 @@ impl Listener {
     }
 
     fn start(self, handlers: Handlers, rpc_metrics: RpcMetrics, tasks: &Tasks) -> Drain {
-        let limiter =
-            ConnectionLimiter::new(self.config.max_connections, self.max_conns_per_client);
+        let limits = Limits::new(self.config.max_connections, self.max_conns_per_client);
         let server = build_server(self.config, handlers, self.disconnects, rpc_metrics, tasks);
         let drain = server.drain.clone();
-        let accepting = accept_loop(self.socket, server, limiter);
+        let accepting = accept_loop(self.socket, server, limits);
         let accepting = drain.started.clone().run_until_cancelled_owned(accepting);
         tasks.spawn(async move { accepting.await.unwrap_or_default() });
         drain
@@ -231,16 +230,13 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-async fn accept_loop(socket: TcpListener, server: Arc<Server>, limiter: Arc<ConnectionLimiter>) {
+async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limits>) {
     let mut failure_logged = false;
-    let warned = OncePerAddress::default();
     loop {
         match socket.accept().await {
             Ok((connection, peer)) => {
                 failure_logged = false;
-                if let Err(limit) = admit(connection, peer, &server, &limiter) {
-                    log_rejection(&warned, limit, peer.ip());
-                }
+                admit(connection, peer, &server, &limits);
             }
             Err(error) => {
                 server.metrics.accept_failures.inc();
@@ -254,51 +250,24 @@ async fn accept_loop(socket: TcpListener, server: Arc<Server>, limiter: Arc<Conn
     }
 }
 
-/// Serves a connection in its own task.
-///
-/// # Errors
-/// A connection limit was reached. The connection is closed.
-fn admit(
-    connection: TcpStream,
-    peer: SocketAddr,
-    server: &Arc<Server>,
-    limiter: &Arc<ConnectionLimiter>,
-) -> Result<(), LimitReached> {
-    let permit = limiter.try_acquire(peer.ip()).inspect_err(|limit| {
-        let reason = match limit {
-            LimitReached::All => RejectReason::Connections,
-            LimitReached::Client => RejectReason::ClientConnections,
-        };
-        server.metrics.rejected.with([reason.into()]).inc();
-    })?;
+/// Serves a connection in its own task, or closes it if its address has too many.
+fn admit(connection: TcpStream, peer: SocketAddr, server: &Arc<Server>, limits: &Arc<Limits>) {
+    let Some(admission) = limits.admit(peer.ip()) else {
+        server
+            .metrics
+            .rejected
+            .with([RejectReason::ClientConnections.into()])
+            .inc();
+        let reason = "the per-address limit is reached (limits.rpc_max_conns_per_client, lower if \
+                      ulimit -n is low); agents there cannot reach this server";
+        server.warn_rejected(peer, reason);
+        return;
+    };
     let task_server = Arc::clone(server);
     server.tasks.spawn(async move {
-        // The permit is held until the connection closes.
-        let _open = (GaugeGuard::new(&task_server.metrics.open), permit);
-        task_server.serve(connection, peer).await;
+        let _open = GaugeGuard::new(&task_server.metrics.open);
+        task_server.serve(connection, peer, admission).await;
     });
-    Ok(())
-}
-
-/// Logs a rejected connection, at most once a minute per address. This warning is the only place
-/// where an operator sees which agents cannot connect.
-fn log_rejection(warned: &OncePerAddress, limit: LimitReached, address: IpAddr) {
-    // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
-    let address = address.to_canonical();
-    if !warned.should_log(address) {
-        return;
-    }
-    match limit {
-        LimitReached::Client => tracing::warn!(
-            "rejected a connection from {address}: the per-address limit is reached \
-             (limits.rpc_max_conns_per_client, lower if ulimit -n is low); agents there cannot \
-             reach this server"
-        ),
-        LimitReached::All => tracing::warn!(
-            "rejected a connection from {address}: the total connection limit is reached (a \
-             quarter of ulimit -n, at most 16,384; LimitNOFILE in its systemd unit raises that)"
-        ),
-    }
 }
 
 #[cfg(test)]

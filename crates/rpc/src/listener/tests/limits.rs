@@ -70,6 +70,21 @@ async fn per_client_connection_limit_is_enforced_and_reloadable() {
     listener.assert_responsive().await;
 }
 
+#[tokio::test]
+async fn idle_connections_do_not_keep_others_out() {
+    let mut limited = config();
+    limited.max_connections = 32;
+    limited.handshake_timeout = Duration::from_secs(3_600);
+    let listener = TestListener::start(limited);
+    let mut idle = Vec::new();
+    for _ in 0..64 {
+        idle.push(listener.connect(b"").await);
+    }
+
+    assert_eq!(read_until_closed(&mut idle[0]).await, b"");
+    listener.assert_responsive().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn connection_without_protocol_byte_times_out() {
     let listener = TestListener::start(config());

@@ -149,8 +149,9 @@ impl TestListener {
         let (client_end, server_end) = duplex(1 << 20);
         let server = Arc::clone(&self.server);
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
+        let admission = Limits::new(1, Arc::new(1.into())).admit(peer.ip()).unwrap();
         self.tasks
-            .spawn(async move { server.serve(server_end, peer).await });
+            .spawn(async move { server.serve(server_end, peer, admission).await });
         let mut client_end = client_end;
         client_end.write_all(first).await.unwrap();
         client_end
