@@ -166,3 +166,31 @@ async fn rotated_key_of_a_jwks_is_fetched() {
     wait_until(async || status(&new).await == 200).await;
     assert_eq!(status(&old).await, 403);
 }
+
+#[tokio::test]
+async fn one_jwt_gets_a_limited_number_of_tokens() {
+    let (cluster, _client) = start(1, "").await;
+    let server = &cluster.servers[0];
+    let issuer = Issuer::new();
+    create_method(
+        server,
+        ("JWTValidationPubKeys", json!([issuer.public_key()])),
+    )
+    .await;
+    let jwt = issuer.sign(&json!({}));
+    let first = text(&login(server, &jwt).await.json()["SecretID"]);
+    for _ in 1..256 {
+        assert_eq!(login(server, &jwt).await.status, 200);
+    }
+
+    assert_eq!(login(server, &jwt).await.status, 429);
+
+    assert_eq!(
+        login(server, &issuer.sign(&json!({"service": "db"})))
+            .await
+            .status,
+        200
+    );
+    assert_eq!(status(server, &first, "POST /v1/acl/logout").await, 200);
+    assert_eq!(login(server, &jwt).await.status, 200);
+}

@@ -172,6 +172,11 @@ impl Acl {
         self.find(kind, &self.ids.get(&kind.key(name))?.value)
     }
 
+    /// Counts the objects of a kind whose IDs start with `prefix`.
+    pub fn count_with_prefix(&self, kind: Kind, prefix: &str) -> usize {
+        self.objects.list(&kind.key(prefix)).count()
+    }
+
     /// Iterates over the objects of a kind, in ID order.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = &ObjectRow> {
         self.objects.list(kind.into()).map(|(_, row)| row)

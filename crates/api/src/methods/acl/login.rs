@@ -7,15 +7,23 @@ use herald_acl::object::{
     AuthMethod, Digest, Object as _, Token, is_builtin, is_uuid, missing_builtins,
 };
 use herald_acl::{AccessDenied, Permission};
-use herald_store::acl::{AclError, Kind, Mode, Operation};
+use herald_store::acl::{Acl, AclError, Kind, Mode, Operation};
 use herald_store::{State, StoreError};
+use herald_types::excerpt::truncate_utf8;
 use herald_types::{Consistency, Index, Meta, RequestContext};
 
-use super::write::{belongs_to_primary, invalid, store};
+use super::write::{MAX_TABLE_BYTES, belongs_to_primary, invalid, store};
 use crate::MethodError;
 use crate::method::{Enforcement, Write};
 use crate::server::Server;
 use crate::wire::{Map, Text, decode, encode, record};
+
+/// Maximum number of tokens from logins with one JWT.
+const MAX_TOKENS_PER_JWT: usize = 256;
+/// The description of a token from a login holds the caller's metadata up to this size.
+const MAX_DESCRIPTION_BYTES: usize = 4_096;
+/// Logins fail once all objects have this many bytes, so that operators can still create theirs.
+const MAX_TABLE_BYTES_FOR_LOGINS: u64 = MAX_TABLE_BYTES / 4 * 3;
 
 record! {
     /// The secret that the first token is to have, or empty for a random one.
@@ -201,12 +209,43 @@ impl Write for Login {
                 .peek(|it| bind(&it.acl, &method, &claims, datacenter))
         };
         let mut token = verified.await.map_err(AccessDenied::Refused)?;
+        let prefix = accessor_prefix(&self.bearer_token);
+        token.accessor.replace_range(..prefix.len(), &prefix);
+        server
+            .reader
+            .peek(|state| admit_login(&state.acl, &prefix))?;
         if !self.meta.is_empty() {
             let meta: serde_json::Value = self.meta.iter().collect();
-            token.description = format!("{}: {meta}", token.description);
+            let description = format!("{}: {meta}", token.description);
+            truncate_utf8(&description, MAX_DESCRIPTION_BYTES).clone_into(&mut token.description);
         }
         store(server, context, (token, Mode::Create), Vec::new()).await
     }
+}
+
+/// Returns how the accessor IDs of all tokens for this JWT begin, which makes them easy to count.
+fn accessor_prefix(jwt: &str) -> String {
+    // The holder of a JWT can vary its signature, but not what is signed.
+    let signed = jwt.rsplit_once('.').map_or(jwt, |(signed, _)| signed);
+    let digest = Digest::of(signed).to_string();
+    // These are the first two groups of a UUID.
+    format!("{}-{}", &digest[..8], &digest[8..12])
+}
+
+/// Enforces the limits on tokens from logins. `prefix` is the [`accessor_prefix`] of the JWT.
+fn admit_login(acl: &Acl, prefix: &str) -> Result<(), MethodError> {
+    if acl.count_with_prefix(Kind::Token, prefix) >= MAX_TOKENS_PER_JWT {
+        return Err(MethodError::TooMany(format!(
+            "failed inserting Token: this JWT has {MAX_TOKENS_PER_JWT} tokens, which is the limit; log out of some"
+        )));
+    }
+    if acl.bytes() > MAX_TABLE_BYTES_FOR_LOGINS {
+        return Err(MethodError::TooMany(format!(
+            "failed inserting Token: ACL objects use {MAX_TABLE_BYTES_FOR_LOGINS} bytes, which is the limit for \
+             logins; delete unused tokens"
+        )));
+    }
+    Ok(())
 }
 
 /// Deletes the caller's token, which must come from a login.

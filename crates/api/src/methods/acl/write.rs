@@ -25,7 +25,7 @@ use crate::wire::{Encoded, encode};
 /// Maximum size of one object, in bytes.
 const MAX_OBJECT_BYTES: usize = 512 * 1024;
 /// Maximum memory of all objects, in bytes. That is about 300,000 tokens.
-const MAX_TABLE_BYTES: u64 = 256 << 20;
+pub(super) const MAX_TABLE_BYTES: u64 = 256 << 20;
 
 /// Creates an object, or replaces the one that has its ID. The reply is the stored object.
 #[derive(Debug)]
