@@ -92,6 +92,8 @@ async fn deleted_token_does_not_come_back_at_a_client_agent() {
         }
     }
     wait_until(async || status(&client, ROOT, "GET /v1/kv/a?stale").await == 404).await;
+    // This endpoint accepts any token, which proves nothing about it.
+    assert_eq!(status(&client, secret, "GET /v1/status/peers").await, 200);
     for line in stale_requests {
         let status = status(&client, secret, line).await;
         assert!(matches!(status, 403 | 500), "{line}: {status}");

@@ -88,6 +88,11 @@ impl TokenWatches {
         match self.try_resolve(servers, context).await {
             Ok(permissions) => Ok(permissions),
             Err(ResolveError::Denied(denied)) => Err(denied),
+            Err(ResolveError::Down(_))
+                if token.is_some_and(|token| access.unknown_tokens.contains(token)) =>
+            {
+                Err(AccessDenied::UnknownToken)
+            }
             Err(ResolveError::Down(_)) if access.config.down_policy == DownPolicy::Allow => {
                 Ok(Arc::clone(&access.unrestricted))
             }

@@ -405,7 +405,7 @@ impl Api {
                 Ok(M::respond(server))
             }
             Route::Forward(forwarder) => Ok(decode(
-                &forwarder.read(&context, M::METHOD, &encode(&())).await?,
+                &Box::pin(forwarder.send_read(&context, M::METHOD, &encode(&()))).await?,
             )?),
         }
     }

@@ -148,7 +148,9 @@ impl Forwarder {
         }
     }
 
-    async fn send_read(
+    /// Like [`Forwarder::read`], but draws no conclusion about the token. This is for lookups, which
+    /// any server answers by itself.
+    pub(super) async fn send_read(
         &self,
         context: &RequestContext,
         method: &str,
