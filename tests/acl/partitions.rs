@@ -25,7 +25,7 @@ impl Deletion {
         wait_until_ready(leader).await;
         let token = grant(
             leader,
-            "key:write:a event:write:* keyring:write agent:read:*",
+            "key:write:a node:write:* event:write:* keyring:write agent:read:*",
         )
         .await;
         wait_until_ready(&cluster.servers[outdated]).await;
@@ -52,12 +52,19 @@ async fn deleted_token_changes_nothing_at_a_follower_that_is_cut_off() {
     let follower = &deletion.cluster.servers[deletion.outdated];
     let secret = &deletion.secret;
     let new_key = json!({"Key": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="}).to_string();
-    let (event, keyring) = tokio::join!(
+    let (maintenance, event, keyring) = tokio::join!(
+        call(
+            follower,
+            secret,
+            "PUT /v1/agent/maintenance?enable=true",
+            ""
+        ),
         call(follower, secret, "PUT /v1/event/fire/deploy", ""),
         call(follower, secret, "POST /v1/operator/keyring", &new_key),
     );
-    assert_eq!(event.text(), "No cluster leader");
-    assert_eq!(keyring.text(), "No cluster leader");
+    for refusal in [maintenance, event, keyring] {
+        assert_eq!(refusal.text(), "No cluster leader");
+    }
 
     // The cut heals after the wait for a leader (3 s), but within a second such wait.
     let heal = async {

@@ -78,8 +78,8 @@ impl Api {
         count_denial(access, require(resolved, needed))
     }
 
-    /// Like [`Api::authorize`], for a change that reaches beyond this agent without passing through
-    /// Raft, such as a user event. A server first catches up with its leader.
+    /// Like [`Api::authorize`], for a change that this agent accepts by itself, such as a user event or
+    /// the deregistration of its service. A server first catches up with its leader.
     ///
     /// # Errors
     /// As [`Api::authorize`], or this server reaches no leader.

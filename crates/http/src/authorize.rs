@@ -44,6 +44,16 @@ impl Call {
             .map(drop)
     }
 
+    /// Makes a server catch up with its leader, so that a deleted token cannot change its services.
+    /// The agent would go on to sync such a change with other tokens.
+    ///
+    /// # Errors
+    /// 403: the token does not exist. 500: this server has ACLs and reaches no leader.
+    pub(crate) async fn catch_up_for_change(&self) -> ApiResult<()> {
+        self.app.api.authorize_change(&self.context, &[]).await?;
+        Ok(())
+    }
+
     /// Requires write permission on the local service `id`, or on this node for `None`. For an
     /// unknown service, only requires a valid token; the caller goes on to report it.
     pub(crate) async fn authorize_owner(&self, id: Option<&ServiceId>) -> ApiResult<()> {

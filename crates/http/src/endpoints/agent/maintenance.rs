@@ -36,6 +36,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: `enable` is missing or invalid.
 async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
+    call.catch_up_for_change().await?;
     call.authorize_owner(None).await?;
     let reason = maintenance_reason(&call.query)?;
     // A change of node maintenance is never rejected; only writing it to disk can fail.
@@ -118,6 +119,7 @@ async fn set_maintenance(
     let state = call.app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown_service)?.id.clone();
+    call.catch_up_for_change().await?;
     call.authorize_owner(Some(&service)).await?;
     let local = call.local_as_caller();
     let change = local.set_service_maintenance(&service, kind, reason);

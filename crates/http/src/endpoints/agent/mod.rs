@@ -283,6 +283,7 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
     let call = &call;
     let register = |body: ServiceBody| async move {
         let mut definition = body.validate()?;
+        call.catch_up_for_change().await?;
         call.authorize(&[Resource::Service.write(definition.service.name.as_str())])
             .await?;
         // The registration may replace another service, or take over the ID of another's check.
@@ -310,6 +311,7 @@ async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
     }
     // An invalid ID cannot be registered, so it is reported as unknown.
     let service_id = id.parse().map_err(|_| UnknownService { id })?;
+    call.catch_up_for_change().await?;
     call.authorize_owner(Some(&service_id)).await?;
     call.local_as_caller()
         .deregister_service(&service_id)
@@ -339,6 +341,7 @@ async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) ->
     let call = &call;
     let register = |body: CheckBody| async move {
         let mut definition = body.validate()?;
+        call.catch_up_for_change().await?;
         call.authorize_owner(definition.service_id.as_ref()).await?;
         // The registration may replace a check that has another owner. The ID defaults to the name.
         if let Some(id) = definition
@@ -366,6 +369,7 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let check_id = id.parse().map_err(|_| UnknownCheck { id })?;
+    call.catch_up_for_change().await?;
     call.authorize_check(&check_id).await?;
     call.local_as_caller().deregister_check(&check_id).await?;
     Ok(())

@@ -76,6 +76,10 @@ async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
+    // A TTL must not run out merely because there is no leader.
+    if report.status != Status::Passing {
+        call.catch_up_for_change().await?;
+    }
     let result = match id.parse() {
         Ok(parsed) => match call.authorize_check(&parsed).await {
             Ok(()) => local.update_ttl(&parsed, report).await.map_err(Into::into),
