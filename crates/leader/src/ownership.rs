@@ -10,8 +10,12 @@ use herald_types::Member;
 
 use crate::entries::is_servers_service;
 
-/// Returns whether `entry`, which has the name of `member`, is the node of that member.
+/// Returns whether `entry` is the node of `member`.
 pub(crate) fn is_node_of(entry: &NodeEntry, member: &Member) -> bool {
+    // Gossip and tokens tell spellings apart that the catalog takes for one name.
+    if entry.node.name.as_str() != member.name {
+        return false;
+    }
     let has_same_id = entry.node.id == tags::node_id(member);
     if entry.node.is_registered_by_agent() {
         return has_same_id;

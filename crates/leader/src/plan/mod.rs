@@ -71,6 +71,9 @@ pub(super) fn plan(
             }
             continue;
         };
+        if config.has_acls && is_spelling_of_another(member, &name, members, catalog) {
+            continue;
+        }
         // Node names ignore case while member names do not, so two members can share one node.
         let existing_rank = presences.get(&name).map_or(0, Presence::rank);
         if presence.rank() >= existing_rank {
@@ -95,6 +98,19 @@ pub(super) fn plan(
     planner.plan_absent(was_member, &mut plan.operations);
     planner.plan_alive(&mut plan);
     plan
+}
+
+/// Returns whether the node `name` has the exact name of another member than `member`.
+fn is_spelling_of_another(
+    member: &Member,
+    name: &NodeName,
+    members: &[Member],
+    catalog: &Catalog,
+) -> bool {
+    let Some(stored) = catalog.node(name).map(|entry| entry.node.name.as_str()) else {
+        return false;
+    };
+    stored != member.name && members.iter().any(|other| other.name == stored)
 }
 
 /// Classifies a member. Returns `None` for a member that is treated as if it were not in the pool:
@@ -194,7 +210,7 @@ impl Planner<'_> {
                 }
                 // Even if this is another machine, the node's own agent has given up the name.
                 Presence::Failed(member) | Presence::Left(member)
-                    if self.may_change(entry, member) || entry.node.is_registered_by_agent() =>
+                    if self.may_change(entry, member) || ownership::is_node_of_a_member(entry) =>
                 {
                     operations.extend(self.mark_failed(entry));
                 }
@@ -232,7 +248,7 @@ impl Planner<'_> {
             if !self.may_claim(member, name, id) {
                 // The agent's own registration takes over a name only from a dead node.
                 if let Some(entry) = entry
-                    && entry.node.is_registered_by_agent()
+                    && ownership::is_node_of_a_member(entry)
                 {
                     operations.extend(self.mark_failed(entry));
                 }
@@ -262,12 +278,20 @@ impl Planner<'_> {
 
     /// Returns whether an alive member gets the node that has its name or its ID.
     fn may_claim(&self, member: &Member, name: &NodeName, id: Option<NodeId>) -> bool {
-        // A server holds every token anyway.
-        if !self.config.has_acls || service(member).is_some() {
+        if !self.config.has_acls {
             return true;
         }
         let by_id = id.and_then(|id| self.catalog.node_by_id(id));
-        by_id.is_none_or(|entry| entry.node.name == *name)
+        let renamed = by_id.filter(|entry| entry.node.name != *name);
+        // A server holds every token anyway. But its ID is mere gossip, so it gets no other's node.
+        if service(member).is_some() {
+            return renamed.is_none_or(|entry| {
+                entry
+                    .instances()
+                    .any(|instance| entries::is_servers_service(&instance.service))
+            });
+        }
+        renamed.is_none()
             && self
                 .catalog
                 .node(name)

@@ -26,7 +26,7 @@ use herald_gossip::swim::{FastProbeInput, Reachability};
 use herald_raft::{ProposeError, Raft};
 use herald_store::catalog::{NodeEntry, Operation};
 use herald_store::{Command, Reader};
-use herald_types::{Member, MemberStatus, NodeName, RequestContext};
+use herald_types::{MemberStatus, NodeName, RequestContext};
 
 use self::damping::FlapDamping;
 use super::duty::{Duty, MAX_OPERATIONS};
@@ -195,11 +195,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let state = self.reader.catalog();
         let members = self.pool.members();
         let may_mark = |entry: &NodeEntry| {
-            let is_its_member = |member: &Member| {
-                member.name.eq_ignore_ascii_case(entry.node.name.as_str())
-                    && is_node_of(entry, member)
-            };
-            !self.config.has_acls || members.iter().any(is_its_member)
+            !self.config.has_acls || members.iter().any(|member| is_node_of(entry, member))
         };
         let is_change = |(name, unreachable): &(NodeName, bool)| {
             state.node(name).is_some_and(|entry| {

@@ -51,7 +51,12 @@ fn no_member_changes_an_external_node() {
         ..external_node()
     };
     for node in [external_node(), without_id] {
-        for member in [client("db", 2), client("DB", 3), client("other", 2)] {
+        for member in [
+            client("db", 2),
+            client("DB", 3),
+            client("other", 2),
+            server("s2", 2),
+        ] {
             let mut leader = leader_with(node.clone());
             for status in [
                 MemberStatus::Alive,
@@ -125,5 +130,17 @@ fn services_on_a_node_that_the_leader_created_stay_at_their_address() {
     for member in [moved, client("db", 3)] {
         leader.reconcile(&[server("s1", 1), member]);
         assert_eq!(*leader.entry("db").unwrap().node, external_node());
+        assert_eq!(health_of_db(&leader), Some(Status::Critical));
     }
+}
+
+#[test]
+fn member_with_another_spelling_does_not_speak_for_a_node() {
+    let mut leader = leader_with(agents_node(2));
+    let failed = with_status(client("db", 2), MemberStatus::Failed);
+
+    leader.reconcile(&[server("s1", 1), client("db", 2), client("DB", 3)]);
+    assert_eq!(health_of_db(&leader), Some(Status::Passing));
+    leader.reconcile(&[server("s1", 1), failed, client("DB", 2)]);
+    assert_eq!(health_of_db(&leader), Some(Status::Critical));
 }
