@@ -73,7 +73,7 @@ impl Api {
         let token = context.token.as_ref();
         let resolved = match access.resolve_recovery(token) {
             Some(recovery) => Ok(Arc::new(recovery)),
-            None => Box::pin(self.caches.tokens.resolve(servers, token)).await,
+            None => Box::pin(self.caches.tokens.resolve(servers, context)).await,
         };
         count_denial(access, require(resolved, needed))
     }

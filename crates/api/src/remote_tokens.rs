@@ -72,17 +72,19 @@ struct Status {
 }
 
 impl TokenWatches {
-    /// Returns the permissions of a token, or of the anonymous token. If no server responds,
+    /// Returns the permissions of the caller's token, or of the anonymous token. If no server responds,
     /// `acl.down_policy` decides.
     pub(super) async fn resolve(
         &self,
         servers: &Forwarder,
-        token: Option<&TokenSecret>,
+        caller: &RequestContext,
     ) -> Result<Arc<Permissions>, AccessDenied> {
         let access = &servers.config.access;
+        let token = caller.token.as_ref();
         // A stale read lets tokens work while there is no leader.
         let context = RequestContext {
             consistency: Consistency::Stale,
+            is_own: caller.is_own,
             ..RequestContext::with_token(token.cloned())
         };
         match self.try_resolve(servers, context).await {
@@ -211,6 +213,8 @@ async fn follow(
     is_used: impl Fn() -> bool,
 ) {
     let ttl = servers.config.access.config.token_ttl;
+    // Unlike the first call, which anyone can cause, the watch is the agent's own work.
+    context.is_own = true;
     context.index = Some(newest_index);
     context.wait = Some(ttl.max(RETRY_DELAY));
     // While the servers are down, a token that is dropped could not be resolved again.
@@ -286,7 +290,6 @@ pub(super) async fn fetch(
     let secret = context.token.as_deref().unwrap_or(ANONYMOUS_SECRET);
     let mut context = RequestContext {
         token: Some(secret.into()),
-        is_own: true,
         deadline: context.deadline.or(Some(CALL_TIMEOUT)),
         ..context.clone()
     };

@@ -112,6 +112,7 @@ impl Forwarder {
             token: read.token.clone(),
             // A polled read is repeated on a timer instead of blocking.
             index: (!read.is_polled).then_some(options.index),
+            is_own: false,
             ..self.view_context(options)
         };
         let response = self.send_view_read(&context, read.method, &read.request, options);
@@ -235,10 +236,11 @@ impl Forwarder {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
+        let callers = self.servers.callers(context);
         let (caller, wait) = if options.is_watch {
-            (&self.servers.own.stale_queries, options.wait)
+            (&callers.stale_queries, options.wait)
         } else {
-            (&self.servers.own.calls, Duration::ZERO)
+            (&callers.calls, Duration::ZERO)
         };
         self.send_hedged(caller, context, wait, method, request)
             .await

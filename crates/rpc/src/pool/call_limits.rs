@@ -12,8 +12,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CallError, PoolConfig};
 
-/// Maximum number of an agent's own blocking queries at one server. The components that send them
-/// have lower limits of their own.
+/// Maximum number of an agent's own blocking queries at one server. Its views and token watches stay
+/// below this, unless it watches thousands of names in other datacenters.
 const MAX_OWN_BLOCKING_QUERIES: usize = 4_096;
 
 /// The kind of call that a pool makes, which determines its limit.

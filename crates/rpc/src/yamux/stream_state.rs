@@ -4,6 +4,8 @@
 //! **Invariant**: these three always add up to one receive window: the unread bytes, the bytes that
 //! the peer may still send, and the bytes that have been read but not yet returned to the peer in a
 //! window update.
+//!
+//! This file is long because frames, the handle and the output all change the same few fields.
 
 use std::io;
 use std::task::{Context, Poll, Waker};
