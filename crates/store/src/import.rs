@@ -1,7 +1,7 @@
 //! Builds a state from the rows and commands of another cluster, whose indexes it keeps.
 //!
 //! Rows arrive in any order of their indexes, so the indexes of tables and names mean nothing here.
-//! The result is meant for `cluster::Operation::Import`, which raises them all.
+//! The result is meant for `cluster::Operation::Import`, which raises all but those of keys.
 
 use herald_types::Index;
 

@@ -46,7 +46,7 @@ async fn save(call: Call) -> ApiResult<Response> {
 /// `PUT /v1/snapshot?dc`: Replaces the replicated state with a backup.
 ///
 /// The leader checks every record first. Nodes that have an agent keep their current services and
-/// checks. Indexes keep rising, and every blocking query returns.
+/// checks. Indexes keep rising, and every blocking query returns, except one for an unchanged key.
 ///
 /// Body: bytes.
 ///

@@ -90,7 +90,13 @@ pub(super) fn restored(
     if source == Source::Consul {
         state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
     }
-    reindex_keys(&mut state.kv.entries, &current.kv.entries, source, index);
+    // In a takeover, all readers have their indexes from Consul.
+    let is_takeover = source == Source::Consul
+        && current.kv.entries.last_change == Index::ZERO
+        && current.cluster.restored_at() == Index::ZERO;
+    if !is_takeover {
+        reindex_keys(&mut state.kv.entries, &current.kv.entries, index);
+    }
     state.zone.resume_after(&current.zone, ctx);
     state.acl.mark_restored(ctx);
     // The policies come from the metadata of instances, so they follow those that are adopted.
@@ -116,11 +122,7 @@ pub(super) fn restored(
 
 /// Gives the `saved` keys indexes that wake exactly the readers whose key changes. `index` is that of
 /// the restore.
-fn reindex_keys(saved: &mut Entries, current: &Entries, source: Source, index: Index) {
-    // In a takeover, all readers got their indexes from Consul.
-    if source == Source::Consul && current.last_change == Index::ZERO {
-        return;
-    }
+fn reindex_keys(saved: &mut Entries, current: &Entries, index: Index) {
     saved.reindex(|key, row| match current.get(key) {
         Some(running) if running.value == row.value => running.modify_index,
         _ => index,
