@@ -112,15 +112,15 @@ impl Api {
     }
 
     /// Waits until what was refused to `token` may be allowed: after a restore, or a change of that
-    /// token or of any policy or role. Never returns if the servers cannot tell.
-    pub async fn access_changed(&self, token: Option<TokenSecret>) {
-        let mut result = self.token_changed(token).await;
-        // A token that does not exist cannot be watched, but the anonymous one always can.
-        if result.as_ref().is_err_and(MethodError::is_denied) {
-            result = self.token_changed(None).await;
-        }
-        if result.is_err() {
-            pending::<()>().await;
+    /// token or of any policy or role.
+    pub async fn access_changed(&self, mut token: Option<TokenSecret>) {
+        while let Err(error) = self.token_changed(token.clone()).await {
+            if error.is_denied() && token.is_some() {
+                // A token that does not exist cannot be watched, but the anonymous one always can.
+                token = None;
+            } else {
+                sleep(POLL_INTERVAL).await;
+            }
         }
     }
 

@@ -213,7 +213,13 @@ impl Syncer {
         match sent {
             Ok(sent) => {
                 match sent.refused {
-                    Some(refused) => refusals.record(refused, &self.api, self.config.interval),
+                    Some(refused) => {
+                        let max_backoff = schedule::full_sync_delay(
+                            self.config.interval,
+                            self.config.nodes.get(),
+                        );
+                        refusals.record(refused, &self.api, max_backoff);
+                    }
                     None if is_full_sync => refusals.clear(),
                     None => {}
                 }

@@ -55,7 +55,10 @@ impl Refusals {
         let retry = async move {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
-                () = api.access_changed(refused.token) => {}
+                () = api.access_changed(refused.token) => {
+                    // All agents learn of the change at the same moment.
+                    tokio::time::sleep(schedule::server_join_delay()).await;
+                }
             }
         };
         self.retry = Some(Box::pin(retry));

@@ -165,18 +165,33 @@ fn adopt_agents(
         let has_synced = knows_tokens && entry.node.is_registered_by_agent();
         let old = saved
             .node(&entry.node.name)
-            .filter(|saved| has_synced && is_same_machine(&saved.node, &entry.node));
-        adopt_node(entry, old.map(AsRef::as_ref), &mut operations);
+            .filter(|saved| is_same_machine(&saved.node, &entry.node));
+        match old {
+            Some(old) if has_synced => adopt_node(&entry.node, entry, Some(old), &mut operations),
+            // The leader's bare node lacks the metadata and the tagged addresses.
+            Some(old)
+                if !entry.node.is_registered_by_agent()
+                    && old.node.address == entry.node.address =>
+            {
+                adopt_node(&old.node, entry, None, &mut operations);
+            }
+            _ => adopt_node(&entry.node, entry, None, &mut operations),
+        }
     }
     operations
 }
 
-/// Adds the operations that turn the node `old` into `new`.
-fn adopt_node(new: &NodeEntry, old: Option<&NodeEntry>, operations: &mut Vec<Operation>) {
+/// Adds the operations that turn the node `old` into `new`, with the fields of `node`.
+fn adopt_node(
+    node: &Node,
+    new: &NodeEntry,
+    old: Option<&NodeEntry>,
+    operations: &mut Vec<Operation>,
+) {
     let name = &new.node.name;
     let register = |service: Option<Service>, checks: Vec<Check>| {
         Operation::from(Registration {
-            node: Node::clone(&new.node),
+            node: node.clone(),
             skip_node_update: service.is_some() || !checks.is_empty(),
             service,
             checks,
