@@ -186,7 +186,8 @@ impl Load {
     /// Panics if an invariant has already been violated.
     #[track_caller]
     pub(crate) fn validate(&self) {
-        let violations = self.shared.violations.lock().unwrap();
+        // A panic under the lock would make the tasks panic too, and bury this message.
+        let violations = self.shared.violations.lock().unwrap().clone();
         assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 
