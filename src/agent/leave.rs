@@ -183,7 +183,7 @@ impl RaftMembership {
                 "leaving a cluster of {voters} servers: the remaining ones cannot tolerate a failure"
             );
         }
-        if status.is_leader() && !self.raft.step_down().await {
+        if !self.raft.step_down().await {
             tracing::warn!(
                 target: "herald::agent",
                 "leadership transfer failed: the other servers will elect a leader once this one is gone"

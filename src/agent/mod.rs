@@ -119,8 +119,9 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
 const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
 /// How long a stopping server waits for the calls that other agents have in flight.
 const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for transferring leadership to another server.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for transferring leadership to another server. It allows for a second attempt, and for
+/// the followers to learn of the successor.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the middle and back layers may each take to stop.
 const LAYER_STOP_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -320,19 +321,19 @@ impl Agent {
     }
 
     /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
-    /// This takes at most 3 seconds. Returns whether everything finished in time.
+    /// This takes at most 6 seconds. Returns whether everything finished in time.
     ///
-    /// A server first sends client agents to the other servers, and a leader then transfers
-    /// leadership, so that no write fails and no client waits for an election.
+    /// A leader first transfers leadership, and a server then sends client agents to the other
+    /// servers, so that no write fails and no client waits for an election.
     pub async fn stop(self) -> bool {
-        if let Some(drain) = &self.rpc_drain {
-            drain.run(RPC_DRAIN_TIMEOUT).await;
-        }
-        if let Some(raft) = &self.raft
-            && raft.status().is_leader()
-        {
+        // The drain closes the port. The successor has to connect to it before that, or this server
+        // would never learn the outcome of the writes in flight.
+        if let Some(raft) = &self.raft {
             // If the transfer times out, the other servers elect a leader as usual.
             drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);
+        }
+        if let Some(drain) = &self.rpc_drain {
+            drain.run(RPC_DRAIN_TIMEOUT).await;
         }
         let finished = self.layers.stop().await;
         // Remove the PID file only once the ports are closed.

@@ -154,6 +154,20 @@ async fn leadership_moves_without_a_failed_write() {
     load.finish(&cluster).await;
 }
 
+/// A leader that hears of no successor cannot respond to the writes that it has in flight.
+#[tokio::test]
+async fn stopping_leader_follows_its_successor_before_it_exits() {
+    let mut cluster = TestCluster::with_slow_suspicion().await;
+    let leader = cluster.wait_for_leader().await;
+
+    cluster.servers[leader].signal(Signal::SIGUSR2);
+    cluster.servers[leader].wait_for_exit().await;
+
+    let log = cluster.servers[leader].log();
+    let (_, while_stopping) = log.split_once("Caught signal").unwrap();
+    assert!(while_stopping.contains("is the leader, term"), "{log}");
+}
+
 #[tokio::test]
 async fn live_server_is_removed_only_by_force_and_then_returns() {
     let cluster = TestCluster::start(3).await;

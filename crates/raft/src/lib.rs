@@ -477,13 +477,21 @@ impl Raft {
         self.node.core.leaving.store(true, Ordering::Relaxed);
     }
 
-    /// If this server is the leader, transfers leadership to another voter, waiting a few seconds
-    /// at most. Returns whether this server is no longer the leader.
+    /// Prepares this server for stopping. If it is the leader, it transfers leadership to another
+    /// voter, retrying for a few seconds, and then responds to forwarded writes until the followers
+    /// send no more. Returns whether this server is no longer the leader.
     pub async fn step_down(&self) -> bool {
-        self.transfer_leadership(None).await
+        let node = Arc::clone(&self.node);
+        let step_down = async move { node.step_down().await };
+        // A stopped server is not the leader.
+        self.node
+            .run_on_raft_thread(step_down)
+            .await
+            .unwrap_or(true)
     }
 
-    /// Like [`Raft::step_down`], but only to `target`, if that is given.
+    /// If this server is the leader, makes one attempt to transfer leadership to `target`, or else to
+    /// any voter. Waits a few seconds at most. Returns whether this server is no longer the leader.
     pub async fn transfer_leadership(&self, target: Option<ServerId>) -> bool {
         let core = self.node.core.clone();
         let step_down = async move { core.transfer_leadership(target).await };

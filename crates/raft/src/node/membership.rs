@@ -7,12 +7,13 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use herald_types::Index;
 
 use super::Node;
 use crate::core::Core;
+use crate::status::Server;
 use crate::types::{Contact, LogId, MAX_SERVERS, Peer, ServerId, Types};
 use crate::{ChangeError, MembershipChange};
 
@@ -22,6 +23,30 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
+    /// See [`Raft::step_down`](crate::Raft::step_down). Must run on openraft's thread.
+    pub(crate) async fn step_down(&self) -> bool {
+        let core = &self.core;
+        // The published status is no guide. It shows a follower whenever the lease has lapsed, for
+        // example after a slow sync, but the others go on sending their writes here.
+        if !core.openraft.metrics().borrow_watched().state.is_leader() {
+            return true;
+        }
+        let is_other_voter = |server: &Server| server.voter && server.id != core.id;
+        if !core.status.borrow().servers.iter().any(is_other_voter) {
+            return false;
+        }
+        let handover = timeout(STEP_DOWN_TIMEOUT, core.insist_on_handover());
+        if handover.await.is_err() {
+            return false;
+        }
+        // A follower that has not heard of the successor yet retries its writes here, until it gives
+        // up on its silent leader. If the connection closed under one, its outcome would be unknown.
+        sleep(core.timers.max_silence + core.timers.heartbeat).await;
+        // The successor commits what was in flight, and only then can this server respond.
+        drop(timeout(STEP_DOWN_TIMEOUT, self.inbox.wait_until_idle()).await);
+        true
+    }
+
     /// Bootstraps the cluster. Must run on openraft's thread.
     pub(crate) async fn bootstrap(
         &self,
@@ -219,6 +244,25 @@ impl Core {
     /// server is no longer the leader.
     pub(crate) async fn step_down(&self) -> bool {
         self.transfer_leadership(None).await
+    }
+
+    /// Hands over until another server is the leader, however long that takes.
+    async fn insist_on_handover(&self) {
+        let mut status = self.status.subscribe();
+        loop {
+            // The wait cannot fail, because `self` owns the sender.
+            drop(status.wait_for(|status| status.leader.is_some()).await);
+            let leader = status.borrow().leader;
+            if leader.is_some_and(|leader| leader != self.id) {
+                return;
+            }
+            // The request can be lost, and this server can win the election that follows.
+            match timeout(self.timers.max_silence, self.hand_over(None)).await {
+                Ok(true) => return,
+                Ok(false) => sleep(self.timers.heartbeat).await,
+                Err(_) => {}
+            }
+        }
     }
 
     /// Like [`Core::step_down`], but only to `target`, if that is given.

@@ -13,6 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::TaskTracker;
 
 use herald_base::clock;
 use herald_base::conn_limit::quota::{Quota, Reservation};
@@ -138,12 +139,15 @@ struct ForwardedBatch {
 pub(super) struct ForwardInbox {
     queue: mpsc::Sender<ForwardedBatch>,
     backlog: Quota,
+    /// Counts the batches that have no outcomes yet.
+    in_flight: TaskTracker,
 }
 
 impl ForwardInbox {
     /// Appends commands to the log if this server is the leader, and waits for their outcomes.
     /// Returns one result per command.
     pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
+        let _in_flight = self.in_flight.token();
         let count = commands.len();
         let (responder, outcomes) = oneshot::channel();
         let bytes: usize = commands.iter().map(Bytes::len).sum();
@@ -161,6 +165,13 @@ impl ForwardInbox {
         let outcomes = outcomes.await;
         // An error means that the batch was dropped after it was queued, so it may be in the log.
         outcomes.unwrap_or_else(|_| vec![Err(SubmitError::Unknown); count])
+    }
+
+    /// Waits until all submitted commands have their outcomes.
+    pub(super) async fn wait_until_idle(&self) {
+        // Closing only lets the wait end. Later commands are still accepted.
+        self.in_flight.close();
+        self.in_flight.wait().await;
     }
 }
 
@@ -186,6 +197,7 @@ pub(super) fn start(
     let inbox = ForwardInbox {
         queue: inbox_queue,
         backlog,
+        in_flight: TaskTracker::new(),
     };
     (proposer, inbox)
 }

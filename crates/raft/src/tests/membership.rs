@@ -35,6 +35,32 @@ async fn leader_transfers_leadership() {
 }
 
 #[tokio::test]
+async fn leader_whose_lease_has_lapsed_steps_down_only_with_a_successor() {
+    let mut cluster = Cluster::start(3).await;
+    let [leader, ..] = cluster.roles().await;
+    let old = cluster.server(leader);
+    cluster.network.isolate(leader);
+    eventually("the lease lapses", async || !old.status().is_leader()).await;
+
+    let (has_stepped_down, ()) = tokio::join!(old.raft.step_down(), async {
+        cluster.network.heal();
+    });
+
+    assert!(has_stepped_down);
+    assert!(old.status().leader.is_some_and(|new| new != leader));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn single_voter_cannot_step_down_and_still_takes_writes() {
+    let mut cluster = Cluster::start(1).await;
+    let server = cluster.leader().await;
+    assert!(!server.raft.step_down().await);
+    server.write().await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn lease_ends_with_a_leadership_transfer() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;

@@ -3,6 +3,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
+use tokio_util::task::TaskTracker;
 
 use herald_base::conn_limit::quota::Quota;
 use herald_base::metrics::Metrics;
@@ -162,6 +163,7 @@ async fn forwarded_commands_are_not_forwarded_again() {
     let (_queue, waiting) = mpsc::channel(1);
     let (inbox, forwarded) = mpsc::channel(1);
     let inbox = ForwardInbox {
+        in_flight: TaskTracker::new(),
         queue: inbox,
         backlog: Quota::new(1 << 20),
     };
@@ -185,6 +187,7 @@ async fn each_caller_gets_its_own_outcomes() {
     let (queue, waiting) = mpsc::channel(4);
     let (inbox, forwarded) = mpsc::channel(1);
     let inbox = ForwardInbox {
+        in_flight: TaskTracker::new(),
         queue: inbox,
         backlog: Quota::new(1 << 20),
     };
