@@ -3,6 +3,7 @@
 use herald_testkit::Directory;
 
 use super::*;
+use crate::support::cluster::SLOW_ELECTIONS;
 use crate::support::load::Load;
 
 /// No lookup and no write may fail. A client may retry a write at another agent only while its own
@@ -13,7 +14,7 @@ async fn dry_run_leads_to_default_deny_under_load() {
     let configure = |acl: Value| directory.write("acl.json", &json!({"acl": acl}).to_string());
     let acl = |policy| json!({"enabled": true, "default_policy": policy, "enable_token_persistence": true});
     let flag = format!("-config-file={}", configure(json!({})).display());
-    let mut cluster = TestCluster::start_with(3, &[&flag]).await;
+    let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
     let client = cluster.client_with("c1", 9, &[&flag]);
     wait_until_ready(&client).await;
     cluster.servers.push(client);

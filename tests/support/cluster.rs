@@ -42,6 +42,10 @@ pub(crate) const FAST_TIMERS: &str = r#"{
 /// A flag that keeps gossip from declaring any member dead during a test.
 pub(crate) const SLOW_SUSPICION: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
 
+/// A flag for tests that allow no failed write. It keeps a busy machine from causing an election,
+/// which leaves the outcome of the writes in flight unknown.
+pub(crate) const SLOW_ELECTIONS: &str = "-hcl=performance { raft_multiplier = 10 }";
+
 /// An agent process, running or not. It is usually a server, but this type is also used for client
 /// agents.
 pub(crate) struct Server {

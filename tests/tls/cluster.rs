@@ -1,6 +1,7 @@
 //! TLS between agents: turning it on, renewing certificates, and settings that do not fit together.
 
 use super::*;
+use crate::support::cluster::SLOW_ELECTIONS;
 use crate::support::load::Load;
 
 /// Follows the steps of "Enabling TLS in a running cluster" in `docs/tls.md`. No lookup and no
@@ -8,7 +9,8 @@ use crate::support::load::Load;
 #[tokio::test(flavor = "multi_thread")]
 async fn three_rolling_restarts_enable_tls_under_load() {
     let pki = Pki::new().await;
-    let mut cluster = TestCluster::start_with(3, &[&pki.config_flag("tls", &json!({}))]).await;
+    let flag = pki.config_flag("tls", &json!({}));
+    let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
     let load = Load::start_for_restarts(&cluster).await;
     let outgoing = json!({"verify_outgoing": true, "verify_server_hostname": true});
     for step in [json!({}), outgoing, mutual()] {
@@ -32,7 +34,8 @@ async fn three_rolling_restarts_enable_tls_under_load() {
 async fn open_cluster_is_closed_under_load() {
     let pki = Pki::new().await;
     let key = pki.0.write("gossip.key", &herald(&["keygen"]).await.out);
-    let mut cluster = TestCluster::start_with(3, &[&pki.config_flag(SERVER, &json!({}))]).await;
+    let flag = pki.config_flag(SERVER, &json!({}));
+    let mut cluster = TestCluster::start_with(3, &[&flag, SLOW_ELECTIONS]).await;
     let client = cluster.client_with("c", 9, &[&pki.config_flag(CLIENT, &json!({}))]);
     wait_for_write(&client).await;
     cluster.servers.push(client);
