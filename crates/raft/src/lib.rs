@@ -41,6 +41,8 @@
 //!   without it admits it, and votes for nobody until it has caught up (`VoteGuard`).
 //! - An error that a retry does not cure is logged, and reported as a [`Problem`] while it lasts.
 //! - No other crate uses openraft, except for the log's benchmark.
+//!
+//! This file is long because it has the whole public interface of `Raft`.
 
 mod codec;
 mod commit_times;
