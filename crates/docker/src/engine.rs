@@ -9,6 +9,8 @@ use serde_json::Value;
 use herald_client::responses;
 use herald_types::Status;
 
+use crate::registry;
+
 /// The signals from 1 on. Containers have Linux's numbers, also if the agent runs on another system.
 const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP \
     TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
@@ -69,12 +71,14 @@ impl Container {
         self.name.trim_start_matches('/')
     }
 
-    /// Returns the status of its check, and the word that explains it.
-    pub(crate) fn health(&self) -> (Status, &str) {
+    /// Returns its health, and the word that explains it.
+    pub(crate) fn health(&self) -> (registry::Health, &str) {
+        use registry::Health::{Down, Running};
         match (&*self.state.status, &*self.state.health.status) {
-            ("running", "" | "none") => (Status::Passing, "running"),
-            ("running", "healthy") => (Status::Passing, "healthy"),
-            ("running", other) | (other, _) => (Status::Critical, other),
+            ("running", "" | "none") => (Running(Status::Passing), "running"),
+            ("running", "healthy") => (Running(Status::Passing), "healthy"),
+            ("running", other) => (Running(Status::Critical), other),
+            (other, _) => (Down, other),
         }
     }
 

@@ -21,6 +21,7 @@ use herald_types::{ServiceId, Status};
 use crate::Shared;
 use crate::engine::{Container, Phase};
 use crate::mapping::{self, Skip};
+use crate::registry::Health;
 
 /// A container that still runs this long after its stop signal, and after its own timeout, has ignored it.
 const STOP_TIME: Duration = Duration::from_secs(120);
@@ -45,8 +46,32 @@ struct Mail {
     is_missing: bool,
     /// The signals since it last died.
     signals: Vec<String>,
-    /// The last failure that an event has announced, as a word for the check's output.
-    failure: Option<&'static str>,
+    /// The last failure that an event has announced.
+    failure: Option<Failure>,
+}
+
+/// A failure that an event announces.
+#[derive(Clone, Copy, Debug)]
+enum Failure {
+    Paused,
+    Unhealthy,
+}
+
+impl Failure {
+    fn health(self) -> Health {
+        match self {
+            Self::Paused => Health::Down,
+            Self::Unhealthy => Health::Running(Status::Critical),
+        }
+    }
+
+    /// Returns the word for the check's output.
+    fn word(self) -> &'static str {
+        match self {
+            Self::Paused => "paused",
+            Self::Unhealthy => "unhealthy",
+        }
+    }
 }
 
 impl Mailbox {
@@ -65,8 +90,8 @@ impl Mailbox {
             "kill" if !mail.signals.iter().any(|it| it == signal) => {
                 mail.signals.push(signal.to_owned());
             }
-            "pause" => mail.failure = Some("paused"),
-            "health_status: unhealthy" => mail.failure = Some("unhealthy"),
+            "pause" => mail.failure = Some(Failure::Paused),
+            "health_status: unhealthy" => mail.failure = Some(Failure::Unhealthy),
             MISSING => mail.is_missing = true,
             _ => {}
         }
@@ -92,7 +117,7 @@ pub(crate) struct Follower<'a> {
     /// Until when the container counts as stopping.
     stopping: Option<Instant>,
     /// A failure that an event has announced since the last inspection.
-    failure: Option<&'static str>,
+    failure: Option<Failure>,
     /// Its instances, or the one that says why it is skipped.
     registered: Vec<ServiceId>,
     skip: Option<Skip>,
@@ -204,7 +229,7 @@ impl<'a> Follower<'a> {
         (self.container, self.failure) = (Some(container), None);
         self.note_signals();
         // An old address must not turn passing, nor a new one inherit that status.
-        if self.result().0 != Status::Passing {
+        if self.status() != Status::Passing {
             self.report().await;
         }
         let applied = match mapped {
@@ -230,7 +255,7 @@ impl<'a> Follower<'a> {
     ) -> Result<(), PersistError> {
         self.has_conflict = false;
         let mut registered = match mapped {
-            Ok(wanted) => self.register(wanted, self.result().0).await?,
+            Ok(wanted) => self.register(wanted, self.status()).await?,
             Err(skip) => Err(skip),
         };
         let (skip, known) = (registered.as_ref().err().cloned(), self.skip.take());
@@ -305,16 +330,26 @@ impl<'a> Follower<'a> {
         Ok(Ok(complete.into_iter().map(|it| it.service.id).collect()))
     }
 
-    /// Returns the status and the output of the check `container`.
-    fn result(&self) -> (Status, String) {
+    fn status(&self) -> Status {
+        let (health, _) = self.result();
+        health.status()
+    }
+
+    /// Returns the container's health, and the output of the check `container`.
+    fn result(&self) -> (Health, String) {
         let Some(container) = &self.container else {
-            return (Status::Critical, String::new());
+            // Only an event has announced a failure so far.
+            let health = self.failure.map_or(Health::Down, Failure::health);
+            return (health, String::new());
         };
-        let failure = self.stopping.map(|_| "stopping").or(self.failure);
-        let (status, word) = failure.map_or(container.health(), |word| (Status::Critical, word));
+        let (health, word) = match self.failure {
+            _ if self.stopping.is_some() => (Health::Down, "stopping"),
+            Some(failure) => (failure.health(), failure.word()),
+            None => container.health(),
+        };
         match word {
-            "" => (status, "The container is gone".to_owned()),
-            word => (status, format!("Container {} is {word}", container.name())),
+            "" => (health, "The container is gone".to_owned()),
+            word => (health, format!("Container {} is {word}", container.name())),
         }
     }
 
@@ -324,9 +359,9 @@ impl<'a> Follower<'a> {
             self.shared.registry.instances_of(&self.id),
         );
         let reports = ids.iter().map(async |id| {
-            let (status, output) = match (&self.skip, &self.container) {
+            let (health, output) = match (&self.skip, &self.container) {
                 (Some(skip), Some(container)) if self.registered.contains(id) => (
-                    Status::Warning,
+                    Health::Running(Status::Warning),
                     format!(
                         "Container {} is not registered: {}",
                         container.name(),
@@ -335,7 +370,7 @@ impl<'a> Follower<'a> {
                 ),
                 _ => self.result(),
             };
-            registry.report(id, status, &output).await;
+            registry.report(id, health, &output).await;
         });
         join_all(reports).await;
     }

@@ -41,7 +41,7 @@ use herald_types::{ServiceId, Status, TokenSecret};
 use self::engine::{Container, Event, Phase, Summary};
 use self::follower::{Follower, Mailbox};
 use self::mapping::Host;
-use self::registry::Registry;
+use self::registry::{Health, Registry};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often all containers are inspected.
@@ -117,7 +117,7 @@ impl Containers {
             registry
                 .passing(false)
                 .iter()
-                .map(|it| registry.report(it, Status::Critical, output)),
+                .map(|it| registry.report(it, Health::Down, output)),
         )
         .await;
         Self(shared)
@@ -311,6 +311,8 @@ impl Shared {
             _ => (Status::Critical, "does not accept"),
         };
         let output = format!("The container engine is away, and {target} {verb} connections");
-        self.registry.report(id, status, &output).await;
+        self.registry
+            .report(id, Health::Running(status), &output)
+            .await;
     }
 }

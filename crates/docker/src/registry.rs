@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use herald_local::{
     ChangeError, CheckDefinition, CheckKind, CheckResult, Local, LocalCheck, RegisterError,
-    ServiceDefinition,
+    ServiceDefinition, ServiceMaintenance,
 };
 use herald_types::{CheckId, Service, ServiceId, Status, TokenSecret, source};
 
@@ -20,6 +20,29 @@ use crate::mapping::SOURCE;
 const CHECK_NAME: &str = "container";
 /// The check changes only when its container does, so it must never expire.
 const TTL: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// The reason of the drain of a container that is down. It tells that drain from an operator's.
+const DRAIN_REASON: &str = "The container is stopping or not running";
+
+/// What is known about a container's health.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Health {
+    /// It runs, and its check has this status.
+    Running(Status),
+    /// It is stopping, paused or gone. Its instances are also drained, or the guard (`dns-min-healthy`) would take
+    /// this for a failure of the check and keep them in DNS.
+    Down,
+}
+
+impl Health {
+    /// Returns the status of the check `container`.
+    pub(crate) fn status(self) -> Status {
+        match self {
+            Self::Running(status) => status,
+            Self::Down => Status::Critical,
+        }
+    }
+}
 
 /// Registers and removes instances on behalf of containers.
 #[derive(Debug)]
@@ -191,27 +214,55 @@ impl Registry {
         registered
     }
 
+    /// Updates the check and the drain of an instance.
+    pub(crate) async fn report(&self, id: &ServiceId, health: Health, output: &str) {
+        if !self.has(id) {
+            return;
+        }
+        // The check goes first, because a drain waits for the disk.
+        self.set_check(id, health.status(), output).await;
+        self.set_drain(id, health == Health::Down).await;
+    }
+
     /// Sets the check of an instance, unless it already has that result.
-    pub(crate) async fn report(&self, id: &ServiceId, status: Status, output: &str) {
-        let is_different = |id: &CheckId| {
-            self.local
-                .state()
-                .check(id)
-                .is_some_and(|it| (it.check.status, &*it.check.output) != (status, output))
+    async fn set_check(&self, id: &ServiceId, status: Status, output: &str) {
+        let Some(id) = check_id(id) else {
+            return;
         };
-        if let Some(id) = check_id(id).filter(|it| self.has(id) && is_different(it)) {
+        let is_different = self.local.state().check(&id).is_some_and(|current| {
+            current.check.status != status || &*current.check.output != output
+        });
+        if is_different {
+            let output = output.into();
             // This fails only if somebody has just removed the check.
             drop(
                 self.local
-                    .update_ttl(
-                        &id,
-                        CheckResult {
-                            status,
-                            output: output.into(),
-                        },
-                    )
+                    .update_ttl(&id, CheckResult { status, output })
                     .await,
             );
+        }
+    }
+
+    /// Starts or ends the drain of a container that is down. An operator's drain is left alone.
+    async fn set_drain(&self, id: &ServiceId, is_down: bool) {
+        let Ok(drain_id) = ServiceMaintenance::Drain.check_id(id) else {
+            return;
+        };
+        let current_reason = self
+            .local
+            .state()
+            .check(&drain_id)
+            .map(|drain| drain.check.notes.to_string());
+        let reason = match current_reason.as_deref() {
+            None if is_down => Some(DRAIN_REASON),
+            Some(DRAIN_REASON) if !is_down => None,
+            _ => return,
+        };
+        let changed = self
+            .local
+            .set_service_maintenance(id, ServiceMaintenance::Drain, reason);
+        if let Err(error) = changed.await {
+            tracing::warn!("cannot change the drain of the instance {id} of a container: {error}");
         }
     }
 
@@ -224,7 +275,7 @@ impl Registry {
             return self
                 .report(
                     id,
-                    Status::Critical,
+                    Health::Down,
                     "The container no longer has this instance",
                 )
                 .await;
