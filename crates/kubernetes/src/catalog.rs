@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use herald_client::http::{HttpClient, Method, RequestError, encode};
 use herald_client::response::or_default;
 use herald_client::responses;
-use herald_types::{Status, source};
+use herald_types::{SERVICE_DRAIN, Status, source};
 
-use crate::mapping::{Instance, Instances, SOURCE, Template, key_of};
+use crate::mapping::{Instance, Instances, SOURCE, TERMINATING, Template, key_of};
 use crate::objects::Key;
 
-/// The changes in one transaction. Each takes two of its 128 operations, and the lock and the node one each.
-pub(crate) const MAX_CHANGES: usize = 63;
+/// The changes in one transaction. Each takes three of its 128 operations, and the lock and the node one each.
+pub(crate) const MAX_CHANGES: usize = 42;
 const WAIT: Duration = Duration::from_secs(60);
 
 /// An instance to write, or to remove if it is `None`, by its ID.
@@ -160,7 +160,7 @@ impl Catalog {
                 template,
                 address,
                 port,
-                health: (status, output),
+                health: health @ (status, output),
             }) = instance
             else {
                 operations.push(
@@ -175,6 +175,7 @@ impl Catalog {
             let check = json!({"Node": node, "CheckID": id, "Name": SOURCE, "ServiceID": id, "Status": status.as_str(), "Output": output});
             operations.push(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}));
             operations.push(json!({"Check": {"Verb": "set", "Check": check}}));
+            operations.push(drain_operation(node, id, *health == TERMINATING));
         }
         match self.client.put("/v1/txn", &operations.into()).await {
             Ok(_) => Ok(()),
@@ -196,4 +197,16 @@ impl Catalog {
             Err(error) => Err(WriteError::Unknown(error)),
         }
     }
+}
+
+/// Returns the operation that starts or ends the drain of the instance `id`. Without a drain, the guard
+/// (`dns-min-healthy`) would take a pod's termination for a failure of its check, and keep it in DNS.
+fn drain_operation(node: &str, id: &str, is_drained: bool) -> Value {
+    let verb = if is_drained { "set" } else { "delete" };
+    let (status, reason) = TERMINATING;
+    let check = json!({
+        "Node": node, "CheckID": format!("{SERVICE_DRAIN}{id}"), "Name": "Service Drain", "ServiceID": id,
+        "Status": status.as_str(), "Notes": reason,
+    });
+    json!({"Check": {"Verb": verb, "Check": check}})
 }

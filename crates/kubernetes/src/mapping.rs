@@ -43,12 +43,20 @@ pub(crate) const NO_ENDPOINT: Health = (
     std::borrow::Cow::Borrowed("The Service has no endpoint"),
 );
 
+/// The health of a pod that is being deleted.
+pub(crate) const TERMINATING: Health = (
+    Status::Critical,
+    std::borrow::Cow::Borrowed("The pod is terminating"),
+);
+
 fn health(conditions: &Conditions) -> Health {
     // With `publishNotReadyAddresses`, an endpoint is always ready, even while it terminates.
-    let (status, output) = match (conditions.terminating, conditions.ready, conditions.serving) {
-        (true, ..) => (Status::Critical, "The pod is terminating"),
-        (_, Some(false), _) => (Status::Critical, "The endpoint is not ready"),
-        (.., Some(false)) => (
+    if conditions.terminating {
+        return TERMINATING;
+    }
+    let (status, output) = match (conditions.ready, conditions.serving) {
+        (Some(false), _) => (Status::Critical, "The endpoint is not ready"),
+        (_, Some(false)) => (
             Status::Warning,
             "The endpoint is published, but not serving",
         ),
