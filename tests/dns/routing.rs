@@ -547,6 +547,60 @@ async fn guard_works_at_a_client_agent_that_missed_the_failure() {
 }
 
 #[tokio::test]
+async fn guard_keeps_no_instance_that_was_never_healthy() {
+    let pair = Pair::alike(json!({})).await;
+    let register_at = async |node: &str, address: &str, status: &str, output: &str| {
+        let service =
+            json!({"Service": "web", "Address": address, "Meta": {"dns-min-healthy": "100%"}});
+        let check = json!({"CheckID": "web", "Name": "web", "ServiceID": "web", "Status": status, "Output": output});
+        let registration =
+            json!({"Node": node, "Address": "10.9.0.1", "Service": service, "Check": check});
+        pair.server.register_in_catalog(registration).await;
+    };
+    register_at("failed", "10.1.0.1", "passing", "").await;
+    register_at("failed", "10.1.0.1", "critical", "").await;
+    // The first result of a check changes its output, but not its status.
+    register_at("new", "10.1.0.2", "critical", "").await;
+    register_at("new", "10.1.0.2", "critical", "connection refused").await;
+    register_at("moved", "10.1.0.3", "passing", "").await;
+    register_at("moved", "10.1.0.3", "critical", "").await;
+    register_at("moved", "10.1.0.4", "critical", "").await;
+
+    // The client agent fetches the service only now, so it has seen none of this.
+    expect(&pair, WEB, 1, &[11]).await;
+
+    register_at("new", "10.1.0.2", "passing", "").await;
+    expect(&pair, WEB, 1, &[11, 12]).await;
+    register_at("new", "10.1.0.2", "critical", "").await;
+    register_at("later", "10.1.0.5", "passing", "").await;
+    expect(&pair, WEB, 1, &[11, 12, 15]).await;
+    pair.stop().await;
+}
+
+#[tokio::test]
+async fn guard_keeps_an_instance_on_a_dead_machine_only_if_there_is_no_other() {
+    let pair = Pair::alike(json!({})).await;
+    let meta = json!({"dns-min-healthy": "1"});
+    register(&pair.server, &[11, 12], "passing", &meta).await;
+    expect(&pair, WEB, 1, &[11, 12]).await;
+    register(&pair.server, &[11], "critical", &meta).await;
+    expect(&pair, WEB, 1, &[12]).await;
+
+    let check =
+        json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
+    pair.server
+        .register_in_catalog(json!({"Node": "n12", "SkipNodeUpdate": true, "Check": check}))
+        .await;
+    expect(&pair, WEB, 1, &[11]).await;
+
+    pair.server
+        .put("/v1/catalog/deregister", json!({"Node": "n11"}))
+        .await;
+    expect(&pair, WEB, 1, &[12]).await;
+    pair.stop().await;
+}
+
+#[tokio::test]
 async fn guard_reveals_no_hidden_node_and_keeps_no_instance_that_was_not_served() {
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": "root", "default": "root"}});
     let agent = TestAgent::with_config(

@@ -147,6 +147,11 @@ fn put_health(row: CheckServiceNode<'_>, fragment: &mut Fragment) -> Result<(), 
         fragment.mark_unreachable(&node);
     }
     if let Some(service) = row.service {
+        if row.never_healthy
+            && let Ok(id) = service.id.parse()
+        {
+            fragment.mark_never_healthy(&node, id);
+        }
         put_service(&node, service, fragment)?;
     }
     for check in row.checks.into_iter().flatten() {

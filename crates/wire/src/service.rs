@@ -126,6 +126,8 @@ record! {
         // Whether the servers cannot reach the node, although gossip has not declared it dead.
         // Servers send this over the agent RPC, and only to herald agents that request it.
         "Doubted" unreachable: bool [rpc_omit_zero] => hidden,
+        // Whether the instance has been critical ever since it was registered. Sent like the field above.
+        "NeverHealthy" never_healthy: bool [rpc_omit_zero] => hidden,
     }
 }
 
@@ -270,6 +272,7 @@ impl<'a> CheckServiceNode<'a> {
             node: Some(Node::new(entry, datacenter)),
             service: Some(NodeService::new(instance)),
             unreachable: false,
+            never_healthy: false,
         }
     }
 

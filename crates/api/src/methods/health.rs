@@ -78,6 +78,7 @@ impl Read for ServiceNodes {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
             if self.include_unreachable {
                 row.unreachable = node.unreachable;
+                row.never_healthy = instance.never_healthy;
                 // Only the check that explains the status gets a timestamp.
                 if let Some(worst_check) = node.worst_check_of(instance) {
                     let checks = row.checks.iter_mut().flatten();

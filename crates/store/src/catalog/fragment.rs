@@ -8,7 +8,7 @@
 //! **Invariant**: the number of entries is proportional to the number of rows. If the rows exceed
 //! the size limit `MAX_WEIGHT`, no catalog is built.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdSet;
@@ -64,6 +64,7 @@ struct NodeRow {
     instances: BTreeMap<ServiceId, (Service, RowIndexes)>,
     checks: BTreeMap<CheckId, Arc<CheckEntry>>,
     unreachable: bool,
+    never_healthy: BTreeSet<ServiceId>,
 }
 
 impl Fragment {
@@ -100,6 +101,12 @@ impl Fragment {
     /// dead.
     pub fn mark_unreachable(&mut self, node: &NodeName) {
         self.nodes.entry(node.clone()).or_default().unreachable = true;
+    }
+
+    /// Sets [`Instance::never_healthy`] of an instance.
+    pub fn mark_never_healthy(&mut self, node: &NodeName, id: ServiceId) {
+        let row = self.nodes.entry(node.clone()).or_default();
+        row.never_healthy.insert(id);
     }
 
     /// Adds an instance to a node.
@@ -215,6 +222,7 @@ impl NodeRow {
                 node: node.name.clone(),
                 service: Arc::new(service),
                 checks: checks.into(),
+                never_healthy: self.never_healthy.contains(&id),
                 create_index: indexes.create,
                 modify_index: indexes.modify,
             });

@@ -92,6 +92,7 @@ fn changed_instances<'a>(
         let other = unchanged_node.and_then(|(_, other)| other.instance(&instance.service.id));
         !other.is_some_and(|other| {
             is_same_service(&instance.service, &other.service)
+                && instance.never_healthy == other.never_healthy
                 && CheckSummary::from_checks(&instance.checks)
                     == CheckSummary::from_checks(&other.checks)
         })

@@ -17,9 +17,16 @@ pub struct Instance {
     pub create_index: Index,
     /// The Raft index that last changed the registration, not counting its checks.
     pub modify_index: Index,
+    /// Whether it has had a critical check ever since it was registered at its address and port.
+    pub never_healthy: bool,
 }
 
 impl Instance {
+    /// Returns whether one of the instance's own checks is critical.
+    pub fn has_critical_check(&self) -> bool {
+        any_critical(&self.checks)
+    }
+
     /// Returns whether both instances have identical registrations and checks, including letter
     /// case.
     pub fn is_same(&self, other: &Self) -> bool {
@@ -61,6 +68,8 @@ impl CheckEntry {
 pub(super) struct CheckSummary {
     pub(super) worst: Status,
     pub(super) maintenance: bool,
+    /// Whether gossip has declared the node's agent dead.
+    pub(super) agent_failed: bool,
 }
 
 impl CheckSummary {
@@ -68,14 +77,18 @@ impl CheckSummary {
     pub(super) const PASSING: Self = Self {
         worst: Status::Passing,
         maintenance: false,
+        agent_failed: false,
     };
 
     /// Combines the statuses of `checks`.
     pub(super) fn from_checks<'a>(checks: impl IntoIterator<Item = &'a Arc<CheckEntry>>) -> Self {
         let summaries = checks.into_iter().map(|entry| {
-            let worst = entry.check.status;
-            let maintenance = worst == Status::Critical && entry.check.is_maintenance();
-            Self { worst, maintenance }
+            let is_critical = entry.check.status == Status::Critical;
+            Self {
+                worst: entry.check.status,
+                maintenance: is_critical && entry.check.is_maintenance(),
+                agent_failed: is_critical && entry.check.is_serf_health(),
+            }
         });
         summaries.fold(Self::PASSING, Self::combine)
     }
@@ -84,8 +97,16 @@ impl CheckSummary {
         Self {
             worst: self.worst.max(other.worst),
             maintenance: self.maintenance || other.maintenance,
+            agent_failed: self.agent_failed || other.agent_failed,
         }
     }
+}
+
+/// Returns whether one of `checks` is critical.
+pub(super) fn any_critical(checks: &[Arc<CheckEntry>]) -> bool {
+    checks
+        .iter()
+        .any(|entry| entry.check.status == Status::Critical)
 }
 
 /// Returns whether two services are equal, comparing names and IDs case-sensitively.

@@ -22,7 +22,7 @@ use herald_store::catalog::{
     Catalog, Deregistration, Instance, NodeEntry, Operation, Registration,
 };
 use herald_store::{Command, CorruptState, Outcome, StoreError, Writer};
-use herald_types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName};
+use herald_types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName, Status};
 
 /// Failure to apply an update. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -267,8 +267,14 @@ impl ServiceDiff<'_> {
                 return;
             }
             // Skip unchanged instances: most updates change only a few.
-            if cached_service == self.name && cached.is_same(instance) {
+            let has_same_history = cached.never_healthy == instance.never_healthy;
+            if cached_service == self.name && cached.is_same(instance) && has_same_history {
                 return;
+            }
+            // It has been replaced by a new instance with the same ID.
+            if instance.never_healthy && !cached.never_healthy {
+                let id = instance.service.id.clone();
+                self.remove(Deregistration::Service(instance.node.clone(), id));
             }
             // A registration only adds checks, so remove those that have disappeared.
             for check in &cached.checks {
@@ -282,12 +288,22 @@ impl ServiceDiff<'_> {
         let checks = instance.checks.iter();
         let checks = checks.filter(|it| !self.has_newer_owner(cached_node, &it.check.id, owner));
         let checks = checks.map(|it| it.check.clone()).collect();
-        self.register(Registration {
+        let registration = Registration {
             // `put_node` has already decided whether to update the node.
             skip_node_update: true,
             service: Some((*instance.service).clone()),
             ..register_node(&entry.node, checks)
-        });
+        };
+        // The catalog derives `never_healthy` from the changes that it sees, and this one may have missed the time
+        // when the instance was healthy. So replay that. Readers see only the end of the command.
+        if instance.has_critical_check() && !instance.never_healthy {
+            let mut healthy = registration.clone();
+            for check in &mut healthy.checks {
+                check.status = Status::Passing;
+            }
+            self.register(healthy);
+        }
+        self.register(registration);
     }
 
     /// Returns whether a newer update has assigned this check to an owner other than `owner`. The

@@ -10,7 +10,7 @@ use imbl::OrdSet;
 use herald_types::{Check, CheckId, NodeName, PassthroughFields, Status};
 
 use super::{Affects, EditResult, Editor, InvariantViolation};
-use crate::catalog::instance::{CheckEntry, CheckSummary, Instance, is_same_check};
+use crate::catalog::instance::{CheckEntry, CheckSummary, Instance, any_critical, is_same_check};
 use crate::catalog::keyed::{ByCheckId, ById};
 use crate::catalog::state::NodeEntry;
 use crate::catalog::transition::{Transition, Versions};
@@ -183,7 +183,11 @@ fn with_check(
     let others = others.filter(|check| old.is_none_or(|old| old.check.id != check.check.id));
     let mut checks: Vec<_> = others.chain(new).cloned().collect();
     checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
+    // A transaction registers an instance and then its checks, so in between it only looks healthy.
+    let is_initial_check =
+        old.is_none() && new.is_some_and(|check| check.create_index == instance.create_index);
     Arc::new(Instance {
+        never_healthy: (instance.never_healthy || is_initial_check) && any_critical(&checks),
         checks: checks.into(),
         ..instance.clone()
     })

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use herald_types::{Check, NodeName, Service, ServiceId, ServiceName};
 
 use super::{Affects, EditResult, Editor, InvariantViolation};
-use crate::catalog::instance::{CheckEntry, Instance, distinct_tags, is_same_service};
+use crate::catalog::instance::{
+    CheckEntry, Instance, any_critical, distinct_tags, is_same_service,
+};
 use crate::catalog::keyed::{AddressEntry, ByCheckId, ById, ByNodeAndId};
 use crate::catalog::keys::WatchKey;
 use crate::catalog::service_view::ServiceView;
@@ -34,8 +36,14 @@ impl Editor<'_> {
             entry.intern(&mut service);
         }
         let previous = old.as_deref();
+        let has_moved = previous.is_some_and(|old| {
+            old.service.address != service.address || old.service.port != service.port
+        });
+        let never_healthy = previous
+            .is_some_and(|old| old.never_healthy || (has_moved && old.has_critical_check()));
         let new = Arc::new(Instance {
             node: node_name,
+            never_healthy,
             checks: previous.map_or_else(Box::default, |old| old.checks.clone()),
             create_index: previous.map_or(self.create_index(), |old| old.create_index),
             modify_index: self.index,
@@ -46,9 +54,7 @@ impl Editor<'_> {
             let is_same_label = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
             // They lack its endpoint, but programs such as fabio read that only when they wake.
-            let is_same_endpoint =
-                old.service.address == new.service.address && old.service.port == new.service.port;
-            !(old.checks.is_empty() || is_same_label && is_same_endpoint)
+            !old.checks.is_empty() && (has_moved || !is_same_label)
         });
         let affects = Affects::instances(affects_checks);
         if let Some(old) = &old {
@@ -103,6 +109,7 @@ impl Editor<'_> {
         let new = Arc::new(Instance {
             node: entry.node.name.clone(),
             service: Arc::new(service),
+            never_healthy: any_critical(&checks),
             checks: checks.into(),
             create_index,
             modify_index: index,

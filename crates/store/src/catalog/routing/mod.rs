@@ -59,9 +59,20 @@ pub struct Routing {
 pub(super) struct Excluded {
     pub(super) view: Arc<InstanceView>,
     pub(super) is_in_maintenance: bool,
+    /// Whether the node's agent is dead or unreachable. Its machine is then probably down too.
+    is_node_down: bool,
     /// `None` unless it went from healthy to critical.
     #[debug(skip)]
     failure: Option<Failure>,
+}
+
+impl Excluded {
+    fn is_same(&self, other: &Self) -> bool {
+        self.view.is_same(&other.view)
+            && self.is_in_maintenance == other.is_in_maintenance
+            && self.is_node_down == other.is_node_down
+            && self.failure.is_some() == other.failure.is_some()
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +89,7 @@ fn hints(member: Option<Member<'_>>) -> Option<RoutingHints> {
 
 impl Routing {
     /// Collects the data of a service that this agent sees for the first time. `has_history` says whether
-    /// the indexes of its checks are the cluster's own.
+    /// this is a server's catalog, and not a cache.
     pub(super) fn new<'a>(
         name: &ServiceName,
         members: impl Iterator<Item = Member<'a>>,
@@ -96,15 +107,8 @@ impl Routing {
             had_warning: false,
         };
         for member in members {
-            let mut critical = member
-                .instance
-                .checks
-                .iter()
-                .filter(|it| it.check.status == Status::Critical);
-            let was_never_healthy =
-                has_history && critical.any(|it| it.create_index == it.modify_index);
             routing.restate(name, None, hints(Some(member)));
-            routing.exclude(member, (!was_never_healthy).then_some(unseen));
+            routing.exclude(member, Some(unseen));
         }
         routing
     }
@@ -133,9 +137,7 @@ impl Routing {
         }
         has_new_hints
             || match (before, self.excluded.get(key)) {
-                (Some(old), Some(new)) => {
-                    !(old.view.is_same(&new.view) && old.is_in_maintenance == new.is_in_maintenance)
-                }
+                (Some(old), Some(new)) => !old.is_same(new),
                 (old, new) => old.is_some() || new.is_some(),
             }
     }
@@ -188,13 +190,14 @@ impl Routing {
                 instance_view(member.node, member.is_unreachable, &instance.service, false)
         {
             let key = (instance.node.clone(), instance.service.id.clone());
-            let is_in_maintenance = summary.maintenance;
+            let may_work = !summary.maintenance && !instance.never_healthy;
             self.excluded.insert(
                 key,
                 Excluded {
                     view,
-                    is_in_maintenance,
-                    failure: failure.filter(|_| !is_in_maintenance),
+                    is_in_maintenance: summary.maintenance,
+                    is_node_down: summary.agent_failed || member.is_unreachable,
+                    failure: if may_work { failure } else { None },
                 },
             );
         }

@@ -17,7 +17,7 @@ use arc_swap::ArcSwapOption;
 use herald_base::clock;
 use herald_types::Locality;
 
-use super::Routing;
+use super::{Excluded, Routing};
 use crate::catalog::subset::Subset;
 use crate::catalog::view::InstanceView;
 
@@ -166,19 +166,17 @@ impl Routes {
             instances,
         };
         let healthy = eligible.iter().filter(|it| passes(it)).count();
-        let now = clock::monotonic();
-        let held = excluded.iter().filter_map(|it| {
-            let failure = it
-                .failure
-                .filter(|it| !(policy.only_passing && it.had_warning))?;
-            Some((failure.at.checked_add(policy.hold)?, &it.view))
-        });
-        let mut held: Vec<_> = held.filter(|(until, _)| now < *until).collect();
-        held.sort_by_key(|(until, view)| {
-            (Reverse(*until), view.id.clone(), view.node.name.clone())
-        });
+        let mut held = held_instances(&excluded, policy);
+        // A machine that is down cannot answer. But only its agent may have died, so its instances are still
+        // better than an empty answer.
+        if healthy > 0 || held.iter().any(|held| !held.instance.is_node_down) {
+            held.retain(|held| !held.instance.is_node_down);
+        }
         held.truncate(routing.hints.min_healthy(counts[1]).saturating_sub(healthy));
-        let added: Vec<_> = held.iter().map(|(_, view)| Arc::clone(view)).collect();
+        let added: Vec<_> = held
+            .iter()
+            .map(|held| Arc::clone(&held.instance.view))
+            .collect();
 
         let mut places = Places::new();
         for view in &eligible {
@@ -196,7 +194,7 @@ impl Routes {
         }
         Self {
             policy,
-            expires: held.last().map(|(until, _)| *until),
+            expires: held.last().map(|held| held.until),
             places: self_sufficient(places, policy),
             guard: (!added.is_empty()).then(|| Guard {
                 // Otherwise, an added instance would displace the healthy ones on unreachable nodes.
@@ -231,6 +229,38 @@ impl Routes {
             .find(|(it, _)| *it.zone == *zone && *it.region == *region)
             .map(|(_, subset)| subset)
     }
+}
+
+/// A critical instance that the guard may add.
+struct Held<'a> {
+    instance: &'a Excluded,
+    /// When its hold ends.
+    until: Instant,
+}
+
+/// Returns the instances whose hold has not ended, starting with the one that failed last.
+fn held_instances<'a>(excluded: &[&'a Excluded], policy: RoutePolicy) -> Vec<Held<'a>> {
+    let now = clock::monotonic();
+    let mut held = Vec::new();
+    for &instance in excluded {
+        let Some(failure) = instance.failure else {
+            continue;
+        };
+        // Such an instance was in no answer before its failure either.
+        if policy.only_passing && failure.had_warning {
+            continue;
+        }
+        if let Some(until) = failure.at.checked_add(policy.hold)
+            && now < until
+        {
+            held.push(Held { instance, until });
+        }
+    }
+    held.sort_by_key(|held| {
+        let view = &held.instance.view;
+        (Reverse(held.until), view.id.clone(), view.node.name.clone())
+    });
+    held
 }
 
 /// The instances of a zone or a region.

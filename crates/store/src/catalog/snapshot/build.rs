@@ -23,6 +23,7 @@ pub(super) struct InstanceRow {
     pub(super) service: Service,
     pub(super) create_index: Index,
     pub(super) modify_index: Index,
+    pub(super) never_healthy: bool,
 }
 
 /// Collects the instances and checks of a node as they are decoded.
@@ -147,6 +148,7 @@ impl CatalogBuilder {
                 checks: checks.into(),
                 create_index: row.create_index,
                 modify_index: row.modify_index,
+                never_healthy: row.never_healthy,
             });
             instance.map(ById)
         });

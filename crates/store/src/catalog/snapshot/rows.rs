@@ -139,6 +139,7 @@ pub(super) fn encode_instance(instance: &Instance, fields: &mut Record<'_>) {
     fields.required(&*instance.service);
     fields.required(&instance.create_index);
     fields.required(&instance.modify_index);
+    fields.field(&instance.never_healthy);
 }
 
 pub(super) fn encode_check(entry: &CheckEntry, fields: &mut Record<'_>) {
@@ -161,6 +162,7 @@ impl NodePart {
                     service: fields.required()?,
                     create_index: fields.required()?,
                     modify_index: fields.required()?,
+                    never_healthy: fields.field()?,
                 }),
                 CHECK => Self::Check(CheckEntry {
                     check: fields.required()?,
