@@ -25,6 +25,11 @@ pub trait MemberSource: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether an agent of this name, which is not a member now, was recently forced to leave.
+    fn was_forced_out(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Returns whether this agent appears to be cut off from the pool: there are other members, but
     /// it has not heard from any of them for a long time.
     fn is_isolated(&self) -> bool {
@@ -46,6 +51,9 @@ impl MemberSource for Pool {
     }
     fn was_member(&self, name: &str) -> bool {
         Self::was_member(self, name)
+    }
+    fn was_forced_out(&self, name: &str) -> bool {
+        Self::was_forced_out(self, name)
     }
     fn is_isolated(&self) -> bool {
         Self::is_isolated(self)

@@ -240,6 +240,11 @@ impl Pool {
         Some(self.coordinate().distance(&self.coordinate_of(name)?))
     }
 
+    /// Whether `name`, which this agent does not list, has been forced to leave in the last minutes.
+    pub fn was_forced_out(&self, name: &str) -> bool {
+        self.shared.protocol().was_forced_out(name)
+    }
+
     /// Whether `name` is known to be a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.shared.protocol().was_member(name)

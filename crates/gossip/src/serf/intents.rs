@@ -72,6 +72,11 @@ impl IntentBuffer {
         (now.saturating_sub(received_at) <= INTENT_TTL).then_some((time, intent))
     }
 
+    /// Returns whether the newest intent of `node` is to leave.
+    pub(super) fn has_leave(&self, node: &str) -> bool {
+        matches!(self.newest.get(node), Some((_, Intent::Leave, _)))
+    }
+
     /// Removes expired intents.
     pub(super) fn expire(&mut self, now: Time) {
         while let Some((received_at, _)) = self.by_age.first()

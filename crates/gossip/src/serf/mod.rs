@@ -238,6 +238,11 @@ impl Serf {
         self.layer.advance_departure(now, actions);
     }
 
+    /// Whether `name`, which this node does not list, has been forced to leave in the last minutes.
+    pub fn was_forced_out(&self, name: &str) -> bool {
+        self.layer.intents.has_leave(name)
+    }
+
     /// Whether `name` is known to be a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.layer.former.contains(name)

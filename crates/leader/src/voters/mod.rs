@@ -74,7 +74,12 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             }
             let now = clock::now();
             let ids = servers.iter().map(|server| server.id);
-            let observations = history.update(ids, &raft.contacts(), status.last_log, now);
+            let mut observations = history.update(ids, &raft.contacts(), status.last_log, now);
+            for server in servers {
+                if members.was_forced_out(server.peer.name.as_str()) {
+                    observations.entry(server.id).or_default().is_forced_out = true;
+                }
+            }
             let probe_results = probes.fresh_results(now);
             let gossip = members.members();
             self.reader.peek(|state| {

@@ -40,6 +40,9 @@ pub(super) struct Observation {
     pub(super) silent_for: Duration,
     /// How long the server has been caught up with the leader.
     pub(super) caught_up_for: Duration,
+    /// Whether it was forced to leave although gossip does not list it. That happens if it failed
+    /// before the leader joined.
+    pub(super) is_forced_out: bool,
 }
 
 /// A server ID and an address, from gossip or from the Raft configuration.
@@ -216,9 +219,12 @@ impl Planner<'_> {
     fn remove_left(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
             let has_status = |status| self.has_status(server.id, status);
+            let observation = self.observations.get(&server.id);
+            let has_left = has_status(MemberStatus::Left)
+                || observation.is_some_and(|observation| observation.is_forced_out);
             // If a server rejoined under another name, gossip lists its ID both as left and as
             // alive.
-            if !has_status(MemberStatus::Left) || has_status(MemberStatus::Alive) {
+            if !has_left || has_status(MemberStatus::Alive) {
                 continue;
             }
             let name = &server.peer.name;

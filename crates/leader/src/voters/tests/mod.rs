@@ -149,6 +149,20 @@ fn new_server_is_probed_then_added_as_learner() {
 }
 
 #[test]
+fn forced_leave_removes_a_silent_voter_that_gossip_does_not_list() {
+    let forced_out = |silent_for| {
+        let mut scenario = Scenario::new(&alive(1..=2), &voters(1..=3)).silent(3, silent_for);
+        assert_eq!(scenario.change(), None);
+        let observation = scenario.observations.entry(id(3)).or_default();
+        observation.is_forced_out = true;
+        scenario.change()
+    };
+
+    assert_eq!(forced_out(LONG), remove(&[3]));
+    assert_eq!(forced_out(Duration::ZERO), None);
+}
+
+#[test]
 fn unresponsive_server_is_not_added() {
     let mut scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
     let mut rejections_after = |failed_probes| {
