@@ -1,6 +1,7 @@
 //! Logins with JWTs.
 
 use data_encoding::BASE64URL_NOPAD;
+use futures_util::future::join_all;
 use rcgen::{KeyPair, PKCS_ED25519, SigningKey as _};
 
 use herald_base::clock;
@@ -179,9 +180,12 @@ async fn one_jwt_gets_a_limited_number_of_tokens() {
     .await;
     let jwt = issuer.sign(&json!({}));
     let first = text(&login(server, &jwt).await.json()["SecretID"]);
-    for _ in 1..256 {
+    for _ in 1..255 {
         assert_eq!(login(server, &jwt).await.status, 200);
     }
+    let concurrent = join_all((0..20).map(|_| login(server, &jwt))).await;
+    let accepted = concurrent.iter().filter(|reply| reply.status == 200);
+    assert_eq!(accepted.count(), 1);
 
     assert_eq!(login(server, &jwt).await.status, 429);
 

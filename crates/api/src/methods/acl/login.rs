@@ -1,5 +1,9 @@
 //! Methods that create a token for a caller without one, and the logout that deletes it.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use herald_acl::login::{JwtConfig, KeyCache, bind};
@@ -211,9 +215,10 @@ impl Write for Login {
         let mut token = verified.await.map_err(AccessDenied::Refused)?;
         let prefix = accessor_prefix(&self.bearer_token);
         token.accessor.replace_range(..prefix.len(), &prefix);
+        let pending = PendingLogin::start(server.unreplicated_state(), prefix);
         server
             .reader
-            .peek(|state| admit_login(&state.acl, &prefix))?;
+            .peek(|state| admit_login(&state.acl, &pending))?;
         if !self.meta.is_empty() {
             let meta: serde_json::Value = self.meta.iter().collect();
             let description = format!("{}: {meta}", token.description);
@@ -232,9 +237,51 @@ fn accessor_prefix(jwt: &str) -> String {
     format!("{}-{}", &digest[..8], &digest[8..12])
 }
 
-/// Enforces the limits on tokens from logins. `prefix` is the [`accessor_prefix`] of the JWT.
-fn admit_login(acl: &Acl, prefix: &str) -> Result<(), MethodError> {
-    if acl.count_with_prefix(Kind::Token, prefix) >= MAX_TOKENS_PER_JWT {
+/// The number of logins that this server has in flight, by the [`accessor_prefix`] of their JWT.
+#[derive(Debug, Default)]
+struct PendingLogins(Mutex<HashMap<String, usize>>);
+
+/// Counts a login as in flight until it is dropped.
+struct PendingLogin {
+    all: Arc<PendingLogins>,
+    prefix: String,
+    /// How many logins with the same JWT were in flight when this one started.
+    earlier: usize,
+}
+
+impl PendingLogin {
+    fn start(all: Arc<PendingLogins>, prefix: String) -> Self {
+        let mut counts = all.0.lock();
+        let count = counts.entry(prefix.clone()).or_default();
+        let earlier = *count;
+        *count += 1;
+        drop(counts);
+        Self {
+            all,
+            prefix,
+            earlier,
+        }
+    }
+}
+
+impl Drop for PendingLogin {
+    fn drop(&mut self) {
+        let mut counts = self.all.0.lock();
+        if let Some(count) = counts.get_mut(&self.prefix)
+            && *count > 1
+        {
+            *count -= 1;
+        } else {
+            counts.remove(&self.prefix);
+        }
+    }
+}
+
+/// Enforces the limits on tokens from logins.
+fn admit_login(acl: &Acl, login: &PendingLogin) -> Result<(), MethodError> {
+    // Concurrent logins would otherwise all see the same count.
+    let tokens = acl.count_with_prefix(Kind::Token, &login.prefix) + login.earlier;
+    if tokens >= MAX_TOKENS_PER_JWT {
         return Err(MethodError::TooMany(format!(
             "failed inserting Token: this JWT has {MAX_TOKENS_PER_JWT} tokens, which is the limit; log out of some"
         )));
