@@ -11,7 +11,7 @@ use herald_types::TokenSecret;
 
 use crate::object::Digest;
 
-/// Maximum number of tokens of each of the two kinds.
+/// Maximum number of tokens of each kind.
 const MAX_TOKENS: usize = 4_096;
 /// A server that is cut off for longer than this has been removed from the member list.
 const RETENTION: Duration = Duration::from_secs(72 * 3_600);
@@ -26,24 +26,32 @@ struct Digests {
     deleted: NegativeCache<Digest>,
     /// Any others. Anyone can make these up, so they must not displace the deleted ones.
     others: NegativeCache<Digest>,
+    /// Tokens that a server has accepted. This tells which of the two kinds an unknown one is.
+    accepted: NegativeCache<Digest>,
 }
 
 impl UnknownTokens {
     /// Records that a server does not know `token`.
     pub fn insert(&self, token: &TokenSecret) {
         let digest = Digest::of(token);
-        self.0.lock().others.put(digest, clock::now());
+        let mut digests = self.0.lock();
+        if digests.accepted.contains(&digest, clock::now()) {
+            put_once(&mut digests.deleted, digest);
+        } else {
+            digests.others.put(digest, clock::now());
+        }
     }
 
     /// Records that a server does not know `token`, which was valid before.
     pub fn insert_deleted(&self, token: &TokenSecret) {
         let digest = Digest::of(token);
-        let now = clock::now();
-        let deleted = &mut self.0.lock().deleted;
-        // Each repetition would take the place of another token.
-        if !deleted.contains(&digest, now) {
-            deleted.put(digest, now);
-        }
+        put_once(&mut self.0.lock().deleted, digest);
+    }
+
+    /// Records that a server has accepted `token`. This does not make an unknown token valid.
+    pub fn note_accepted(&self, token: &TokenSecret) {
+        let digest = Digest::of(token);
+        put_once(&mut self.0.lock().accepted, digest);
     }
 
     /// Returns whether a server has reported `token` as unknown.
@@ -68,7 +76,16 @@ impl Default for UnknownTokens {
         Self(Mutex::new(Digests {
             deleted: NegativeCache::new(MAX_TOKENS, RETENTION),
             others: NegativeCache::new(MAX_TOKENS, RETENTION),
+            accepted: NegativeCache::new(MAX_TOKENS, RETENTION),
         }))
+    }
+}
+
+/// Adds `digest` unless it is there, since each repetition would take the place of another token.
+fn put_once(digests: &mut NegativeCache<Digest>, digest: Digest) {
+    let now = clock::now();
+    if !digests.contains(&digest, now) {
+        digests.put(digest, now);
     }
 }
 
@@ -81,12 +98,16 @@ mod tests {
         let tokens = UnknownTokens::default();
         let deleted = TokenSecret::from("deleted");
         tokens.insert_deleted(&deleted);
+        let forwarded = TokenSecret::from("forwarded");
+        tokens.note_accepted(&forwarded);
+        tokens.insert(&forwarded);
 
         for number in 0..=MAX_TOKENS {
             tokens.insert(&number.to_string().as_str().into());
         }
 
         assert!(tokens.contains(&deleted));
+        assert!(tokens.contains(&forwarded));
         assert!(tokens.contains(&"1".into()));
         assert!(!tokens.contains(&"0".into()));
         tokens.remove(&deleted);

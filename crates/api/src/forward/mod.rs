@@ -124,8 +124,13 @@ impl Forwarder {
             let response = self.send_read(&context, method, request).await;
             match (&response, doubtful_token) {
                 (Ok(_), Some(token)) => unknown_tokens.remove(token),
+                (Ok(_), None) => {
+                    if let Some(token) = self.tracked_token(&context) {
+                        unknown_tokens.note_accepted(token);
+                    }
+                }
                 (Err(error), None) => self.note_refusal(&context, error),
-                _ => {}
+                (Err(_), Some(_)) => {}
             }
             response
         })
