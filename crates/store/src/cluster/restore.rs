@@ -129,12 +129,20 @@ fn reindex_keys(saved: &mut Entries, current: &Entries, index: Index) {
     });
 }
 
-/// Returns whether `current` has any of the tokens of `saved`, or that has none.
+/// Returns whether `current` descends from the same tokens as `saved`. A new secondary datacenter gets
+/// the global tokens by replication, so the local ones are compared separately.
 fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
-    let ids = saved.all(Kind::Token).map(|row| &*row.value.0.id);
-    // Every cluster has this one.
-    let mut ids = ids.filter(|id| *id != ANONYMOUS_ID).peekable();
-    ids.peek().is_none() || ids.any(|id| current.find(Kind::Token, id).is_some())
+    [false, true].into_iter().all(|is_local| {
+        let mut tokens = saved
+            .all(Kind::Token)
+            .map(|row| &row.value.0)
+            // Every cluster has the anonymous token.
+            .filter(|token| token.is_local == is_local && &*token.id != ANONYMOUS_ID)
+            .peekable();
+        // Some have been deleted since the snapshot, so one is enough.
+        tokens.peek().is_none()
+            || tokens.any(|token| current.find(Kind::Token, &token.id).is_some())
+    })
 }
 
 /// Returns the operations that give `saved` the same nodes with agents as `current` has.
