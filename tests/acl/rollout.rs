@@ -99,3 +99,24 @@ async fn dry_run_reports_what_an_agent_in_sync_would_need_after_a_restart() {
 
     wait_until(is_reported).await;
 }
+
+#[tokio::test]
+async fn dry_run_reports_more_services_than_fit_into_one_report() {
+    let acl = acl_flag(r#"default_policy = "allow""#);
+    let services: Vec<_> = (0..300)
+        .map(|number| format!(r#"-hcl=service {{ name = "s{number}" }}"#))
+        .collect();
+    let mut flags: Vec<_> = services.iter().map(String::as_str).collect();
+    flags.push(&acl);
+    let cluster = TestCluster::start_with(1, &flags).await;
+    let server = &cluster.servers[0];
+    cluster.wait_for_addresses("s99", &[server.ip]).await;
+
+    manage(server, "DELETE /v1/acl/dry-run", Value::Null).await;
+
+    wait_until(async || {
+        let suggested = manage(server, "GET /v1/acl/dry-run", Value::Null).await;
+        suggested.to_string().matches(r#"service \"s"#).count() == services.len()
+    })
+    .await;
+}

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use itertools::Itertools as _;
 use parking_lot::Mutex;
@@ -15,8 +16,10 @@ use herald_types::TokenSecret;
 use crate::permission::{Access, Permission, Resource};
 use crate::rule::Rule;
 
+/// How often an agent reports what it has recorded.
+pub const DRY_RUN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of rules that an agent collects for one token between two reports.
-const MAX_PENDING_RULES: usize = 256;
+pub const MAX_RULES_PER_REPORT: usize = 256;
 /// Maximum number of tokens with unreported rules.
 const MAX_PENDING_TOKENS: usize = 1_024;
 /// A token that reads more names of one type than this is presumably listing them, so one rule for
@@ -86,7 +89,7 @@ impl Recorder {
             }
             recorders.push(self.clone());
         }
-        if lacking.len() < MAX_PENDING_RULES {
+        if lacking.len() < MAX_RULES_PER_REPORT {
             let (resource, name, access) = (permission.resource, name.into(), permission.access);
             lacking.insert(Rule {
                 resource,

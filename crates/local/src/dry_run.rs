@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use herald_acl::{DRY_RUN_REPORT_INTERVAL, MAX_RULES_PER_REPORT};
 use herald_api::{Api, DRY_RUN_REVIEW_INTERVAL, Resource, TokenKind};
 use herald_types::RequestContext;
 
@@ -34,9 +35,15 @@ pub(super) async fn run(shared: Arc<Shared>, api: Api) {
             let Ok(granted) = api.authorize(&RequestContext::own(token), &[]).await else {
                 continue;
             };
-            for permission in permissions {
-                // This records a permission that only the default policy grants.
-                granted.allows(permission);
+            for (number, batch) in permissions.chunks(MAX_RULES_PER_REPORT).enumerate() {
+                // What exceeds a report is dropped, and would be the same rules in every round.
+                if number > 0 {
+                    tokio::time::sleep(2 * DRY_RUN_REPORT_INTERVAL).await;
+                }
+                for &permission in batch {
+                    // This records a permission that only the default policy grants.
+                    granted.allows(permission);
+                }
             }
         }
     }

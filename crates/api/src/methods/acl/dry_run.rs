@@ -1,13 +1,13 @@
 //! Stores and lists the findings of the dry run: the rules that tokens would need under
 //! `default_policy = "deny"`.
 
-use std::time::Duration;
-
 use itertools::Itertools as _;
 
 use herald_acl::object::{Object as _, Token};
 use herald_acl::rule::{self, Rule};
-use herald_acl::{Access, DefaultPolicy, Permission, Resource, suggest_rules};
+use herald_acl::{
+    Access, DRY_RUN_REPORT_INTERVAL, DefaultPolicy, Permission, Resource, suggest_rules,
+};
 use herald_store::State;
 use herald_store::acl::{Kind, Mode, Object, Operation};
 use herald_types::{Consistency, RequestContext};
@@ -17,11 +17,12 @@ use crate::server::Server;
 use crate::wire::{encode, record};
 use crate::{Api, MethodError};
 
-/// How often an agent reports what it has recorded.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of findings for one token, and for all tokens together.
 const MAX_FINDINGS_PER_TOKEN: usize = 1_000;
 const MAX_FINDINGS: usize = 20_000;
+/// The comment that ends the rules of a token whose further findings have been dropped.
+const INCOMPLETE_NOTE: &str = "# The limit of findings was reached, so this token may lack more. Grant these rules, \
+                               run `herald acl suggest -reset`, and look again.";
 /// Maximum length of a name in a finding, in bytes.
 const MAX_NAME_BYTES: usize = 512;
 
@@ -156,6 +157,7 @@ impl Write for Suggest {
             .acl
             .all(Kind::Finding)
             .filter_map(|it| it.value.0.id.split_once('/'));
+        let is_full = state.acl.all(Kind::Finding).count() >= MAX_FINDINGS;
         let by_token = findings.chunk_by(|(accessor, _)| *accessor);
         let suggestions = by_token.into_iter().filter_map(|(accessor, findings)| {
             let token = Token::find(&state.acl, accessor)?;
@@ -163,12 +165,20 @@ impl Write for Suggest {
             let mut lacking = rule::parse(&findings.map(|(_, rule)| rule).join("\n"))
                 .ok()?
                 .rules;
+            let is_incomplete = is_full || lacking.len() >= MAX_FINDINGS_PER_TOKEN;
             // Once a rule decides, the default policy no longer matters.
             lacking.retain(|it| permissions.deciding_rule(it.permission()).is_none());
-            (!lacking.is_empty()).then(|| Suggestion {
+            let mut lines: Vec<_> = suggest_rules(&lacking)
+                .iter()
+                .map(Rule::to_string)
+                .collect();
+            if is_incomplete {
+                lines.push(INCOMPLETE_NOTE.to_owned());
+            }
+            (!lines.is_empty()).then(|| Suggestion {
                 accessor: token.accessor,
                 description: token.description,
-                rules: suggest_rules(&lacking).iter().join("\n") + "\n",
+                rules: lines.join("\n") + "\n",
             })
         });
         Ok(suggestions.collect())
@@ -207,7 +217,7 @@ impl Write for ResetFindings {
 /// Reports what this agent records. Never returns.
 pub(super) async fn report_findings(api: Api) {
     loop {
-        tokio::time::sleep(REPORT_INTERVAL).await;
+        tokio::time::sleep(DRY_RUN_REPORT_INTERVAL).await;
         for (token, rules) in api.access().dry_run.take() {
             let (context, report) = (
                 RequestContext::with_token(token),
