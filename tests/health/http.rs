@@ -68,6 +68,11 @@ async fn output_has_no_secret_of_the_definition_even_if_the_response_repeats_it(
         peer.address
     ));
     check.header = vec![("X-Api-Key".to_owned(), vec!["secret-header".to_owned()])];
+    check.header.push((
+        "X-Signature".to_owned(),
+        vec!["secret-signature".to_owned()],
+    ));
+    check.body = r#"{"login": "secret-body"}"#.into();
 
     let output = run(check).await.output;
 

@@ -15,6 +15,7 @@ use herald_client::exchange::{self, Body, format_io_error};
 use herald_client::http::encode;
 
 use super::script::{status_from_exit_code, timeout_message};
+use super::secrets::Secrets;
 use super::{RunContext, RunResult, report};
 use crate::subprocess::TailBuffer;
 
@@ -52,7 +53,8 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
     let code = state.get("ExitCode").and_then(Value::as_i64);
     let code = code.ok_or("the container engine returned no exit code")?;
     let status = status_from_exit_code(Some(code));
-    Ok(report(status, output.tail.into_string()))
+    let output = Secrets::of_arguments(args).mask(&output.tail.into_string());
+    Ok(report(status, output))
 }
 
 /// Sends one request on a new connection: POST if there is a body, otherwise GET. If the response

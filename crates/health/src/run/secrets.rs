@@ -1,4 +1,4 @@
-//! Keeps the secrets of an HTTP check out of its output, which is logged and stored in the catalog.
+//! Keeps the secrets of a check out of its output, which is logged and stored in the catalog.
 
 use data_encoding::BASE64;
 use percent_encoding::percent_decode_str;
@@ -10,13 +10,19 @@ use crate::HttpCheck;
 const MASK: &str = "xxxxx";
 /// A shorter value is not searched for in a response, because it would match ordinary words.
 const MIN_SECRET_BYTES: usize = 8;
-/// A header is taken to hold a secret if its name contains one of these.
-const SECRET_HEADER_WORDS: [&str; 7] = [
+/// Bounds the work of masking if a body has very many words.
+const MAX_SECRETS: usize = 256;
+/// The values of all other headers are taken to be secrets.
+const PUBLIC_HEADERS: [&str; 4] = ["accept", "content-type", "host", "user-agent"];
+/// An argument of a program is taken to be a secret if the word before it contains one of these.
+const SECRET_NAMES: [&str; 9] = [
+    "basic",
+    "bearer",
     "auth",
     "cookie",
     "credential",
     "key",
-    "password",
+    "pass",
     "secret",
     "token",
 ];
@@ -53,34 +59,47 @@ fn redact_query(query: &str) -> String {
     query.split('&').map(redact).collect::<Vec<_>>().join("&")
 }
 
-/// The values of a request that its response may repeat, as error pages often do.
+/// The values of a definition that a response or a program may repeat, as error messages often do.
 #[derive(Debug, Default)]
 pub(super) struct Secrets(Vec<String>);
 
 impl Secrets {
-    /// Collects the credentials, query values and secret headers of `check`.
+    /// Collects the credentials, query values, headers and body of `check`.
     pub(super) fn of(check: &HttpCheck) -> Self {
         let mut secrets = Self::default();
-        if let Ok(url) = Url::parse(&check.url) {
-            secrets.add_encoded(url.username());
-            secrets.add_encoded(url.password().unwrap_or_default());
-            if !url.username().is_empty() {
-                secrets.add(&basic_credentials(&url));
-            }
-            for pair in url.query().unwrap_or_default().split('&') {
-                secrets.add_encoded(pair.split_once('=').map_or(pair, |(_, value)| value));
-            }
-        }
+        secrets.add_url(&check.url);
         for (name, values) in &check.header {
-            let name = name.to_ascii_lowercase();
-            if SECRET_HEADER_WORDS.iter().any(|word| name.contains(word)) {
-                // The credential follows a scheme such as `Bearer`, or the name of a cookie.
-                for word in values
-                    .iter()
-                    .flat_map(|value| value.split([' ', ';', ',', '=']))
-                {
+            if !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+                for word in values.iter().flat_map(|value| words(value)) {
                     secrets.add(word);
                 }
+            }
+        }
+        for word in words(&check.body) {
+            secrets.add_encoded(word);
+        }
+        secrets
+    }
+
+    /// Collects the secrets among the arguments of a program. Most arguments explain its output, so this
+    /// takes only those that are named as secrets, and the credentials and query values of URLs.
+    pub(super) fn of_arguments(arguments: &[String]) -> Self {
+        let mut secrets = Self::default();
+        // An argument may be a whole command line for a shell.
+        let line = arguments.join(" ");
+        for part in line.split([' ', '"', '\'']) {
+            // The URL may be the value of an option.
+            let Some(scheme_end) = part.find("://") else {
+                continue;
+            };
+            let start = part[..scheme_end].rfind('=').map_or(0, |equals| equals + 1);
+            secrets.add_url(&part[start..]);
+        }
+        let words: Vec<_> = words(&line).collect();
+        for pair in words.windows(2) {
+            let name = pair[0].to_ascii_lowercase();
+            if SECRET_NAMES.iter().any(|secret| name.contains(secret)) {
+                secrets.add(pair[1]);
             }
         }
         secrets
@@ -101,7 +120,30 @@ impl Secrets {
         for secret in &self.0 {
             text = text.replace(secret, MASK);
         }
+        // The limit on the output may have cut through a secret.
+        let longest_part = self
+            .0
+            .iter()
+            .filter_map(|secret| cut_part(&text, secret))
+            .max();
+        if let Some(length) = longest_part {
+            text.replace_range(text.len() - length.., MASK);
+        }
         text
+    }
+
+    fn add_url(&mut self, url: &str) {
+        let Ok(url) = Url::parse(url) else {
+            return;
+        };
+        self.add_encoded(url.username());
+        self.add_encoded(url.password().unwrap_or_default());
+        if !url.username().is_empty() {
+            self.add(&basic_credentials(&url));
+        }
+        for pair in url.query().unwrap_or_default().split('&') {
+            self.add_encoded(pair.split_once('=').map_or(pair, |(_, value)| value));
+        }
     }
 
     fn add_encoded(&mut self, encoded: &str) {
@@ -110,10 +152,28 @@ impl Secrets {
     }
 
     fn add(&mut self, secret: &str) {
-        if secret.len() >= MIN_SECRET_BYTES {
+        if secret.len() >= MIN_SECRET_BYTES && self.0.len() < MAX_SECRETS {
             self.0.push(secret.to_owned());
         }
     }
+}
+
+/// Splits a header, a body or a command line at the punctuation that stands between names and values.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator =
+        |character: char| character.is_whitespace() || "\"'&,:;<=>[]{}".contains(character);
+    text.split(is_separator).filter(|word| !word.is_empty())
+}
+
+/// Returns the length of the longest start of `secret` with which `text` ends, unless that is short.
+fn cut_part(text: &str, secret: &str) -> Option<usize> {
+    (MIN_SECRET_BYTES..secret.len().min(text.len() + 1))
+        .rev()
+        .find(|&length| {
+            secret
+                .get(..length)
+                .is_some_and(|start| text.ends_with(start))
+        })
 }
 
 /// Encodes the URL's user name and password for Basic authentication (RFC 7617 §2).
@@ -127,6 +187,35 @@ pub(super) fn basic_credentials(url: &Url) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn named_arguments_and_credentials_in_urls_are_masked() {
+        let arguments = [
+            "/usr/bin/check_database",
+            "--password=first-value",
+            "-token",
+            "second-value",
+            "--url=postgres://app:third-value@database/main",
+            "curl -H 'Authorization: Bearer fourth-value' database",
+        ]
+        .map(str::to_owned);
+
+        let masked = Secrets::of_arguments(&arguments).mask(&arguments.join(" "));
+
+        assert_eq!(
+            masked,
+            "/usr/bin/check_database --password=xxxxx -token xxxxx --url=postgres://app:xxxxx@database/main \
+             curl -H 'Authorization: Bearer xxxxx' database"
+        );
+    }
+
+    #[test]
+    fn secret_that_is_cut_off_is_masked() {
+        let secrets = Secrets(vec!["0123456789abcdef".to_owned()]);
+
+        assert_eq!(secrets.mask("key 0123456789abc"), "key xxxxx");
+        assert_eq!(secrets.mask("count 01"), "count 01");
+    }
 
     #[test]
     fn url_is_shown_without_credentials_or_query_values() {
