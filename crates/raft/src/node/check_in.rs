@@ -69,7 +69,7 @@ async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>) {
         tracing::warn!(
             "a majority of the servers cannot call this one: handing over the leadership"
         );
-        core.step_down().await;
+        core.try_handover().await;
     }
 }
 

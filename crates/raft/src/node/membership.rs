@@ -35,7 +35,7 @@ impl Node {
         if !core.status.borrow().servers.iter().any(is_other_voter) {
             return false;
         }
-        let handover = timeout(STEP_DOWN_TIMEOUT, core.insist_on_handover());
+        let handover = timeout(STEP_DOWN_TIMEOUT, core.retry_handover());
         if handover.await.is_err() {
             return false;
         }
@@ -242,12 +242,12 @@ impl Core {
 
     /// Transfers leadership to another voter if this server is the leader. Returns whether this
     /// server is no longer the leader.
-    pub(crate) async fn step_down(&self) -> bool {
+    pub(crate) async fn try_handover(&self) -> bool {
         self.transfer_leadership(None).await
     }
 
     /// Hands over until another server is the leader, however long that takes.
-    async fn insist_on_handover(&self) {
+    async fn retry_handover(&self) {
         let mut status = self.status.subscribe();
         loop {
             // The wait cannot fail, because `self` owns the sender.
@@ -265,7 +265,7 @@ impl Core {
         }
     }
 
-    /// Like [`Core::step_down`], but only to `target`, if that is given.
+    /// Like [`Core::try_handover`], but only to `target`, if that is given.
     pub(crate) async fn transfer_leadership(&self, target: Option<ServerId>) -> bool {
         if !self.status.borrow().is_leader() {
             return true;

@@ -83,7 +83,7 @@ async fn step_down_while_disk_full(core: Core) {
     }
     .is_ok()
     {
-        core.step_down().await;
+        core.try_handover().await;
         // The transfer may have failed, or this server may be elected again, so keep checking.
         tokio::time::sleep(core.timers.max_silence).await;
     }
