@@ -77,6 +77,13 @@ impl Write for Register {
             // A registration that updates the node performs the same ownership check by itself.
             operations.extend(ownership_check.filter(|_| registration.skip_node_update));
         }
+        // A registration that needs no permission changes nothing. Anyone can send one, so it must
+        // not reach the Raft log.
+        if context.author.is_some()
+            && register_permissions(&registration, &server.reader.state()).is_empty()
+        {
+            return Ok(());
+        }
         warn_about_names(&registration, &server.reader.catalog());
         // Warn only for a new service, or every anti-entropy sync would log it again.
         if let Some(service) = registration.service.as_ref().filter(|_| self.in_mesh)

@@ -100,9 +100,12 @@ impl Write for Apply {
         }
         if context.author.is_some() && matches!(self.operation, Some(Operation::Invalidate(_))) {
             let state = server.reader.state();
-            server
-                .authorize(context, &self.required_permissions(&state))
-                .await?;
+            let needed = self.required_permissions(&state);
+            // Anyone can destroy an unknown session, so that must not reach the Raft log.
+            if needed.is_empty() {
+                return Ok(id);
+            }
+            server.authorize(context, &needed).await?;
         }
         if let Some(operation) = self.operation {
             server.commit(context, vec![operation]).await?;

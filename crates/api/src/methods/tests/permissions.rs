@@ -133,6 +133,32 @@ async fn every_method_has_a_rule() {
 }
 
 #[tokio::test]
+async fn token_without_permissions_adds_nothing_to_the_log() {
+    let fixture = fixture_with_acl().await;
+    let reader = fixture.service.api.reader();
+    let applied = reader.applied();
+    for (method, _) in METHODS.iter().chain(acl::METHODS) {
+        drop(call(&fixture, method, "none", Value::Null).await);
+        assert_eq!(reader.applied(), applied, "{method}");
+    }
+    let unknown_session = json!({"ID": "00000000-0000-4000-8000-000000000002"});
+    for (method, overrides) in [
+        ("Txn.Apply", json!({"Ops": []})),
+        (
+            "Session.Apply",
+            json!({"Op": "destroy", "Session": unknown_session}),
+        ),
+        (
+            "Catalog.Register",
+            json!({"SkipNodeUpdate": true, "Service": null, "Check": null}),
+        ),
+    ] {
+        call(&fixture, method, "none", overrides).await.unwrap();
+        assert_eq!(reader.applied(), applied, "{method}");
+    }
+}
+
+#[tokio::test]
 async fn no_read_reveals_a_forbidden_name() {
     let fixture = fixture_with_acl().await;
     // The number beside each name is how many methods, at least, must reveal the name to a token

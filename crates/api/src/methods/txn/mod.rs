@@ -116,8 +116,11 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     drop(tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await);
                     return Ok(Encoded(response));
                 }
+                let has_writes = steps.iter().any(|step| step.verb().is_write());
                 match authorize(steps) {
-                    Ok(steps) => commit(steps, server, context).await?,
+                    Ok(steps) if has_writes => commit(steps, server, context).await?,
+                    // Gets need no permission, so anyone could fill the Raft log with them.
+                    Ok(steps) => server.reader.state().dry_run(steps),
                     Err(refused) => Err(refused),
                 }
             }
