@@ -13,8 +13,7 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_types::{Index, TokenSecret};
 
-/// Maximum number of responses per datacenter. Each needs a blocking query, so this is half of the
-/// blocking queries that the datacenter's views may use.
+/// Maximum number of responses per datacenter. Each needs a blocking query.
 const MAX_RESPONSES: usize = 500;
 /// Maximum total size of the responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;

@@ -21,6 +21,9 @@
 //! evicted, except that of `consul`. A request for a name that does not exist never evicts a view,
 //! unless it is made through `Views::watch`.
 //!
+//! **Invariant**: `?cached` reads have limits of their own, so they neither evict a DNS name nor take
+//! its fetch or its blocking query.
+//!
 //! **Invariant**: while no server is reachable, no view expires for being unused.
 
 mod absent_names;
@@ -81,6 +84,11 @@ pub enum ViewKey {
 }
 
 impl ViewKey {
+    /// Returns whether the view caches an API response rather than a DNS name.
+    fn is_read(&self) -> bool {
+        matches!(self, Self::Read(_))
+    }
+
     /// Returns whether the view is polled every few seconds, because no blocking query reports its
     /// changes.
     fn is_polled(&self) -> bool {
@@ -123,7 +131,7 @@ pub enum ViewError {
 #[derive(Clone, Copy, Debug, SmartDefault)]
 #[expect(clippy::struct_field_names, reason = "every field is a limit")]
 pub(super) struct Config {
-    /// Maximum number of views.
+    /// Maximum number of views of DNS names.
     #[default(8_192)]
     max_views: usize,
     /// Maximum memory of all views together, in bytes. The newest view is retained whatever its

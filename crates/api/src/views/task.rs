@@ -140,6 +140,8 @@ pub(super) struct ViewTask {
     views: HashMap<ViewKey, View>,
     /// The number of views whose key is an address.
     address_views: usize,
+    /// The number of views whose key is an API read.
+    response_views: usize,
     last_generation: u64,
     /// The fetches in flight.
     fetches: HashMap<FetchKey, Waiters>,
@@ -153,7 +155,10 @@ pub(super) struct ViewTask {
     /// The names in `watched` that do not exist, published for DNS.
     absent: AbsentNames,
     responses: ForwardedResponses,
-    limiter: FetchLimiter,
+    /// Limits the fetches of DNS names.
+    name_limiter: FetchLimiter,
+    /// Limits the fetches of `?cached` reads, which any HTTP client can cause.
+    response_limiter: FetchLimiter,
     shared: Shared,
     reports: mpsc::Receiver<ReadReport>,
     metrics: ViewMetrics,
@@ -198,6 +203,7 @@ impl ViewTask {
             was_stale: false,
             views: HashMap::new(),
             address_views: 0,
+            response_views: 0,
             last_generation: 0,
             fetches: HashMap::new(),
             missing: NegativeCache::new(MAX_MISSING, MISSING_TTL),
@@ -205,7 +211,8 @@ impl ViewTask {
             watched: HashSet::new(),
             absent: AbsentNames::default(),
             responses: ForwardedResponses::default(),
-            limiter: FetchLimiter::new(FETCHES_PER_SECOND, MAX_FETCHES, now),
+            name_limiter: FetchLimiter::new(FETCHES_PER_SECOND, MAX_FETCHES, now),
+            response_limiter: FetchLimiter::new(FETCHES_PER_SECOND, MAX_FETCHES, now),
             shared,
             reports,
             metrics: ViewMetrics::new(metrics),
@@ -271,21 +278,33 @@ impl ViewTask {
             }
         }
         let fetch_key = (request.key, needs_fresh);
-        let has_capacity = self.has_capacity_for(&fetch_key.0);
-        match self.fetches.get_mut(&fetch_key) {
-            // The fetch in flight started before this request, so it is not fresh enough.
-            Some(waiters) if needs_fresh => waiters.next.push(request.reply),
-            // Share the fetch in flight, so that a burst of queries causes one read.
-            Some(waiters) => waiters.current.push(request.reply),
-            None if has_capacity && self.limiter.try_acquire(now, is_uncached) => {
-                self.start_fetch(fetch_key, vec![request.reply]);
+        if let Some(waiters) = self.fetches.get_mut(&fetch_key) {
+            if needs_fresh {
+                // The fetch in flight started before this request, so it is not fresh enough.
+                waiters.next.push(request.reply);
+            } else {
+                // Share the fetch in flight, so that a burst of queries causes one read.
+                waiters.current.push(request.reply);
             }
-            None => {
-                self.metrics.rejected.inc();
-                // Without a view or a fetch, nothing would ever remove the name from `watched`.
-                self.unwatch_without_view(&fetch_key.0);
-                send_reply(request.reply, Err(ViewError::Busy));
-            }
+            return;
+        }
+        let view_key = &fetch_key.0;
+        if self.has_capacity_for(view_key) && self.limiter(view_key).try_acquire(now, is_uncached) {
+            self.start_fetch(fetch_key, vec![request.reply]);
+        } else {
+            self.metrics.rejected.inc();
+            // Without a view or a fetch, nothing would ever remove the name from `watched`.
+            self.unwatch_without_view(view_key);
+            send_reply(request.reply, Err(ViewError::Busy));
+        }
+    }
+
+    /// Returns the limiter that admits fetches of this key.
+    fn limiter(&mut self, view_key: &ViewKey) -> &mut FetchLimiter {
+        if view_key.is_read() {
+            &mut self.response_limiter
+        } else {
+            &mut self.name_limiter
         }
     }
 
@@ -364,10 +383,7 @@ impl ViewTask {
     /// apply. Names are fetched again at their next use.
     fn invalidate(&mut self) {
         self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
-        let names = self
-            .views
-            .keys()
-            .filter(|it| !matches!(it, ViewKey::Read(_)));
+        let names = self.views.keys().filter(|key| !key.is_read());
         for view_key in names.cloned().collect::<Vec<_>>() {
             if let Err(error) = self.remove(&view_key) {
                 tracing::error!("{view_key} could not be evicted: {error}");
@@ -389,7 +405,7 @@ impl ViewTask {
 
     /// Applies the result of a finished fetch and replies to its callers.
     fn finish_fetch(&mut self, key: FetchKey, outcome: Result<ViewUpdate, MethodError>) {
-        self.limiter.release();
+        self.limiter(&key.0).release();
         let Some(waiters) = self.fetches.remove(&key) else {
             return;
         };
@@ -413,7 +429,7 @@ impl ViewTask {
         if !waiters.next.is_empty() {
             // The limiter was released above, so acquiring it again cannot fail. `false` exempts
             // this follow-up fetch from the rate limit.
-            self.limiter.try_acquire(clock::now(), false);
+            self.limiter(&key.0).try_acquire(clock::now(), false);
             self.start_fetch(key, waiters.next);
         }
     }
@@ -539,6 +555,7 @@ impl ViewTask {
             }
         });
         self.address_views += usize::from(matches!(view_key, ViewKey::Address(_)));
+        self.response_views += usize::from(view_key.is_read());
         let view = View {
             generation: self.last_generation,
             index,
@@ -556,6 +573,7 @@ impl ViewTask {
         self.absent.set(view_key, false);
         if self.views.remove(view_key).is_some() {
             self.address_views -= usize::from(matches!(view_key, ViewKey::Address(_)));
+            self.response_views -= usize::from(view_key.is_read());
         }
         self.release_data(view_key)
     }
@@ -572,16 +590,21 @@ impl ViewTask {
 
     /// Evicts the least recently used views if the count is at its limit.
     fn enforce_count_limit(&mut self, view_key: &ViewKey, now: Instant) -> Result<(), UpdateError> {
+        // Cached responses are counted in `enforce_memory_limit`.
+        if view_key.is_read() {
+            return Ok(());
+        }
         let is_address = matches!(view_key, ViewKey::Address(_));
         let (count, max) = if is_address {
             (self.address_views, MAX_ADDRESS_VIEWS)
         } else {
-            (self.views.len(), self.shared.config.max_views)
+            let names = self.views.len() - self.response_views;
+            (names, self.shared.config.max_views)
         };
         if count < max {
             return Ok(());
         }
-        let oldest = self.oldest_first(now);
+        let oldest = self.oldest_first(now).filter(|key| !key.is_read());
         // Only evicting an address view frees capacity under the address limit.
         let oldest = oldest.filter(|it| !is_address || matches!(it, ViewKey::Address(_)));
         let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
@@ -594,7 +617,6 @@ impl ViewTask {
     /// memory limit.
     fn enforce_memory_limit(&mut self, newest: &ViewKey, now: Instant) -> Result<(), UpdateError> {
         // Cached responses have their own limits, so that they never evict a DNS name.
-        let is_read = |key: &ViewKey| matches!(key, ViewKey::Read(_));
         let is_full = |task: &Self| match newest {
             ViewKey::Read(_) => task.responses.is_full(),
             _ => task.reader.catalog().bytes() > task.shared.config.max_bytes,
@@ -603,7 +625,7 @@ impl ViewTask {
             return Ok(());
         }
         for view_key in self.oldest_first(now).filter(|it| it != newest) {
-            if is_read(&view_key) == is_read(newest) {
+            if view_key.is_read() == newest.is_read() {
                 self.remove(&view_key)?;
                 if !is_full(self) {
                     break;

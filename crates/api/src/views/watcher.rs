@@ -127,8 +127,9 @@ impl ViewWatcher {
 
     /// Performs one read and reports the result to the view task.
     async fn read(&mut self, is_polled: bool, wakeup: &mut watch::Receiver<()>) -> Outcome {
-        // The heartbeat needs no permit, so that other views cannot starve it.
-        let _permit = if self.is_heartbeat {
+        // The heartbeat needs no permit, so that other views cannot starve it. Cached responses
+        // take none, so that they cannot make DNS names wait; their number has its own limit.
+        let _permit = if self.is_heartbeat || self.key.is_read() {
             None
         } else {
             self.shared.permits.acquire().await.ok()
@@ -170,7 +171,7 @@ impl ViewWatcher {
         // After a response with an older index, the view task may have accepted the older data. It
         // must then see this update, even if the index seems unchanged.
         // A response can also change with its token's permissions, which does not move its index.
-        let may_differ = is_polled || matches!(self.key, ViewKey::Read(_));
+        let may_differ = is_polled || self.key.is_read();
         let has_changed = may_differ || update.index != self.index || self.regressions > 0;
         // The view task decides in the same way whether to accept an older index (see
         // `ViewTask::apply_update`), so that both tasks agree on the view's index.

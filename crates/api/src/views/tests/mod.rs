@@ -1,6 +1,7 @@
 //! Tests of views (a client agent's cached copies of catalog entries), with fake servers and a
 //! paused clock.
 
+mod cached_reads;
 mod heartbeats;
 mod remote;
 
@@ -68,7 +69,7 @@ impl FakeServers {
             ViewKey::Node(name) => {
                 (name.as_str() == "n1").then(|| (ViewContent::Node(Arc::new(node())), Index(1)))
             }
-            ViewKey::Read(_) => None,
+            ViewKey::Read(_) => Some((ViewContent::Response(bytes::Bytes::new()), Index(1))),
             ViewKey::Address(ip) => {
                 let owner = AddressOwner::Node("n1".parse().unwrap());
                 (*ip == IpAddr::from([10, 0, 0, 1]))
