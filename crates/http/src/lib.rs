@@ -130,7 +130,7 @@ keys! {
         /// Time allowed for a whole request body to arrive. Slower requests get 408.
         body_timeout: Duration = Duration::from_secs(30),
         /// Maximum bytes buffered for all request bodies together, each until its handler returns.
-        /// Further requests get 503.
+        /// Further requests get 503, unless their body is small.
         max_total_body_bytes: usize = 256 * 1024 * 1024,
         /// Maximum total bytes of read responses that clients have not received yet. One client
         /// address may use half of this limit. Further requests get 503.

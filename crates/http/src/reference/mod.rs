@@ -142,7 +142,7 @@ fn limits(config: &Config) -> String {
             413,
         ),
         (
-            "bytes of all request bodies in memory",
+            "bytes of all request bodies in memory, beyond the first 16 KiB of each",
             count(config.max_total_body_bytes),
             503,
         ),

@@ -11,6 +11,7 @@ use http_body_util::BodyExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::metrics::Limit;
+use crate::MAX_CONNECTIONS;
 use crate::app::App;
 use crate::error::{ApiError, ApiResult};
 
@@ -30,14 +31,23 @@ pub(crate) struct BodyLimits {
 
 /// Memory budget shared by all request bodies, from their first byte until their handlers return.
 #[derive(Debug)]
-pub(crate) struct BodyBudget(Arc<Semaphore>);
+pub(crate) struct BodyBudget {
+    permits: Arc<Semaphore>,
+    /// How much of each body is not charged. A body is read before its token is checked, so anyone
+    /// can exhaust the budget, and that must not stop check updates and registrations.
+    exempt_bytes: usize,
+}
 
 impl BodyBudget {
     /// Creates a budget of `max_bytes` bytes.
     pub(crate) fn new(max_bytes: usize) -> Self {
         // `Semaphore::new` panics above `MAX_PERMITS`.
         let permits = max_bytes.min(Semaphore::MAX_PERMITS);
-        Self(Arc::new(Semaphore::new(permits)))
+        Self {
+            permits: Arc::new(Semaphore::new(permits)),
+            // The exempt bytes of one body on each connection add up to the budget once more.
+            exempt_bytes: max_bytes / MAX_CONNECTIONS,
+        }
     }
 }
 
@@ -139,7 +149,7 @@ async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<V
             return Err(too_large(&actual_size, limits.max_bytes));
         }
         // Fail rather than wait: requests that each hold part of the budget could block each other.
-        reserve(&mut permit, budget, data.len()).ok_or_else(|| {
+        reserve(&mut permit, budget, bytes.len() + data.len()).ok_or_else(|| {
             metrics.record_limit_hit(Limit::BodyMemory);
             let text = "too many request bodies are in memory, try again";
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
@@ -155,14 +165,17 @@ async fn collect(request: Request, limits: BodyLimits, app: &App) -> ApiResult<V
     Ok(bytes)
 }
 
-/// Adds `bytes` from the budget to `permit`. Returns `None` if the budget is exhausted.
+/// Grows `permit` to cover a body of `body_bytes`. Returns `None` if the budget is exhausted.
 fn reserve(
     permit: &mut Option<OwnedSemaphorePermit>,
     budget: &BodyBudget,
-    bytes: usize,
+    body_bytes: usize,
 ) -> Option<()> {
-    let bytes = u32::try_from(bytes).ok()?;
-    let added_permit = Arc::clone(&budget.0).try_acquire_many_owned(bytes).ok()?;
+    let charged = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+    let bytes = u32::try_from(body_bytes.saturating_sub(budget.exempt_bytes + charged)).ok()?;
+    let added_permit = Arc::clone(&budget.permits)
+        .try_acquire_many_owned(bytes)
+        .ok()?;
     match permit {
         Some(permit) => permit.merge(added_permit),
         None => *permit = Some(added_permit),
@@ -175,4 +188,25 @@ fn reserve(
 fn too_large(actual_size: &str, max_bytes: usize) -> ApiError {
     let text = format!("Request body({actual_size} bytes) too large, max size: {max_bytes} bytes.");
     ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).with_connection_close()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_body_is_accepted_while_large_ones_exhaust_the_budget() {
+        let max_bytes = 100 * MAX_CONNECTIONS;
+        let budget = BodyBudget::new(max_bytes);
+        let mut large = None;
+        assert!(reserve(&mut large, &budget, max_bytes / 2).is_some());
+        assert!(reserve(&mut large, &budget, max_bytes + 100).is_some());
+
+        let mut small = None;
+        assert!(reserve(&mut small, &budget, 100).is_some());
+        assert!(reserve(&mut small, &budget, 101).is_none());
+
+        drop(large);
+        assert!(reserve(&mut small, &budget, 101).is_some());
+    }
 }
