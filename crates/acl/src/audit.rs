@@ -92,20 +92,62 @@ impl AuditLog {
     }
 
     /// Records an event. Waits up to a second if the disk is behind.
-    pub async fn record(&self, mut event: AuditEvent<'_>) {
-        #[derive(Serialize)]
-        struct Line<'a> {
-            time: String,
-            #[serde(flatten)]
-            event: AuditEvent<'a>,
-        }
-        event.subject = truncate_utf8(event.subject, MAX_TEXT_BYTES);
-        event.error = event.error.map(|it| truncate_utf8(it, MAX_TEXT_BYTES));
-        let time = Utc::new(clock::since_epoch()).to_string();
-        let mut line = serde_json::to_vec(&Line { time, event }).unwrap_or_default();
-        line.push(b'\n');
+    pub async fn record(&self, event: AuditEvent<'_>) {
+        let line = encode_line(&event);
         if self.lines.send_timeout(line, QUEUE_TIMEOUT).await.is_err() {
             self.dropped.inc();
+        }
+    }
+}
+
+/// Encodes the line of an event. Refused attempts are recorded too, so every text that the caller
+/// chooses is truncated.
+fn encode_line(event: &AuditEvent<'_>) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        time: String,
+        #[serde(flatten)]
+        event: AuditEvent<'a>,
+    }
+    let permissions: Vec<String> = event
+        .permissions
+        .iter()
+        .map(|permission| truncate_utf8(permission, MAX_TEXT_BYTES).to_owned())
+        .collect();
+    let event = AuditEvent {
+        operation: truncate_utf8(event.operation, MAX_TEXT_BYTES),
+        subject: truncate_utf8(event.subject, MAX_TEXT_BYTES),
+        permissions: &permissions,
+        error: event
+            .error
+            .map(|error| truncate_utf8(error, MAX_TEXT_BYTES)),
+        ..*event
+    };
+    let time = Utc::new(clock::since_epoch()).to_string();
+    let mut line = serde_json::to_vec(&Line { time, event }).unwrap_or_default();
+    line.push(b'\n');
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_text_of_a_line_is_truncated() {
+        let long = "x".repeat(2 * MAX_TEXT_BYTES);
+        let line = encode_line(&AuditEvent {
+            operation: &long,
+            subject: &long,
+            permissions: std::slice::from_ref(&long),
+            error: Some(long.as_str()),
+            ..AuditEvent::default()
+        });
+
+        let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
+        for field in ["/operation", "/subject", "/permissions/0", "/error"] {
+            let text = line.pointer(field).and_then(serde_json::Value::as_str);
+            assert_eq!(text.map(str::len), Some(MAX_TEXT_BYTES), "{field}");
         }
     }
 }
