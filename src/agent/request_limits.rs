@@ -89,6 +89,10 @@ impl<S: Service> Service for LimitedService<S> {
         self.service.call(call)
     }
 
+    fn is_blocking(&self, call: Call<'_>) -> bool {
+        self.service.is_blocking(call)
+    }
+
     fn agent_connected(&self, address: IpAddr) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(readiness) = &self.readiness {

@@ -87,6 +87,8 @@ pub(super) struct Server {
     pub(super) mux: yamux::Settings,
     /// Memory quota for requests, across all connections.
     pub(super) request_memory: QuotaPool,
+    /// Memory quota for the requests of blocking queries, while they wait.
+    pub(super) query_memory: QuotaPool,
     /// Memory quota for responses.
     pub(super) response_memory: QuotaPool,
     /// Quota of open streams, across all muxes.
@@ -236,6 +238,7 @@ impl Server {
             peer,
             verified,
             request_memory: MemoryBudget(self.request_memory.for_address(peer)),
+            query_memory: self.query_memory.for_address(peer),
             response_memory: self.response_memory.for_address(peer),
         }
     }

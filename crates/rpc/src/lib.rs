@@ -158,6 +158,12 @@ pub trait Service: Send + Sync + 'static {
     /// Handles one call. The future is dropped if its stream or connection closes.
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult>;
 
+    /// Returns whether `call` is a blocking query, which may wait for minutes. Such calls have limits
+    /// of their own.
+    fn is_blocking(&self, _: Call<'_>) -> bool {
+        false
+    }
+
     /// Runs before the first call or subscription of an agent's connection is served.
     fn agent_connected(&self, _: IpAddr) -> BoxFuture<'_, ()> {
         Box::pin(async {})

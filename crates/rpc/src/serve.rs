@@ -3,6 +3,7 @@
 //! **Invariant**: responses are sent in request order, each with its request's sequence number and
 //! method.
 //! **Invariant**: memory for requests and responses is bounded, both in total and per peer address.
+//! **Invariant**: a blocking query holds no memory that another kind of call needs.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,13 +12,13 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use herald_base::conn_limit::quota::{Quota, QuotaPool};
+use herald_base::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
 use super::codec::{
     FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,
 };
 use super::metrics::RpcMetrics;
-use super::{Call, CallResult, IoStream, Reply, Service, ServiceError};
+use super::{Call, CallResult, IoStream, RATE_LIMIT_EXCEEDED, Reply, Service, ServiceError};
 
 /// Maximum time from the first byte of a request to its last.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,8 +59,10 @@ pub(super) struct PeerContext {
     pub(super) peer: IpAddr,
     /// Whether the peer presented a certificate signed by a configured CA.
     pub(super) verified: bool,
-    /// Quota for requests being read.
+    /// Quota for requests being read, and for calls that end soon.
     pub(super) request_memory: MemoryBudget,
+    /// Quota for the requests of blocking queries, in the same unit.
+    pub(super) query_memory: Quota,
     /// Quota for responses being written.
     pub(super) response_memory: Quota,
 }
@@ -101,6 +104,13 @@ impl From<io::Error> for ServeError {
     }
 }
 
+/// Why a blocking query was refused. It was not started, so a retry is safe.
+#[derive(Debug, thiserror::Error)]
+enum QueryRefused {
+    #[error("{RATE_LIMIT_EXCEEDED}: too many large blocking queries are open at this server")]
+    Memory,
+}
+
 impl CallServer {
     /// Serves `stream` until the peer closes it or it fails.
     pub(super) async fn serve(
@@ -136,13 +146,8 @@ impl CallServer {
             let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
             let outcome = match body {
                 Ok(body) => {
-                    let call = self.call(&header.method, &body, context);
-                    match transport {
-                        CallTransport::Stream => call.await,
-                        CallTransport::Connection => {
-                            await_unless_disconnected(reader, call).await?
-                        }
-                    }
+                    self.handle(reader, &header, &body, context, transport)
+                        .await?
                 }
                 // The header was valid, so the error can still be sent to the caller.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
@@ -177,15 +182,60 @@ impl CallServer {
         Ok((header, body))
     }
 
-    async fn call(&self, method: &str, body: &[u8], context: &PeerContext) -> CallResult {
-        // This future is dropped if the caller disconnects, so a drop guard counts abandoned calls.
-        let mut abandon_guard = AbandonGuard(Some(&self.metrics));
+    /// Runs a call that has been read, unless it exceeds a limit on blocking queries.
+    async fn handle(
+        &self,
+        reader: &mut ValueReader<impl IoStream>,
+        header: &RequestHeader,
+        body: &[u8],
+        context: &PeerContext,
+        transport: CallTransport,
+    ) -> Result<CallResult, ServeError> {
         let call = Call {
-            method,
+            method: &header.method,
             body,
             peer: context.peer,
             verified: context.verified,
         };
+        let _memory = match self.charge_request(call, reader.take_reservation(), context) {
+            Ok(memory) => memory,
+            Err(refused) => return Ok(Err(self.refuse(&refused))),
+        };
+        match transport {
+            CallTransport::Stream => Ok(self.call(call).await),
+            CallTransport::Connection => await_unless_disconnected(reader, self.call(call)).await,
+        }
+    }
+
+    /// Returns the memory that a call holds while it runs. A blocking query exchanges what was
+    /// reserved for reading its request for as much of the quota for queries.
+    fn charge_request(
+        &self,
+        call: Call<'_>,
+        reserved: Option<Reservation>,
+        context: &PeerContext,
+    ) -> Result<Option<Reservation>, QueryRefused> {
+        // A small request is free.
+        let Some(reserved) = reserved else {
+            return Ok(None);
+        };
+        if !self.service.is_blocking(call) {
+            return Ok(Some(reserved));
+        }
+        let exchanged = context.query_memory.try_reserve(reserved.units());
+        exchanged.map(Some).ok_or(QueryRefused::Memory)
+    }
+
+    /// Counts a refused query as a failed call, and returns its error.
+    fn refuse(&self, refused: &QueryRefused) -> ServiceError {
+        self.metrics.calls.inc();
+        self.metrics.failures.inc();
+        ServiceError::Method(refused.to_string())
+    }
+
+    async fn call(&self, call: Call<'_>) -> CallResult {
+        // This future is dropped if the caller disconnects, so a drop guard counts abandoned calls.
+        let mut abandon_guard = AbandonGuard(Some(&self.metrics));
         let outcome = self.service.call(call).await;
         // The call has completed, so disarm the guard.
         abandon_guard.0 = None;

@@ -33,8 +33,8 @@ use herald_types::NodeName;
 
 use self::operator::OnLeader;
 use super::Api;
-use super::rpc::{MethodEntry, RpcService, lookup, read, write};
-use super::wire::{HEARTBEAT, KEYRING_OPERATION};
+use super::rpc::{MethodEntry, RpcService, decode, lookup, read, write};
+use super::wire::{HEARTBEAT, Header, KEYRING_OPERATION};
 
 /// All methods. Add new ones here.
 const METHODS: &[MethodEntry] = &[
@@ -144,6 +144,11 @@ impl Service for RpcService {
                 response.unwrap_or_else(|| Err(unsupported::error_for(call.method, METHODS)))
             }),
         }
+    }
+
+    fn is_blocking(&self, call: Call<'_>) -> bool {
+        call.method == HEARTBEAT
+            || decode::<Header<'_>>(call).is_ok_and(|header| header.min_query_index > 0)
     }
 
     fn snapshot<'a>(

@@ -157,6 +157,11 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         std::future::pending().await
     }
 
+    /// Takes over the memory that is reserved for the values read so far, if any is.
+    pub(super) fn take_reservation(&mut self) -> Option<Reservation> {
+        self.reservation.take()
+    }
+
     /// Returns the underlying stream, for writing.
     pub(super) fn stream(&mut self) -> &mut S {
         &mut self.stream

@@ -34,9 +34,10 @@ const BACKLOG: i32 = 1_024;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Upper bound on the configured handshake timeout.
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Maximum bytes of partly read requests, across all connections.
+/// Maximum bytes of requests, across all connections. Blocking queries have as much again, once they
+/// have been read.
 const MAX_REQUEST_MEMORY: usize = 64 << 20;
-/// Maximum bytes of partly read requests per peer address.
+/// Maximum bytes of either kind per peer address.
 const MAX_REQUEST_MEMORY_PER_PEER: usize = 16 << 20;
 /// Maximum open streams, across all yamux sessions (muxes).
 const MAX_STREAMS: usize = 65_536;
@@ -209,6 +210,7 @@ fn build_server(
         rejection_log: OncePerAddress::default(),
         handshake_timeout: config.handshake_timeout.min(MAX_HANDSHAKE_TIMEOUT),
         request_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
+        query_memory: MemoryBudget::per_peer(MAX_REQUEST_MEMORY, MAX_REQUEST_MEMORY_PER_PEER),
         response_memory: serve::response_quota(),
         streams: QuotaPool::new(MAX_STREAMS, MAX_STREAMS_PER_PEER),
         reserved_streams: QuotaPool::new(RESERVED_STREAMS, RESERVED_STREAMS_PER_PEER),

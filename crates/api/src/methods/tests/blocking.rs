@@ -3,6 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use herald_rpc::{Call, Service as _};
+
 use crate::methods::fixture::{Fixture, from_msgpack, to_msgpack};
 use crate::wire::{
     CheckServiceNodesReply, NodeService, NodesReply, QueryOptions, RegisterRequest, ServiceRequest,
@@ -139,4 +141,31 @@ async fn request_must_name_a_known_datacenter() {
         .await
         .unwrap();
     assert_eq!(from_msgpack::<NodesReply<'_>>(&nodes).nodes, None);
+}
+
+#[tokio::test]
+async fn heartbeats_and_reads_with_an_index_count_as_blocking() {
+    let fixture = Fixture::new().await;
+    let is_blocking = |method: &str, body: &[u8]| {
+        fixture.service.is_blocking(Call {
+            method,
+            body,
+            peer: [127, 0, 0, 1].into(),
+            verified: true,
+        })
+    };
+
+    assert!(is_blocking(
+        "Health.ServiceNodes",
+        &encoded_request("web", 7)
+    ));
+    assert!(is_blocking("Status.Heartbeat", b"\x80"));
+    assert!(!is_blocking(
+        "Health.ServiceNodes",
+        &encoded_request("web", 0)
+    ));
+    assert!(!is_blocking(
+        "Catalog.Register",
+        &to_msgpack(&register("web", 80))
+    ));
 }

@@ -199,6 +199,31 @@ async fn one_peer_cannot_take_all_request_memory() {
 }
 
 #[tokio::test]
+async fn large_blocking_query_leaves_the_request_memory_to_other_calls() {
+    let mut listener = TestListener::start(config());
+    // Each quota has room for one request with this body, a msgpack string of 36 KiB.
+    let body = [&b"\xda\x90\x00"[..], &vec![b'x'; 0x9000]].concat();
+    let server = Arc::get_mut(&mut listener.server).unwrap();
+    server.request_memory = MemoryBudget::per_peer(48 << 10, 48 << 10);
+    server.query_memory = MemoryBudget::per_peer(48 << 10, 48 << 10);
+    let park = request(1, "Test.Park", &body);
+    let mut waiting = listener.duplex(&[protocol::RPC]).await;
+    waiting.write_all(&park).await.unwrap();
+    listener.wait_for_parked(1).await;
+
+    let mut other = listener.duplex(&[protocol::RPC]).await;
+    other.write_all(&park).await.unwrap();
+    let error = "RPC rate limit exceeded: too many large blocking queries are open at this server";
+    let expected = response(1, "Test.Park", error, b"\x80");
+    assert_eq!(read_bytes(&mut other, expected.len()).await, expected);
+
+    let echo = request(2, "Test.Echo", &body);
+    other.write_all(&echo).await.unwrap();
+    let expected = response(2, "Test.Echo", "", &body);
+    assert_eq!(read_bytes(&mut other, expected.len()).await, expected);
+}
+
+#[tokio::test]
 async fn stream_over_the_per_peer_limit_is_reset() {
     let mut listener = TestListener::start(config());
     // Others have used up all streams, and the reserve has one per peer.

@@ -66,6 +66,10 @@ impl Service for TestService {
         })
     }
 
+    fn is_blocking(&self, call: Call<'_>) -> bool {
+        call.method == "Test.Park"
+    }
+
     fn snapshot<'a>(
         &'a self,
         call: Call<'a>,
