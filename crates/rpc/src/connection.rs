@@ -27,7 +27,7 @@ use super::admission::Admission;
 use super::codec::MemoryBudget;
 use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
-use super::serve::{CallServer, CallTransport, PeerContext};
+use super::serve::{CallServer, CallTransport, PeerContext, StreamPermit};
 use super::{ConnectionHandler, IoStream, protocol, snapshot, yamux};
 
 /// An accepted connection.
@@ -230,7 +230,7 @@ impl Server {
         Ok((read_protocol_byte(&mut stream, deadline).await?, stream))
     }
 
-    /// Returns the identity and memory quotas of a caller. `verified` says whether the caller
+    /// Returns the identity and quotas of a caller. `verified` says whether the caller
     /// presented a certificate signed by a configured CA.
     pub(super) fn peer_context(&self, peer: SocketAddr, verified: bool) -> PeerContext {
         let peer = peer.ip();
@@ -240,6 +240,7 @@ impl Server {
             request_memory: MemoryBudget(self.request_memory.for_address(peer)),
             query_memory: self.query_memory.for_address(peer),
             response_memory: self.response_memory.for_address(peer),
+            streams: self.streams.for_address(peer),
         }
     }
 
@@ -259,8 +260,8 @@ impl Server {
             protocol::RPC => {
                 self.metrics.accepted.with(["calls"]).inc();
                 let context = self.peer_context(peer, verified);
-                let transport = CallTransport::Connection;
-                self.calls.serve(connection, &context, transport).await;
+                let mut transport = CallTransport::Connection;
+                self.calls.serve(connection, &context, &mut transport).await;
             }
             protocol::MUX => {
                 self.metrics.accepted.with(["session"]).inc();
@@ -307,9 +308,8 @@ impl Server {
     ) {
         // The quotas are per address, so a peer gains nothing by opening more muxes.
         let context = Arc::new(self.peer_context(peer, verified));
-        let quotas =
-            [&self.streams, &self.reserved_streams].map(|pool| pool.for_address(peer.ip()));
-        let accept = |stream| self.serve_stream(stream, &context, &quotas);
+        let reserve = self.reserved_streams.for_address(peer.ip());
+        let accept = |stream| self.serve_stream(stream, &context, &reserve);
         let (_open, draining) = (self.drain.muxes.token(), self.drain.started.cancelled());
         let close_reason = yamux::serve_until(connection, self.mux.clone(), draining, accept).await;
         tracing::debug!("session with {peer} ended: {close_reason}");
@@ -321,24 +321,25 @@ impl Server {
         self: &Arc<Self>,
         stream: yamux::Stream,
         context: &Arc<PeerContext>,
-        quotas: &[Quota],
+        reserve: &Quota,
     ) {
         // Dropping a stream that is over the limit resets it.
-        let Some(permit) = quotas.iter().find_map(|quota| quota.try_reserve(1)) else {
+        let Some(permit) = StreamPermit::acquire(&context.streams, reserve) else {
             self.metrics.streams_rejected.inc();
             return;
         };
-        let guards = (GaugeGuard::new(&self.metrics.streams), permit);
+        let gauge = GaugeGuard::new(&self.metrics.streams);
+        let mut transport = CallTransport::Stream(permit);
         let (server, context) = (Arc::clone(self), Arc::clone(context));
         // The future is boxed because spawning stores it twice. Unboxed, the two copies would be
         // most of an idle stream's memory.
         self.tasks.spawn(Box::pin(async move {
-            // This reference makes the task capture both guards.
-            let _guards = &guards;
+            // This reference makes the task capture the guard.
+            let _gauge = &gauge;
             // This future resolves when the stream is reset or the mux closes.
             let broken = stream.broken();
             tokio::select! {
-                () = server.calls.serve(stream, &context, CallTransport::Stream) => {}
+                () = server.calls.serve(stream, &context, &mut transport) => {}
                 () = broken => {}
             }
         }));

@@ -3,7 +3,8 @@
 //! **Invariant**: responses are sent in request order, each with its request's sequence number and
 //! method.
 //! **Invariant**: memory for requests and responses is bounded, both in total and per peer address.
-//! **Invariant**: a blocking query holds no memory that another kind of call needs.
+//! **Invariant**: a blocking query holds no memory that another kind of call needs, and a reserved
+//! stream only if it is the agent's own.
 
 use std::io;
 use std::net::IpAddr;
@@ -53,7 +54,7 @@ pub(super) struct CallServer {
     pub(super) max_request_bytes: usize,
 }
 
-/// A caller's identity and memory quotas.
+/// A caller's identity and quotas.
 #[derive(Clone, Debug)]
 pub(super) struct PeerContext {
     pub(super) peer: IpAddr,
@@ -65,15 +66,39 @@ pub(super) struct PeerContext {
     pub(super) query_memory: Quota,
     /// Quota for responses being written.
     pub(super) response_memory: Quota,
+    /// Quota of open streams, without the reserve.
+    pub(super) streams: Quota,
 }
 
 /// The kind of channel on which the calls arrive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum CallTransport {
     /// A whole connection. A disconnect can only be detected by reading.
     Connection,
     /// A stream of a yamux session. The task that serves the stream detects a reset.
-    Stream,
+    Stream(StreamPermit),
+}
+
+/// A stream's place under the limit on open streams.
+#[derive(Debug)]
+pub(super) struct StreamPermit {
+    _reservation: Reservation,
+    /// Whether it comes from the reserve, which is for when all other streams are in use.
+    is_reserved: bool,
+}
+
+impl StreamPermit {
+    /// Takes a permit from `streams`, or else from `reserve`.
+    pub(super) fn acquire(streams: &Quota, reserve: &Quota) -> Option<Self> {
+        Self::take(streams, false).or_else(|| Self::take(reserve, true))
+    }
+
+    fn take(quota: &Quota, is_reserved: bool) -> Option<Self> {
+        Some(Self {
+            _reservation: quota.try_reserve(1)?,
+            is_reserved,
+        })
+    }
 }
 
 /// Creates the response memory quota that all streams share.
@@ -109,6 +134,8 @@ impl From<io::Error> for ServeError {
 enum QueryRefused {
     #[error("{RATE_LIMIT_EXCEEDED}: too many large blocking queries are open at this server")]
     Memory,
+    #[error("{RATE_LIMIT_EXCEEDED}: too many blocking queries are open at this server")]
+    Streams,
 }
 
 impl CallServer {
@@ -117,7 +144,7 @@ impl CallServer {
         &self,
         stream: impl IoStream,
         context: &PeerContext,
-        transport: CallTransport,
+        transport: &mut CallTransport,
     ) {
         let mut reader = ValueReader::new(stream, context.request_memory.clone());
         let result = self.serve_calls(&mut reader, context, transport).await;
@@ -128,7 +155,7 @@ impl CallServer {
             tracing::debug!("stopped serving calls from {}: {error}", context.peer);
             // Closing a TCP connection with unread data resets it. A yamux stream does not have
             // that problem.
-            if transport == CallTransport::Connection {
+            if matches!(transport, CallTransport::Connection) {
                 linger(reader.stream()).await;
             }
         }
@@ -138,7 +165,7 @@ impl CallServer {
         &self,
         reader: &mut ValueReader<impl IoStream>,
         context: &PeerContext,
-        transport: CallTransport,
+        transport: &mut CallTransport,
     ) -> Result<(), ServeError> {
         // An idle stream has no timeout; the request timeout starts at the first byte.
         while reader.wait_for_data().await? {
@@ -189,7 +216,7 @@ impl CallServer {
         header: &RequestHeader,
         body: &[u8],
         context: &PeerContext,
-        transport: CallTransport,
+        transport: &mut CallTransport,
     ) -> Result<CallResult, ServeError> {
         let call = Call {
             method: &header.method,
@@ -197,12 +224,23 @@ impl CallServer {
             peer: context.peer,
             verified: context.verified,
         };
+        if let CallTransport::Stream(permit) = transport
+            && permit.is_reserved
+            && !header.is_own_query
+            && self.service.is_blocking(call)
+        {
+            // Streams are reused, so an ordinary permit may have become free since this one opened.
+            let Some(ordinary) = StreamPermit::take(&context.streams, false) else {
+                return Ok(Err(self.refuse(&QueryRefused::Streams)));
+            };
+            *permit = ordinary;
+        }
         let _memory = match self.charge_request(call, reader.take_reservation(), context) {
             Ok(memory) => memory,
             Err(refused) => return Ok(Err(self.refuse(&refused))),
         };
         match transport {
-            CallTransport::Stream => Ok(self.call(call).await),
+            CallTransport::Stream(_) => Ok(self.call(call).await),
             CallTransport::Connection => await_unless_disconnected(reader, self.call(call)).await,
         }
     }

@@ -30,6 +30,9 @@ pub(super) const MAX_HEADER_BYTES: usize = 1_024;
 pub(super) struct RequestHeader {
     pub(super) method: String,
     pub(super) sequence: u64,
+    /// Whether this is a blocking query for the agent's own work, rather than for one of its callers.
+    /// Consul neither sends nor reads this field.
+    pub(super) is_own_query: bool,
 }
 
 /// Header of a response. An empty `error` means success.
@@ -213,17 +216,25 @@ impl RequestHeader {
         // For each key, `read_map!` declares the variable after `=>` and assigns the expression to
         // it. The variable of a missing key keeps its default value.
         read_map!(reader {
+            b"OwnQuery" => is_own_query = reader.boolean()?,
             b"Seq" => sequence = reader.unsigned()?,
             b"ServiceMethod" => method = read_string_lossy(&mut reader)?,
         });
-        Ok(Self { method, sequence })
+        Ok(Self {
+            method,
+            sequence,
+            is_own_query,
+        })
     }
 
     /// Appends the encoded header to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         // `old_dialect` writes the old msgpack spec, which Consul uses.
         let mut writer = Writer::old_dialect(out);
-        writer.map(2);
+        writer.map(2 + usize::from(self.is_own_query));
+        if self.is_own_query {
+            writer.key("OwnQuery").boolean(true);
+        }
         writer.key("Seq").unsigned(self.sequence);
         writer.key("ServiceMethod").string(&self.method);
     }

@@ -45,6 +45,7 @@ const MAX_STREAMS: usize = 65_536;
 /// an agent, and for its own calls.
 const MAX_STREAMS_PER_PEER: usize = 32_768;
 /// Further streams for when a few agents have used up [`MAX_STREAMS`], so that the others can sync.
+/// The blocking queries of an agent's callers may not use them.
 const RESERVED_STREAMS: usize = 32_768;
 /// Maximum number of those per peer address.
 const RESERVED_STREAMS_PER_PEER: usize = 128;

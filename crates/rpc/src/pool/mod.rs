@@ -266,7 +266,7 @@ impl Inner {
         // The guard stops the idle timer from dropping the mux during a long blocking query.
         let _in_flight = InFlightGuard::new(&mux);
         let max_bytes = self.config.max_response_bytes;
-        let response = mux.exchange(&mut checkout.stream, method, body, max_bytes);
+        let response = mux.exchange(&mut checkout.stream, limits.class, method, body, max_bytes);
         let timeout = deadline.saturating_duration_since(started);
         let timed_out = |_| Err(CallError::Deadline(timeout));
         // The `select!` is biased, so that a response that has already arrived wins over an

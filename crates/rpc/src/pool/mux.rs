@@ -138,6 +138,7 @@ impl Mux {
     pub(super) async fn exchange(
         &self,
         stream: &mut CallStream,
+        class: CallClass,
         method: &str,
         body: &[u8],
         max_bytes: usize,
@@ -145,6 +146,7 @@ impl Mux {
         let request = RequestHeader {
             method: method.to_owned(),
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
+            is_own_query: class == CallClass::OwnBlocking,
         };
         let response = round_trip(stream, &request, body, max_bytes).await;
         let (header, response_body) =

@@ -6,7 +6,7 @@
 //! never completes.
 
 use super::*;
-use crate::serve::CallTransport;
+use crate::serve::{CallTransport, StreamPermit};
 
 /// Opens a yamux session (a mux) and sends `requests` on its first stream.
 async fn open_mux(listener: &TestListener, requests: &[u8]) -> TcpStream {
@@ -220,10 +220,9 @@ async fn waiting_call_uses_little_memory() {
     let listener = TestListener::start(config());
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let (context, (_near, far)) = (listener.server.peer_context(peer, false), duplex(100));
-    let serving = listener
-        .server
-        .calls
-        .serve(far, &context, CallTransport::Stream);
+    let permit = StreamPermit::acquire(&context.streams, &context.streams).unwrap();
+    let mut transport = CallTransport::Stream(permit);
+    let serving = listener.server.calls.serve(far, &context, &mut transport);
     // A stream with a waiting call uses memory for this future and for its request. The runtime and
     // the mux add about the same amount again.
     let bytes = size_of_val(&serving);

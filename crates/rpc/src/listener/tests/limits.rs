@@ -230,7 +230,15 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     let server = Arc::get_mut(&mut listener.server).unwrap();
     server.streams = QuotaPool::new(0, 0);
     server.reserved_streams = QuotaPool::new(3, 1);
-    let park = request(1, "Test.Park", b"\x80");
+    // Only an agent's own query may wait on a reserved stream.
+    let header = RequestHeader {
+        method: "Test.Park".to_owned(),
+        sequence: 1,
+        is_own_query: true,
+    };
+    let mut park = Vec::new();
+    header.write(&mut park);
+    park.push(0x80);
     let mut first = listener.duplex(&[protocol::MUX]).await;
     first.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
     listener.wait_for_parked(1).await;
@@ -257,4 +265,30 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     };
     let expected = response(2, "Test.Echo", "", b"\x05");
     assert_eq!(reply, (0, 0, stream_id, expected));
+}
+
+#[tokio::test]
+async fn blocking_query_of_a_caller_waits_on_no_reserved_stream() {
+    let mut listener = TestListener::start(config());
+    let server = Arc::get_mut(&mut listener.server).unwrap();
+    server.streams = QuotaPool::new(1, 1);
+    server.reserved_streams = QuotaPool::new(1, 1);
+    let other_peer = server.streams.for_address([127, 0, 0, 2].into());
+    let all_streams = other_peer.try_reserve(1).unwrap();
+    let park = request(1, "Test.Park", b"\x80");
+    let mut mux = listener.duplex(&[protocol::MUX]).await;
+
+    mux.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
+    let error = "RPC rate limit exceeded: too many blocking queries are open at this server";
+    let refusal = response(1, "Test.Park", error, b"\x80");
+    assert_eq!(next_frame(&mut mux).await, (0, 0, 1, refusal));
+
+    // Once there is room, the same stream may wait, and leaves the reserve to another call.
+    drop(all_streams);
+    mux.write_all(&frame(0, 0, 1, &park)).await.unwrap();
+    listener.wait_for_parked(1).await;
+    let echo = request(2, "Test.Echo", b"\x05");
+    mux.write_all(&frame(0, SYN, 3, &echo)).await.unwrap();
+    let expected = response(2, "Test.Echo", "", b"\x05");
+    assert_eq!(next_frame(&mut mux).await, (0, 0, 3, expected));
 }

@@ -186,8 +186,12 @@ impl TestListener {
 
 fn request(sequence: u64, method: &str, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let method = method.to_owned();
-    RequestHeader { method, sequence }.write(&mut bytes);
+    let header = RequestHeader {
+        method: method.to_owned(),
+        sequence,
+        is_own_query: false,
+    };
+    header.write(&mut bytes);
     bytes.extend(body);
     bytes
 }
