@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use herald_acl::object::{ANONYMOUS_SECRET, Digest, Policy, Role, Token};
-use herald_acl::{AccessDenied, DownPolicy, Permissions};
+use herald_acl::{AccessDenied, DownPolicy, Permissions, TokenKind};
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
@@ -26,7 +26,8 @@ use crate::forward::Forwarder;
 use crate::methods::acl::{Methods, ObjectRequest, TokenReply};
 use crate::wire::{Decode as _, decode, encode, response_field};
 
-/// Maximum number of watched tokens. Any further token is resolved at each use.
+/// Maximum number of watched tokens. Any further token is resolved at each use, unless it is one
+/// of the agent's own.
 const MAX_WATCHED: usize = 512;
 /// A token that has not been used for this long is no longer watched.
 const MAX_IDLE: Duration = Duration::from_secs(600);
@@ -169,8 +170,20 @@ impl TokenWatches {
         context: RequestContext,
         (mut permissions, index): (Permissions, Index),
     ) -> Arc<Permissions> {
-        let (digest, mut by_digest) = (digest(context.token.as_ref()), self.by_digest.lock());
-        let tasks = self.tasks.get().filter(|_| by_digest.len() < MAX_WATCHED);
+        let own_tokens = &servers.config.access.tokens;
+        let is_own = [
+            TokenKind::Default,
+            TokenKind::Agent,
+            TokenKind::Registration,
+            TokenKind::Dns,
+        ]
+        .into_iter()
+        .any(|kind| own_tokens.get(kind) == context.token);
+        let digest = digest(context.token.as_ref());
+        let mut by_digest = self.by_digest.lock();
+        // Without a watch, DNS would learn of changes late, and fail while the servers are down.
+        let has_room = is_own || by_digest.len() < MAX_WATCHED;
+        let tasks = if has_room { self.tasks.get() } else { None };
         permissions.is_watched = tasks.is_some();
         let permissions = Arc::new(permissions);
         // A concurrent call may have started the watch.
@@ -340,4 +353,47 @@ async fn fetch_linked<T: Methods>(
 
 fn digest(token: Option<&TokenSecret>) -> Digest {
     Digest::of(token.map_or(ANONYMOUS_SECRET, |it| it))
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_base::metrics::Metrics;
+    use herald_rpc::PoolConfig;
+
+    use super::*;
+    use crate::Config;
+    use crate::forward::Servers;
+
+    #[tokio::test]
+    async fn own_tokens_are_watched_beyond_the_limit() {
+        let tasks = Tasks::new();
+        let config = Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 1).into());
+        let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
+        let servers = Forwarder::new(servers, Arc::new(config));
+        let access = &servers.config.access;
+        access
+            .tokens
+            .set(TokenKind::Dns, Some("dns".into()))
+            .unwrap();
+        access
+            .tokens
+            .set(TokenKind::Agent, Some("agent".into()))
+            .unwrap();
+        let watches = TokenWatches::default();
+        watches.tasks.get_or_init(|| tasks.clone());
+        let gets_watch = |secret: &str| {
+            let token = TokenSecret::from(secret);
+            let permissions = access.compile(&Token::anonymous(), &[], &[]).unwrap();
+            let context = RequestContext::with_token(Some(token.clone()));
+            watches.watch(&servers, context, (permissions, Index(1)));
+            watches.watched(Some(&token)).is_some()
+        };
+        for number in 0..MAX_WATCHED {
+            assert!(gets_watch(&number.to_string()));
+        }
+
+        assert!(!gets_watch("caller"));
+        assert!(gets_watch("dns"));
+        assert!(gets_watch("agent"));
+    }
 }
