@@ -19,7 +19,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
     let context = RequestContext {
         leader_only: true,
-        ..RequestContext::default()
+        ..RequestContext::own(None)
     };
     let command = Command::new(rand::random(), [operation]);
     raft.propose(&context, command).await.ok().map(drop)

@@ -330,7 +330,7 @@ impl<M: MemberSource> Reconciler<M> {
         // What this leader has observed must not be forwarded to a later leader.
         let context = RequestContext {
             leader_only: true,
-            ..RequestContext::default()
+            ..RequestContext::own(None)
         };
         Ok(match self.raft.propose(&context, command).await? {
             Outcome::Applied { .. } => None,

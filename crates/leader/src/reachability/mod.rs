@@ -230,7 +230,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let command = Command::new(rand::random(), operations);
         let context = RequestContext {
             deadline: Some(WRITE_DEADLINE),
-            ..RequestContext::default()
+            ..RequestContext::own(None)
         };
         self.raft.propose(&context, command).await?;
         for (node, unreachable) in marks {

@@ -2,6 +2,8 @@
 //! is appended to the local log. A follower forwards it to the leader.
 //!
 //! **Invariant**: a command is retried only if it cannot have been committed.
+//! **Invariant**: callers cannot use up the room for this server's own commands, such as the leader's
+//! changes of node health and its expiries of sessions.
 
 mod sender;
 
@@ -37,6 +39,11 @@ pub(super) const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// their callers are still waiting.
 const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
+/// Further bytes of backlog for this server's own commands. See [`RequestContext::is_own`].
+const RESERVED_BACKLOG_BYTES: usize = 4 * MAX_COMMAND_BYTES;
+/// Further places in the queue for them.
+const RESERVED_QUEUE_LENGTH: usize = 256;
+
 /// The error for a command that does not fit in the backlog.
 pub(super) const BACKLOG_FULL: ProposeError = ProposeError::Backlog {
     max_bytes: MAX_BACKLOG_BYTES,
@@ -45,7 +52,8 @@ pub(super) const BACKLOG_FULL: ProposeError = ProposeError::Backlog {
 /// Limits of the proposal queue.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct QueueLimits {
-    /// Maximum queued commands. Further ones are rejected immediately. Default 4,096.
+    /// Maximum queued commands. Further ones are rejected immediately, except that this server's
+    /// own have a reserve. Default 4,096.
     #[default(4_096)]
     pub max_queue_length: usize,
     /// Maximum commands from this server's own callers in a batch. Default 512. On the leader,
@@ -62,6 +70,7 @@ pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     max_queue_length: usize,
     backlog: Quota,
+    reserved_backlog: Quota,
     core: Core,
     metrics: ProposerMetrics,
 }
@@ -181,7 +190,7 @@ pub(super) fn start(
     core: Core,
     metrics: &Metrics,
 ) -> (Proposer, ForwardInbox) {
-    let (queue, queued) = mpsc::channel(limits.max_queue_length);
+    let (queue, queued) = mpsc::channel(limits.max_queue_length + RESERVED_QUEUE_LENGTH);
     let (inbox_queue, forwarded) = mpsc::channel(MAX_FORWARDED_BATCHES);
     register_queue_gauge(&queue, metrics);
     let batcher = Batcher::new(core.clone(), limits.max_batch_length);
@@ -191,6 +200,7 @@ pub(super) fn start(
         queue,
         max_queue_length: limits.max_queue_length,
         backlog: backlog.clone(),
+        reserved_backlog: Quota::new(RESERVED_BACKLOG_BYTES),
         core,
         metrics: ProposerMetrics::new(metrics),
     };
@@ -232,7 +242,7 @@ impl Proposer {
         // Only the encoded form counts towards the backlog, so free the original before waiting.
         drop(command);
         validate_size(&encoded)?;
-        let Some(reservation) = self.backlog.try_reserve(encoded.len()).map(Arc::new) else {
+        let Some(reservation) = self.reserve(context, encoded.len()).map(Arc::new) else {
             return Err(self.backlog_full());
         };
         loop {
@@ -269,6 +279,15 @@ impl Proposer {
         }
     }
 
+    /// Reserves room for a command in the backlog.
+    fn reserve(&self, context: &RequestContext, bytes: usize) -> Option<Reservation> {
+        let reservation = self.backlog.try_reserve(bytes);
+        if reservation.is_none() && context.is_own {
+            return self.reserved_backlog.try_reserve(bytes);
+        }
+        reservation
+    }
+
     /// Queues the command once and waits for the result. The outer error means that the command
     /// could not be queued.
     async fn try_once(
@@ -278,6 +297,9 @@ impl Proposer {
         reservation: Arc<Reservation>,
         deadline: Instant,
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
+        if !context.is_own && self.queue.capacity() <= RESERVED_QUEUE_LENGTH {
+            return Err(self.queue_full());
+        }
         let (responder, outcome) = oneshot::channel();
         let caller = Caller {
             responder: Some(responder),
@@ -291,18 +313,20 @@ impl Proposer {
             caller,
         });
         queued.map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => {
-                self.metrics.rejected.inc();
-                ProposeError::Busy {
-                    limit: self.max_queue_length,
-                }
-            }
+            mpsc::error::TrySendError::Full(_) => self.queue_full(),
             mpsc::error::TrySendError::Closed(_) => ProposeError::NoLeader,
         })?;
         let result = timeout_at(deadline, outcome).await;
         // After a timeout the command may already be on its way to the log.
         let result = result.ok().and_then(Result::ok);
         Ok(result.unwrap_or(Err(SubmitError::Unknown)))
+    }
+
+    fn queue_full(&self) -> ProposeError {
+        self.metrics.rejected.inc();
+        ProposeError::Busy {
+            limit: self.max_queue_length,
+        }
     }
 
     fn backlog_full(&self) -> ProposeError {

@@ -30,11 +30,12 @@ fn stalled_proposer(
     raft: &Raft,
     max_queue_length: usize,
 ) -> (Proposer, mpsc::Receiver<QueuedCommand>) {
-    let (queue, queued) = mpsc::channel(max_queue_length);
+    let (queue, queued) = mpsc::channel(max_queue_length + RESERVED_QUEUE_LENGTH);
     let proposer = Proposer {
         queue,
         max_queue_length,
         backlog: Quota::new(MAX_BACKLOG_BYTES),
+        reserved_backlog: Quota::new(RESERVED_BACKLOG_BYTES),
         core: raft.node.core.clone(),
         metrics: ProposerMetrics::default(),
     };
@@ -127,6 +128,27 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
     // Taking a command off the queue frees its share of the backlog.
     drop(queued.recv().await);
     assert!(is_queued().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_command_is_queued_while_callers_fill_the_queue_and_the_backlog() {
+    let tasks = Tasks::new();
+    let (raft, _reader) = start_raft(&tasks).await;
+    let (mut proposer, queued) = stalled_proposer(&raft, 1);
+    proposer.backlog = Quota::new(stored::encode(&command()).len());
+    let caller = RequestContext::default();
+    let first = proposer.propose(&caller, command()).await;
+    assert!(matches!(first, Err(ProposeError::Deadline { .. })));
+    let second = proposer.propose(&caller, command()).await;
+    assert_eq!(second, Err(BACKLOG_FULL));
+
+    let own = proposer
+        .propose(&RequestContext::own(None), command())
+        .await;
+
+    // Nothing drains the queue, so a command that gets into it times out.
+    assert!(matches!(own, Err(ProposeError::Deadline { .. })), "{own:?}");
+    assert_eq!(queued.len(), 2);
 }
 
 #[tokio::test]

@@ -193,7 +193,7 @@ async fn commit(
         let session_count = expiries.iter().filter(is_session).count() as u64;
         // Never forward this command to a new leader. If this server has lost leadership, for
         // example during a pause, it may have missed renewals.
-        let context = RequestContext::default();
+        let context = RequestContext::own(None);
         server.commit_as_leader(&context, expiries).await?;
         expired.inc_by(session_count);
     }
