@@ -6,9 +6,14 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use herald_types::CheckId;
+use herald_types::{CheckId, ServiceName};
 
+use super::Limits;
 use super::definition::CheckDefinition;
+
+/// One service may have a quarter of a class's runs in flight, so that its slow checks do not hold up
+/// those of the other services.
+const SERVICE_SHARE_DIVISOR: usize = 4;
 
 /// Which concurrency limit a run counts against, in addition to the overall limit on concurrent
 /// runs.
@@ -46,12 +51,13 @@ pub(super) struct RunJob {
 /// FIFO queues of runs that are waiting to start, and the runs in flight. Each check has at most
 /// one run.
 ///
-/// **Invariant**: a queue never exceeds the length given at construction. If it is full, the run is
+/// **Invariant**: a queue accepts no run while it is as long as the limit on checks. The run is then
 /// skipped until the check is next due.
-#[derive(Debug, Default)]
+/// **Invariant**: the runs of one service take at most its share of a class's limit.
+#[derive(Debug)]
 pub(super) struct RunQueue {
-    /// The check ID and run number of each waiting run, indexed by `RunClass as usize`.
-    queues: [VecDeque<(CheckId, u64)>; 2],
+    /// Indexed by `RunClass as usize`.
+    queues: [ClassQueue; 2],
     runs: BTreeMap<CheckId, Run>,
     max_len: usize,
     last_number: u64,
@@ -61,31 +67,111 @@ pub(super) struct RunQueue {
 struct Run {
     number: u64,
     due: Instant,
+    class: RunClass,
+    /// `None` for a check of the node.
+    service: Option<ServiceName>,
     /// Cancels the run when dropped; `None` while it is queued.
     started: Option<DropGuard>,
 }
 
-impl RunQueue {
-    pub(super) fn new(max_len: usize) -> Self {
+/// The waiting runs of one class.
+#[derive(Debug)]
+struct ClassQueue {
+    /// The check ID and run number of each run that may start.
+    ready: VecDeque<(CheckId, u64)>,
+    /// The services that have runs.
+    shares: BTreeMap<ServiceName, Share>,
+    max_per_service: usize,
+}
+
+/// The runs of one service in one class.
+#[derive(Debug, Default)]
+struct Share {
+    /// The number of runs that are ready or in flight.
+    admitted: usize,
+    /// The runs that wait for one of those to end, by run number.
+    deferred: BTreeMap<u64, CheckId>,
+}
+
+impl ClassQueue {
+    /// Creates the queue of a class that may have `max_runs` runs in flight.
+    fn new(max_runs: usize) -> Self {
         Self {
-            max_len,
-            ..Self::default()
+            ready: VecDeque::new(),
+            shares: BTreeMap::new(),
+            max_per_service: max_runs.div_ceil(SERVICE_SHARE_DIVISOR),
         }
     }
 
-    /// Queues a run. Returns `false` if the queue is full.
-    pub(super) fn push(&mut self, id: &CheckId, class: RunClass, due: Instant) -> bool {
-        if self.queue(class).len() >= self.max_len {
+    /// Makes a run ready, or defers it if its service has used up its share.
+    fn add(&mut self, id: CheckId, run: &Run) {
+        if let Some(service) = &run.service {
+            let share = self.shares.entry(service.clone()).or_default();
+            if share.admitted >= self.max_per_service {
+                share.deferred.insert(run.number, id);
+                return;
+            }
+            share.admitted += 1;
+        }
+        self.ready.push_back((id, run.number));
+    }
+
+    /// Passes the place of a run that has ended or was cancelled to the next run of its service.
+    fn release(&mut self, run: &Run) {
+        let Some(service) = &run.service else {
+            return;
+        };
+        let Some(share) = self.shares.get_mut(service) else {
+            return;
+        };
+        // A deferred run had no place.
+        if share.deferred.remove(&run.number).is_some() {
+            return;
+        }
+        if let Some((number, id)) = share.deferred.pop_first() {
+            self.ready.push_back((id, number));
+            return;
+        }
+        share.admitted -= 1;
+        if share.admitted == 0 {
+            self.shares.remove(service);
+        }
+    }
+}
+
+impl RunQueue {
+    pub(super) fn new(limits: &Limits) -> Self {
+        let max_programs = limits.max_programs.min(limits.max_runs);
+        Self {
+            queues: [limits.max_runs, max_programs].map(ClassQueue::new),
+            runs: BTreeMap::new(),
+            max_len: limits.max_checks,
+            last_number: 0,
+        }
+    }
+
+    /// Queues a run of a check of `service`, or of the node. Returns `false` if the queue is full.
+    pub(super) fn push(
+        &mut self,
+        id: &CheckId,
+        service: Option<&ServiceName>,
+        class: RunClass,
+        due: Instant,
+    ) -> bool {
+        if self.queue(class).ready.len() >= self.max_len {
             return false;
         }
+        // An earlier run must give up its place.
+        self.cancel(id);
         self.last_number += 1;
-        let number = self.last_number;
-        self.queue(class).push_back((id.clone(), number));
         let run = Run {
-            number,
+            number: self.last_number,
             due,
+            class,
+            service: service.cloned(),
             started: None,
         };
+        self.queue(class).add(id.clone(), &run);
         self.runs.insert(id.clone(), run);
         true
     }
@@ -93,7 +179,7 @@ impl RunQueue {
     /// Takes the next run that has not been cancelled.
     pub(super) fn pop(&mut self, class: RunClass) -> Option<ScheduledRun> {
         loop {
-            let (id, number) = self.queue(class).pop_front()?;
+            let (id, number) = self.queue(class).ready.pop_front()?;
             // Cancelled runs stay in the queue, and are skipped here.
             let Some(run) = self.runs.get_mut(&id).filter(|run| run.number == number) else {
                 continue;
@@ -122,15 +208,17 @@ impl RunQueue {
 
     /// Cancels the check's run, if it has one.
     pub(super) fn cancel(&mut self, id: &CheckId) {
-        self.runs.remove(id);
+        if let Some(run) = self.runs.remove(id) {
+            self.queue(run.class).release(&run);
+        }
     }
 
-    /// Returns whether any runs are queued.
+    /// Returns whether any runs are ready to start.
     pub(super) fn has_queued(&self, class: RunClass) -> bool {
-        !self.queues[class as usize].is_empty()
+        !self.queues[class as usize].ready.is_empty()
     }
 
-    fn queue(&mut self, class: RunClass) -> &mut VecDeque<(CheckId, u64)> {
+    fn queue(&mut self, class: RunClass) -> &mut ClassQueue {
         &mut self.queues[class as usize]
     }
 }
@@ -144,13 +232,53 @@ mod tests {
         text.parse().unwrap()
     }
 
+    /// Returns a queue in which one service may have two light runs.
+    fn queue_of(max_checks: usize) -> RunQueue {
+        RunQueue::new(&Limits {
+            max_checks,
+            max_runs: 2 * SERVICE_SHARE_DIVISOR,
+            ..Limits::default()
+        })
+    }
+
+    /// Starts all light runs that are ready, and returns their check IDs.
+    fn start_all(queue: &mut RunQueue) -> Vec<String> {
+        let runs = std::iter::from_fn(|| queue.pop(RunClass::Light));
+        runs.map(|run| run.id.to_string()).collect()
+    }
+
+    #[test]
+    fn runs_beyond_the_share_of_a_service_wait_for_that_service_alone() {
+        let mut queue = queue_of(10);
+        let slow: ServiceName = "slow".parse().unwrap();
+        let web: ServiceName = "web".parse().unwrap();
+        for name in ["a", "b", "c", "d", "e"] {
+            assert!(queue.push(&id(name), Some(&slow), RunClass::Light, clock::now()));
+        }
+        assert!(queue.push(&id("w"), Some(&web), RunClass::Light, clock::now()));
+        assert_eq!(start_all(&mut queue), ["a", "b", "w"]);
+
+        // Neither a deferred run nor that of another service frees a place.
+        queue.cancel(&id("c"));
+        queue.cancel(&id("w"));
+        assert!(!queue.has_queued(RunClass::Light));
+
+        queue.cancel(&id("a"));
+        assert_eq!(start_all(&mut queue), ["d"]);
+
+        for name in ["b", "d", "e"] {
+            queue.cancel(&id(name));
+        }
+        assert!(queue.queue(RunClass::Light).shares.is_empty());
+    }
+
     #[test]
     fn runs_start_in_fifo_order() {
-        let (mut queue, now) = (RunQueue::new(10), clock::now());
+        let (mut queue, now) = (queue_of(10), clock::now());
         for name in ["b", "a"] {
-            assert!(queue.push(&id(name), RunClass::Light, now));
+            assert!(queue.push(&id(name), None, RunClass::Light, now));
         }
-        assert!(queue.push(&id("program"), RunClass::Heavy, now));
+        assert!(queue.push(&id("program"), None, RunClass::Heavy, now));
         let mut light = || queue.pop(RunClass::Light).map(|run| run.id.to_string());
         assert_eq!(light().as_deref(), Some("b"));
         assert_eq!(light().as_deref(), Some("a"));
@@ -160,10 +288,10 @@ mod tests {
 
     #[test]
     fn cancelled_run_does_not_start_and_its_result_is_ignored() {
-        let (mut queue, now) = (RunQueue::new(10), clock::now());
-        queue.push(&id("a"), RunClass::Light, now);
+        let (mut queue, now) = (queue_of(10), clock::now());
+        queue.push(&id("a"), None, RunClass::Light, now);
         queue.cancel(&id("a"));
-        queue.push(&id("a"), RunClass::Light, now);
+        queue.push(&id("a"), None, RunClass::Light, now);
         let run = queue.pop(RunClass::Light).unwrap();
         assert!(queue.pop(RunClass::Light).is_none());
         queue.cancel(&id("a"));
@@ -173,9 +301,9 @@ mod tests {
 
     #[test]
     fn full_queue_rejects_runs() {
-        let (mut queue, now) = (RunQueue::new(1), clock::now());
-        assert!(queue.push(&id("a"), RunClass::Light, now));
-        assert!(!queue.push(&id("b"), RunClass::Light, now));
-        assert!(queue.push(&id("b"), RunClass::Heavy, now));
+        let (mut queue, now) = (queue_of(1), clock::now());
+        assert!(queue.push(&id("a"), None, RunClass::Light, now));
+        assert!(!queue.push(&id("b"), None, RunClass::Light, now));
+        assert!(queue.push(&id("b"), None, RunClass::Heavy, now));
     }
 }

@@ -88,7 +88,7 @@ impl Core {
     pub(super) fn new(limits: Limits, server: bool, node: NodeName, seed: u64) -> Self {
         let pending = DirtyEntries::new(limits.max_services + limits.max_checks);
         Self {
-            run_queue: RunQueue::new(limits.max_checks),
+            run_queue: RunQueue::new(&limits),
             aliases: AliasIndex::new(node),
             random: SmallRng::seed_from_u64(seed),
             first_runs: FirstRunLimiter::default(),

@@ -86,7 +86,9 @@ impl Core {
         };
         // If the queue is full, report the run as abandoned, so that the check's state machine
         // schedules the next one.
-        if !self.run_queue.push(id, class, due)
+        if !self
+            .run_queue
+            .push(id, local.service_name.as_ref(), class, due)
             && let Some(machine) = self.machines.get_mut(id)
         {
             machine.handle(now, CheckInput::Abandoned);
