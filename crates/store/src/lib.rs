@@ -87,7 +87,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. The kinds 32, 39 and 41 are retired. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = 41;
+pub const LATEST_KIND: u16 = 42;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +111,7 @@ pub struct State {
     pub zone: zone::Zone,
     /// Tokens, policies and the other objects of access control.
     pub acl: acl::Acl,
-    /// The format, the settings of autopilot, and restores.
+    /// The format, the settings of autopilot, restores, and the planned restarts of agents.
     pub cluster: cluster::Cluster,
 }
 
@@ -229,7 +229,9 @@ impl Operation {
             zone::KIND => fields.required().map(Self::Zone),
             acl::KIND => fields.required().map(Self::Acl),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
-            cluster::KIND | cluster::KIND_IMPORT => fields.required().map(Self::Cluster),
+            cluster::KIND | cluster::KIND_IMPORT | cluster::KIND_RESTART => {
+                fields.required().map(Self::Cluster)
+            }
             // Any other kind is either the catalog's or unknown, which its decoder reports.
             _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }
@@ -433,6 +435,9 @@ impl State {
             changed: &mut changes.names,
         };
         match operation {
+            // A follower may propose this before it has applied the announcement of the restart.
+            Operation::Catalog(catalog::Operation::SetUnreachable(node, true))
+                if self.cluster.is_restarting(node.as_str()) => {}
             Operation::Catalog(operation) => {
                 self.cluster
                     .admit(&operation)

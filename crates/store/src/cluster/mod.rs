@@ -1,5 +1,5 @@
 //! What operators have decided about the cluster itself: its data format, the settings of
-//! autopilot, the instances that must stay away, and restores.
+//! autopilot, the instances that must stay away, restores, and the planned restarts of agents.
 //!
 //! **Invariant**: these tables stay empty until the format has been raised to [`KIND`], so a release
 //! that predates them can read the log and the snapshots.
@@ -7,6 +7,7 @@
 //! **Invariant**: the format never decreases.
 
 mod autopilot;
+mod restart;
 mod restore;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use herald_types::{Index, NodeName, Service, ServiceId};
 
 pub use self::autopilot::Autopilot;
+pub use self::restart::{RESTART_GRACE, Restart};
 use self::restore::Source;
 use crate::catalog::{self, Deregistration};
 use crate::change::{ApplyContext, ApplyError, InvariantViolation, NameScope};
@@ -27,6 +29,8 @@ use crate::{Changes, LATEST_KIND, State, StoreError};
 pub const KIND: u16 = 34;
 /// The kind of [`Operation::Import`].
 pub const KIND_IMPORT: u16 = 40;
+/// The kind of the operations on a [`Restart`], and the number of their table.
+pub const KIND_RESTART: u16 = 42;
 
 /// The row of `restored` that exists if the last restore was an import.
 const IMPORT_MARKER: &str = "import";
@@ -39,7 +43,7 @@ const MAX_REMOVED: usize = 4_096;
 pub const REMOVED_SUFFIX: &str =
     "was removed by an operator and stays away until it is re-registered";
 
-/// The tables. All but `removed` and `staged` have a single row, whose name is empty.
+/// The tables. All but `removed`, `staged` and `restarts` have a single row, whose name is empty.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     format: Table<KIND, Format>,
@@ -52,6 +56,8 @@ pub struct Cluster {
     staged: Table<37, Arc<[u8]>>,
     /// The last restore. Its value is what is added to a log index to get a query index.
     restored: Table<38, u64>,
+    /// The agents that are restarting, by node name in lower case.
+    restarts: Table<KIND_RESTART, Restart>,
 }
 
 /// The data format: the highest operation kind that servers may write.
@@ -82,12 +88,17 @@ pub enum Operation {
     /// Like `Restore`, for a state that comes from Consul: its agents may not have reached this
     /// cluster yet, so their entries stay. With `true`, it is rejected unless the catalog is empty.
     Import(u128, u32, bool),
+    /// Starts the grace period of a restart. It replaces an earlier one of the same node.
+    BeginRestart(Restart),
+    /// Ends the grace period of a restart, unless another has replaced it.
+    EndRestart(Restart),
 }
 
 impl Operation {
     pub(crate) fn kind(&self) -> u16 {
         match self {
             Self::Import(..) => KIND_IMPORT,
+            Self::BeginRestart(_) | Self::EndRestart(_) => KIND_RESTART,
             _ => KIND,
         }
     }
@@ -163,23 +174,25 @@ impl Cluster {
         self.restored.get("").map_or(0, |row| row.value)
     }
 
-    pub(super) fn tables(&self) -> [&dyn AnyTable; 5] {
+    pub(super) fn tables(&self) -> [&dyn AnyTable; 6] {
         [
             &self.format,
             &self.autopilot,
             &self.removed,
             &self.staged,
             &self.restored,
+            &self.restarts,
         ]
     }
 
-    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 5] {
+    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 6] {
         [
             &mut self.format,
             &mut self.autopilot,
             &mut self.removed,
             &mut self.staged,
             &mut self.restored,
+            &mut self.restarts,
         ]
     }
 
@@ -312,6 +325,8 @@ pub(super) fn apply(
             changes.is_restore = true;
         }
         Operation::Discard => cluster.staged = Table::default(),
+        Operation::BeginRestart(restart) => cluster.begin_restart(restart, ctx),
+        Operation::EndRestart(restart) => cluster.end_restart(&restart, ctx),
     }
     Ok(())
 }
@@ -330,7 +345,7 @@ numbered!(
     Operation, "change of the cluster":
     0 = SetFormat(format), 1 = SetAutopilot(settings, expected), 2 = Remove(node, id),
     3 = Stage(upload, number, chunk), 4 = Restore(upload, count), 5 = Discard,
-    6 = Import(upload, count, needs_empty)
+    6 = Import(upload, count, needs_empty), 7 = BeginRestart(restart), 8 = EndRestart(restart)
 );
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Builds the state that a restore leads to.
 //!
 //! Everything comes from the snapshot, except what describes the running cluster: its format, its
-//! history, its removed instances, its zone, and the nodes that have an agent, with their services
-//! and checks. An agent owns those entries and would bring them back anyway, but DNS would be wrong
+//! history, its removed instances, its zone, and the nodes that have an agent, with their services,
+//! checks and restarts. An agent owns those entries and would bring them back anyway, but DNS would be wrong
 //! until then. The snapshot's own entries of an agent stay too if the agent may not have synced with
 //! this cluster: after an import from Consul, if it has not registered its node, or if this cluster
 //! lacks the snapshot's tokens and so has refused its services.
@@ -114,9 +114,10 @@ pub(super) fn restored(
     for operation in adopt_agents(&current.catalog, &state.catalog, source, knows_tokens) {
         state.apply(operation.into(), published, &mut scratch)?;
     }
-    // These come last, because the operations above would add to the one and consult the other.
+    // These come last, because the operations above would add to the first and consult the others.
     state.history = current.history.clone();
     state.cluster.removed = current.cluster.removed.clone();
+    state.cluster.restarts = current.cluster.restarts.clone();
     Ok(state)
 }
 

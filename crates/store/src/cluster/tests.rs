@@ -325,3 +325,33 @@ fn format_only_rises_and_a_newer_one_stops_the_server() {
     let error = store.0.apply(vec![(Index(1_000), newer)]).unwrap_err();
     assert!(error.what.contains("later release"), "{error}");
 }
+
+#[test]
+fn node_is_not_marked_unreachable_until_its_latest_restart_has_ended() {
+    let mut store = Store::new();
+    store.register(("Agent", 1), "web", 80).unwrap();
+    let backup = store.save();
+    let restart = |until| Restart {
+        node: "agent".parse().unwrap(),
+        until: herald_types::Timestamp(until),
+    };
+    let can_be_marked = |store: &mut Store| {
+        let mark = catalog::Operation::SetUnreachable("Agent".parse().unwrap(), true);
+        store.apply(mark).unwrap();
+        store.1.catalog().unreachable_count() == 1
+    };
+
+    store.apply(Operation::BeginRestart(restart(1))).unwrap();
+    store.apply(Operation::BeginRestart(restart(2))).unwrap();
+    store.apply(Operation::EndRestart(restart(1))).unwrap();
+    assert!(!can_be_marked(&mut store));
+
+    // The restart is in Raft's snapshots, and outlasts a restore.
+    let saved = snapshot::read(&mut &store.save()[..]).unwrap();
+    assert!(saved.cluster.restarts().eq([&restart(2)]));
+    store.restore(&backup).unwrap();
+    assert!(!can_be_marked(&mut store));
+
+    store.apply(Operation::EndRestart(restart(2))).unwrap();
+    assert!(can_be_marked(&mut store));
+}
