@@ -7,6 +7,7 @@
 //! - `voters` is autopilot: it keeps the Raft membership in line with the servers in gossip.
 //! - `reachability` marks agents that miss fast probes (frequent pings that detect a failure sooner
 //!   than gossip does), which removes their instances from DNS answers.
+//! - `restarts` ends the grace period of an agent that has announced a restart and not returned.
 //! - `history` enables timestamps on commands, and records each new leader in the cluster's history
 //!   of changes.
 //! - `zone` keeps the serial of the DNS zone above the serials that secondary name servers have.
@@ -29,6 +30,8 @@
 //! 2. Some seconds later, gossip declares the member failed. `nodes` confirms that, and `plan`
 //!    turns its `serfHealth` critical, which replaces the mark.
 //!
+//! Neither step is taken during the grace period of a planned restart.
+//!
 //! # Invariants
 //!
 //! - A server that has a log never bootstraps.
@@ -49,6 +52,7 @@ mod nodes;
 mod ownership;
 mod plan;
 mod reachability;
+mod restarts;
 mod voters;
 mod zone;
 
@@ -62,7 +66,7 @@ use herald_base::task::Tasks;
 use herald_raft::Raft;
 use herald_store::Reader;
 
-/// Starts the duty that reconciles the catalog with the gossip members.
+/// Starts the duties that reconcile the catalog with the gossip members, and end overdue restarts.
 pub fn start(
     config: ReconcilerConfig,
     members: impl MemberSource,
@@ -70,6 +74,11 @@ pub fn start(
     raft: &Raft,
     tasks: &Tasks,
 ) {
+    let expiry = restarts::RestartExpiry {
+        reader: reader.clone(),
+        raft: raft.clone(),
+    };
+    expiry.start(raft, tasks);
     nodes::Reconciler::new(config, members, reader, raft.clone()).start(raft, tasks);
 }
 

@@ -17,6 +17,7 @@
 //! - Gossip alone never marks a member as failed or left; `verify` confirms it first. While the
 //!   leader itself is partitioned from the pool, and shortly afterwards, no member is marked as
 //!   failed.
+//! - A member is not marked as failed during the grace period of its planned restart.
 //! - Nothing is proposed if the catalog already matches the pool.
 //! - No command has more than 128 operations, unless they all belong to one node.
 
@@ -33,6 +34,7 @@ use herald_gossip::tags;
 use herald_raft::{ProposeError, Raft};
 use herald_store::StoreError;
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
+use herald_store::cluster::Cluster;
 use herald_store::{Command, Outcome, Phase, Reader};
 use herald_types::{Index, Member, MemberStatus, NodeName, RequestContext};
 
@@ -142,6 +144,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
             // Mark the current members as seen first, so that a change during the round triggers
             // another round.
             changes.borrow_and_update();
+            let mut restarts = self.reader.watch(&Cluster::restarts_scope().into());
             let (min_delay, max_delay) = match self.reconcile(clock::now() >= reap_from).await {
                 Ok(removed_a_node) => {
                     backoff = MIN_BACKOFF;
@@ -169,6 +172,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
             tokio::select! {
                 () = tokio::time::sleep_until(next_round_at) => {}
                 () = changed(&mut changes) => {}
+                () = restarts.changed() => {}
             }
         }
     }
@@ -190,14 +194,32 @@ impl<M: MemberSource> Reconciler<M> {
         }
     }
 
+    /// Returns the members. One that has failed during its planned restart gets
+    /// `MemberStatus::None`, so its failure is verified only after the grace period.
+    fn members_with_grace(&self) -> Arc<[Member]> {
+        let mut members = self.members.members();
+        let state = self.reader.state();
+        let is_excused = |member: &Member| {
+            member.status == MemberStatus::Failed && state.cluster.is_restarting(&member.name)
+        };
+        if members.iter().any(is_excused) {
+            for member in Arc::make_mut(&mut members) {
+                if is_excused(member) {
+                    member.status = MemberStatus::None;
+                }
+            }
+        }
+        members
+    }
+
     /// Returns the members. A member whose failure, leave or role as a server is not confirmed yet
     /// gets `MemberStatus::None`, which leaves its node unchanged.
     async fn verified_members(&mut self) -> Arc<[Member]> {
-        let mut members = self.members.members();
+        let mut members = self.members_with_grace();
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
         if self.verifier.ping(&self.members, &unconfirmed).await {
             // The pings took up to a second, so read the members again.
-            members = self.members.members();
+            members = self.members_with_grace();
         }
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
         self.unconfirmed = unconfirmed.iter().map(|it| it.name.clone()).collect();

@@ -437,3 +437,48 @@ async fn isolation_lasts_for_a_grace_period_after_gossip_resumes() {
     }
     assert!(isolation.observe(true) && isolation.is_active());
 }
+
+#[tokio::test]
+async fn restarting_member_fails_only_after_its_grace_period() {
+    use herald_store::cluster::{self, Restart};
+    use herald_types::Timestamp;
+
+    let mut members = ["late", "restarting", "crashed", "gone"].map(client);
+    let pool = FakePool::new(&members);
+    let leader = start_leader(NEVER, &pool).await;
+    leader
+        .eventually(|leader| leader.reader.catalog().node_count() == members.len())
+        .await;
+    let now = clock::timestamp().0;
+    let begin = |node: &str, until| {
+        cluster::Operation::BeginRestart(Restart {
+            node: node.parse().unwrap(),
+            until: Timestamp(until),
+        })
+    };
+    let operations = [
+        begin("late", now + 300),
+        begin("restarting", now + 30_000),
+        begin("gone", now + 30_000),
+    ];
+    let context = RequestContext::default();
+    let proposal = leader.raft.propose(&context, Command::new(1, operations));
+    proposal.await.unwrap();
+
+    for member in &mut members {
+        member.status = MemberStatus::Failed;
+    }
+    // This is what `force-leave` does.
+    members[3].status = MemberStatus::Left;
+    pool.set_members(&members);
+
+    for name in ["crashed", "late"] {
+        leader
+            .eventually(|leader| leader.status(name) == Some(Status::Critical))
+            .await;
+    }
+    assert!(clock::timestamp().0 >= now + 300);
+    assert_eq!(leader.status("restarting"), Some(Status::Passing));
+    assert!(leader.node("gone").is_none());
+    leader.stop().await;
+}

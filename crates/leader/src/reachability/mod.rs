@@ -192,13 +192,16 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// `marks`, `true` sets a node's mark and `false` clears it. A failed write is not retried,
     /// because the next missed probe or review reaches the same result.
     async fn write_marks(&self, marks: BTreeMap<NodeName, bool>) -> bool {
-        let state = self.reader.catalog();
+        let state = self.reader.state();
         let members = self.pool.members();
         let may_mark = |entry: &NodeEntry| {
+            if state.cluster.is_restarting(entry.node.name.as_str()) {
+                return false;
+            }
             !self.config.has_acls || members.iter().any(|member| is_node_of(entry, member))
         };
         let is_change = |(name, unreachable): &(NodeName, bool)| {
-            state.node(name).is_some_and(|entry| {
+            state.catalog.node(name).is_some_and(|entry| {
                 entry.unreachable != *unreachable && (entry.unreachable || may_mark(entry))
             })
         };
@@ -233,7 +236,12 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
             ..RequestContext::own(None)
         };
         self.raft.propose(&context, command).await?;
+        let state = self.reader.state();
         for (node, unreachable) in marks {
+            // The store has ignored the mark if an announcement came before it in the log.
+            if *unreachable && state.cluster.is_restarting(node.as_str()) {
+                continue;
+            }
             if *unreachable {
                 tracing::info!(
                     "node {node} is marked unreachable: its agent does not respond. Its instances are returned \
