@@ -18,6 +18,7 @@ pub mod operator;
 pub mod query;
 mod redact;
 pub mod register;
+mod restart;
 mod select;
 pub mod session;
 mod snapshot;
@@ -41,6 +42,8 @@ const METHODS: &[MethodEntry] = &[
     write::<register::Register>(),
     write::<register::Deregister>(),
     write::<register::Remove>(),
+    write::<restart::Begin>(),
+    write::<restart::End>(),
     lookup::<catalog::ListDatacenters>(),
     read::<catalog::ListNodes>(),
     read::<catalog::ListServices>(),

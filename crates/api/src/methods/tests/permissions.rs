@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use herald_base::msgpack::Writer;
 use herald_rpc::ServiceError;
-use herald_store::Operation;
+use herald_store::cluster::{self, Format};
 use herald_store::coordinate::NodeCoordinate;
-use herald_types::Coordinate;
+use herald_store::{Command, LATEST_KIND, Operation};
+use herald_types::{Coordinate, RequestContext};
 
 use crate::methods::fixture::{CallResult, Fixture};
 use crate::methods::{METHODS, acl};
@@ -183,6 +184,51 @@ async fn no_read_reveals_a_forbidden_name() {
             "only {revealing_reads} reads reveal {name} when it is allowed"
         );
     }
+}
+
+#[tokio::test]
+async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
+    let fixture = fixture_with_acl().await;
+    let api = &fixture.service.api;
+    let format = Format {
+        kind: LATEST_KIND,
+        release: "test".into(),
+    };
+    let command = Command::new(1, [cluster::Operation::SetFormat(format)]);
+    let context = RequestContext::default();
+    let proposal = api.server().unwrap().raft.propose(&context, command);
+    proposal.await.unwrap();
+    let rules = r#"node "SAFE" { policy = "write" }"#;
+    fixture.grant("capital", rules).await;
+    let is_restarting = || api.reader().state().cluster.is_restarting("safe");
+    let assert_strangers_fail = async |method, until: u64| {
+        for (token, mut fields, error) in [
+            ("safe", json!({}), "Permission denied"),
+            ("capital", json!({"Node": "SAFE"}), "Invalid restart"),
+            ("safe", json!({"Node": "mine"}), "Invalid restart"),
+            (
+                "other",
+                json!({"ID": "00000000-0000-4000-8000-000000000002"}),
+                "Invalid restart",
+            ),
+        ] {
+            fields["Until"] = until.into();
+            let refusal = call(&fixture, method, token, fields).await.unwrap_err();
+            assert!(refusal.to_string().contains(error), "{refusal}");
+        }
+    };
+
+    assert_strangers_fail("Restart.Register", 0).await;
+    assert!(!is_restarting());
+    let reply = call(&fixture, "Restart.Register", "other", Value::Null).await;
+    let until: u64 = wire::decode(&reply.unwrap()).unwrap();
+    assert!(until <= herald_base::clock::timestamp().0 + 30_000);
+
+    assert_strangers_fail("Restart.Deregister", until).await;
+    assert!(is_restarting());
+    let fields = json!({"Until": until});
+    let reply = call(&fixture, "Restart.Deregister", "other", fields).await;
+    assert!(reply.is_ok() && !is_restarting());
 }
 
 #[tokio::test]
