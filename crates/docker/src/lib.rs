@@ -115,7 +115,7 @@ impl Containers {
         );
         join_all(
             registry
-                .passing(false)
+                .of_earlier_boots()
                 .iter()
                 .map(|it| registry.report(it, Health::Down, output)),
         )
@@ -287,7 +287,7 @@ impl Shared {
     /// Stands in for the engine: with `live-restore`, containers go on serving without it. A connection says
     /// nothing about a container that was not passing, so those stay as they are.
     async fn probe_instances(&self) -> Infallible {
-        let ids = self.registry.passing(true);
+        let ids = self.registry.passing();
         loop {
             join_all(ids.iter().map(|it| self.probe(it))).await;
             sleep(PROBE_INTERVAL).await;

@@ -72,10 +72,6 @@ fn origin(local: &LocalCheck) -> Option<(&ServiceId, &str, &str)> {
 
 impl Registry {
     pub(crate) fn new(local: Local, token: Option<TokenSecret>) -> Self {
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
-            .unwrap_or_default()
-            .trim()
-            .to_owned();
         let state = local.state();
         let owners = state
             .checks()
@@ -85,7 +81,7 @@ impl Registry {
             owners: Mutex::new(owners.collect()),
             local,
             token,
-            boot,
+            boot: herald_local::boot_id(),
             freed: watch::Sender::default(),
         }
     }
@@ -104,15 +100,22 @@ impl Registry {
             .collect()
     }
 
-    /// Returns the passing instances that were registered in this boot, or else those from an earlier one.
-    pub(crate) fn passing(&self, is_this_boot: bool) -> Vec<ServiceId> {
+    /// Returns the passing instances.
+    pub(crate) fn passing(&self) -> Vec<ServiceId> {
         let state = self.local.state();
         let passing = state
             .checks()
-            .filter(|it| it.check.status == Status::Passing)
-            .filter_map(|it| origin(it));
-        passing
-            .filter(|(.., boot)| (*boot == self.boot) == is_this_boot)
+            .filter(|local| local.check.status == Status::Passing)
+            .filter_map(|local| origin(local));
+        passing.map(|(id, ..)| id.clone()).collect()
+    }
+
+    /// Returns the instances that were registered before this machine last booted.
+    pub(crate) fn of_earlier_boots(&self) -> Vec<ServiceId> {
+        let state = self.local.state();
+        let origins = state.checks().filter_map(|local| origin(local));
+        origins
+            .filter(|(.., boot)| *boot != self.boot)
             .map(|(id, ..)| id.clone())
             .collect()
     }

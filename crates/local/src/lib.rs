@@ -32,6 +32,7 @@
 //!
 //! - A rejected registration changes nothing. With a data directory, an acknowledged one survives
 //!   `kill -9`.
+//! - The results of checks and the deadlines of TTLs survive a restart, but not a reboot.
 //! - No lock is held across an await, and readers take none.
 //! - A check has at most one run in flight, and a result for an earlier definition is ignored.
 //! - Only this node's entries are ever removed from the catalog, and never those that the servers
@@ -85,7 +86,7 @@ pub use self::error::{
     UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
-pub use self::journal::{FileError, OpenError, Registrations, Storage};
+pub use self::journal::{FileError, OpenError, Registrations, Storage, boot_id};
 use self::journal_writer::{JournalWriter, MAX_BACKLOG_BYTES, MAX_QUEUED_CHANGES, QueuedChange};
 pub use self::node::node_entry;
 pub use self::parse::DefinitionError;

@@ -5,8 +5,8 @@
 //! check's last result. Both are journals of checksummed lines. A registration is synced to disk
 //! before it is acknowledged. A TTL report is written before it is acknowledged but not synced, so
 //! a machine crash can lose it. Results of check runs are written within a second. Definitions from
-//! configuration files are not persisted, only the results of their checks. The file `lock`
-//! restricts the directory to one agent.
+//! configuration files are not persisted, only the results of their checks. The file `boot` names
+//! the boot of the machine that the results are from, and `lock` restricts the directory to one agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, File, TryLockError};
@@ -21,10 +21,12 @@ use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 
+mod boot;
 mod file;
 mod json;
 mod record;
 
+pub use boot::boot_id;
 use file::{Journal, JournalKind};
 pub(super) use record::{Record, SavedHealth};
 
@@ -187,13 +189,34 @@ impl JournalFiles {
             stored_ids.apply(&record);
             content.apply(record);
         }
-        let files = Self {
+        let mut files = Self {
             registrations,
             checks,
             stored_ids,
             _lock: lock,
         };
+        // A full disk must not keep the agent from starting. The next start discards them again.
+        if let Err(error) = files.enter_boot(&directory.join("boot"), &mut content) {
+            tracing::warn!("the results of checks will not survive the next restart: {error}");
+        }
         Ok((files, content))
+    }
+
+    /// Discards the results unless the file at `path` names this boot, and then makes it name that.
+    fn enter_boot(&mut self, path: &Path, content: &mut JournalContent) -> Result<(), FileError> {
+        let current = boot_id();
+        if std::fs::read_to_string(path).is_ok_and(|saved| saved == current) {
+            return Ok(());
+        }
+        let mut lines = Vec::new();
+        for record in boot::discard_results(content) {
+            self.stored_ids.apply(&record);
+            content.apply(record.clone());
+            lines.push(vec![record]);
+        }
+        // Neither file needs a sync: what could lose these writes is another reboot.
+        self.checks.append(&lines)?;
+        std::fs::write(path, current).map_err(|source| FileError::new("write", path, source))
     }
 
     /// Appends registrations, each atomically, and syncs them to disk. `snapshot` must return all

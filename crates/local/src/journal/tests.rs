@@ -286,3 +286,38 @@ fn appends_fail_until_rewrite_succeeds() {
     drop(files);
     assert_eq!(data_dir.services(), ["a", "b", "c", "f"]);
 }
+
+#[test]
+fn results_survive_a_restart_but_not_a_reboot() {
+    let data_dir = DataDir::new();
+    let registered: CheckId = "registered".parse().unwrap();
+    let from_file: CheckId = "from-file".parse().unwrap();
+    let passing = |id: &CheckId| {
+        let report = CheckResult {
+            status: Status::Passing,
+            output: "".into(),
+        };
+        let until = None;
+        Record::State(id.clone(), SavedHealth { report, until })
+    };
+    let (mut files, _) = data_dir.open();
+    let check = Record::Check(registered.clone(), Arc::new(ttl("registered", 10)));
+    files
+        .append_registrations(vec![vec![check]], Vec::new)
+        .unwrap();
+    files
+        .append_states(vec![passing(&registered), passing(&from_file)], Vec::new)
+        .unwrap();
+    drop(files);
+    let statuses = || {
+        let (_files, content) = data_dir.open();
+        [&registered, &from_file].map(|id| content.states.get(id).map(|saved| saved.report.status))
+    };
+    assert_eq!(statuses(), [Some(Status::Passing); 2]);
+
+    fs::write(data_dir.0.join("local/boot"), "an earlier boot").unwrap();
+
+    assert_eq!(statuses(), [Some(Status::Critical), None]);
+    // A restart in the new boot does not bring them back.
+    assert_eq!(statuses(), [Some(Status::Critical), None]);
+}

@@ -1,0 +1,42 @@
+//! Discards the results of checks after a reboot, which has also stopped what they checked.
+
+use herald_health::{CheckKind, CheckResult};
+use herald_types::Status;
+
+use super::{JournalContent, Record, SavedHealth};
+
+/// The output of a check until it has a result in this boot.
+const REBOOTED: &str = "The machine has restarted, and the check has had no result since";
+
+/// Returns the ID that Linux has given this boot of the machine. It is empty on other systems.
+pub fn boot_id() -> String {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    id.unwrap_or_default().trim().to_owned()
+}
+
+/// Returns the records that discard all results in `content`.
+pub(super) fn discard_results(content: &JournalContent) -> Vec<Record> {
+    let mut records = Vec::new();
+    // A check from the configuration files starts with the status that these give it.
+    for id in content.states.keys() {
+        if !content.checks.contains_key(id) {
+            records.push(Record::RemoveState(id.clone()));
+        }
+    }
+    // The initial status of any other check is as outdated as its last result.
+    for (id, check) in &content.checks {
+        if check.kind == CheckKind::Maintenance {
+            continue;
+        }
+        let report = CheckResult {
+            status: Status::Critical,
+            output: REBOOTED.into(),
+        };
+        let health = SavedHealth {
+            report,
+            until: None,
+        };
+        records.push(Record::State(id.clone(), health));
+    }
+    records
+}
