@@ -22,7 +22,7 @@ use herald_types::{Datacenter, Member, MemberStatus};
 
 use crate::config::Config;
 
-/// How long a restarted client agent delays HTTP requests while it does not know of any server.
+/// How long a restarted client agent delays its checks and HTTP while it does not know of any server.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -66,6 +66,7 @@ pub(super) fn open_api(
 ///
 /// During a restart, requests queue in the HTTP socket, among them session renewals and the reads
 /// of lock holders. If they were served immediately, they would all fail for lack of a server.
+/// So would the alias checks that mirror another node.
 pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
     let rejoined = async {
         while lan.rejoins() && api.known_servers() == Some(0) {

@@ -21,9 +21,9 @@
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
 //!    duties. On a client agent it instead starts request forwarding, the views (local copies of
 //!    catalog data, kept current from the servers) and DNS.
-//! 5. Local services and checks start, then HTTP. Before it serves HTTP, a restarted client agent
-//!    waits up to a second to learn of a server. Then the RPC server accepts connections, and
-//!    systemd is notified, and the agent starts to feed its watchdog.
+//! 5. A restarted client agent waits up to a second to learn of a server. Local services and checks
+//!    start, then HTTP. Then the RPC server accepts connections, systemd is notified, and the agent
+//!    starts to feed its watchdog.
 //! 6. `join` contacts the agents listed in `start_join` before startup completes, and those listed
 //!    in `retry_join` in the background. If a server sees another server in the LAN pool but not
 //!    in the WAN pool, it joins that server in the WAN pool too.
@@ -394,6 +394,7 @@ async fn start_components(
     let (lan, middle) = (&membership.lan, &layers.middle);
     // Start the API's background tasks, which handle network coordinates and sessions.
     methods::start(&api, &config.identity.node, lan, &metrics, middle);
+    client::wait_for_rejoin(lan, &api).await;
     if let Some((offer, raft)) = offer.zip(raft.clone()) {
         takeover::start(
             offer,
@@ -489,7 +490,6 @@ async fn start_components(
             )
         }),
     };
-    client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
         api,
         control,

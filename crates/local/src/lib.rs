@@ -139,10 +139,13 @@ pub fn start(
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
     let storage = Storage::open(config.data_dir.as_deref())?;
-    start_with_storage(storage, config, api, metrics, tasks)
+    let local = start_with_storage(storage, config, api, metrics, tasks)?;
+    local.shared.is_loaded.send_replace(true);
+    Ok(local)
 }
 
-/// Like [`start`], but with storage that is already open.
+/// Like [`start`], but with storage that is already open. No check runs and nothing is synced until
+/// the first [`Local::load`], since the services of the files would count as removed.
 ///
 /// # Errors
 /// [`StartError::Zero`].
@@ -187,8 +190,14 @@ pub fn start_with_storage(
         config: config.sync,
         metrics: sync::SyncMetrics::new(metrics),
     };
-    tasks.spawn(sync.run());
-    tasks.spawn(async move { shared.run_timer().await });
+    tasks.spawn(async move {
+        sync.shared.wait_until_loaded().await;
+        sync.run().await;
+    });
+    tasks.spawn(async move {
+        shared.wait_until_loaded().await;
+        shared.run_timer().await;
+    });
     Ok(local)
 }
 
@@ -375,6 +384,7 @@ impl Local {
             core.load(now, definitions, limits.clone())?;
             // No new check can have run yet, because runs cannot start while the core is locked.
             limits.apply_to(&self.runner);
+            self.shared.is_loaded.send_replace(true);
             Ok(())
         })
         .await

@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) node_name: NodeName,
     /// How long a change waits for its catalog sync before it is acknowledged anyway.
     pub(super) ack_timeout: Duration,
+    /// Whether the definitions of the configuration files have been loaded.
+    pub(super) is_loaded: watch::Sender<bool>,
     /// Signals that entries must be synced to the catalog.
     pub(super) sync_wake: Notify,
     /// Signals that there are changes to write to the journal on disk after a delay.
@@ -71,6 +73,7 @@ impl Shared {
             node_name,
             node: ArcSwap::from_pointee(config.node.clone()),
             ack_timeout: config.sync.ack_timeout,
+            is_loaded: watch::Sender::new(false),
             sync_wake: Notify::new(),
             journal_wake: Notify::new(),
             report_wake: Notify::new(),
@@ -89,6 +92,12 @@ impl Shared {
     /// Returns a number above all those in `new_registrations`.
     pub(super) fn next_registration_number(&self) -> u64 {
         self.registration_count.fetch_add(1, Ordering::SeqCst)
+    }
+
+    pub(super) async fn wait_until_loaded(&self) {
+        let mut is_loaded = self.is_loaded.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        drop(is_loaded.wait_for(|is_loaded| *is_loaded).await);
     }
 
     pub(super) fn core(&self) -> MutexGuard<'_, Core> {

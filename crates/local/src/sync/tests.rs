@@ -646,3 +646,31 @@ fn api_config() -> herald_api::Config {
         ..herald_api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into())
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_synced_until_the_files_are_loaded() {
+    let (tasks, metrics) = (Tasks::new(), Metrics::new());
+    let (writer, reader) = store::open_server();
+    let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
+    let api = Api::new(api_config(), reader.clone(), proposer);
+    let config = Config {
+        node: node("n1"),
+        server: true,
+        limits: Limits::default(),
+        sync: SyncConfig::default(),
+        data_dir: None,
+    };
+    let storage = local::Storage::open(None).unwrap();
+    let local = local::start_with_storage(storage, config, api, &metrics, &tasks).unwrap();
+
+    // The paused clock advances only once every task is idle. A full sync takes the dirty entries.
+    local.shared.core().mark_node_dirty();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(local.shared.core().pending().node);
+
+    let files = local::FileDefinitions::default();
+    local.load(&files, Limits::default()).await.unwrap();
+    tokio::time::resume();
+    eventually(|| reader.catalog().node_count() == 1).await;
+    tasks.stopping().cancel();
+}
