@@ -354,6 +354,9 @@ async fn start_components(
     let metrics = Metrics::with_naming(config.metrics.clone());
     // This comes first, because it tells that Consul is still running better than a port in use does.
     let identity = config.identity.clone();
+    let consul_directory = identity.consul_directory.as_ref();
+    let adopts_results =
+        consul_directory.is_some_and(herald_import::Directory::has_current_results);
     let offer = spawn_blocking(move || takeover::open(&identity)).await??;
     // From here on, use the adjusted configuration: it has the connection limits that the file
     // descriptors allow, and the RPC port that was bound.
@@ -364,7 +367,7 @@ async fn start_components(
     process_metrics::register(&metrics, VERSION, REVISION);
     // Open storage before joining the pools: the data directory may be in use, or the Raft log may
     // be corrupt.
-    let (config, registrations, has_created_cluster) = open_directory(config).await?;
+    let (config, mut registrations, has_created_cluster) = open_directory(config).await?;
     let config = &config;
     let server = state::open_server(config, &metrics, layers).await?;
     // The admission rules decide which servers may be members of the WAN pool. The pool gets a
@@ -395,6 +398,11 @@ async fn start_components(
     // Start the API's background tasks, which handle network coordinates and sessions.
     methods::start(&api, &config.identity.node, lan, &metrics, middle);
     client::wait_for_rejoin(lan, &api).await;
+    if adopts_results
+        && let Some(entry) = takeover::own_node(offer.as_ref(), &api, &config.identity.node).await
+    {
+        registrations.adopt_results(&entry);
+    }
     if let Some((offer, raft)) = offer.zip(raft.clone()) {
         takeover::start(
             offer,

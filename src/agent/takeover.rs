@@ -9,12 +9,16 @@
 //!
 //! **Invariant**: a cluster that has ever had a node in its catalog imports nothing, so a server
 //! that is swapped late joins as a new one.
+//!
+//! Consul saves only the results of TTL checks. A swapped agent takes the others from the catalog, or
+//! its instances would be critical until each check has run.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 
-use herald_api::Api;
+use herald_api::{Api, TokenKind};
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
@@ -22,8 +26,9 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};
 use herald_import::{Directory, ImportError, LogPosition};
 use herald_raft::Raft;
+use herald_store::catalog::NodeEntry;
 use herald_store::{Reader, snapshot};
-use herald_types::{Member, MemberStatus};
+use herald_types::{Consistency, Member, MemberStatus, NodeName, RequestContext};
 
 use crate::config::Identity;
 
@@ -36,12 +41,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the import waits for a majority of Consul's servers, some of which may be gone for good.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a swapped client agent waits for the results of its checks.
+const RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Consul's state, which this server offers to the cluster.
 pub(super) struct Offer {
     pub(super) position: LogPosition,
     /// The size of a majority of Consul's servers.
     quorum: usize,
     encoded: Vec<u8>,
+    /// This server's node in that state.
+    own_node: Option<Arc<NodeEntry>>,
     summary: String,
     directory: Directory,
 }
@@ -60,12 +70,39 @@ pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
         position: imported.position,
         quorum: imported.voters / 2 + 1,
         encoded,
+        own_node: imported.state.catalog.node(&identity.node).cloned(),
         summary: imported.to_string(),
         directory,
     };
     // Freeing a large state takes a good part of the time that building it did.
     drop(spawn_blocking(move || drop(imported)));
     Ok(Some(offer))
+}
+
+/// Returns this agent's node as Consul has left it in the catalog. A server has that in its `offer`.
+pub(super) async fn own_node(
+    offer: Option<&Offer>,
+    api: &Api,
+    node: &NodeName,
+) -> Option<Arc<NodeEntry>> {
+    if let Some(offer) = offer {
+        return offer.own_node.clone();
+    }
+    let context = RequestContext {
+        consistency: Consistency::Stale,
+        ..api.own_context(TokenKind::Agent)
+    };
+    let fetch = api.fetch_own_node(&context, node);
+    let reason = match tokio::time::timeout(RESULTS_TIMEOUT, fetch).await {
+        Ok(Ok(state)) => return state.catalog.node(node).cloned(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no response within {RESULTS_TIMEOUT:?}"),
+    };
+    tracing::warn!(
+        target: "herald::agent",
+        "cannot read the last results of Consul's checks, so each is critical until it has run: {reason}"
+    );
+    None
 }
 
 /// Returns the servers that offer a state, each with the end of its log.

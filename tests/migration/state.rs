@@ -298,6 +298,55 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
 }
 
 #[tokio::test]
+async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    for (number, status) in [(2, "passing"), (3, "critical")] {
+        let name = format!("c{number}");
+        let ip = loopback(number);
+        let id = format!("11111111-0000-4000-8000-00000000000{number}");
+        // Consul has sent the result of the TCP check to the catalog, and saved that of the TTL check.
+        let registration = json!({"Node": name, "ID": id, "Address": ip,
+            "Check": {"CheckID": "tcp", "Name": "tcp", "Status": "passing"}});
+        let register = server.put("/v1/catalog/register", &registration);
+        register.await.unwrap();
+        let directory = Directory::new();
+        let data = directory.0.join("data");
+        let members = format!("alive: s1 {}:8301\n", server.ip);
+        let result = json!({"CheckID": "ttl", "Status": "passing", "Expires": u32::MAX});
+        for (file, content) in [
+            ("node-id", id),
+            ("serf/local.snapshot", members),
+            ("checks/state/ttl", result.to_string()),
+        ] {
+            let path = data.join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, content).unwrap();
+            if status == "critical" {
+                let file = fs::File::open(path).unwrap();
+                file.set_modified(std::time::UNIX_EPOCH).unwrap();
+            }
+        }
+        // The TCP check fails if it runs, which only a critical one does this early.
+        let config = json!({"node_name": name, "bind_addr": ip, "client_addr": ip, "data_dir": data,
+            "checks": [{"name": "tcp", "tcp": "127.0.0.1:1", "interval": "100000h"},
+                {"name": "ttl", "ttl": "1h"}]});
+        let file = directory.write("config.json", &config.to_string());
+        let arguments = [
+            "agent".to_owned(),
+            format!("-config-file={}", file.display()),
+        ];
+
+        let agent = Server::spawn(&name, ip, directory, &arguments);
+
+        wait_until(async || agent.get("/v1/agent/self").await.is_ok()).await;
+        let checks = get(&agent, "agent/checks").await;
+        assert_eq!(checks["tcp"]["Status"], status);
+        assert_eq!(checks["ttl"]["Status"], status);
+    }
+}
+
+#[tokio::test]
 async fn files_for_a_recovery_and_a_bootstrap_work_in_the_configured_directory() {
     let (mut server, assert_unchanged) = take_over().await;
     let data = server.directory.0.join("data");

@@ -2,11 +2,12 @@
 //! and each result of a TTL check. The names of the files differ among releases, and mean nothing.
 
 use std::fs;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
+use herald_base::clock;
 use herald_base::document::{self, Dialect, Fields};
 use herald_local::{CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations};
 use herald_types::{CheckId, Status, TokenSecret};
@@ -16,8 +17,10 @@ use crate::server::list;
 
 /// Reads all registrations in an agent's data directory.
 pub(crate) fn read(data_dir: &Path) -> Result<Registrations, ImportError> {
+    let mut results = list(&data_dir.join("checks/state"))?;
+    results.retain(|path| is_from_this_boot(path));
     Ok(Registrations {
-        services: read_all(&data_dir.join("services"), |mut file| {
+        services: read_all(&list(&data_dir.join("services"))?, |mut file| {
             let mut service = file["Service"].take();
             // A registration calls the same field `Name`.
             service["Name"] = service.get("Service").cloned().ok_or("it has no service")?;
@@ -25,8 +28,8 @@ pub(crate) fn read(data_dir: &Path) -> Result<Registrations, ImportError> {
             definition.token = token(&file);
             Ok(definition)
         })?,
-        checks: read_all(&data_dir.join("checks"), |file| check(&file))?,
-        results: read_all(&data_dir.join("checks/state"), |file| {
+        checks: read_all(&list(&data_dir.join("checks"))?, |file| check(&file))?,
+        results: read_all(&results, |file| {
             let status = text(&file["Status"]).parse()?;
             let expires = Duration::from_secs(file["Expires"].as_u64().unwrap_or(0));
             Ok((
@@ -41,10 +44,17 @@ pub(crate) fn read(data_dir: &Path) -> Result<Registrations, ImportError> {
     })
 }
 
+/// Returns whether a file has been written since the machine booted.
+pub(crate) fn is_from_this_boot(path: &Path) -> bool {
+    let booted = UNIX_EPOCH + clock::since_epoch().saturating_sub(clock::since_boot());
+    let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|modified| modified >= booted)
+}
+
 type Reason = Box<dyn std::error::Error>;
 
 fn read_all<T>(
-    directory: &Path,
+    paths: &[PathBuf],
     convert: fn(Value) -> Result<T, Reason>,
 ) -> Result<Vec<T>, ImportError> {
     let read = |path: &Path| {
@@ -62,7 +72,6 @@ fn read_all<T>(
     // Consul writes a temporary file first, which a crash can leave behind.
     let is_complete =
         |path: &&Path| path.is_file() && !path.as_os_str().as_encoded_bytes().ends_with(b"tmp");
-    let paths = list(directory)?;
     paths
         .iter()
         .map(AsRef::as_ref)

@@ -73,6 +73,12 @@ impl Directory {
             .unwrap_or_else(|| self.0.clone())
     }
 
+    /// Returns whether Consul was the last to run on this directory, and has done so in this boot of
+    /// the machine. The results that it has sent to the catalog then still apply.
+    pub fn has_current_results(&self) -> bool {
+        !self.own().exists() && agent::is_from_this_boot(&self.0.join(MEMBERS_FILE))
+    }
+
     /// Creates herald's directory, unless it exists. For a server, returns Consul's state until
     /// [`Directory::finish_import`] has been called.
     ///

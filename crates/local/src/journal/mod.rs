@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald_health::CheckResult;
+use herald_store::catalog::NodeEntry;
 use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
 use super::definition::{CheckDefinition, ServiceDefinition};
@@ -290,6 +291,26 @@ impl Storage {
     /// [`OpenError`].
     pub fn open(data_dir: Option<&Path>) -> Result<Self, OpenError> {
         data_dir.map(JournalFiles::open).transpose().map(Self)
+    }
+
+    /// Gives each check without a saved result the one that it has in `entry`, the catalog's node of
+    /// this agent. A TTL starts in full.
+    pub fn adopt_results(&mut self, entry: &NodeEntry) {
+        let Some((_, content)) = &mut self.0 else {
+            return;
+        };
+        for check in entry.checks().map(|stored| &stored.check) {
+            let report = CheckResult {
+                status: check.status,
+                output: check.output.clone(),
+            };
+            let health = SavedHealth {
+                report,
+                // The restore shortens this to one TTL from now.
+                until: Some(Duration::from_secs(u32::MAX.into())),
+            };
+            content.states.entry(check.id.clone()).or_insert(health);
+        }
     }
 }
 
