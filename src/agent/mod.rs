@@ -32,8 +32,8 @@
 //!
 //! A graceful leave (a signal, or `PUT /v1/agent/leave`) is announced in the WAN pool, then in the
 //! LAN pool, while HTTP and DNS keep serving. Only then do the tasks stop, layer by layer, starting
-//! with those that serve clients. SIGUSR2 stops the tasks without leaving the cluster, for a
-//! restart.
+//! with those that serve clients. SIGUSR2 announces a restart to the servers, and then stops the
+//! tasks without leaving the cluster.
 //!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
 //!
@@ -229,6 +229,7 @@ pub struct Agent {
     membership: Membership,
     leaver: Arc<leave::LeaveCoordinator>,
     exit: leave::ExitSignal,
+    restarts: Option<local::RestartReporter>,
     reloader: Arc<reload::Reloader>,
     pid_file: Option<pid_file::PidFile>,
     /// Whether this start created the CA of a closed cluster.
@@ -307,6 +308,14 @@ impl Agent {
     /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
         self.leaver.start()
+    }
+
+    /// Announces to the servers that this agent is about to stop and start again, so that its
+    /// instances stay as they are meanwhile. This takes at most 3 seconds.
+    pub async fn announce_restart(&self) {
+        if let Some(restarts) = &self.restarts {
+            restarts.announce().await;
+        }
     }
 
     /// Waits until the agent must exit on its own, because it has left or cannot continue.
@@ -498,6 +507,7 @@ async fn start_components(
             )
         }),
     };
+    let restarts = local::RestartReporter::start(&config.local, api.clone(), middle);
     let dependencies = http::Dependencies {
         api,
         control,
@@ -559,6 +569,7 @@ async fn start_components(
         membership,
         leaver,
         exit,
+        restarts,
         reloader,
         pid_file,
         has_created_cluster,

@@ -28,7 +28,7 @@ mod locks;
 mod membership;
 mod network;
 mod request_limits;
-mod restart;
+pub(crate) mod restart;
 mod unreachable;
 mod watchers;
 

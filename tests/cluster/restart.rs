@@ -12,8 +12,11 @@ use crate::cli::lock::{Contender, HOLD};
 use crate::cli::program;
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 
+/// What an agent logs once it has ended the grace period of its restart.
+pub(crate) const RESTARTED: &str = "the servers know that this agent has restarted";
+
 /// Returns the signal that herald's systemd unit sends on `systemctl restart`.
-fn restart_signal() -> Signal {
+pub(crate) fn restart_signal() -> Signal {
     let mut unit = include_str!("../../packaging/systemd/herald.service").lines();
     let name = unit.find_map(|line| line.strip_prefix("RestartKillSignal="));
     name.unwrap().parse().unwrap()
@@ -88,4 +91,45 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
     // instance and its checks.
     client.terminate().await;
     wait_until(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
+}
+
+/// Returns the `serfHealth` check of `node`.
+async fn serf_health(server: &Server, node: &str) -> Value {
+    let checks = server.get(&format!("/v1/health/node/{node}")).await;
+    checks.unwrap_or_default()[0].clone()
+}
+
+#[tokio::test]
+async fn grace_period_outlasts_gossip_and_the_leader_but_ends_with_the_return() {
+    let mut cluster = TestCluster::start(3).await;
+    let mut client = cluster.client("c1", 9);
+    wait_until(async || serf_health(&client, "c1").await["Status"] == "passing").await;
+    let before = serf_health(&client, "c1").await;
+
+    client.signal(restart_signal());
+    client.wait_for_exit().await;
+    for server in &cluster.servers {
+        wait_until(async || {
+            let members = server.get("/v1/agent/members").await.unwrap();
+            let mut members = members.as_array().unwrap().iter();
+            // 4 means failed.
+            members.any(|member| member["Name"] == "c1" && member["Status"] == 4)
+        })
+        .await;
+    }
+    let old = cluster.wait_for_leader().await;
+    cluster.servers[old].kill();
+    let leader = &cluster.servers[cluster.wait_for_leader().await];
+    // This shows that the new leader acts on failures.
+    let killed = &cluster.servers[old].name;
+    wait_until(async || serf_health(leader, killed).await["Status"] == "critical").await;
+    assert_eq!(serf_health(leader, "c1").await, before);
+
+    client.start();
+    wait_until(async || client.log().contains(RESTARTED)).await;
+    assert_eq!(serf_health(leader, "c1").await, before);
+
+    client.kill();
+    wait_until(async || serf_health(leader, "c1").await["Status"] == "critical").await;
+    assert!(!leader.log().contains("has not reported back"));
 }

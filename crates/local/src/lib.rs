@@ -54,6 +54,7 @@ mod node;
 mod parse;
 mod pending;
 mod probe;
+mod restart;
 mod runs;
 mod scheduler;
 mod shared;
@@ -93,6 +94,7 @@ pub use self::parse::DefinitionError;
 #[cfg(any(test, feature = "test-support"))]
 pub use self::parse::fixture::CHECK_FIELDS;
 pub use self::parse::{RawCheck, RawService};
+pub use self::restart::RestartReporter;
 use self::shared::{Shared, sleep_until};
 pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;

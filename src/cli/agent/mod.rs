@@ -175,12 +175,19 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     let caught_at = clock::now();
     let mut code = match stop_request {
         StopRequest::Stop { code } => code,
+        StopRequest::Restart => 0,
         StopRequest::Leave => leave_gracefully(&agent, &mut signals).await,
+    };
+    let stop = async {
+        if stop_request == StopRequest::Restart {
+            agent.announce_restart().await;
+        }
+        agent.stop().await
     };
     // A second signal cuts the shutdown short.
     let second_signal = signals.wait_for_second(caught_at);
     let all_tasks_finished = tokio::select! {
-        stopped = agent.stop() => stopped,
+        stopped = stop => stopped,
         () = second_signal => {
             code = 1;
             false
@@ -210,6 +217,8 @@ fn publish_address(agent: &Agent) {
 enum StopRequest {
     /// Leave the cluster gracefully first.
     Leave,
+    /// Announce a restart to the servers first.
+    Restart,
     /// Stop immediately, and exit with `code`.
     Stop { code: u8 },
 }
@@ -301,7 +310,7 @@ impl Signals {
                     // Never leave here, whatever the settings say: leaving would remove the node's
                     // services, sessions and locks.
                     tracing::info!(target: "herald::agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
-                    return stop_request(false);
+                    return StopRequest::Restart;
                 }
                 _ = self.hangup.recv() => {
                     tracing::info!(target: "herald::agent", "Caught signal: signal=hangup; reloading the configuration");

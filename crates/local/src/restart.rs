@@ -1,0 +1,118 @@
+//! Planned restarts. The agent announces one to the servers before it stops, so that they do not take
+//! its silence for a failure. The next process ends that grace period, so that they notice a real
+//! failure as early as always.
+//!
+//! A file in the data directory passes the restart from one process to the next. If anything here
+//! fails, the leader ends the grace period by itself.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout_at};
+
+use herald_api::{Api, MethodError};
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_store::cluster::RESTART_GRACE;
+use herald_types::{NodeId, NodeName, Timestamp};
+
+use super::config::Config;
+
+/// Holds the end of the grace period, in milliseconds since 1970.
+const FILE: &str = "restarting";
+/// How long an announcement may delay the stop.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before a failed call is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// A call to the servers has failed for good. It may have been applied.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error(transparent)]
+    Failed(#[from] MethodError),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+}
+
+/// Reports this agent's restarts to the servers.
+#[derive(Clone, Debug)]
+pub struct RestartReporter {
+    api: Api,
+    node: NodeName,
+    id: NodeId,
+    file: PathBuf,
+}
+
+impl RestartReporter {
+    /// Ends the grace period that the previous process has begun, if any. Returns `None` without a
+    /// data directory, since a restart then loses the services anyway.
+    pub fn start(config: &Config, api: Api, tasks: &Tasks) -> Option<Self> {
+        let reporter = Self {
+            api,
+            node: config.node.name.clone(),
+            id: config.node.id?,
+            file: config.data_dir.as_ref()?.join(FILE),
+        };
+        if let Some(until) = take_file(&reporter.file) {
+            tasks.spawn(reporter.clone().end(until));
+        }
+        Some(reporter)
+    }
+
+    /// Begins a grace period. A failure is logged, and does not prevent the restart.
+    pub async fn announce(&self) {
+        let begin = || self.api.begin_restart(&self.node, self.id);
+        match retry(ANNOUNCE_TIMEOUT, begin).await {
+            Ok(Some(until)) => {
+                tracing::info!("the servers expect this agent back within {RESTART_GRACE:?}");
+                if let Err(error) = std::fs::write(&self.file, until.0.to_string()) {
+                    tracing::warn!("cannot write {}: {error}", self.file.display());
+                }
+            }
+            Ok(None) => {}
+            Err(error) => tracing::warn!(
+                "cannot announce the restart, so the servers will take it for a failure: {error}"
+            ),
+        }
+    }
+
+    async fn end(self, until: Timestamp) {
+        let end = || self.api.end_restart(&self.node, self.id, until);
+        match retry(RESTART_GRACE, end).await {
+            Ok(()) => {
+                tracing::info!("the servers know that this agent has restarted");
+            }
+            Err(error) => {
+                tracing::warn!("cannot report the end of the restart: {error}");
+            }
+        }
+    }
+}
+
+/// Reads and removes the file.
+fn take_file(path: &Path) -> Option<Timestamp> {
+    let text = std::fs::read_to_string(path).ok()?;
+    // If the file stays, the next start merely ends the same grace period again.
+    drop(std::fs::remove_file(path));
+    text.parse().ok().map(Timestamp)
+}
+
+/// Repeats `call` until it succeeds or is rejected, for at most `limit`.
+async fn retry<T, F>(limit: Duration, call: impl Fn() -> F) -> Result<T, CallError>
+where
+    F: Future<Output = Result<T, MethodError>>,
+{
+    let deadline = clock::now() + limit;
+    loop {
+        let error = match timeout_at(deadline, call()).await {
+            Ok(Ok(reply)) => return Ok(reply),
+            Ok(Err(error)) => error,
+            Err(_) => return Err(CallError::Timeout(limit)),
+        };
+        let is_final = error.is_rejection() || matches!(error, MethodError::Invalid(_));
+        if is_final || clock::now() + RETRY_DELAY >= deadline {
+            return Err(error.into());
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
