@@ -8,6 +8,7 @@ mod dns;
 mod guards;
 mod https;
 mod recovery;
+mod restarts;
 
 use std::io;
 use std::net::SocketAddr;
