@@ -23,7 +23,9 @@ metrics! {
     /// Metrics of the agent's TLS files.
     struct TlsMetrics {
         expiry: Gauge[protocol] = "tls_certificate_expiry_timestamp_seconds",
-            "When the agent's certificate or its chain expires, in seconds since the Unix epoch";
+            "When the agent's certificate or an intermediate that it needs expires, in seconds since the Unix epoch";
+        authority_expiry: Gauge[protocol] = "tls_ca_expiry_timestamp_seconds",
+            "When the CA of the agent's certificate expires, or else the last of its CAs, in seconds since the Unix epoch";
         failures: Counter[protocol] = "tls_renewals_failed",
             "Changes of the TLS files that could not be loaded, so that the old files stayed in use";
     }
@@ -67,13 +69,16 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
         if let Some(expiry) = tls.expiry() {
             metrics.expiry.with([label]).set(expiry);
         }
+        if let Some(expiry) = tls.authority_expiry() {
+            metrics.authority_expiry.with([label]).set(expiry);
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
         let changed = with_blocking_io(&tls, Tls::changed_files).await.flatten();
         // A certificate and its key are written one after the other, so wait until two polls have
         // seen the same files.
         let is_settled = changed.is_some() && changed == previous;
         previous = changed;
-        if !is_settled || previous == failed {
+        if !is_settled {
             continue;
         }
         match with_blocking_io(&tls, Tls::read_again).await {
@@ -81,7 +86,8 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
                 renewal.apply();
                 tracing::info!(target: "herald::agent", "loaded the changed TLS files for {label}");
             }
-            Some(Err(error)) => {
+            // Files that failed are tried again, because a certificate may not be valid yet.
+            Some(Err(error)) if previous != failed => {
                 failed.clone_from(&previous);
                 failures.inc();
                 tracing::error!(
@@ -89,7 +95,7 @@ async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
                     "cannot load the changed TLS files for {label}, the old ones stay in use: {error}"
                 );
             }
-            None => {}
+            Some(Err(_)) | None => {}
         }
     }
 }

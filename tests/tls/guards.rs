@@ -76,10 +76,11 @@ async fn secret_for_clients_makes_no_server() {
         .unwrap();
     assert_raft_is_refused(server, &tls).await;
 
-    // A server that runs with everything a client agent holds.
+    // A server that runs with everything a client agent holds. With `verify_outgoing`, it would
+    // refuse its own certificate.
     let key = join_secret(server, &["-gossip-key"]).await.out;
     let settings = json!({"ca_file": data_file(&client, "secure/ca.pem"), "cert_file": identity,
-        "key_file": identity, "verify_outgoing": true, "encrypt": key.trim()});
+        "key_file": identity, "encrypt": key.trim()});
     let mut impostor = cluster.prepare("impostor", 3, &[&pki.config_flag("i", &settings)]);
     impostor.start();
     wait_for_log(server, "impostor is not added").await;
@@ -116,19 +117,17 @@ async fn invalid_certificates_are_refused_with_the_reason() {
         std::fs::write(pki.pem(stem), certificate.pem()).unwrap();
         std::fs::write(pki.key(stem), key.serialize_pem()).unwrap();
     }
-    let mut foreign = other.settings(CLIENT, mutual());
+    // With `verify_incoming`, most of these agents would refuse their own certificates.
+    let outgoing = || json!({"verify_server_hostname": true});
+    let mut foreign = other.settings(CLIENT, outgoing());
     foreign["ca_file"] = json!(pki.pem(CA));
     let not_trusted = "certificate is signed by an authority that is not trusted here";
     for (number, (settings, reason)) in (10..).zip([
         (
-            pki.settings("expired", mutual()),
+            pki.settings("expired", outgoing()),
             "invalid peer certificate: certificate expired",
         ),
-        (pki.settings("self-signed", mutual()), not_trusted),
-        (
-            pki.settings(CA, mutual()),
-            "certificate is self-signed or a CA certificate",
-        ),
+        (pki.settings("self-signed", outgoing()), not_trusted),
         (foreign, not_trusted),
     ]) {
         let client = cluster.client_with(
@@ -142,6 +141,7 @@ async fn invalid_certificates_are_refused_with_the_reason() {
         )
         .await;
         assert!(client.get("/v1/catalog/nodes").await.is_err());
+        wait_for_log(&client, "peers would reject").await;
     }
 
     // A client agent in another domain expects another name.

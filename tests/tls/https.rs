@@ -220,6 +220,41 @@ async fn changed_files_are_loaded_without_dropping_a_connection() {
 }
 
 #[tokio::test]
+async fn renewal_that_peers_would_reject_is_not_used() {
+    let (pki, foreign) = (Pki::new().await, Pki::new().await);
+    let server = pki
+        .start_server(json!({"verify_server_hostname": true}))
+        .await;
+    let old = pki.certificate(SERVER);
+    pki.sign_for_period("expired", -200, -100);
+    for (source, stem, reason) in [
+        (&pki, "expired", "certificate expired at"),
+        (&foreign, SERVER, "an authority that is not trusted"),
+        (&pki, CLIENT, "peers would reject"),
+    ] {
+        pki.replace_server(source, stem);
+        let error = server
+            .put("/v1/agent/reload", &Value::Null)
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+        assert_eq!(presented(&pki, &server, HTTPS_PORT).await, old);
+    }
+
+    // The CA's clock is ahead. The files are used once they are valid, without another change.
+    pki.sign_for_period("early", 4, 1_000);
+    pki.replace_server(&pki, "early");
+    let early = pki.certificate("early");
+    wait_until(async || presented(&pki, &server, HTTPS_PORT).await == early).await;
+
+    // By default, a CA is valid for five years.
+    let expiry = r#"herald_tls_ca_expiry_timestamp_seconds{protocol="rpc"}"#;
+    let seconds =
+        server.metric(expiry).await.unwrap() - herald_base::clock::since_epoch().as_secs();
+    assert_eq!(seconds.div_ceil(86_400), 5 * 365);
+}
+
+#[tokio::test]
 async fn reload_loads_the_files_before_it_responds() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;

@@ -1,7 +1,7 @@
 //! Loads the TLS files of each protocol that uses them, and hands them to the components.
 
 use herald_base::document::Node;
-use herald_base::tls::{Protocol, Tls, TlsConfig, TlsError};
+use herald_base::tls::{Audience, Protocol, Severity, Tls, TlsConfig, TlsError};
 use herald_pki::Role;
 
 use super::Config;
@@ -10,9 +10,13 @@ use super::error::ConfigError;
 /// Loads the certificates that `config` needs. `tree` supplies the locations for errors.
 pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> {
     let mut rpc_settings = config.tls.rpc();
+    let are_verifying = rpc_settings.verify_incoming;
     // A client agent accepts no incoming RPC connections.
     rpc_settings.verify_incoming &= config.identity.server;
     if rpc_settings != TlsConfig::default() {
+        if !config.identity.server {
+            rpc_settings.audience = Audience::Servers { are_verifying };
+        }
         let tls = read(config, tree, Protocol::Rpc, &rpc_settings)?;
         if let Some(rpc) = &mut config.rpc {
             rpc.tls = rpc_settings.accepts_tls().then(|| tls.clone());
@@ -76,6 +80,11 @@ fn read(
         }
         loaded => loaded?,
     };
+    if let Some(flaw) = tls.flaw()
+        && flaw.severity == Severity::Fatal
+    {
+        return Err(TlsError::Flaw(flaw).into());
+    }
     config.certificates.push((protocol, tls.clone()));
     Ok(tls)
 }

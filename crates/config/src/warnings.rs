@@ -7,13 +7,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use itertools::Itertools as _;
 
-use herald_base::clock;
 use herald_base::document::{Node, Problem, Value};
-use herald_base::tls::Protocol;
+use herald_base::tls::{Protocol, Severity};
 use herald_local::FileDefinitions;
 use herald_types::is_dns_label;
 
@@ -37,7 +35,7 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     let keys = protocols.filter_map(|protocol| config.tls.select(protocol).key_file);
     let keys = keys.unique();
     warnings.extend(keys.filter_map(|path| exposed_file(&path, "this agent's TLS private key")));
-    warnings.extend(expired_certificates(config));
+    warnings.extend(flawed_certificates(config));
     warnings
 }
 
@@ -146,18 +144,14 @@ fn unverified_server_hostname(config: &Config) -> Option<String> {
     })
 }
 
-/// Warns about each of the agent's own certificates that has expired. The agent starts anyway,
-/// because it picks up a renewed certificate without a restart.
-fn expired_certificates(config: &Config) -> impl Iterator<Item = String> {
-    let warnings = config.certificates.iter().filter_map(|(protocol, tls)| {
-        let expiry = Duration::from_secs(tls.expiry()?.try_into().unwrap_or(0));
-        let path = config.tls.select(*protocol).cert_file?;
-        (expiry < clock::since_epoch()).then(|| {
-            let (path, time) = (path.display(), clock::Utc::new(expiry));
-            format!("The certificate in {path} expired at {time}: peers reject it.")
-        })
-    });
-    warnings.unique()
+/// Warns about each of the agent's own certificates that peers would reject, where that does not
+/// keep the agent from starting.
+fn flawed_certificates(config: &Config) -> impl Iterator<Item = String> {
+    let flaws = config.certificates.iter().filter_map(|(_, tls)| tls.flaw());
+    flaws
+        .filter(|flaw| flaw.severity > Severity::ForeignIssuer)
+        .map(|flaw| format!("TLS: {flaw}"))
+        .unique()
 }
 
 /// Warns if every user of the machine can read the secret in the setting `key`. `name` says what

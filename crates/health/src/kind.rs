@@ -3,6 +3,8 @@
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
+use url::Url;
+
 use herald_types::CheckType;
 
 /// Minimum interval between runs. Shorter intervals are raised to it.
@@ -250,6 +252,15 @@ impl CheckKind {
     /// Returns whether the check runs a user-supplied program on this host.
     pub fn is_program(&self) -> bool {
         matches!(self, Self::Script(..) | Self::Docker { .. })
+    }
+
+    /// Returns whether a run begins with a TLS handshake.
+    pub fn uses_tls(&self) -> bool {
+        match self {
+            Self::Http(_, http) => Url::parse(&http.url).is_ok_and(|url| url.scheme() == "https"),
+            Self::Tcp { tls, .. } | Self::Grpc { tls, .. } | Self::H2Ping { tls, .. } => *tls,
+            _ => false,
+        }
     }
 
     /// Returns whether a run spawns a process, which costs far more than a network probe.

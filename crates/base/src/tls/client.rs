@@ -5,14 +5,15 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::credentials::{self, Identity};
+use super::authorities::Authorities;
+use super::credentials;
 use super::error::{TlsError, explain_handshake_error};
 use super::trust::{Trust, system_roots};
 
@@ -68,8 +69,8 @@ impl TlsClient {
     /// # Errors
     /// [`TlsError`] if `pem` has no usable certificate.
     pub fn trusting(pem: &str) -> Result<Self, TlsError> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+        let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
+        let roots = Authorities::from_parsable(certificates.flatten());
         if roots.is_empty() {
             return Err(TlsError::Combination(
                 "the CA is not a certificate in PEM format",
@@ -105,7 +106,7 @@ fn parse_server_name(text: &str) -> Result<ServerName<'static>, TlsError> {
 }
 
 /// Loads the configured CAs, or else the system's.
-fn load_roots(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
+fn load_roots(settings: &TlsSettings) -> Result<Authorities, TlsError> {
     let conflict_message = "specify either a CA file or a CA directory, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
         (Some(_), Some(_)) => Err(TlsError::Combination(conflict_message)),
@@ -115,10 +116,10 @@ fn load_roots(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
 }
 
 /// Loads the client certificate and its key, if configured.
-fn load_identity(settings: &TlsSettings) -> Result<Option<Identity<'_>>, TlsError> {
+fn load_identity(settings: &TlsSettings) -> Result<Option<Arc<CertifiedKey>>, TlsError> {
     match (&settings.client_cert, &settings.client_key) {
         (None, None) => Ok(None),
-        (Some(certificate), Some(key)) => Ok(Some(Identity::read(certificate, key)?)),
+        (Some(certificate), Some(key)) => Ok(Some(credentials::read_identity(certificate, key)?)),
         _ => Err(TlsError::Combination(
             "a client certificate and its key must be specified together",
         )),

@@ -5,9 +5,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+
+use super::authorities::Authorities;
+use super::leaf;
+use super::provider::{SUPPORTED_KEYS, load_key};
 
 /// A certificate, key or CA file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -38,74 +42,49 @@ pub enum CredentialsError {
         /// Path to the key file.
         key: PathBuf,
     },
-    /// Certificate or key cannot be used.
-    #[error("certificate {}: {source}", path.display())]
+    /// The key is of a type or size that cannot be used.
+    #[error("key {} is not {SUPPORTED_KEYS}", path.display())]
+    KeyType {
+        /// Path to the key file.
+        path: PathBuf,
+    },
+    /// The certificate cannot be parsed.
+    #[error("certificate {}: it is not in the format X.509", path.display())]
     Certificate {
         /// Path to the certificate file.
         path: PathBuf,
-        /// What is wrong.
-        #[source]
-        source: rustls::Error,
     },
 }
 
-/// The certificate and key that one side presents.
-#[derive(Clone, Debug)]
-pub struct Identity<'a> {
-    certificate: &'a Path,
-    key: &'a Path,
-    /// The certificate and its intermediates.
-    chain: Vec<CertificateDer<'static>>,
-    /// The certificate's private key.
-    private_key: Arc<PrivateKeyDer<'static>>,
-}
-
-impl<'a> Identity<'a> {
-    /// Reads a certificate with its chain, and its key.
-    ///
-    /// # Errors
-    /// [`CredentialsError`].
-    pub(crate) fn read(certificate: &'a Path, key: &'a Path) -> Result<Self, CredentialsError> {
-        let chain = read_certificates("certificate", certificate)?;
-        let private_key = PrivateKeyDer::from_pem_file(key);
-        let private_key = private_key.map_err(|error| read_error("key", key, error))?;
-        Ok(Self {
-            certificate,
-            key,
-            chain,
-            private_key: Arc::new(private_key),
-        })
+/// Reads a certificate with its chain, and its key.
+///
+/// # Errors
+/// [`CredentialsError`].
+pub(super) fn read_identity(
+    certificate_file: &Path,
+    key_file: &Path,
+) -> Result<Arc<CertifiedKey>, CredentialsError> {
+    let chain = read_certificates("certificate", certificate_file)?;
+    let key = PrivateKeyDer::from_pem_file(key_file).map_err(|error| match error {
+        pem::Error::Io(error) => read_error("key", key_file, error),
+        // The parser's error is left out, because it can quote a line of the key.
+        _ => read_error("key", key_file, "it has no unencrypted key in PEM format"),
+    })?;
+    let key = load_key(&key).ok_or_else(|| CredentialsError::KeyType {
+        path: key_file.to_owned(),
+    })?;
+    let Some(Ok(certificate)) = chain.first().map(|der| leaf::parse(der)) else {
+        let path = certificate_file.to_owned();
+        return Err(CredentialsError::Certificate { path });
+    };
+    // rustls can compare the keys too, but not for a certificate of version 1.
+    if key.public_key().as_deref() != Some(certificate.public_key().raw) {
+        return Err(CredentialsError::Mismatch {
+            certificate: certificate_file.to_owned(),
+            key: key_file.to_owned(),
+        });
     }
-
-    /// Returns when the first certificate of the chain expires, in seconds since the Unix epoch.
-    pub(super) fn expiry(&self) -> Option<i64> {
-        let parsed = self.chain.iter();
-        let parsed = parsed.filter_map(|it| x509_parser::parse_x509_certificate(it).ok());
-        parsed
-            .map(|(_, it)| it.validity().not_after.timestamp())
-            .min()
-    }
-
-    /// Passes the chain and key to rustls through `install`, and names the files in any error.
-    pub(super) fn install_with<T>(
-        self,
-        install: impl FnOnce(
-            Vec<CertificateDer<'static>>,
-            PrivateKeyDer<'static>,
-        ) -> Result<T, rustls::Error>,
-    ) -> Result<T, CredentialsError> {
-        let path = self.certificate.to_owned();
-        install(self.chain, self.private_key.clone_key()).map_err(|source| match source {
-            // A mismatch involves both files, so its error names both.
-            rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch) => {
-                CredentialsError::Mismatch {
-                    certificate: path,
-                    key: self.key.to_owned(),
-                }
-            }
-            source => CredentialsError::Certificate { path, source },
-        })
-    }
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
 /// Loads the CAs from `file`, or else from all files in `directory`.
@@ -115,19 +94,19 @@ impl<'a> Identity<'a> {
 pub(crate) fn load_roots(
     file: Option<&Path>,
     directory: Option<&Path>,
-) -> Result<RootCertStore, CredentialsError> {
+) -> Result<Authorities, CredentialsError> {
     let files = match (file, directory) {
         (None, Some(directory)) => list_ca_files(directory)?,
         _ => Vec::from_iter(file.map(Path::to_owned)),
     };
-    let mut store = RootCertStore::empty();
+    let mut authorities = Authorities::default();
     for file in &files {
         for certificate in read_certificates("CA certificates", file)? {
-            let added = store.add(certificate);
+            let added = authorities.add(certificate);
             added.map_err(|error| read_error("CA certificates", file, error))?;
         }
     }
-    Ok(store)
+    Ok(authorities)
 }
 
 /// Lists the files of a CA directory in name order. An empty directory is an error.

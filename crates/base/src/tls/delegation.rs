@@ -1,4 +1,5 @@
-//! Client certificates that a server has signed with its own key, for `auto_encrypt`.
+//! Decides which certificates of clients a port accepts, including those that a server has signed
+//! with its own key, for `auto_encrypt`.
 //!
 //! Servers do not have the key of a configured CA. A server therefore signs with the key of its own
 //! certificate, and the client presents both certificates. Every server can verify such a chain
@@ -9,27 +10,35 @@
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use crate::tls::crypto_provider;
+use super::authorities::Authorities;
+use super::leaf::{self, verify_name};
+use super::provider::signature_algorithms;
+use super::rejection::Purpose;
 
-/// Accepts what `direct` accepts, and certificates signed by a server that `direct` accepts.
+/// Accepts certificates from the trusted CAs.
 #[derive(Debug)]
-pub(super) struct DelegationVerifier {
-    pub(super) direct: Arc<dyn ClientCertVerifier>,
-    pub(super) server_name: ServerName<'static>,
+pub(super) struct ClientVerifier {
+    authorities: Arc<Authorities>,
+    subjects: Vec<DistinguishedName>,
+    /// If set, certificates are accepted too that a server of this name has signed.
+    delegating_server: Option<ServerName<'static>>,
 }
 
-/// Checks that `certificate` has the name `name`. Does not check who signed it.
-pub(super) fn verify_name(
-    certificate: &CertificateDer<'_>,
-    name: &ServerName<'_>,
-) -> Result<(), Error> {
-    verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
+impl ClientVerifier {
+    pub(super) fn new(
+        authorities: Arc<Authorities>,
+        delegating_server: Option<ServerName<'static>>,
+    ) -> Self {
+        Self {
+            subjects: authorities.subjects(),
+            authorities,
+            delegating_server,
+        }
+    }
 }
 
 /// Returns whether a certificate that came with `intermediates` claims to be signed by a server.
@@ -38,32 +47,44 @@ pub(super) fn is_delegated(intermediates: &[CertificateDer<'_>], server: &Server
     signer.is_some_and(|signer| verify_name(signer, server).is_ok())
 }
 
-impl ClientCertVerifier for DelegationVerifier {
+/// Returns whether what the holder of `certificate` signs passes as signed by a CA. Such a server
+/// must not delegate, because its clients could hide that their certificates are delegated.
+pub(super) fn acts_as_ca(certificate: &[u8], authorities: &Authorities) -> bool {
+    let Ok(own) = leaf::parse(certificate) else {
+        return false;
+    };
+    let has_own_key = |der: &CertificateDer<'_>| {
+        leaf::parse(der).is_ok_and(|ca| ca.public_key().raw == own.public_key().raw)
+    };
+    own.is_ca() || authorities.certificates().iter().any(has_own_key)
+}
+
+impl ClientCertVerifier for ClientVerifier {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let chain = intermediates.split_first();
-        let chain = chain.filter(|_| is_delegated(intermediates, &self.server_name));
-        let Some((server, above_server)) = chain else {
-            return self
-                .direct
-                .verify_client_cert(certificate, intermediates, now);
-        };
-        self.direct.verify_client_cert(server, above_server, now)?;
-        // A trust anchor need not be a CA, unlike an intermediate certificate.
-        let mut anchor = RootCertStore::empty();
-        anchor.add(server.clone())?;
-        let provider = crypto_provider();
-        let verifier = WebPkiClientVerifier::builder_with_provider(anchor.into(), provider).build();
-        let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
-        verifier.verify_client_cert(certificate, &[], now)
+        if let Some(name) = &self.delegating_server
+            && is_delegated(intermediates, name)
+            && let Some((server, above_server)) = intermediates.split_first()
+        {
+            self.authorities
+                .verify(server, above_server, Purpose::Client, now)?;
+            // A trust anchor need not be a CA, unlike an intermediate certificate.
+            let mut anchor = Authorities::default();
+            anchor.add(server.clone().into_owned())?;
+            anchor.verify(certificate, &[], Purpose::Client, now)?;
+        } else {
+            self.authorities
+                .verify(certificate, intermediates, Purpose::Client, now)?;
+        }
+        Ok(ClientCertVerified::assertion())
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.direct.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_tls12_signature(
@@ -72,8 +93,7 @@ impl ClientCertVerifier for DelegationVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.direct
-            .verify_tls12_signature(message, certificate, signature)
+        leaf::verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -82,11 +102,10 @@ impl ClientCertVerifier for DelegationVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.direct
-            .verify_tls13_signature(message, certificate, signature)
+        leaf::verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.direct.supported_verify_schemes()
+        signature_algorithms().supported_schemes()
     }
 }

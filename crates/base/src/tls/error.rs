@@ -2,7 +2,11 @@
 
 use std::io;
 
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
+
 use super::credentials::CredentialsError;
+use super::flaw::Flaw;
+use super::rejection::Rejection;
 
 /// The TLS settings are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -30,9 +34,9 @@ pub enum TlsError {
     /// The cluster's server name is not valid in a certificate.
     #[error("server name {0:?} is not a host name")]
     ClusterName(String),
-    /// No verifier can be built from the CAs.
-    #[error("CA certificates: {0}")]
-    Authorities(#[from] rustls::server::VerifierBuilderError),
+    /// Peers would reject the agent's certificate.
+    #[error(transparent)]
+    Flaw(#[from] Flaw),
     /// rustls rejects the protocol versions.
     #[error("protocol versions: {0}")]
     Versions(rustls::Error),
@@ -46,27 +50,35 @@ pub fn explain_handshake_error(error: &io::Error) -> io::Error {
 /// Returns the rustls message, except for errors whose wording is cryptic.
 fn describe(error: &io::Error) -> String {
     use io::ErrorKind::{ConnectionReset, UnexpectedEof};
-    let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(cause)) => cause,
-        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-            return "the peer does not use TLS".to_owned();
-        }
-        None if matches!(error.kind(), UnexpectedEof | ConnectionReset) => {
+    const NO_CIPHER: &str = "the peer has no cipher suite in common with herald, which needs ECDHE \
+                             with AES-GCM or ChaCha20";
+    let Some(cause) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
+        if matches!(error.kind(), UnexpectedEof | ConnectionReset) {
             return "the peer closed the connection during the TLS handshake; it may have no \
-                    certificate or not use TLS"
+                    certificate, not use TLS, or have no cipher suite in common with herald"
                 .to_owned();
         }
-        _ => return error.to_string(),
+        return error.to_string();
     };
     match cause {
-        rustls::CertificateError::UnknownIssuer => {
-            "certificate is signed by an authority that is not trusted here".to_owned()
+        Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            Rejection::UnknownIssuer.to_string()
         }
-        // A CA certificate was used as an end-entity certificate; usually it is self-signed.
-        rustls::CertificateError::Other(other)
-            if other.to_string().contains("CaUsedAsEndEntity") =>
-        {
-            "certificate is self-signed or a CA certificate, so it does not authenticate the peer"
+        Error::InvalidCertificate(CertificateError::Other(rejection)) => {
+            format!("invalid peer certificate: {rejection}")
+        }
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+            "the peer does not use TLS".to_owned()
+        }
+        // In TLS 1.2, servers send this alert for either reason.
+        Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            format!("{NO_CIPHER}, or it requires a client certificate")
+        }
+        Error::AlertReceived(AlertDescription::InsufficientSecurity)
+        | Error::PeerIncompatible(PeerIncompatible::NoCipherSuitesInCommon) => NO_CIPHER.to_owned(),
+        Error::AlertReceived(AlertDescription::ProtocolVersion)
+        | Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
+            "the peer has no version of TLS in common with herald, which needs 1.2 or 1.3"
                 .to_owned()
         }
         _ => error.to_string(),

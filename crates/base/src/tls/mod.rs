@@ -1,26 +1,37 @@
 //! Certificates, and TLS for clients and servers.
 //!
-//! The submodule `credentials` reads PEM files, and `trust` decides which servers a client accepts.
-//! `endpoint` is TLS on one of an agent's ports, and `settings` reads its configuration. `client`
-//! is TLS for the command line, and `delegation` verifies the certificates of `auto_encrypt`.
+//! The submodule `credentials` reads PEM files. `trust` decides which servers a client accepts, and
+//! `delegation` which clients a server accepts. Both verify through `authorities` and `leaf`, with
+//! the algorithms of `provider`. `endpoint` is TLS on one of an agent's ports, `settings` reads its
+//! `config`, and `flaw` tries its certificate. `client` is TLS for the command line.
 
+mod authorities;
 mod client;
+mod config;
 mod credentials;
 mod delegation;
+mod ecdsa;
 mod endpoint;
 mod error;
+mod expiry;
+mod flaw;
+mod leaf;
 mod provider;
+mod rejection;
 mod settings;
 mod trust;
 mod version;
 
 pub use tokio_rustls::server::TlsStream as ServerStream;
 
+pub use self::authorities::Authorities;
 pub use self::client::{TlsClient, TlsSettings};
+pub use self::config::{Audience, FileVersions, TlsConfig};
 pub use self::credentials::CredentialsError;
-pub use self::endpoint::{FileVersions, Renewal, Tls, TlsConfig};
+pub use self::endpoint::{ClientStream, Renewal, Tls};
 pub use self::error::{TlsError, explain_handshake_error};
-pub use self::provider::crypto_provider;
+pub use self::flaw::{Flaw, Severity};
+pub use self::provider::{SUPPORTED_KEYS, crypto_provider, load_key};
 pub use self::settings::{AgentTlsConfig, PerProtocol, Protocol};
 pub use self::trust::{Trust, system_roots};
 pub use self::version::TlsVersion;

@@ -1,14 +1,103 @@
-//! The cryptography behind TLS.
+//! The cryptography behind TLS: that of ring, and the additions in `ecdsa`.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use rustls::crypto::CryptoProvider;
+use rustls::SignatureScheme;
+use rustls::crypto::ring::sign::any_supported_type;
+use rustls::crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms};
+use rustls::pki_types::{PrivateKeyDer, SignatureVerificationAlgorithm};
+use rustls::sign::SigningKey;
+use webpki::ring::{ECDSA_P256_SHA256, ECDSA_P256_SHA384, ECDSA_P384_SHA256, ECDSA_P384_SHA384};
+
+use super::ecdsa::{
+    P256_SHA512, P384_SHA512, P521_SHA256, P521_SHA384, P521_SHA512, P521Group, P521Key,
+};
+
+/// The private keys that [`load_key`] accepts.
+pub const SUPPORTED_KEYS: &str =
+    "RSA with 2048, 3072 or 4096 bits, ECDSA with P-256, P-384 or P-521, or Ed25519";
+
+type Algorithm = &'static dyn SignatureVerificationAlgorithm;
+/// A scheme of the handshake, and the algorithms that it stands for. TLS 1.3 allows only the first.
+type Scheme = (SignatureScheme, &'static [Algorithm]);
+
+/// These replace ring's schemes for ECDSA. The slowest comes last, so that peers prefer the others.
+const ECDSA_SCHEMES: [Scheme; 3] = [
+    (
+        SignatureScheme::ECDSA_NISTP384_SHA384,
+        &[ECDSA_P384_SHA384, ECDSA_P256_SHA384, P521_SHA384],
+    ),
+    (
+        SignatureScheme::ECDSA_NISTP256_SHA256,
+        &[ECDSA_P256_SHA256, ECDSA_P384_SHA256, P521_SHA256],
+    ),
+    (
+        SignatureScheme::ECDSA_NISTP521_SHA512,
+        &[P521_SHA512, P384_SHA512, P256_SHA512],
+    ),
+];
+
+static ALGORITHMS: LazyLock<Vec<Algorithm>> = LazyLock::new(|| {
+    let of_ring = ring_provider().signature_verification_algorithms.all;
+    let added = [
+        P256_SHA512,
+        P384_SHA512,
+        P521_SHA256,
+        P521_SHA384,
+        P521_SHA512,
+    ];
+    [of_ring, &added].concat()
+});
+
+static SCHEMES: LazyLock<Vec<Scheme>> = LazyLock::new(|| {
+    let of_ring = ring_provider().signature_verification_algorithms.mapping;
+    let is_ecdsa = |scheme| ECDSA_SCHEMES.iter().any(|(ecdsa, _)| *ecdsa == scheme);
+    let others = of_ring.iter().filter(|(scheme, _)| !is_ecdsa(*scheme));
+    ECDSA_SCHEMES.iter().chain(others).copied().collect()
+});
 
 /// Returns the cipher suites, key exchanges and signature algorithms of all TLS connections.
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    let mut provider = ring_provider();
+    provider.kx_groups.push(&P521Group);
+    provider.signature_verification_algorithms = signature_algorithms();
+    provider.key_provider = &Keys;
+    Arc::new(provider)
+}
+
+/// Prepares a private key for signing. Returns `None` unless it is one of [`SUPPORTED_KEYS`].
+pub fn load_key(der: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    if let Ok(key) = any_supported_type(der) {
+        return Some(key);
+    }
+    Some(Arc::new(P521Key::parse(der)?))
+}
+
+/// Returns the algorithms with which certificates and handshakes may be signed.
+pub(super) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
+    WebPkiSupportedAlgorithms {
+        all: ALGORITHMS.as_slice(),
+        mapping: SCHEMES.as_slice(),
+    }
+}
+
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange, but aws-lc-rs would be a second library of cryptography"
+    reason = "ring has no post-quantum key exchange, but aws-lc-rs would add a large build in C"
 )]
-pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+fn ring_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+#[derive(Debug)]
+struct Keys;
+
+impl KeyProvider for Keys {
+    fn load_private_key(
+        &self,
+        der: PrivateKeyDer<'static>,
+    ) -> Result<Arc<dyn SigningKey>, rustls::Error> {
+        let unsupported = || rustls::Error::General(format!("the key is not {SUPPORTED_KEYS}"));
+        load_key(&der).ok_or_else(unsupported)
+    }
 }

@@ -9,7 +9,7 @@
 
 use std::path::PathBuf;
 
-use super::endpoint::TlsConfig;
+use super::config::{Audience, TlsConfig};
 use super::version::TlsVersion;
 use crate::document::keys;
 use crate::document::keys::{Json, Key};
@@ -114,6 +114,10 @@ impl AgentTlsConfig {
             verify_server_hostname: is_rpc && self.verify_server_hostname,
             is_issued: is_rpc && self.is_issued,
             accepts_delegated: is_rpc && self.signs_certificates,
+            audience: match protocol {
+                Protocol::Rpc => Audience::Agents,
+                Protocol::Https | Protocol::Dns => Audience::Programs,
+            },
             alpn: match protocol {
                 Protocol::Https => &["h2", "http/1.1"],
                 Protocol::Dns => &["dot"],

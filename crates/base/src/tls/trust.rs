@@ -3,24 +3,25 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 
-use super::credentials::Identity;
+use super::authorities::Authorities;
 use super::error::TlsError;
+use super::leaf;
+use super::provider::{crypto_provider, signature_algorithms};
+use super::rejection::Purpose;
 use super::version::TlsVersion;
-use crate::tls::crypto_provider;
 
 /// Which server certificates a client accepts. The server must always hold the certificate's key.
+#[derive(Debug)]
 pub enum Trust {
     /// Certificates from these CAs that match the server name.
-    MatchingName(Arc<RootCertStore>),
+    MatchingName(Arc<Authorities>),
     /// Certificates from these CAs, with any name. The certificates of a cluster often do not
     /// include the addresses of its servers.
-    AnyName(Arc<RootCertStore>),
+    AnyName(Arc<Authorities>),
     /// Any certificate: the connection is encrypted but not authenticated (`tls_skip_verify`).
     AnyCertificate,
 }
@@ -29,8 +30,11 @@ impl Trust {
     /// Builds a client configuration that presents `identity`, if given.
     ///
     /// # Errors
-    /// [`TlsError`] if rustls rejects the trusted CAs, the protocol versions or the identity.
-    pub fn client_config(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
+    /// [`TlsError`] if rustls rejects the protocol versions.
+    pub fn client_config(
+        self,
+        identity: Option<Arc<CertifiedKey>>,
+    ) -> Result<ClientConfig, TlsError> {
         self.client_config_from(TlsVersion::default(), identity)
     }
 
@@ -38,33 +42,18 @@ impl Trust {
     pub(super) fn client_config_from(
         self,
         min_version: TlsVersion,
-        identity: Option<Identity<'_>>,
+        identity: Option<Arc<CertifiedKey>>,
     ) -> Result<ClientConfig, TlsError> {
-        let provider = crypto_provider();
-        let algorithms = provider.signature_verification_algorithms;
-        let any_name = |authorities| {
-            Arc::new(AnyNameVerifier {
-                authorities,
-                algorithms,
-            })
-        };
-        let verifier: Arc<dyn ServerCertVerifier> = match self {
-            Self::MatchingName(roots) => {
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?
-            }
-            Self::AnyName(roots) => any_name(Some(roots)),
-            Self::AnyCertificate => any_name(None),
-        };
-        // rustls calls every custom verifier dangerous, even its own WebPKI verifier.
-        let builder = ClientConfig::builder_with_provider(provider)
+        // rustls calls every custom verifier dangerous.
+        let builder = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&min_version.and_later())
             .map_err(TlsError::Versions)?
             .dangerous()
-            .with_custom_certificate_verifier(verifier);
+            .with_custom_certificate_verifier(Arc::new(self));
         let Some(identity) = identity else {
             return Ok(builder.with_no_client_auth());
         };
-        Ok(identity.install_with(|chain, key| builder.with_client_auth_cert(chain, key))?)
+        Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
     }
 }
 
@@ -72,39 +61,35 @@ impl Trust {
 ///
 /// # Errors
 /// [`TlsError::NoAuthorities`] if no usable CA is found.
-pub fn system_roots() -> Result<RootCertStore, TlsError> {
+pub fn system_roots() -> Result<Authorities, TlsError> {
     let native = rustls_native_certs::load_native_certs();
-    let mut store = RootCertStore::empty();
-    // Some systems have CA certificates that rustls cannot parse; skip those.
-    store.add_parsable_certificates(native.certs);
-    if store.is_empty() {
+    // Some systems have CA certificates that cannot be parsed.
+    let authorities = Authorities::from_parsable(native.certs);
+    if authorities.is_empty() {
         let reasons: Vec<_> = native.errors.iter().map(ToString::to_string).collect();
         return Err(TlsError::NoAuthorities(reasons.join(", ")));
     }
-    Ok(store)
+    Ok(authorities)
 }
 
-/// Verifies the handshake signatures. If `authorities` is set, also verifies the certificate chain
-/// and its validity dates. Never verifies the server name.
-#[derive(Debug)]
-struct AnyNameVerifier {
-    authorities: Option<Arc<RootCertStore>>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for AnyNameVerifier {
+impl ServerCertVerifier for Trust {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
         _stapled: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if let Some(roots) = &self.authorities {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            let algorithms = self.algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, now, algorithms)?;
+        match self {
+            Self::MatchingName(authorities) => {
+                authorities.verify(certificate, intermediates, Purpose::Server, now)?;
+                leaf::verify_name(certificate, name)?;
+            }
+            Self::AnyName(authorities) => {
+                authorities.verify(certificate, intermediates, Purpose::Server, now)?;
+            }
+            Self::AnyCertificate => {}
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -115,7 +100,7 @@ impl ServerCertVerifier for AnyNameVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        leaf::verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -124,10 +109,10 @@ impl ServerCertVerifier for AnyNameVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        leaf::verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        signature_algorithms().supported_schemes()
     }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::{Arc, OnceLock};
 
+use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use herald_base::tls::{Trust, explain_handshake_error, system_roots};
+use herald_base::tls::{Authorities, Trust, explain_handshake_error, system_roots};
 
 /// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]
@@ -106,7 +106,7 @@ impl CheckTls {
         let trust = if options.skip_verify {
             Trust::AnyCertificate
         } else {
-            Trust::MatchingName(Arc::new(self.root_store()?))
+            Trust::MatchingName(Arc::new(self.authorities()?))
         };
         let config = trust.client_config(None);
         let mut config = config.map_err(|error| format!("tls: {error}"))?;
@@ -120,17 +120,14 @@ impl CheckTls {
         Ok(config)
     }
 
-    fn root_store(&self) -> Result<RootCertStore, String> {
-        let mut store = RootCertStore::empty();
-        match &self.roots {
-            TrustRoots::Custom(certificates) => {
-                store.add_parsable_certificates(certificates.clone());
-            }
-            TrustRoots::System => store = system_roots().unwrap_or(store),
-        }
-        if store.is_empty() {
+    fn authorities(&self) -> Result<Authorities, String> {
+        let authorities = match &self.roots {
+            TrustRoots::Custom(certificates) => Authorities::from_parsable(certificates.clone()),
+            TrustRoots::System => system_roots().unwrap_or_default(),
+        };
+        if authorities.is_empty() {
             return Err("tls: no trusted CAs on this system".to_owned());
         }
-        Ok(store)
+        Ok(authorities)
     }
 }

@@ -5,129 +5,37 @@
 //! the system's.
 //! **Invariant**: renewed files replace the old ones all at once or not at all. Connections that
 //! are already open are not affected.
+//! **Invariant**: a renewal never makes the certificate less acceptable to peers than it is.
+
+mod stream;
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::ServerName;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig};
+use rustls::ServerConfig;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio::sync::{Notify, watch};
+use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 
 use herald_types::Datacenter;
 
-use super::credentials::{self, CredentialsError, Identity};
-use super::delegation::{DelegationVerifier, is_delegated, verify_name};
+pub use self::stream::ClientStream;
+use super::authorities::Authorities;
+use super::config::{Audience, FileVersions, TlsConfig};
+use super::credentials::{self, CredentialsError};
+use super::delegation::{ClientVerifier, acts_as_ca, is_delegated};
 use super::error::{TlsError, explain_handshake_error};
+use super::expiry::{self, ChainExpiry};
+use super::flaw::{Flaw, Severity};
+use super::leaf::verify_name;
 use super::trust::Trust;
-use super::version::TlsVersion;
 use crate::clock;
 use crate::tls::crypto_provider;
 
 const NOT_ISSUED: &str = "this agent has not received its certificate yet";
-
-/// The TLS settings of one port. [`AgentTlsConfig`](super::AgentTlsConfig) documents them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "the settings are independent"
-)]
-pub struct TlsConfig {
-    /// PEM file of the certificate and its chain.
-    pub cert_file: Option<PathBuf>,
-    /// PEM file of the certificate's private key.
-    pub key_file: Option<PathBuf>,
-    /// PEM file of the trusted CAs.
-    pub ca_file: Option<PathBuf>,
-    /// Directory of PEM files of the trusted CAs. Ignored if `ca_file` is set.
-    pub ca_path: Option<PathBuf>,
-    /// The oldest protocol version to use.
-    pub min_version: TlsVersion,
-    /// Whether clients must present a certificate from a trusted CA.
-    pub verify_incoming: bool,
-    /// Whether servers must present a certificate from a trusted CA.
-    pub verify_outgoing: bool,
-    /// Whether a server's certificate must also have the name that servers have.
-    pub verify_server_hostname: bool,
-    /// Whether the agent gets its files from the cluster, so that they may not exist yet. Until they
-    /// do, it accepts no connections, and opens only those of [`Tls::for_enrolment`].
-    pub is_issued: bool,
-    /// Whether a client's certificate may also be signed by a server's own key (`auto_encrypt`).
-    pub accepts_delegated: bool,
-    /// The application protocols that a server offers, preferred first (RFC 7301). A client that
-    /// asks for none is served too.
-    pub alpn: &'static [&'static str],
-}
-
-/// Identifies the content of a set of files without reading them. Two values differ if a file has
-/// been written, replaced, added or removed in between.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileVersions(Vec<Option<(u64, u64, i64, i64)>>);
-
-impl TlsConfig {
-    /// Returns whether a server with these settings accepts TLS connections.
-    pub fn accepts_tls(&self) -> bool {
-        self.cert_file.is_some()
-    }
-
-    /// Returns whether the server advertises TLS in gossip (`use_tls`), so that agents with a CA
-    /// use it automatically. As in Consul, a server without a CA does not advertise it.
-    pub fn advertises_tls(&self) -> bool {
-        self.accepts_tls() && self.has_ca()
-    }
-
-    /// Returns whether connections to servers use TLS and verify the certificate.
-    pub fn verifies_servers(&self) -> bool {
-        self.verify_outgoing || self.verify_server_hostname
-    }
-
-    /// Returns whether CAs are configured.
-    pub fn has_ca(&self) -> bool {
-        self.ca_file.is_some() || self.ca_path.is_some()
-    }
-
-    /// Returns `path`, unless it is a file that the cluster has not issued yet.
-    fn available<'a>(&self, path: Option<&'a Path>) -> Option<&'a Path> {
-        path.filter(|path| !self.is_issued || path.exists())
-    }
-
-    /// Returns the current versions of the files, with blocking I/O.
-    fn file_versions(&self) -> FileVersions {
-        let in_directory = self.ca_path.as_deref().map(credentials::list_ca_files);
-        let in_directory = in_directory.and_then(Result::ok).unwrap_or_default();
-        let files = [&self.cert_file, &self.key_file, &self.ca_file];
-        // `metadata` follows symlinks, which is how Kubernetes replaces the files of a secret. The
-        // change time is used because tools that copy files can preserve the modification time.
-        let version = |path: &Path| {
-            let it = path.metadata().ok()?;
-            Some((it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
-        };
-        let paths = files.into_iter().flatten().chain(&in_directory);
-        FileVersions(paths.map(|path| version(path)).collect())
-    }
-
-    /// Finds the first setting that requires another setting which is missing. Returns its name,
-    /// and a description of what it requires.
-    pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
-        let needs_ca = "ca_file or ca_path: peers are verified against these CAs";
-        let identity = "cert_file and key_file: a server needs them to accept TLS";
-        match (&self.cert_file, &self.key_file) {
-            (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
-            (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),
-            (None, None) if self.verify_incoming => Some(("verify_incoming", identity)),
-            _ if self.has_ca() => None,
-            _ if self.verify_incoming => Some(("verify_incoming", needs_ca)),
-            _ if self.verify_outgoing => Some(("verify_outgoing", needs_ca)),
-            _ if self.verify_server_hostname => Some(("verify_server_hostname", needs_ca)),
-            _ => None,
-        }
-    }
-}
 
 /// Certificates and keys, loaded and checked. Clones share them, also after a renewal.
 #[derive(Clone, derive_more::Debug)]
@@ -146,7 +54,12 @@ struct Loaded {
     /// Like `acceptor`, but asks for no client certificate.
     enrolment_acceptor: Option<TlsAcceptor>,
     connector: TlsConnector,
-    expiry: Option<i64>,
+    identity: Option<Arc<CertifiedKey>>,
+    authorities: Arc<Authorities>,
+    expiry: Option<ChainExpiry>,
+    authority_expiry: Option<i64>,
+    /// Notified when a server has refused `identity`.
+    refusal: Arc<Notify>,
     versions: FileVersions,
 }
 
@@ -157,37 +70,52 @@ impl Loaded {
         let file = config.available(config.ca_file.as_deref());
         let authorities = Arc::new(credentials::load_roots(file, config.ca_path.as_deref())?);
         let identity = load_identity(config)?;
-        let expiry = identity.as_ref().and_then(Identity::expiry);
-        let (mut acceptor, mut enrolment_acceptor) = (None, None);
+        let mut acceptor = None;
+        let mut enrolment_acceptor = None;
+        let mut expiry = None;
         if let Some(identity) = &identity {
-            let verifier = client_verifier(config, &authorities, server_name)?;
-            acceptor = Some(build_acceptor(config, identity.clone(), verifier)?);
-            enrolment_acceptor = Some(build_acceptor(config, identity.clone(), None)?);
+            check_delegation(config, identity, &authorities)?;
+            let verifier = client_verifier(config, &authorities, server_name);
+            acceptor = Some(build_acceptor(config, identity, verifier)?);
+            enrolment_acceptor = Some(build_acceptor(config, identity, None)?);
+            expiry = ChainExpiry::of(&identity.cert, &authorities);
         }
+        let authority_expiry = expiry
+            .and_then(|expiry| expiry.authority)
+            .or_else(|| expiry::last_expiry(&authorities));
         // With `verify_server_hostname`, the CA and the name are verified; with `verify_outgoing`,
         // only the CA. With neither, TLS only encrypts: any server certificate is accepted.
-        let trust = if config.is_issued && authorities.is_empty() {
-            // This trusts nobody. The verifier for names cannot be built without a CA.
-            Trust::AnyName(authorities)
-        } else if config.verify_server_hostname {
-            Trust::MatchingName(authorities)
+        let trust = if config.verify_server_hostname {
+            Trust::MatchingName(Arc::clone(&authorities))
         } else if config.verify_outgoing {
-            Trust::AnyName(authorities)
+            Trust::AnyName(Arc::clone(&authorities))
         } else {
             Trust::AnyCertificate
         };
-        let client = trust.client_config_from(config.min_version, identity)?;
+        let client = trust.client_config_from(config.min_version, identity.clone())?;
         Ok(Self {
             acceptor,
             enrolment_acceptor,
             connector: Arc::new(client).into(),
+            identity,
+            authorities,
             expiry,
+            authority_expiry,
+            refusal: Arc::default(),
             versions,
         })
     }
 
+    /// Returns the certificate and its intermediates, or nothing without a certificate.
+    fn chain(&self) -> &[CertificateDer<'static>] {
+        self.identity
+            .as_ref()
+            .map_or(&[], |identity| identity.cert.as_slice())
+    }
+
     fn has_current_certificate(&self) -> bool {
-        self.expiry > Some(clock::since_epoch().as_secs().cast_signed())
+        let now = clock::since_epoch().as_secs().cast_signed();
+        self.expiry.is_some_and(|expiry| expiry.certificate > now)
     }
 }
 
@@ -208,7 +136,7 @@ impl Renewal {
 impl Tls {
     /// Reads the files that `config` names, with blocking I/O. `server_name`, such as
     /// `server.dc1.consul`, is the name that server certificates must have if
-    /// `verify_server_hostname` is set.
+    /// `verify_server_hostname` is set. [`Tls::flaw`] tells whether peers accept the certificate.
     ///
     /// # Errors
     /// [`TlsError`].
@@ -226,14 +154,39 @@ impl Tls {
         })
     }
 
+    /// Returns why peers would reject the certificate in use, if they would.
+    pub fn flaw(&self) -> Option<Flaw> {
+        self.flaw_of(&self.loaded.borrow())
+    }
+
+    fn flaw_of(&self, loaded: &Loaded) -> Option<Flaw> {
+        Flaw::find(
+            loaded.chain(),
+            &loaded.authorities,
+            &self.config,
+            &self.server_name,
+        )
+    }
+
     /// Reads the files again, with blocking I/O.
     ///
     /// # Errors
-    /// [`TlsError`]. The files that were read before stay in use.
+    /// [`TlsError`], also if the certificate has a more serious [`Flaw`] with these files than with
+    /// those in use. The files that were read before stay in use.
     pub fn read_again(&self) -> Result<Renewal, TlsError> {
+        let loaded = Loaded::read(&self.config, &self.server_name)?;
+        if let Some(flaw) = self.flaw_of(&loaded) {
+            let is_worse = self.flaw().is_none_or(|old| flaw.severity > old.severity);
+            // Peers with CAs of their own do not notice a change of only this agent's CAs.
+            let is_unnoticed = flaw.severity == Severity::ForeignIssuer
+                && loaded.chain() == self.loaded.borrow().chain();
+            if is_worse && !is_unnoticed {
+                return Err(flaw.into());
+            }
+        }
         Ok(Renewal {
             target: self.loaded.clone(),
-            loaded: Loaded::read(&self.config, &self.server_name)?,
+            loaded,
         })
     }
 
@@ -244,10 +197,21 @@ impl Tls {
         (on_disk != self.loaded.borrow().versions).then_some(on_disk)
     }
 
-    /// Returns when the first certificate of the agent's own chain expires, in seconds since the
-    /// Unix epoch. Returns `None` without a certificate.
+    /// Returns when the agent's certificate or an intermediate that it needs expires, in seconds
+    /// since the Unix epoch. Returns `None` without a certificate.
     pub fn expiry(&self) -> Option<i64> {
-        self.loaded.borrow().expiry
+        Some(self.loaded.borrow().expiry?.certificate)
+    }
+
+    /// Returns when the CA of the agent's certificate expires, in seconds since the Unix epoch. If
+    /// that is none of the configured CAs, returns when the last of those expires.
+    pub fn authority_expiry(&self) -> Option<i64> {
+        self.loaded.borrow().authority_expiry
+    }
+
+    /// Returns the certificate chain and the key that are in use.
+    pub fn identity(&self) -> Option<Arc<CertifiedKey>> {
+        self.loaded.borrow().identity.clone()
     }
 
     /// Returns a copy for calls to another datacenter, whose server certificates name that
@@ -282,6 +246,19 @@ impl Tls {
         let is_ready = |it: &Loaded| !self.config.is_issued || it.has_current_certificate();
         // The wait cannot fail, because `self` holds the sender.
         drop(self.loaded.subscribe().wait_for(is_ready).await);
+    }
+
+    /// Waits until a server has refused the certificate in use, or the trusted CAs have changed.
+    pub async fn wait_until_outdated(&self) {
+        let mut loaded = self.loaded.subscribe();
+        let authorities = Arc::clone(&loaded.borrow().authorities);
+        while loaded.borrow_and_update().authorities == authorities {
+            let refusal = Arc::clone(&loaded.borrow().refusal);
+            tokio::select! {
+                () = refusal.notified() => return,
+                _ = loaded.changed() => {}
+            }
+        }
     }
 
     /// Performs the server side of the TLS handshake.
@@ -324,7 +301,9 @@ impl Tls {
         let Some(certificate) = presented.and_then(<[_]>::first) else {
             return Err(io::Error::other("the peer presented no certificate"));
         };
-        verify_name(certificate, &self.server_name).map_err(io::Error::other)?;
+        verify_name(certificate, &self.server_name).map_err(|rejection| {
+            io::Error::other(format!("invalid peer certificate: {rejection}"))
+        })?;
         if !self.is_verified(stream) {
             return Err(io::Error::other("its certificate is not signed by the CA"));
         }
@@ -346,7 +325,7 @@ impl Tls {
     ///
     /// # Errors
     /// The server fails verification, rejects this client, or does not speak TLS.
-    pub async fn connect<C>(&self, connection: C) -> io::Result<client::TlsStream<C>>
+    pub async fn connect<C>(&self, connection: C) -> io::Result<ClientStream<C>>
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
@@ -356,61 +335,76 @@ impl Tls {
         if needs_certificate && !self.loaded.borrow().has_current_certificate() {
             return Err(io::Error::other(NOT_ISSUED));
         }
+        let refusal = Arc::clone(&self.loaded.borrow().refusal);
         let connector = self.loaded.borrow().connector.clone();
         let connected = connector
             .connect(self.server_name.clone(), connection)
             .await;
-        connected.map_err(|error| explain_handshake_error(&error))
+        let stream = connected.map_err(|error| explain_handshake_error(&error))?;
+        Ok(ClientStream::new(stream, refusal))
     }
 }
 
 /// Loads the certificate and key, if configured.
-fn load_identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError> {
+fn load_identity(config: &TlsConfig) -> Result<Option<Arc<CertifiedKey>>, CredentialsError> {
     match (
         config.available(config.cert_file.as_deref()),
         &config.key_file,
     ) {
-        (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some),
+        (Some(certificate), Some(key)) => credentials::read_identity(certificate, key).map(Some),
         _ => Ok(None),
     }
+}
+
+/// Rejects a server that signs for `auto_encrypt` with a certificate that is unfit for that.
+fn check_delegation(
+    config: &TlsConfig,
+    identity: &CertifiedKey,
+    authorities: &Authorities,
+) -> Result<(), TlsError> {
+    let signs = config.accepts_delegated && config.audience == Audience::Agents;
+    let certificate = identity.cert.first();
+    if signs && certificate.is_some_and(|certificate| acts_as_ca(certificate, authorities)) {
+        return Err(TlsError::MissingSetting {
+            setting: "auto_encrypt.allow_tls",
+            lacking: "a cert_file that is neither a CA nor in ca_file: any caller could get a \
+                      certificate that counts as signed by the CA",
+        });
+    }
+    Ok(())
 }
 
 /// Returns the verifier of clients' certificates, or `None` if the port asks for none.
 fn client_verifier(
     config: &TlsConfig,
-    roots: &Arc<RootCertStore>,
+    authorities: &Arc<Authorities>,
     server_name: &ServerName<'static>,
-) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
+) -> Option<ClientVerifier> {
     // Request a client certificate only when it is verified; `is_verified` relies on that.
     if !config.verify_incoming {
-        return Ok(None);
+        return None;
     }
-    let provider = crypto_provider();
-    let direct =
-        WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build()?;
-    if !config.accepts_delegated {
-        return Ok(Some(direct));
-    }
-    let server_name = server_name.clone();
-    Ok(Some(Arc::new(DelegationVerifier {
-        direct,
-        server_name,
-    })))
+    let delegating_server = config.accepts_delegated.then(|| server_name.clone());
+    Some(ClientVerifier::new(
+        Arc::clone(authorities),
+        delegating_server,
+    ))
 }
 
 fn build_acceptor(
     config: &TlsConfig,
-    identity: Identity<'_>,
-    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    identity: &Arc<CertifiedKey>,
+    verifier: Option<ClientVerifier>,
 ) -> Result<TlsAcceptor, TlsError> {
     let builder = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
     let builder = match verifier {
-        Some(verifier) => builder.with_client_cert_verifier(verifier),
+        Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
         None => builder.with_no_client_auth(),
     };
-    let mut server = identity.install_with(|chain, key| builder.with_single_cert(chain, key))?;
+    let certificate = SingleCertAndKey::from(Arc::clone(identity));
+    let mut server = builder.with_cert_resolver(Arc::new(certificate));
     if config.verify_incoming {
         // A resumed session skips verification and yields new tickets, so a client could stay
         // admitted indefinitely after its certificate has expired.

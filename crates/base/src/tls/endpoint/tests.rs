@@ -1,6 +1,7 @@
 //! Tests of TLS handshakes over in-memory connections with test CAs, and of loading TLS settings.
 
 use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -197,26 +198,171 @@ async fn client_is_verified_only_with_verify_incoming() {
 }
 
 #[tokio::test]
-async fn expired_and_self_signed_certificates_are_rejected() {
+async fn expired_certificate_is_rejected() {
     let authority = Authority::new("a");
     let expired = authority.sign_for("old", [2_000, 2_001]);
     let [_, client] = handshake(&expired, &authority.trusting_client()).await;
     let reason = client.unwrap_err();
     assert!(reason.contains("certificate expired"), "{reason}");
-    // Use the CA's own certificate as the server certificate.
-    let self_signed = TlsConfig {
-        cert_file: Some(authority.file()),
-        key_file: Some(
-            authority
-                .directory
-                .write("ca.key", &authority.issuer.key().serialize_pem()),
+}
+
+/// Returns the content of a CA's certificate that is valid from the year 2000 to the year `to`.
+fn ca_parameters(name: &str, to: i32) -> CertificateParams {
+    let mut parameters = CertificateParams::new([NAME.to_owned()]).unwrap();
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    parameters.distinguished_name.push(DnType::CommonName, name);
+    parameters.not_before = rcgen::date_time_ymd(2_000, 1, 1);
+    parameters.not_after = rcgen::date_time_ymd(to, 1, 1);
+    parameters
+}
+
+fn start_of(year: i32) -> i64 {
+    rcgen::date_time_ymd(year, 1, 1).unix_timestamp()
+}
+
+/// Writes the files of a server, and returns settings with every verification.
+fn strict_server(directory: &Directory, chain: &str, key: &KeyPair, ca: &str) -> TlsConfig {
+    TlsConfig {
+        cert_file: Some(directory.write("own.pem", chain)),
+        key_file: Some(directory.write("own.key", &key.serialize_pem())),
+        ca_file: Some(directory.write("trusted.pem", ca)),
+        verify_incoming: true,
+        verify_server_hostname: true,
+        ..TlsConfig::default()
+    }
+}
+
+#[tokio::test]
+async fn certificate_of_a_ca_is_verified_like_any_other() {
+    let authority = Authority::new("a");
+    let impostor = Authority::new("a");
+    let directory = Directory::new();
+    let key = KeyPair::generate().unwrap();
+    let server = |issuer: &Authority, parameters: CertificateParams| {
+        let chain = parameters.signed_by(&key, &issuer.issuer).unwrap().pem();
+        strict_server(&directory, &chain, &key, &authority.issuer.pem())
+    };
+    let valid = server(&authority, ca_parameters("own", 4_000));
+    assert_eq!(handshake(&valid, &valid).await, BOTH_OK);
+
+    // Its clients could present their certificates as signed by an intermediate CA.
+    let delegating = TlsConfig {
+        accepts_delegated: true,
+        ..valid
+    };
+    assert!(load_error(&delegating).contains("neither a CA nor in ca_file"));
+
+    let mut nameless = ca_parameters("own", 4_000);
+    nameless.subject_alt_names.clear();
+    for (issuer, parameters, reason) in [
+        (&impostor, ca_parameters("own", 4_000), "does not verify"),
+        (
+            &authority,
+            ca_parameters("own", 2_001),
+            "certificate expired",
         ),
+        (&authority, nameless, "not valid for name"),
+    ] {
+        let config = server(issuer, parameters);
+        let [_, client] = handshake(&config, &config).await;
+        assert!(client.as_ref().unwrap_err().contains(reason), "{client:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_certificates_that_a_peer_needs_can_expire() {
+    let [root_key, middle_key, key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+    let root = |to| {
+        ca_parameters("root", to)
+            .self_signed(&root_key)
+            .unwrap()
+            .pem()
+    };
+    let root_issuer = rcgen::Issuer::new(ca_parameters("root", 4_000), &root_key);
+    let middle = |to| {
+        let signed = ca_parameters("middle", to).signed_by(&middle_key, &root_issuer);
+        signed.unwrap().pem()
+    };
+    let middle_issuer = rcgen::Issuer::new(ca_parameters("middle", 4_000), &middle_key);
+    let parameters = CertificateParams::new([NAME.to_owned()]).unwrap();
+    let own = parameters.signed_by(&key, &middle_issuer).unwrap().pem();
+    let directory = Directory::new();
+    let server = |intermediates: &[String], authorities: &[String]| {
+        let chain = own.clone() + &intermediates.concat();
+        strict_server(&directory, &chain, &key, &authorities.concat())
+    };
+
+    // The last CA has the same name and lasts longer, but has another key.
+    let config = server(
+        &[middle(2_001), root(2_001), middle(3_000)],
+        &[
+            root(2_001),
+            middle(2_001),
+            root(3_500),
+            Authority::new("root").issuer.pem(),
+        ],
+    );
+    let tls = load(&config);
+    assert!(tls.flaw().is_none());
+    assert_eq!(tls.expiry(), Some(start_of(3_000)));
+    assert_eq!(tls.authority_expiry(), Some(start_of(3_500)));
+    assert_eq!(handshake(&config, &config).await, BOTH_OK);
+
+    for (middle_expiry, root_expiry) in [(2_001, 3_500), (3_000, 2_001)] {
+        let config = server(&[middle(middle_expiry)], &[root(root_expiry)]);
+        let tls = load(&config);
+        assert_eq!(tls.flaw().unwrap().severity, Severity::OutOfDate);
+        assert_eq!(tls.expiry(), Some(start_of(middle_expiry)));
+        assert_eq!(tls.authority_expiry(), Some(start_of(root_expiry)));
+        let [_, client] = handshake(&config, &config).await;
+        let reason = client.unwrap_err();
+        assert!(
+            reason.contains("CA certificate that expired at 2001"),
+            "{reason}"
+        );
+    }
+}
+
+#[test]
+fn listener_may_have_a_foreign_certificate_but_does_not_change_to_one() {
+    let own = Authority::new("own");
+    let foreign = Authority::new("foreign");
+    let directory = Directory::new();
+    let config = TlsConfig {
+        cert_file: Some(directory.0.join("own.pem")),
+        key_file: Some(directory.0.join("own.key")),
+        ca_file: Some(directory.write("trusted.pem", &own.issuer.pem())),
+        audience: Audience::Programs,
         ..TlsConfig::default()
     };
-    let [_, client] = handshake(&self_signed, &authority.trusting_client()).await;
-    let expected = "certificate is self-signed or a CA certificate, so it does not authenticate \
-                    the peer";
-    assert_eq!(client.unwrap_err(), expected);
+    let install = |issuer: &Authority, to| {
+        let files = issuer.sign_for("web", [2_000, to]);
+        fs::copy(files.cert_file.unwrap(), directory.0.join("own.pem")).unwrap();
+        fs::copy(files.key_file.unwrap(), directory.0.join("own.key")).unwrap();
+    };
+    for (old, old_expiry, new, new_expiry, is_accepted) in [
+        (&own, 4_000, &foreign, 4_000, false),
+        (&own, 4_000, &own, 2_001, false),
+        (&foreign, 4_000, &foreign, 2_001, false),
+        (&foreign, 4_000, &foreign, 3_000, true),
+        (&foreign, 2_001, &foreign, 3_000, true),
+        (&own, 2_001, &own, 2_001, true),
+    ] {
+        install(old, old_expiry);
+        let tls = load(&config);
+        install(new, new_expiry);
+        assert_eq!(
+            tls.read_again().is_ok(),
+            is_accepted,
+            "{old_expiry} {new_expiry}"
+        );
+    }
+
+    // It can stop admitting the clients of the CA that has signed its own certificate.
+    install(&own, 4_000);
+    let tls = load(&config);
+    directory.write("trusted.pem", &foreign.issuer.pem());
+    assert!(tls.read_again().is_ok());
 }
 
 /// Returns the settings of a client whose certificate is signed with the key of `signer`.

@@ -1,0 +1,122 @@
+//! The TLS settings of one port, and the versions of the files that they name.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use super::credentials;
+use super::version::TlsVersion;
+
+/// The TLS settings of one port. [`AgentTlsConfig`](super::AgentTlsConfig) documents them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the settings are independent"
+)]
+pub struct TlsConfig {
+    /// PEM file of the certificate and its chain.
+    pub cert_file: Option<PathBuf>,
+    /// PEM file of the certificate's private key.
+    pub key_file: Option<PathBuf>,
+    /// PEM file of the trusted CAs.
+    pub ca_file: Option<PathBuf>,
+    /// Directory of PEM files of the trusted CAs. Ignored if `ca_file` is set.
+    pub ca_path: Option<PathBuf>,
+    /// The oldest protocol version to use.
+    pub min_version: TlsVersion,
+    /// Whether clients must present a certificate from a trusted CA.
+    pub verify_incoming: bool,
+    /// Whether servers must present a certificate from a trusted CA.
+    pub verify_outgoing: bool,
+    /// Whether a server's certificate must also have the name that servers have.
+    pub verify_server_hostname: bool,
+    /// Whether the agent gets its files from the cluster, so that they may not exist yet. Until they
+    /// do, it accepts no connections, and opens only those of [`super::Tls::for_enrolment`].
+    pub is_issued: bool,
+    /// Whether a client's certificate may also be signed by a server's own key (`auto_encrypt`).
+    pub accepts_delegated: bool,
+    /// To whom the certificate is presented.
+    pub audience: Audience,
+    /// The application protocols that a server offers, preferred first (RFC 7301). A client that
+    /// asks for none is served too.
+    pub alpn: &'static [&'static str],
+}
+
+/// To whom a certificate is presented.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Audience {
+    /// A server presents it for RPC, to the agents that call it and to the servers that it calls.
+    #[default]
+    Agents,
+    /// A client agent presents it for RPC.
+    Servers {
+        /// Whether the client agent's own settings have `verify_incoming`.
+        are_verifying: bool,
+    },
+    /// It is presented to the clients of HTTPS or DNS over TLS, which may trust other CAs.
+    Programs,
+}
+
+/// Identifies the content of a set of files without reading them. Two values differ if a file has
+/// been written, replaced, added or removed in between.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileVersions(Vec<Option<(u64, u64, i64, i64)>>);
+
+impl TlsConfig {
+    /// Returns whether a server with these settings accepts TLS connections.
+    pub fn accepts_tls(&self) -> bool {
+        self.cert_file.is_some()
+    }
+
+    /// Returns whether the server advertises TLS in gossip (`use_tls`), so that agents with a CA
+    /// use it automatically. As in Consul, a server without a CA does not advertise it.
+    pub fn advertises_tls(&self) -> bool {
+        self.accepts_tls() && self.has_ca()
+    }
+
+    /// Returns whether connections to servers use TLS and verify the certificate.
+    pub fn verifies_servers(&self) -> bool {
+        self.verify_outgoing || self.verify_server_hostname
+    }
+
+    /// Returns whether CAs are configured.
+    pub fn has_ca(&self) -> bool {
+        self.ca_file.is_some() || self.ca_path.is_some()
+    }
+
+    /// Returns `path`, unless it is a file that the cluster has not issued yet.
+    pub(super) fn available<'a>(&self, path: Option<&'a Path>) -> Option<&'a Path> {
+        path.filter(|path| !self.is_issued || path.exists())
+    }
+
+    /// Returns the current versions of the files, with blocking I/O.
+    pub(super) fn file_versions(&self) -> FileVersions {
+        let in_directory = self.ca_path.as_deref().map(credentials::list_ca_files);
+        let in_directory = in_directory.and_then(Result::ok).unwrap_or_default();
+        let files = [&self.cert_file, &self.key_file, &self.ca_file];
+        // `metadata` follows symlinks, which is how Kubernetes replaces the files of a secret. The
+        // change time is used because tools that copy files can preserve the modification time.
+        let version = |path: &Path| {
+            let it = path.metadata().ok()?;
+            Some((it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
+        };
+        let paths = files.into_iter().flatten().chain(&in_directory);
+        FileVersions(paths.map(|path| version(path)).collect())
+    }
+
+    /// Finds the first setting that requires another setting which is missing. Returns its name,
+    /// and a description of what it requires.
+    pub fn missing_requirement(&self) -> Option<(&'static str, &'static str)> {
+        let needs_ca = "ca_file or ca_path: peers are verified against these CAs";
+        let identity = "cert_file and key_file: a server needs them to accept TLS";
+        match (&self.cert_file, &self.key_file) {
+            (Some(_), None) => Some(("cert_file", "key_file: a certificate requires its key")),
+            (None, Some(_)) => Some(("key_file", "cert_file: a key requires its certificate")),
+            (None, None) if self.verify_incoming => Some(("verify_incoming", identity)),
+            _ if self.has_ca() => None,
+            _ if self.verify_incoming => Some(("verify_incoming", needs_ca)),
+            _ if self.verify_outgoing => Some(("verify_outgoing", needs_ca)),
+            _ if self.verify_server_hostname => Some(("verify_server_hostname", needs_ca)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! When an agent's certificate stops working. Only the certificates count that a peer would use to
+//! verify it, so an expired one that merely remains in a file does not.
+
+use rustls::pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
+
+use super::authorities::Authorities;
+use super::leaf::{self, is_signed_by};
+use super::provider::signature_algorithms;
+
+/// When the parts of a certificate chain expire, in seconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ChainExpiry {
+    /// The earliest expiry of the certificate and its intermediates.
+    pub(super) certificate: i64,
+    /// The expiry of its CA, or `None` if that is not among the trusted ones.
+    pub(super) authority: Option<i64>,
+}
+
+impl ChainExpiry {
+    /// Follows the first certificate of `chain` through the others to one of `authorities`, by the
+    /// path that lasts longest. Unlike a verification, this also works after the expiry.
+    pub(super) fn of(chain: &[CertificateDer<'_>], authorities: &Authorities) -> Option<Self> {
+        let chain = parse_all(chain);
+        let (own, others) = chain.split_first()?;
+        // A peer has no use for a root that comes with the chain.
+        let intermediates: Vec<_> = others
+            .iter()
+            .filter(|other| other.subject().as_raw() != other.issuer().as_raw())
+            .collect();
+        let authorities = parse_all(authorities.certificates());
+        Some(longest_path(own, &intermediates, &authorities))
+    }
+
+    /// Orders paths: one to a trusted CA is best, and then the one that lasts longest.
+    fn rank(&self) -> (bool, i64) {
+        let end = self.certificate.min(self.authority.unwrap_or(i64::MAX));
+        (self.authority.is_some(), end)
+    }
+}
+
+/// Returns when the last of `authorities` expires, after which no peer can be verified.
+pub(super) fn last_expiry(authorities: &Authorities) -> Option<i64> {
+    parse_all(authorities.certificates())
+        .iter()
+        .map(not_after)
+        .max()
+}
+
+fn longest_path(
+    certificate: &X509Certificate<'_>,
+    intermediates: &[&X509Certificate<'_>],
+    authorities: &[X509Certificate<'_>],
+) -> ChainExpiry {
+    let alone = ChainExpiry {
+        certificate: not_after(certificate),
+        authority: None,
+    };
+    let mut paths = Vec::new();
+    for (index, issuer) in intermediates.iter().enumerate() {
+        if has_issued(issuer, certificate) {
+            let mut unused = intermediates.to_vec();
+            unused.remove(index);
+            let mut path = longest_path(issuer, &unused, authorities);
+            path.certificate = path.certificate.min(alone.certificate);
+            paths.push(path);
+        }
+    }
+    for issuer in authorities {
+        if has_issued(issuer, certificate) {
+            let authority = Some(not_after(issuer));
+            paths.push(ChainExpiry { authority, ..alone });
+        }
+    }
+    let longest = paths.into_iter().max_by_key(ChainExpiry::rank);
+    longest.unwrap_or(alone)
+}
+
+fn has_issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    // The name does not suffice, because a new CA often has that of the old one.
+    issuer.subject().as_raw() == certificate.issuer().as_raw()
+        && is_signed_by(
+            &issuer.public_key().raw.into(),
+            signature_algorithms().all,
+            certificate.tbs_certificate.as_ref(),
+            &certificate.signature_value.data,
+        )
+}
+
+fn not_after(certificate: &X509Certificate<'_>) -> i64 {
+    certificate.validity().not_after.timestamp()
+}
+
+fn parse_all<'a>(certificates: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
+    let parsed = certificates.iter().map(|der| leaf::parse(der));
+    parsed.flatten().collect()
+}
