@@ -44,6 +44,64 @@ async fn certificate_from_one_server_works_with_all_but_only_for_a_client() {
     }
 }
 
+/// Starts a server that signs for client agents.
+async fn start_signing_server(pki: &Pki) -> TestCluster {
+    let mut settings = pki.settings(SERVER, mutual());
+    settings["auto_encrypt"] = json!({"allow_tls": true});
+    TestCluster::start_with(1, &[&pki.config_flag(SERVER, &settings)]).await
+}
+
+async fn wait_for_certificates(client: &Server, count: usize) {
+    let received = || {
+        client
+            .log()
+            .matches("received this agent's certificate")
+            .count()
+    };
+    wait_until(async || received() >= count).await;
+}
+
+#[tokio::test]
+async fn certificate_is_renewed_when_the_ca_changes_and_when_it_is_refused() {
+    let (pki, new) = (Pki::new().await, Pki::new().await);
+    let mut cluster = start_signing_server(&pki).await;
+    let [old_ca, new_ca] = [&pki, &new].map(|pki| std::fs::read_to_string(pki.pem(CA)).unwrap());
+    let trusted = pki.0.write("trusted.pem", &old_ca);
+    // The server does not load these files, so it must not sign with them either.
+    pki.replace_server(&new, SERVER);
+    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &trusted)]);
+    wait_for_write(&client).await;
+
+    std::fs::write(&trusted, old_ca + &new_ca).unwrap();
+    client.put("/v1/agent/reload", &Value::Null).await.unwrap();
+    wait_for_certificates(&client, 2).await;
+
+    // The restart closes the connections that the old CA has admitted.
+    cluster.servers[0].kill();
+    std::fs::write(pki.pem(CA), new_ca).unwrap();
+    cluster.servers[0].start();
+    wait_for_write(&client).await;
+}
+
+#[tokio::test]
+async fn certificate_is_renewed_before_that_of_its_server_expires() {
+    let pki = Pki::new().await;
+    let cluster = start_signing_server(&pki).await;
+    let renew_server = async |seconds| {
+        pki.sign_for_period("next", -100, seconds);
+        pki.replace_server(&pki, "next");
+        let reloaded = cluster.servers[0].put("/v1/agent/reload", &Value::Null);
+        reloaded.await.unwrap();
+    };
+    renew_server(12).await;
+    let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
+    wait_for_certificates(&client, 1).await;
+    renew_server(10_000).await;
+    let expiry = r#"herald_tls_certificate_expiry_timestamp_seconds{protocol="rpc"}"#;
+    let later = herald_base::clock::since_epoch().as_secs() + 5_000;
+    wait_until(async || client.metric(expiry).await > Some(later)).await;
+}
+
 #[tokio::test]
 async fn server_of_a_closed_cluster_signs_without_sending_its_key() {
     let cluster = create(&["-bootstrap", "-hcl=auto_encrypt { allow_tls = true }"]).await;

@@ -7,6 +7,7 @@ mod commands;
 mod dns;
 mod guards;
 mod https;
+mod kinds;
 mod recovery;
 mod restarts;
 
@@ -14,6 +15,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -81,6 +83,26 @@ impl Pki {
 
     fn certificate(&self, stem: &str) -> CertificateDer<'static> {
         CertificateDer::from_pem_file(self.pem(stem)).unwrap()
+    }
+
+    /// Creates a server's certificate `stem`, which is valid from `from` to `to` seconds from now.
+    fn sign_for_period(&self, stem: &str, from: i64, to: i64) {
+        let names = ["server.dc1.consul", "localhost"].map(str::to_owned);
+        let mut params = rcgen::CertificateParams::new(names).unwrap();
+        let now = herald_base::clock::since_epoch().as_secs();
+        let time = |offset| UNIX_EPOCH + Duration::from_secs(now.saturating_add_signed(offset));
+        params.not_before = time(from).into();
+        params.not_after = time(to).into();
+        let key = herald_pki::generate_key().unwrap();
+        let authority = herald_pki::Authority::read(&self.pem(CA), &self.key(CA)).unwrap();
+        std::fs::write(self.pem(stem), authority.sign(&params, &key).unwrap().pem()).unwrap();
+        std::fs::write(self.key(stem), key.serialize_pem()).unwrap();
+    }
+
+    /// Overwrites the certificate [`SERVER`] and its key with `stem` of `source`.
+    fn replace_server(&self, source: &Self, stem: &str) {
+        std::fs::copy(source.pem(stem), self.pem(SERVER)).unwrap();
+        std::fs::copy(source.key(stem), self.key(SERVER)).unwrap();
     }
 
     /// Returns the settings that name the CA and the certificate `stem`, together with `more`.

@@ -7,15 +7,15 @@ use data_encoding::BASE64;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
-    SignatureAlgorithm, SubjectPublicKeyInfo,
+    SignatureAlgorithm,
 };
 use rustls::SignatureScheme;
-use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::Signer;
+use rustls::sign::{Signer, SigningKey};
 
 use herald_base::clock;
+use herald_base::tls::{SUPPORTED_KEYS, load_key};
 
 use crate::error::{PkiError, read_text};
 
@@ -23,12 +23,19 @@ use crate::error::{PkiError, read_text};
 /// it.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
 
-/// For each type of key, the signature scheme that rcgen names in the certificates that it signs.
-const SCHEMES: [SignatureScheme; 4] = [
-    SignatureScheme::ECDSA_NISTP256_SHA256,
-    SignatureScheme::ECDSA_NISTP384_SHA384,
-    SignatureScheme::ED25519,
-    SignatureScheme::RSA_PKCS1_SHA256,
+/// For each type of key, a signature scheme and rcgen's name for it. rcgen lacks P-521, but the name
+/// in a certificate stands only for the hash function, so such a key signs as one of P-384 does.
+static SCHEMES: [(SignatureScheme, &SignatureAlgorithm); 4] = [
+    (
+        SignatureScheme::ECDSA_NISTP256_SHA256,
+        &rcgen::PKCS_ECDSA_P256_SHA256,
+    ),
+    (
+        SignatureScheme::ECDSA_NISTP384_SHA384,
+        &rcgen::PKCS_ECDSA_P384_SHA384,
+    ),
+    (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
+    (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
 ];
 
 /// A certificate and its key, which sign other certificates.
@@ -41,7 +48,8 @@ pub struct Authority {
 /// its keys in the SEC 1 format.
 struct CaKey {
     signer: Box<dyn Signer>,
-    public: SubjectPublicKeyInfo,
+    algorithm: &'static SignatureAlgorithm,
+    public: Vec<u8>,
 }
 
 impl Authority {
@@ -51,20 +59,11 @@ impl Authority {
     /// A file cannot be read, the key belongs to another certificate, or the certificate has expired
     /// or is not that of a CA.
     pub fn read(certificate_file: &Path, key_file: &Path) -> Result<Self, PkiError> {
-        Self::read_any(certificate_file, key_file, true)
-    }
-
-    /// Like [`Authority::read`], but the certificate must be that of a CA only with `needs_ca`.
-    pub(crate) fn read_any(
-        certificate_file: &Path,
-        key_file: &Path,
-        needs_ca: bool,
-    ) -> Result<Self, PkiError> {
         let invalid = |reason| PkiError::content(certificate_file, reason);
         let der: CertificateDer<'_> = read_pem("certificate", certificate_file)?;
         let (_, certificate) = x509_parser::parse_x509_certificate(&der)
             .map_err(|_| invalid("contains an invalid certificate"))?;
-        if needs_ca && !certificate.is_ca() {
+        if !certificate.is_ca() {
             return Err(invalid("is not the certificate of a CA"));
         }
         let expiry = certificate.validity().not_after.timestamp();
@@ -72,19 +71,32 @@ impl Authority {
             return Err(invalid("has expired"));
         }
 
-        let key = any_supported_type(&read_pem::<PrivateKeyDer<'_>>("key", key_file)?).ok();
-        let (signer, public) = key
-            .as_ref()
-            .and_then(|key| key.choose_scheme(&SCHEMES).zip(key.public_key()))
-            .ok_or_else(|| PkiError::content(key_file, "is not RSA, P-256, P-384 or Ed25519"))?;
-        if *public != *certificate.public_key().raw {
+        let key = load_key(&read_pem::<PrivateKeyDer<'_>>("key", key_file)?)
+            .ok_or_else(|| PkiError::content(key_file, format!("is not {SUPPORTED_KEYS}")))?;
+        if key.public_key().as_deref() != Some(certificate.public_key().raw) {
             let certificate_file = certificate_file.display();
             let reason = format!("does not belong to the certificate in {certificate_file}");
             return Err(PkiError::content(key_file, reason));
         }
-        let public = SubjectPublicKeyInfo::from_der(&public)?;
-        let issuer = Issuer::from_ca_cert_der(&der, CaKey { signer, public })?;
-        Ok(Self { issuer, expiry })
+        Self::new(&der, &*key)
+    }
+
+    /// Signs as the holder of the certificate `der`, which need not be that of a CA.
+    pub(crate) fn new(der: &CertificateDer<'_>, key: &dyn SigningKey) -> Result<Self, PkiError> {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der)
+            .map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
+        let ca_key = SCHEMES.iter().find_map(|&(scheme, algorithm)| {
+            Some(CaKey {
+                signer: key.choose_scheme(&[scheme])?,
+                algorithm,
+                public: certificate.public_key().subject_public_key.data.to_vec(),
+            })
+        });
+        let ca_key = ca_key.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
+        Ok(Self {
+            issuer: Issuer::from_ca_cert_der(der, ca_key)?,
+            expiry: certificate.validity().not_after.timestamp(),
+        })
     }
 
     /// Returns when the authority's own certificate expires, in seconds since the Unix epoch.
@@ -107,11 +119,11 @@ impl Authority {
 
 impl PublicKeyData for CaKey {
     fn der_bytes(&self) -> &[u8] {
-        self.public.der_bytes()
+        &self.public
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        self.public.algorithm()
+        self.algorithm
     }
 }
 

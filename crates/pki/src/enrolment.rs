@@ -5,14 +5,11 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -134,10 +131,9 @@ pub trait Permit: Send + Sync + 'static {
 
 /// What a server needs for `auto_encrypt`.
 pub struct Delegation {
-    /// PEM file of the server's own certificate chain.
-    pub cert_file: PathBuf,
-    /// PEM file of the server's own key.
-    pub key_file: PathBuf,
+    /// The server's own TLS. It signs with the certificate in use, because peers may not accept the
+    /// one that is in the files.
+    pub tls: Tls,
     /// Authorizes each request.
     pub permit: Box<dyn Permit>,
 }
@@ -200,21 +196,13 @@ impl Issuer {
                     Response::Certificate(sign(store.authority()?, None)?)
                 }
             }
-            (
-                Credential::Token(_),
-                _,
-                Some(Delegation {
-                    cert_file,
-                    key_file,
-                    ..
-                }),
-            ) => {
-                let authority = Authority::read_any(cert_file, key_file, false)?;
+            (Credential::Token(_), _, Some(delegation)) => {
+                let Some(own) = delegation.tls.identity() else {
+                    return Ok(failed("the server has no certificate yet"));
+                };
+                let authority = Authority::new(&own.cert[0], &*own.key)?;
                 let mut chain = sign(authority, Some(DELEGATED_LIFETIME))?;
-                // Never copy the file as it is, because it may contain the server's key too.
-                let own = read_text(cert_file)?;
-                let own = CertificateDer::pem_slice_iter(own.as_bytes()).map_while(Result::ok);
-                chain.extend(own.map(|it| certificate_pem(&it)));
+                chain.extend(own.cert.iter().map(certificate_pem));
                 Response::Certificate(chain)
             }
             (Credential::Proof(_), ..) => failed("the server has no join secret"),

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use tokio::task::spawn_blocking;
+use tokio::time::{sleep_until, timeout};
 
 use herald_acl::TokenKind;
 use herald_api::{Api, Resource};
+use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_base::tls::{Tls, TlsError};
 use herald_gossip::membership::Membership;
@@ -28,9 +30,12 @@ use crate::config::{CertificateSource, Config};
 
 /// The first and the longest delay before the servers are asked again.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
-/// Interval at which `auto_encrypt` renews its certificate. It is far shorter than the lifetime,
-/// because the certificate also ends with that of the server which signed it.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The shortest and the longest time after which `auto_encrypt` renews a certificate that works. The
+/// longest is far below the lifetime, so that a server's new certificate soon reaches its clients.
+const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
+const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(3_600);
+/// A refusal of a certificate that is younger than this counts as a repeated one.
+const REPEATED_REFUSAL_AGE: Duration = Duration::from_secs(60);
 
 /// The files that the cluster issues cannot be obtained or used.
 #[derive(Debug, thiserror::Error)]
@@ -153,13 +158,7 @@ impl Applicant {
     async fn run(self) -> Result<(), CredentialsError> {
         let security = &self.config.security;
         if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
-            // Read the token for each attempt, because it may be set after the agent has started.
-            let token = || self.config.api.access.tokens.get(TokenKind::Agent);
-            loop {
-                self.obtain(|| Credential::Token(token().as_deref().map(Into::into)))
-                    .await?;
-                tokio::time::sleep(RENEWAL_INTERVAL).await;
-            }
+            return self.keep_renewing().await;
         }
         if let Some(secret) = security
             .secret
@@ -173,6 +172,27 @@ impl Applicant {
             rotation::follow(self.store, &self.membership).await;
         }
         Ok(())
+    }
+
+    /// Gets a certificate with `auto_encrypt`, and a new one before it expires or once it is refused.
+    async fn keep_renewing(&self) -> Result<(), CredentialsError> {
+        // Read the token for each attempt, because it may be set after the agent has started.
+        let token = || self.config.api.access.tokens.get(TokenKind::Agent);
+        let mut min_age = BACKOFF[0];
+        loop {
+            self.obtain(|| Credential::Token(token().as_deref().map(Into::into)))
+                .await?;
+            let received = clock::now();
+            let delay = renewal_delay(self.tls.expiry().unwrap_or(0));
+            let is_outdated = timeout(delay, self.tls.wait_until_outdated()).await.is_ok();
+            if is_outdated && clock::now() < received + REPEATED_REFUSAL_AGE {
+                // One server with other CAs must not keep the others busy with signing.
+                sleep_until(received + min_age).await;
+                min_age = (min_age * 2).min(BACKOFF[1]);
+            } else {
+                min_age = BACKOFF[0];
+            }
+        }
     }
 
     /// Asks the servers until one issues a certificate or refuses the join secret.
@@ -240,22 +260,28 @@ impl Applicant {
     }
 }
 
+/// Returns how long to keep a certificate that expires at `expiry`, in seconds since the Unix epoch.
+/// It ends with that of the server which has signed it, and thus at the same time for many agents.
+fn renewal_delay(expiry: i64) -> Duration {
+    let expiry = Duration::from_secs(expiry.try_into().unwrap_or(0));
+    let remaining = expiry.saturating_sub(clock::since_epoch());
+    let delay = remaining.mul_f64(rand::random_range(0.25..0.5));
+    delay.clamp(MIN_RENEWAL_DELAY, MAX_RENEWAL_DELAY)
+}
+
 /// Returns the handler of enrolment connections, or `None` if this agent issues no certificates.
 pub(in crate::agent) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHandler>> {
     let store = match &config.security.source {
         CertificateSource::ClosedCluster(store) => Some(store.clone()),
         _ => None,
     };
-    let tls = config.tls.rpc();
-    let files = tls
-        .cert_file
-        .zip(tls.key_file)
-        .filter(|_| config.tls.signs_certificates);
-    let delegation = files.map(|(cert_file, key_file)| Delegation {
-        cert_file,
-        key_file,
-        permit: Box::new(NodeWrite(api.clone())),
-    });
+    let mut delegation = None;
+    if config.tls.signs_certificates
+        && let Some(tls) = config.rpc.as_ref().and_then(|rpc| rpc.tls.clone())
+    {
+        let permit = Box::new(NodeWrite(api.clone()));
+        delegation = Some(Delegation { tls, permit });
+    }
     let client_name = config.certificate_name(Role::Client);
     let issues = store.is_some() || delegation.is_some();
     issues.then(|| {
