@@ -9,6 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use herald_base::private_file;
+use herald_local::Registrations;
 
 use crate::agent;
 use crate::converter::Imported;
@@ -77,6 +78,14 @@ impl Directory {
     /// the machine. The results that it has sent to the catalog then still apply.
     pub fn has_current_results(&self) -> bool {
         !self.own().exists() && agent::is_from_this_boot(&self.0.join(MEMBERS_FILE))
+    }
+
+    /// Reads what programs have registered at Consul's agent, which may be running.
+    ///
+    /// # Errors
+    /// One of its files is unusable.
+    pub fn registrations(&self) -> Result<Registrations, ImportError> {
+        agent::read(&self.0)
     }
 
     /// Creates herald's directory, unless it exists. For a server, returns Consul's state until

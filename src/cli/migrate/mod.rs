@@ -3,8 +3,10 @@
 //! It converts a snapshot with the code that a server uses, and loads the files as an agent does, so
 //! its verdict cannot differ from what happens later.
 
+mod tls_checks;
+
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use itertools::Itertools as _;
@@ -31,8 +33,8 @@ const MAX_NAMES: usize = 5;
 
 /// Examines a running Consul before anything is stopped: its state, its members, the settings of the
 /// agent that is queried, and the given configuration files. Run it on a server, and on one client
-/// agent of each kind. It changes nothing, but makes Consul's leader take a snapshot. With ACLs, it
-/// needs a management token.
+/// agent of each kind. It changes nothing, but makes Consul's leader take a snapshot, and runs each
+/// health check that uses TLS once. With ACLs, it needs a management token.
 ///
 /// The exit code is 0 if everything would work, 1 if Consul cannot be queried, 2 if something would be
 /// lost or needs a look, and 3 if something must be changed first.
@@ -58,7 +60,10 @@ fn check(options: &Options) -> Result<(), Exit> {
     let mut findings = check_members(&agent, members.as_array().map_or(&[], Vec::as_slice));
     findings.extend(check_agent(&agent["DebugConfig"]));
     findings.extend(check_state(&fetch_state(&client)?));
-    findings.extend(check_files(&options.files));
+    let config = check_files(&options.files, &mut findings);
+    let data_dir = agent["DebugConfig"]["DataDir"].as_str().unwrap_or_default();
+    let tried = tls_checks::run(config.as_ref(), Path::new(data_dir));
+    findings.extend(block_on(tried)?);
     doctor::report(&findings, options.format)
 }
 
@@ -155,7 +160,7 @@ fn check_agent(config: &Value) -> Vec<Finding> {
             fix,
         );
     }
-    let log = std::path::Path::new(config["DataDir"].as_str().unwrap_or_default()).join("raft/wal");
+    let log = Path::new(config["DataDir"].as_str().unwrap_or_default()).join("raft/wal");
     if config["ServerMode"] == true
         && (config["RaftLogStoreConfig"]["Backend"] == "wal" || log.exists())
     {
@@ -223,11 +228,13 @@ fn mesh_services(state: &State) -> Vec<&str> {
     services.map(|it| it.name.as_str()).collect()
 }
 
-fn check_files(files: &[PathBuf]) -> Vec<Finding> {
+/// Adds the findings about `files`. Returns their configuration, if it is valid.
+fn check_files(files: &[PathBuf], findings: &mut Vec<Finding>) -> Option<Config> {
     const CHECK: &str = "configuration";
     if files.is_empty() {
         let fix = "name the agent's configuration files or directories after the flags";
-        return vec![Status::Warning.finding(CHECK, "no files were checked".to_owned(), fix)];
+        findings.push(Status::Warning.finding(CHECK, "no files were checked", fix));
+        return None;
     }
     let flags = Flags {
         files: files.to_vec(),
@@ -235,22 +242,18 @@ fn check_files(files: &[PathBuf]) -> Vec<Finding> {
     };
     match Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config)) {
         Ok(config) => {
-            let warnings = config
-                .warnings
-                .into_iter()
-                .map(|it| Status::Warning.finding(CHECK, it, ""));
-            [Status::Ok.finding(CHECK, "herald would start with these files".to_owned(), "")]
-                .into_iter()
-                .chain(warnings)
-                .collect()
+            findings.push(Status::Ok.finding(CHECK, "herald would start with these files", ""));
+            for warning in &config.warnings {
+                findings.push(Status::Warning.finding(CHECK, warning, ""));
+            }
+            Some(config)
         }
         Err(error) => {
             let fix = "remove or change this setting";
-            error
-                .to_string()
-                .lines()
-                .map(|it| Status::Failure.finding(CHECK, it.trim().to_owned(), fix))
-                .collect()
+            for line in error.to_string().lines() {
+                findings.push(Status::Failure.finding(CHECK, line.trim(), fix));
+            }
+            None
         }
     }
 }

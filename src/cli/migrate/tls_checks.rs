@@ -1,0 +1,117 @@
+//! Runs each of the agent's health checks that uses TLS once. Consul accepts old cipher suites and
+//! keys that herald does not, so a check that passes now could turn critical at the swap.
+
+use std::path::Path;
+
+use futures_util::{StreamExt as _, stream};
+
+use herald_health::{
+    AliasResolver, AliasTarget, CheckKind, CheckOrigin, CheckRunner, RunnerConfig,
+};
+use herald_import::Directory;
+use herald_operator::doctor::{Finding, Status};
+
+use crate::config::Config;
+
+const CHECK: &str = "health checks";
+/// Maximum number of runs in flight.
+const MAX_RUNS: usize = 64;
+
+/// A health check of the agent.
+struct Candidate {
+    /// Where it is defined, or else its ID.
+    name: String,
+    kind: CheckKind,
+    origin: CheckOrigin<'static>,
+}
+
+/// Runs the checks in `config`, and those that programs have registered in Consul's `data_dir`.
+pub(super) async fn run(config: Option<&Config>, data_dir: &Path) -> Vec<Finding> {
+    let runner = CheckRunner::new(RunnerConfig::default());
+    let mut findings = Vec::new();
+    let mut candidates = Vec::new();
+    if let Some(config) = config {
+        runner.set_allowed_networks(config.local.limits.check_allowed_networks.clone());
+        candidates = in_files(config);
+    }
+    match registered(data_dir) {
+        Ok(registered) => candidates.extend(registered),
+        Err(error) => findings.push(Status::Warning.finding(
+            CHECK,
+            format!("the checks that programs have registered were not tried: {error}"),
+            "run this command on the agent's machine, as its user",
+        )),
+    }
+    candidates.retain(|candidate| candidate.kind.uses_tls());
+    let runs = stream::iter(&candidates).map(|candidate| try_once(&runner, candidate));
+    let results: Vec<_> = runs.buffered(MAX_RUNS).collect().await;
+    let passed = results.iter().filter(|warning| warning.is_none()).count();
+    if passed > 0 {
+        let text = format!(
+            "{passed} of {} checks with TLS work in herald",
+            results.len()
+        );
+        findings.push(Status::Ok.finding(CHECK, text, ""));
+    }
+    findings.extend(results.into_iter().flatten());
+    findings
+}
+
+fn in_files(config: &Config) -> Vec<Candidate> {
+    let mut candidates = Vec::new();
+    let mut add = |location: String, kind: &CheckKind| {
+        candidates.push(Candidate {
+            name: format!("a check at {location}"),
+            kind: kind.clone(),
+            origin: CheckOrigin::File,
+        });
+    };
+    for service in &config.definitions.services {
+        for check in &service.definition.checks {
+            add(service.location.to_string(), &check.kind);
+        }
+    }
+    for check in &config.definitions.checks {
+        add(check.location.to_string(), &check.definition.kind);
+    }
+    candidates
+}
+
+/// Reads the registered checks from their files, because Consul's API omits their definitions.
+fn registered(data_dir: &Path) -> anyhow::Result<Vec<Candidate>> {
+    let Some(directory) = Directory::detect(data_dir) else {
+        anyhow::bail!("cannot read Consul's data directory {}", data_dir.display());
+    };
+    let checks = directory.registrations()?.checks.into_iter();
+    let candidates = checks.map(|(id, check)| Candidate {
+        name: format!("the check {id}"),
+        kind: check.kind,
+        origin: CheckOrigin::Api {
+            service_address: None,
+        },
+    });
+    Ok(candidates.collect())
+}
+
+/// Returns a warning if the check is critical.
+async fn try_once(runner: &CheckRunner, candidate: &Candidate) -> Option<Finding> {
+    let Candidate { name, kind, origin } = candidate;
+    let result = runner.run(kind, *origin, 0, &NoAliases).await;
+    if result.status != herald_types::Status::Critical {
+        return None;
+    }
+    Some(Status::Warning.finding(
+        CHECK,
+        format!("{name} would be critical: {}", result.output),
+        "if it passes in Consul, change the service's TLS settings or the check first",
+    ))
+}
+
+/// An alias check does not use TLS, so none is run here.
+struct NoAliases;
+
+impl AliasResolver for NoAliases {
+    async fn resolve(&self, _node: &str, _service: &str) -> Result<AliasTarget, String> {
+        Ok(AliasTarget::Known(Vec::new()))
+    }
+}
