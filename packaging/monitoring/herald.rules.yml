@@ -140,8 +140,15 @@ groups:
         annotations:
           summary: "The {{ $labels.protocol }} certificate of {{ $labels.instance }} expires within 14 days, or has expired."
 
+      - alert: HeraldCaExpiring
+        expr: herald_tls_ca_expiry_timestamp_seconds - time() < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The CA for {{ $labels.protocol }} at {{ $labels.instance }} expires within 30 days, or has expired."
+
       - alert: HeraldCertificateRenewalFailed
         expr: increase(herald_tls_renewals_failed_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot load its changed TLS files for {{ $labels.protocol }}, and would not restart with them."
+          summary: "{{ $labels.instance }} has refused its changed TLS files for {{ $labels.protocol }}, and may not work with them after a restart."
