@@ -173,7 +173,7 @@ impl<V> SlotCache<V> {
 }
 
 impl<V> Decision<V> {
-    /// Returns the visible part of `view`, and sets `is_filtered` unless that is all of it. Calls
+    /// Returns the visible part of `view`, and sets `is_filtered` if that is only a part. Calls
     /// `evaluate` if the view has changed since the last call.
     #[inline]
     pub(crate) fn apply(
@@ -186,13 +186,14 @@ impl<V> Decision<V> {
         if Arc::as_ptr(source) != self.source.as_ptr() {
             (self.source, self.visible) = (Arc::downgrade(source), evaluate(source));
         }
-        let part = match &self.visible {
-            Visible::All => return Some(view),
-            Visible::Part(part) => Some(Guard::from_inner(Some(Arc::clone(part)))),
+        match &self.visible {
+            Visible::All => Some(view),
+            Visible::Part(part) => {
+                *is_filtered = true;
+                Some(Guard::from_inner(Some(Arc::clone(part))))
+            }
             Visible::Nothing => None,
-        };
-        *is_filtered = true;
-        part
+        }
     }
 }
 

@@ -6,10 +6,13 @@
 //! None of this runs if the token may read everything. Otherwise, a worker evaluates the rules once
 //! for each view, and keeps the decision in its cache of slots.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use herald_store::catalog::index::{NodeView, ServiceView};
+use herald_store::Reader;
+use herald_store::catalog::index::{DnsIndex, NodeView, ServiceView};
+use herald_store::catalog::state::AddressOwner;
 use herald_types::{NodeName, ServiceName, Visibility};
 
 use super::cache::{Found, View, Visible};
@@ -103,7 +106,7 @@ impl Access {
 
 impl Restriction {
     /// Returns the visible part of the service that a query names as `folded`, with its TTL. Sets
-    /// `is_filtered` if anything is hidden.
+    /// `is_filtered` if anything may be hidden.
     #[inline]
     pub(crate) fn service(
         &self,
@@ -111,14 +114,15 @@ impl Restriction {
         found: Option<Found<'_, ServiceView>>,
         is_filtered: &mut bool,
     ) -> Option<(View<ServiceView>, u32)> {
-        let Some((view, ttl, decision)) = found else {
-            // On a client agent, the servers have hidden the service already, by its name or by the
-            // nodes of its instances.
-            *is_filtered |= self.hides_service(as_text(folded)) || self.note(self.hides_nodes);
-            return None;
-        };
-        let visible = decision.apply(view, is_filtered, |it| self.evaluate_service(it))?;
-        Some((visible, ttl))
+        if let Some((view, ttl, decision)) = found
+            && let Some(visible) =
+                decision.apply(view, is_filtered, |service| self.evaluate_service(service))
+        {
+            return Some((visible, ttl));
+        }
+        // Only the rules decide, so that a hidden service gets the same answer as a missing one.
+        *is_filtered |= self.hides_queried_service(folded) || self.note(self.hides_nodes);
+        None
     }
 
     /// Like [`Restriction::service`], for a node.
@@ -129,18 +133,54 @@ impl Restriction {
         found: Option<Found<'_, NodeView>>,
         is_filtered: &mut bool,
     ) -> Option<View<NodeView>> {
-        let Some((view, _, decision)) = found else {
-            *is_filtered |= self.hides_node(as_text(folded));
-            return None;
-        };
         // Rules apply to the name as it was registered.
-        decision.apply(view, is_filtered, |node| {
+        let evaluate = |node: &NodeView| {
             if self.hides_node(node.name.as_str()) {
                 Visible::Nothing
             } else {
                 Visible::All
             }
-        })
+        };
+        if let Some((view, _, decision)) = found
+            && let Some(visible) = decision.apply(view, is_filtered, evaluate)
+        {
+            return Some(visible);
+        }
+        *is_filtered |= self.hides_node(as_text(folded));
+        None
+    }
+
+    /// Returns the visible owner of `ip`, whose first owner is `first`. That is all that a client agent
+    /// knows, but there the servers have chosen among the visible ones already.
+    pub(crate) fn owner_of(
+        &self,
+        ip: IpAddr,
+        first: AddressOwner,
+        catalog: &Reader,
+    ) -> Option<AddressOwner> {
+        let is_node_visible = |name: &NodeName| !self.hides_node(name.as_str());
+        let is_service_visible = |name: &ServiceName| !self.hides_service(name.as_str());
+        let is_visible = match &first {
+            AddressOwner::Node(name) => is_node_visible(name),
+            // The instance with this address may be on a hidden node.
+            AddressOwner::Service(_) if self.hides_nodes && catalog.is_complete() => false,
+            AddressOwner::Service(name) => is_service_visible(name),
+        };
+        if is_visible {
+            return Some(first);
+        }
+        if !catalog.is_complete() {
+            return None;
+        }
+        let state = catalog.dns().state();
+        state.visible_owner_of(ip, is_node_visible, is_service_visible)
+    }
+
+    /// Returns whether `folded`, which is the suffix of a node's name, is that of a visible one.
+    #[cold]
+    pub(crate) fn shows_node_suffix(&self, folded: &[u8], dns: &DnsIndex) -> bool {
+        !self.hides_nodes
+            || dns.is_suffix_of_visible_node(folded, |name| !self.hides_node(name.as_str()))
     }
 
     #[cold]
@@ -150,10 +190,8 @@ impl Restriction {
         } else if !self.hides_nodes {
             return Visible::All;
         }
-        // The guard may answer with excluded instances, so hiding one of those counts too.
-        let size = |view: &ServiceView| (view.all.registered(), view.routing.excluded_len());
         match service.filtered(|it| !self.hides_node(it.node.name.as_str())) {
-            Some(part) if size(&part) == size(service) => Visible::All,
+            Some(part) if part.all.registered() == service.all.registered() => Visible::All,
             Some(part) => Visible::Part(Arc::new(part)),
             None => Visible::Nothing,
         }
@@ -169,6 +207,11 @@ impl Restriction {
     #[cold]
     pub(crate) fn hides_service(&self, name: &str) -> bool {
         self.note(!self.visibility.services.allows(name))
+    }
+
+    /// Returns whether the service that a query names as `folded` is hidden.
+    pub(crate) fn hides_queried_service(&self, folded: &[u8]) -> bool {
+        self.hides_service(as_text(folded))
     }
 
     /// Logs the first time that something `is_hidden`, and returns that argument.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::Exchange;
-use super::query_name::QueryName;
+use super::query_name::{DatacenterMatch, QueryName};
 use super::state::{CatalogMode, WorkerState};
 use crate::config::settings::Zone;
 use crate::handler::Action;
@@ -56,6 +56,14 @@ impl Exchange<'_> {
         buffer: &mut [u8],
         zone: &Zone,
     ) -> Action {
+        let zone_start = self.name.label_count() - zone.label_count;
+        let (query_name, datacenter) = QueryName::parse(self.name, zone_start, self.settings);
+        // An `addr` name reveals nothing. Nor do its parents, which a resolver may ask for first (RFC 9156).
+        let is_parent =
+            query_name == QueryName::EmptyNonTerminal && datacenter != DatacenterMatch::Remote;
+        if is_parent || matches!(query_name, QueryName::Address(_)) {
+            return self.answer_local(state, buffer, zone, query_name);
+        }
         match (self.results, self.freshness.is_loaded()) {
             (None, _) => Action::SlowPath,
             (Some(_), false) => self.fail(state, buffer, zone, EdeCode::NotReady),

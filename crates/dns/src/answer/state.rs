@@ -345,15 +345,18 @@ impl WorkerState {
             lookups.record(folded, exists);
         }
         let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
-        if exists {
-            return visible.ok_or(Rcode::NxDomain);
+        if let Some(view) = visible {
+            return Ok(view);
         }
-        let rcode = if dns.is_node_suffix(folded) {
+        let restriction = self.restriction.as_deref();
+        let is_suffix = dns.is_node_suffix(folded)
+            && restriction.is_none_or(|restriction| restriction.shows_node_suffix(folded, dns));
+        let rcode = if is_suffix {
             Rcode::NoError
         } else {
             Rcode::NxDomain
         };
-        if self.catalog_mode != CatalogMode::Complete {
+        if !exists && self.catalog_mode != CatalogMode::Complete {
             let key = parse(folded).map(ViewKey::Node);
             self.record_miss(key);
         }
@@ -372,18 +375,19 @@ impl WorkerState {
             self.record_miss(Some(ViewKey::Address(ip)));
         }
         // No extended error here: it would reveal that the address has an owner.
-        owner.filter(|owner| {
-            self.restriction.as_ref().is_none_or(|it| match owner {
-                AddressOwner::Node(name) => !it.hides_node(name.as_str()),
-                AddressOwner::Service(name) => !it.hides_service(name.as_str()),
-            })
-        })
+        match &self.restriction {
+            None => owner,
+            Some(restriction) => restriction.owner_of(ip, owner?, &self.catalog),
+        }
     }
 
     /// Returns whether any instance has this tag. Always true if the in-memory catalog is
-    /// incomplete, since a name that may exist must not be reported as missing.
+    /// incomplete, since a name that may exist must not be reported as missing. Also always true with a
+    /// restriction, since the tag may be that of a hidden service.
     pub(crate) fn is_tag(&self, folded: &[u8]) -> bool {
-        self.catalog_mode != CatalogMode::Complete || self.catalog.dns().is_tag(folded)
+        self.catalog_mode != CatalogMode::Complete
+            || self.restriction.is_some()
+            || self.catalog.dns().is_tag(folded)
     }
 
     /// Records a name that is missing from an incomplete in-memory catalog. `None` stands for an
@@ -415,6 +419,11 @@ impl WorkerState {
     /// whether it did.
     #[cold]
     pub(crate) fn try_defer(&mut self, service: &[u8]) -> bool {
+        // The outcome of a failover would show that a hidden service has a list.
+        let hides = |restriction: &Restriction| restriction.hides_queried_service(service);
+        if self.query.is_filtered && self.restriction.as_deref().is_some_and(hides) {
+            return false;
+        }
         let failover = match self.query.when_empty {
             // The service may still have instances in this datacenter that have yet to be fetched.
             _ if self.query.miss.is_some() => return false,

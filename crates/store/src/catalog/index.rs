@@ -41,6 +41,9 @@ pub use super::state::eligibility;
 pub use super::subset::{Eligible, Subset};
 pub use super::view::{Eligibility, Exclusion, Family, InstanceView, NodeView, Target};
 
+/// Maximum number of nodes that a DNS worker examines to find a visible one with a suffix.
+const MAX_SUFFIX_SCAN: usize = 64;
+
 /// Lookups by name for DNS workers.
 #[derive(Debug, Default)]
 pub struct DnsIndex {
@@ -99,6 +102,29 @@ impl DnsIndex {
             let state = self.state.load();
             let next = state.dotted_nodes.get_next(reversed_suffix);
             next.is_some_and(|name| name.starts_with(reversed_suffix))
+        })
+    }
+
+    /// Like [`DnsIndex::is_node_suffix`], as if only the visible nodes existed. It may miss one that
+    /// follows many hidden ones.
+    pub fn is_suffix_of_visible_node(
+        &self,
+        lowercase: &[u8],
+        is_visible: impl Fn(&NodeName) -> bool,
+    ) -> bool {
+        with_reversed_suffix(lowercase, |reversed_suffix| {
+            let state = self.state.load();
+            let names = state
+                .dotted_nodes
+                .range(Box::<[u8]>::from(reversed_suffix)..);
+            names
+                .take_while(|reversed| reversed.starts_with(reversed_suffix))
+                .take(MAX_SUFFIX_SCAN)
+                .filter_map(|reversed| {
+                    let folded: Vec<u8> = reversed.iter().rev().copied().collect();
+                    state.node(&parse(&folded)?)
+                })
+                .any(|entry| is_visible(&entry.node.name))
         })
     }
 

@@ -180,6 +180,11 @@ impl<K: Ord + Clone> Multiset<K> {
         self.0.keys()
     }
 
+    /// Iterates over the distinct keys in order, starting at `key`.
+    pub(super) fn keys_from(&self, key: K) -> impl Iterator<Item = &K> {
+        self.0.range::<_, K>(key..).map(|(key, _)| key)
+    }
+
     /// Returns the first key at or after `key`.
     pub(super) fn at_or_after(&self, key: &K) -> Option<&K> {
         self.0.get_next(key).map(|(key, _)| key)

@@ -17,6 +17,7 @@ mod instance;
 mod keyed;
 mod keys;
 mod operation;
+mod owners;
 mod parallel;
 mod publish;
 mod rdata;

@@ -14,7 +14,7 @@ use herald_types::{Locality, Service, ServiceName};
 
 use super::routing::{GuardReason, RouteCache, RouteKey, RoutePolicy, Routes, Routing};
 use super::subset::Subset;
-use super::view::{Eligibility, InstanceView};
+use super::view::{Eligibility, Exclusion, InstanceView};
 
 /// Longest name (RFC 1035 §2.3.4).
 const MAX_NAME_BYTES: usize = 255;
@@ -121,30 +121,34 @@ impl ServiceView {
         view?.locality.as_ref()
     }
 
-    /// Returns a view without the eligible instances that `keep` rejects. Returns `None` if it
-    /// rejects all of them.
+    /// Returns the view that the service would have with only the instances that `keep` accepts, or
+    /// `None` if there are none. Instances that cannot be encoded have no view to judge, and are dropped.
     pub fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
-        let by_tag = self.by_tag.iter();
-        let by_tag = by_tag.filter_map(|(tag, it)| Some((tag.clone(), it.filtered(&keep)?)));
-        Some(Self {
-            name: self.name.clone(),
-            all: self.all.filtered(&keep)?,
-            by_tag: by_tag.map(|(tag, it)| (tag, Arc::new(it))).collect(),
-            routing: self.routing.filtered(&keep),
-            routes: RouteCache::default(),
-        })
+        let routing = self.routing.filtered(&keep);
+        let eligible = self.all.views().filter(|view| keep(view));
+        let eligible = eligible.map(|view| (&*view.tags, Ok(Arc::clone(view))));
+        let excluded = routing.excluded.values().map(|excluded| {
+            let reason = if excluded.is_in_maintenance {
+                Exclusion::Maintenance
+            } else {
+                Exclusion::Critical
+            };
+            (&*excluded.view.tags, Err(reason))
+        });
+        let view = Self::build(&self.name, 0, eligible.chain(excluded));
+        (view.all.registered() > 0).then_some(Self { routing, ..view })
     }
 
-    /// Builds the view of a service from its `count` instances, but for its routing data.
+    /// Builds the view of a service from the tags of its `count` instances, but for its routing data.
     pub(super) fn build<'a>(
         name: &ServiceName,
         count: usize,
-        instances: impl Iterator<Item = (&'a Service, Eligibility)>,
+        instances: impl Iterator<Item = (&'a [Arc<str>], Eligibility)>,
     ) -> Self {
         let mut all = Vec::with_capacity(count);
         let mut by_tag = BTreeMap::<_, Vec<_>>::new();
-        for (service, eligibility) in instances {
-            for tag in tag_keys(&service.tags) {
+        for (tags, eligibility) in instances {
+            for tag in tag_keys(tags) {
                 by_tag.entry(tag).or_default().push(eligibility.clone());
             }
             all.push(eligibility);

@@ -143,24 +143,6 @@ impl Subset {
         }
     }
 
-    /// Returns a subset without the eligible instances that `keep` rejects. Returns `None` if it
-    /// rejects all of them.
-    pub(super) fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
-        let kept: Vec<_> = self
-            .views()
-            .filter(|view| keep(view))
-            .cloned()
-            .map(Ok)
-            .collect();
-        let had_eligible = self.registered() > self.excluded();
-        (!(had_eligible && kept.is_empty())).then(|| Self {
-            critical: self.critical,
-            maintenance: self.maintenance,
-            unencodable: self.unencodable,
-            ..Self::build(kept)
-        })
-    }
-
     /// Adds a member.
     pub(super) fn insert(&mut self, member: Eligibility) {
         match member {

@@ -252,9 +252,12 @@ impl<'v> ServiceMatch<'v> {
     /// Counts the excluded instances by reason.
     pub(crate) fn exclusions(&self, state: &WorkerState) -> Exclusions {
         match self.candidates.tags {
-            Some(tags) => {
-                Exclusions::from_tags(&state.catalog.dns().state(), &self.view.name, tags)
-            }
+            Some(tags) => Exclusions::from_tags(
+                &state.catalog.dns().state(),
+                &self.view.name,
+                tags,
+                state.restriction.as_deref(),
+            ),
             None => Exclusions::from_subset(self.candidates.subset),
         }
     }
@@ -491,9 +494,10 @@ fn match_tags<'v>(
         return TagMatch::Subset(&view.all);
     }
     let dns = state.catalog.dns();
+    let restriction = state.restriction.as_deref();
     match state.dotted.join(labels) {
         Some(tag) => tags::find_tagged(view, tag, labels, context.max_scan, |tags| {
-            Exclusions::from_tags(&dns.state(), &view.name, tags).has_instances()
+            Exclusions::from_tags(&dns.state(), &view.name, tags, restriction).has_instances()
         }),
         None => TagMatch::Missing,
     }

@@ -9,6 +9,7 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::index::{InstanceView, ServiceView, Subset};
 use herald_types::{ServiceName, Status};
 
+use crate::answer::restriction::Restriction;
 use crate::wire::name::labels;
 
 /// Maximum number of tags in one name. A name with more is not treated as a tag combination.
@@ -130,12 +131,18 @@ impl Exclusions {
         }
     }
 
-    /// Counts the exclusions among the instances that have all `tags`. Scans the whole service.
-    pub(crate) fn from_tags(state: &Catalog, service: &ServiceName, tags: Tags<'_>) -> Self {
+    /// Counts the exclusions among the visible instances that have all `tags`. Scans the whole service.
+    pub(crate) fn from_tags(
+        state: &Catalog,
+        service: &ServiceName,
+        tags: Tags<'_>,
+        restriction: Option<&Restriction>,
+    ) -> Self {
         let mut reasons = Self::default();
         let instances = state.service(service).into_iter();
         for instance in instances.flat_map(|entry| entry.instances()) {
-            if !tags.is_subset_of(&instance.service.tags) {
+            let hides = |restriction: &Restriction| restriction.hides_node(instance.node.as_str());
+            if !tags.is_subset_of(&instance.service.tags) || restriction.is_some_and(hides) {
                 continue;
             }
             let node = state.node(&instance.node).into_iter();

@@ -142,11 +142,6 @@ impl Routing {
             }
     }
 
-    /// Returns the number of instances that are critical or in maintenance.
-    pub fn excluded_len(&self) -> usize {
-        self.excluded.len()
-    }
-
     /// Returns whether the guard may have added an instance with the address `ip`.
     pub fn may_guard(&self, ip: IpAddr) -> bool {
         self.hints.has_guard()
