@@ -13,7 +13,7 @@ use herald_api::{
 use herald_base::clock;
 use herald_store::State;
 use herald_store::catalog::state::{AddressOwner, Catalog};
-use herald_types::{NodeName, RequestContext, is_localhost};
+use herald_types::{NodeName, RequestContext, ServiceName, is_localhost};
 use herald_wire::{decode, encode, record};
 
 use super::Table;
@@ -245,7 +245,7 @@ impl List {
             if (self.service.is_empty() || spellings.contains(name)) && may_read(agent) {
                 // A client on loopback is a different one at each agent, unless the catalog says whose it is.
                 let is_local = client.is_loopback()
-                    && (is_localhost(*client) || catalog.owner_of(*client).is_none());
+                    && (is_localhost(*client) || owner_of(catalog, *client, permissions).is_none());
                 let sum = sums
                     .entry((name, client, is_local.then_some(agent)))
                     .or_default();
@@ -258,17 +258,12 @@ impl List {
             sums.iter()
                 .take(MAX_LISTED)
                 .map(|((name, client, agent), (queries, last_seen))| {
-                    let (node, services) = identify(catalog, **client, *agent);
-                    let services = services
-                        .into_iter()
-                        .filter(|it| permissions.allows(Resource::Service.read(it)));
+                    let (node, services) = identify(catalog, **client, *agent, permissions);
                     Caller {
                         name: (*name).clone(),
                         client: client.to_string(),
-                        node: node
-                            .filter(|it| permissions.allows(Resource::Node.read(it)))
-                            .unwrap_or_default(),
-                        services: services.take(MAX_SERVICES).collect(),
+                        node: node.unwrap_or_default(),
+                        services: services.into_iter().take(MAX_SERVICES).collect(),
                         queries: *queries,
                         last_seen: *last_seen,
                     }
@@ -290,37 +285,53 @@ impl List {
     }
 }
 
-/// Returns the node of a client, and the services that may have sent its queries. `agent` is set for a
-/// client on that agent's own machine.
+fn can_read_node(permissions: &Permissions, name: &NodeName) -> bool {
+    permissions.allows(Resource::Node.read(name.as_str()))
+}
+
+fn can_read_service(permissions: &Permissions, name: &ServiceName) -> bool {
+    permissions.allows(Resource::Service.read(name.as_str()))
+}
+
+fn owner_of(catalog: &Catalog, ip: IpAddr, permissions: &Permissions) -> Option<AddressOwner> {
+    catalog.visible_owner_of(
+        ip,
+        |name| can_read_node(permissions, name),
+        |name| can_read_service(permissions, name),
+    )
+}
+
+/// Returns the node of a client, and the services that may have sent its queries, as far as they are
+/// readable with `permissions`. `agent` is set for a client on that agent's own machine.
 fn identify(
     catalog: &Catalog,
     client: IpAddr,
     agent: Option<&NodeName>,
+    permissions: &Permissions,
 ) -> (Option<String>, BTreeSet<String>) {
-    match agent
-        .cloned()
-        .map(AddressOwner::Node)
-        .or_else(|| catalog.owner_of(client))
-    {
+    let owner = match agent {
+        Some(name) => can_read_node(permissions, name).then(|| AddressOwner::Node(name.clone())),
+        None => owner_of(catalog, client, permissions),
+    };
+    match owner {
         Some(AddressOwner::Service(name)) => {
-            let mut instances = catalog
+            let node = catalog
                 .service(&name)
                 .into_iter()
-                .flat_map(|it| it.instances());
-            let node = instances
-                .find(|it| it.service.address.ip() == Some(client))
-                .map(|it| it.node.to_string());
+                .flat_map(|service| service.instances())
+                .filter(|instance| instance.service.address.ip() == Some(client))
+                .find(|instance| can_read_node(permissions, &instance.node))
+                .map(|instance| instance.node.to_string());
             (node, [name.to_string()].into())
         }
         Some(AddressOwner::Node(name)) => {
-            let instances = catalog
+            let services = catalog
                 .node(&name)
                 .into_iter()
-                .flat_map(|it| it.instances());
-            (
-                Some(name.to_string()),
-                instances.map(|it| it.service.name.to_string()).collect(),
-            )
+                .flat_map(|node| node.instances())
+                .filter(|instance| can_read_service(permissions, &instance.service.name))
+                .map(|instance| instance.service.name.to_string());
+            (Some(name.to_string()), services.collect())
         }
         None => (None, BTreeSet::new()),
     }
