@@ -148,7 +148,7 @@ async fn nothing_hints_at_hidden_rows() {
         }
         let overview = get("internal/ui/overview/services").await.text();
         assert!(
-            overview.contains("db") && !overview.contains("private"),
+            !overview.contains("db") && !overview.contains("private"),
             "{overview}"
         );
     }

@@ -182,6 +182,9 @@ impl Scene<'_> {
             let named = missing.splitn(3, ':').take(2).collect::<Vec<_>>().join(":");
             expect(&format!("all but {missing:?}"), reply, &|it| match hidden {
                 Some(hidden) => matches!(it.status, 200 | 404) && !it.text().contains(hidden),
+                None if without == "missing" => {
+                    it.status == 404 || (missing.is_empty() && it.status == 403)
+                }
                 None => {
                     it.status.to_string() == without
                         && it.text().contains(&format!("lacks permission '{named}"))
@@ -322,11 +325,15 @@ async fn dns_reveals_what_its_token_may_read() {
     // A token that no longer exists does not fall back to the anonymous one.
     token.delete(&client).await;
     for agent in agents {
-        wait_until(async || {
-            query_summary(agent, "db.service.consul A")
-                .await
-                .starts_with("SERVFAIL")
-        })
-        .await;
+        wait_for_answers_without_token(agent).await;
     }
+}
+
+/// Waits until the catalog's names fail. Those under `addr` reveal nothing, and must still resolve.
+async fn wait_for_answers_without_token(agent: &Server) {
+    let summary = async |question| query_summary(agent, question).await;
+    wait_until(async || summary("db.service.consul A").await.starts_with("SERVFAIL")).await;
+    let address = summary("0a000001.addr.dc1.consul A").await;
+    assert_eq!(address, "NOERROR 10.0.0.1");
+    assert_eq!(summary("addr.dc1.consul A").await, "NOERROR");
 }

@@ -35,6 +35,6 @@ pub use self::agent_tokens::{AgentTokens, TokenFileError, TokenKind};
 pub use self::audit::{AuditEvent, AuditLog};
 pub use self::config::{Config, DefaultPolicy, DownPolicy, LEGACY_KEYS};
 pub use self::dry_run::{DRY_RUN_REPORT_INTERVAL, DryRun, MAX_RULES_PER_REPORT, suggest_rules};
-pub use self::permission::{Access, AccessDenied, Permission, Resource};
+pub use self::permission::{Access, AccessDenied, NameSource, Permission, Resource};
 pub use self::permissions::{Permissions, Viewer};
 pub use self::unknown_tokens::UnknownTokens;

@@ -68,6 +68,20 @@ pub struct Permission<'a> {
     pub is_tree: bool,
     /// A node whose write permission is accepted instead.
     pub or_node: Option<&'a str>,
+    /// Where `name` comes from, which decides whether a refusal may quote it.
+    pub source: NameSource<'a>,
+}
+
+/// Where the name in a [`Permission`] comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameSource<'a> {
+    /// The caller has sent it.
+    Request,
+    /// It is that of a stored object. A refusal omits it unless the caller may read the object.
+    State,
+    /// It is that of this node, as the request spells it, or of a service on it. Unless the caller may
+    /// read both, it is refused as if the node did not exist: for lack of write permission on the node.
+    Node(&'a str),
 }
 
 /// An authorization failure. No state changed; a retry fails until the token's permissions change.
@@ -105,6 +119,7 @@ impl Resource {
             access,
             is_tree: false,
             or_node: None,
+            source: NameSource::Request,
         }
     }
 
@@ -142,6 +157,24 @@ impl<'a> Permission<'a> {
     pub fn for_tree(self) -> Self {
         Self {
             is_tree: true,
+            ..self
+        }
+    }
+
+    /// Marks the name as that of a stored object; see [`NameSource::State`].
+    #[must_use]
+    pub fn stored(self) -> Self {
+        Self {
+            source: NameSource::State,
+            ..self
+        }
+    }
+
+    /// Marks the name as one that was found on `node`; see [`NameSource::Node`].
+    #[must_use]
+    pub fn stored_on(self, node: &'a str) -> Self {
+        Self {
+            source: NameSource::Node(node),
             ..self
         }
     }

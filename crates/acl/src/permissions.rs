@@ -4,7 +4,6 @@
 //! they say. Among rules for the same name or prefix, `deny` wins, and otherwise the highest level.
 //! Without a rule, `acl.default_policy` decides.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use strum::{EnumCount as _, VariantArray as _};
@@ -14,7 +13,7 @@ use herald_types::{NameRules, Timestamp, Visibility};
 
 use crate::dry_run::Recorder;
 use crate::object::{ANONYMOUS_ID, Digest};
-use crate::permission::{Access, AccessDenied, Permission, Resource};
+use crate::permission::{Access, AccessDenied, NameSource, Permission, Resource};
 use crate::rule::Rule;
 
 /// A rule with a description of where it comes from, such as `policy "web"`.
@@ -43,15 +42,15 @@ pub struct Permissions {
     /// Whether rules make all names of a type readable, which spares large responses the lookups.
     reads_all: [bool; Resource::COUNT],
     read_digest: OnceLock<Digest>,
+    /// Whether each rule allows reading, by its name in lower case.
+    folded_reads: [OnceLock<NameRules<bool>>; Resource::COUNT],
 }
 
-/// The permissions with which one response is filtered. Clones share what they have observed.
+/// The permissions with which one response is filtered.
 #[derive(Clone, Debug, derive_more::Deref)]
 pub struct Viewer {
     #[deref(forward)]
     permissions: Arc<Permissions>,
-    /// Whether something was hidden. An anonymous caller is not told.
-    has_hidden: Option<Arc<AtomicBool>>,
 }
 
 impl Permissions {
@@ -130,13 +129,41 @@ impl Permissions {
     /// only the default policy grants.
     #[inline]
     pub fn allows(&self, permission: Permission<'_>) -> bool {
-        (permission.access == Access::Read && self.reads_all[permission.resource as usize])
-            || self.decide(permission, self.recorder.as_ref())
+        self.is_unlimited_read(permission) || self.decide(permission, self.recorder.as_ref())
     }
 
     /// Like [`Permissions::allows`], but records nothing, since no call depends on the result.
     pub fn would_allow(&self, permission: Permission<'_>) -> bool {
-        self.decide(permission, None)
+        self.is_unlimited_read(permission) || self.decide(permission, None)
+    }
+
+    /// Returns whether to mark a response as filtered, if seeing all of its rows takes `needed`. An
+    /// anonymous caller is not told.
+    ///
+    /// Only the rules decide. If the mark depended on the rows that exist, it would confirm guesses.
+    pub fn marks_filtered(&self, needed: &[Permission<'_>]) -> bool {
+        !needed
+            .iter()
+            .all(|permission| self.would_allow(*permission))
+            && !self.is_anonymous()
+    }
+
+    /// Returns whether the token may learn that a node, service or query with this name exists or has
+    /// changed. Such a name is found in any spelling, so the rules for all spellings must agree.
+    pub fn may_observe(&self, resource: Resource, name: &str) -> bool {
+        if self.reads_all(&[resource]) {
+            return true;
+        }
+        let rules = self.folded_reads[resource as usize].get_or_init(|| self.fold_reads(resource));
+        let rule = rules.find(&name.to_ascii_lowercase());
+        rule.copied().unwrap_or(self.allows_by_default)
+    }
+
+    /// Returns whether there is any name of this type that the token may read.
+    pub fn reads_any(&self, resource: Resource) -> bool {
+        let mut rules = self.rules[resource as usize].below("");
+        self.would_allow(resource.read(""))
+            || rules.any(|(rule, _)| rule.access.grants(Access::Read))
     }
 
     /// Returns whether a rule grants `permission`, so that it does not depend on the default
@@ -154,6 +181,7 @@ impl Permissions {
         let Some(missing) = needed.iter().find(|it| !self.allows(**it)) else {
             return Ok(());
         };
+        let missing = self.describe_missing(*missing);
         // The wording is Consul's; scripts and guides depend on it.
         Err(AccessDenied::Refused(if self.is_anonymous() {
             format!(
@@ -210,6 +238,54 @@ impl Permissions {
         rules.map(|it| it.exact.len() + it.prefixes.len()).sum()
     }
 
+    /// Describes a missing permission, without revealing an object that the token may not read.
+    fn describe_missing(&self, missing: Permission<'_>) -> String {
+        let may_read = |resource: Resource, name: &str| {
+            self.would_allow(resource.read(name)) && self.may_observe(resource, name)
+        };
+        let is_readable = || may_read(missing.resource, missing.name);
+        let is_quoted = match missing.source {
+            NameSource::Request => true,
+            NameSource::State => is_readable(),
+            NameSource::Node(node) => {
+                let is_visible = is_readable() && may_read(Resource::Node, node);
+                let on_node = Resource::Node.write(node);
+                // Even the stored spelling of a readable node would tell this refusal from the others.
+                if (!is_visible || missing.resource == Resource::Node) && !self.would_allow(on_node)
+                {
+                    return on_node.to_string();
+                }
+                is_visible
+            }
+        };
+        if is_quoted {
+            return missing.to_string();
+        }
+        let Permission {
+            resource, access, ..
+        } = missing;
+        format!("'{resource}:{access}' on a name that it may not read")
+    }
+
+    fn fold_reads(&self, resource: Resource) -> NameRules<bool> {
+        let mut folded = NameRules::default();
+        for (rule, _) in self.rules[resource as usize].below("") {
+            let by_name = if rule.is_prefix {
+                &mut folded.prefixes
+            } else {
+                &mut folded.exact
+            };
+            let name = rule.name.to_ascii_lowercase().into();
+            *by_name.entry(name).or_insert(true) &= rule.access.grants(Access::Read);
+        }
+        folded
+    }
+
+    #[inline]
+    fn is_unlimited_read(&self, permission: Permission<'_>) -> bool {
+        permission.access == Access::Read && self.reads_all[permission.resource as usize]
+    }
+
     fn decide(&self, permission: Permission<'_>, recorder: Option<&Recorder>) -> bool {
         let writes_node = |node| self.grants(Resource::Node.write(node));
         if self.accessor.is_none()
@@ -231,28 +307,9 @@ impl Permissions {
 }
 
 impl Viewer {
-    /// Creates a viewer that has hidden nothing yet.
+    /// Creates a viewer.
     pub fn new(permissions: Arc<Permissions>) -> Self {
-        let is_told = permissions.accessor.is_some() && !permissions.is_anonymous();
-        Self {
-            has_hidden: is_told.then(Arc::default),
-            permissions,
-        }
-    }
-
-    /// Returns whether to show what needs `permission`, and remembers if not.
-    #[inline]
-    pub fn allows(&self, permission: Permission<'_>) -> bool {
-        let is_allowed = self.permissions.allows(permission);
-        if let Some(has_hidden) = self.has_hidden.as_ref().filter(|_| !is_allowed) {
-            has_hidden.store(true, Ordering::Relaxed);
-        }
-        is_allowed
-    }
-
-    /// Returns whether the caller has a token of its own and something was hidden from it.
-    pub fn has_hidden(&self) -> bool {
-        (self.has_hidden.as_ref()).is_some_and(|it| it.load(Ordering::Relaxed))
+        Self { permissions }
     }
 }
 
@@ -323,5 +380,43 @@ mod tests {
             refusal.unwrap_err().to_string(),
             r#"Permission denied: token with AccessorID 'a1' lacks permission 'service:write' on "web""#
         );
+    }
+
+    #[test]
+    fn refusal_quotes_a_stored_name_only_if_it_is_readable() {
+        let token =
+            permissions(&[r#"service "web" { policy = "read" } node "a" { policy = "read" }"#]);
+        let write = |name| Resource::Service.write(name);
+        for (needed, expected) in [
+            (write("web").stored(), r#"'service:write' on "web""#),
+            (
+                write("db").stored(),
+                "'service:write' on a name that it may not read",
+            ),
+            (write("web").stored_on("a"), r#"'service:write' on "web""#),
+            (write("web").stored_on("b"), r#"'node:write' on "b""#),
+            (write("db").stored_on("A"), r#"'node:write' on "A""#),
+            (
+                Resource::Node.write("a").stored_on("A"),
+                r#"'node:write' on "A""#,
+            ),
+        ] {
+            assert_eq!(token.describe_missing(needed), expected);
+        }
+    }
+
+    #[test]
+    fn no_spelling_of_a_denied_name_may_be_observed() {
+        let token = permissions(&[
+            r#"service_prefix "" { policy = "read" } service "Pay" { policy = "deny" }"#,
+            r#"node "Web" { policy = "read" }"#,
+        ]);
+        let observes = |name| token.may_observe(Resource::Service, name);
+        assert_eq!(
+            ["Pay", "pay", "PAY", "shop"].map(observes),
+            [false, false, false, true]
+        );
+        assert!(token.may_observe(Resource::Node, "web"));
+        assert!(!token.may_observe(Resource::Node, "db"));
     }
 }

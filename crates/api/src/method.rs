@@ -5,7 +5,7 @@ use std::any::Any;
 
 use serde::Serialize;
 
-use herald_acl::{Permission, Resource, Viewer};
+use herald_acl::{Permission, Permissions, Resource, Viewer};
 use herald_store::Scope;
 use herald_store::State;
 use herald_types::{Datacenter, RequestContext};
@@ -43,6 +43,12 @@ pub trait Read: Sized + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the permissions needed to see every row that the response can have. Without them, it is
+    /// marked as filtered.
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        Vec::new()
+    }
+
     /// Returns whether a server outside the primary datacenter should try that datacenter first.
     fn needs_primary(&self, _: &State) -> bool {
         false
@@ -51,6 +57,12 @@ pub trait Read: Sized + Send + Sync + 'static {
     /// Returns the scopes (parts of the state) that the read depends on. They determine the
     /// response's Raft index, and a change to one of them wakes a blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
+
+    /// Returns scopes that replace [`Read::scopes`] if the request names something that the caller may
+    /// not read. The index of a named scope tells whether the name exists, so these must name nothing.
+    fn scopes_if_hidden(&self, _: &Permissions) -> Option<Vec<Scope>> {
+        None
+    }
 
     /// Returns `Some` if the response may be cached for other callers, with the types of resource
     /// whose rules decide which rows a caller sees. That requires that every change of the rows
@@ -73,11 +85,13 @@ pub trait Read: Sized + Send + Sync + 'static {
         usize::MAX
     }
 
-    /// Selects and orders the rows.
+    /// Selects and orders the rows. [`Row::redact`] removes the hidden ones afterwards, so `viewer` is
+    /// needed only where they would affect other rows, as in a count, a limit or an order.
     fn rows<'a>(
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>>;
 
     /// Returns whether to keep a row of the response to a forwarded read. The server may have
@@ -100,7 +114,8 @@ pub(super) trait AnyRead: Any + Send + Sync {
     fn field(&self) -> &'static str;
     fn permissions(&self) -> Vec<Permission<'_>>;
     fn is_for_primary(&self, state: &State) -> bool;
-    fn all_scopes(&self, state: &State) -> Vec<Scope>;
+    fn is_filtered_for(&self, permissions: &Permissions) -> bool;
+    fn scopes_for(&self, state: &State, permissions: &Permissions) -> Vec<Scope>;
     fn shared_resources(&self) -> Option<&'static [Resource]>;
     fn check(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError>;
     fn row_estimate(&self, state: &State) -> usize;
@@ -124,8 +139,13 @@ impl<M: Read> AnyRead for M {
         self.needs_primary(state)
     }
 
-    fn all_scopes(&self, state: &State) -> Vec<Scope> {
-        self.scopes(state).into_iter().map(Into::into).collect()
+    fn is_filtered_for(&self, permissions: &Permissions) -> bool {
+        permissions.accessor.is_some() && permissions.marks_filtered(&self.row_permissions())
+    }
+
+    fn scopes_for(&self, state: &State, permissions: &Permissions) -> Vec<Scope> {
+        self.scopes_if_hidden(permissions)
+            .unwrap_or_else(|| self.scopes(state).into_iter().map(Into::into).collect())
     }
 
     fn shared_resources(&self) -> Option<&'static [Resource]> {

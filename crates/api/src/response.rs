@@ -109,9 +109,9 @@ impl AnyResponse {
                     let (field, needed) = (self.method.field(), self.method.permissions());
                     Identity::new(form, origin, &self.rows, (field, resources, &needed))
                 });
-        let (meta, viewer) = (self.meta, self.rows.viewer.clone());
+        let meta = self.meta;
         cache
-            .get_or_encode(identity, (meta, viewer), self.encoding(encoder), limiter)
+            .get_or_encode(identity, meta, self.encoding(encoder), limiter)
             .err_into()
     }
 
@@ -135,7 +135,7 @@ impl AnyResponse {
         let method: &M = method.downcast_ref().expect("the response is one of `M`");
         let bytes = match &self.rows.source {
             RowSource::State(state) => {
-                let rows = method.rows(state, &self.rows.datacenter);
+                let rows = method.rows(state, &self.rows.datacenter, &self.rows.viewer);
                 return Ok(encoder(self.redact(rows)));
             }
             RowSource::Forwarded(bytes) => bytes,

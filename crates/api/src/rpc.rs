@@ -191,7 +191,7 @@ fn encode_rows<M: Read>(rows: RowIter<'_, M>) -> SharedBytes {
 /// Builds the response to a read as one map with sorted keys: the fields of `meta`, and `rows` under
 /// the key `field`.
 fn reply(call: Call<'_>, meta: ReadMeta, field: &str, rows: &SharedBytes) -> Reply {
-    // With a filter, the flag would reveal whether a hidden row matches it.
+    // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
     let is_filtered =
         meta.is_filtered && decode::<QueryOptions<'_>>(call).is_ok_and(|it| it.filter.is_empty());
     let meta = QueryMeta {

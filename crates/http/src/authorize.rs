@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 
 use herald_acl::{Access, AuditEvent};
 use herald_api::{Api, Permission, Permissions, Resource, Viewer};
-use herald_local::{Local, LocalCheck};
+use herald_local::{Local, LocalCheck, LocalState};
 use herald_types::{CheckId, RequestContext, ServiceId};
 
 use crate::app::App;
@@ -54,24 +54,90 @@ impl Call {
         Ok(())
     }
 
-    /// Requires write permission on the local service `id`, or on this node for `None`. For an
-    /// unknown service, only requires a valid token; the caller goes on to report it.
-    pub(crate) async fn authorize_owner(&self, id: Option<&ServiceId>) -> ApiResult<()> {
-        let state = self.app.local.state();
-        let needed = match id {
-            Some(id) => state
-                .service(id)
-                .map(|it| Resource::Service.write(it.name.as_str())),
-            None => Some(Resource::Node.write(self.app.local.node_name().as_str())),
-        };
-        self.authorize(needed.as_slice()).await.map(drop)
+    /// Requires write permission on this agent's node.
+    pub(crate) async fn authorize_node(&self) -> ApiResult<()> {
+        self.authorize(&[self.node_permission()]).await.map(drop)
     }
 
-    /// Requires write permission on the owner of the local check `id`, if there is such a check.
-    pub(crate) async fn authorize_check(&self, id: &CheckId) -> ApiResult<()> {
-        match self.app.local.state().check(id) {
-            Some(local) => self.authorize_owner(local.check.service_id.as_ref()).await,
-            None => self.authorize(&[]).await.map(drop),
+    /// Requires write permission on the local service `id`. Returns `false` if the caller is to be told
+    /// that there is none.
+    pub(crate) async fn authorize_service(&self, id: &ServiceId) -> ApiResult<bool> {
+        let state = self.app.local.state();
+        let needed = service_permission(&state, id);
+        Ok(self.authorize_entry(needed, Access::Write).await?.is_some())
+    }
+
+    /// Requires write permission on the owner of the local check `id`. Returns `false` if the caller is to
+    /// be told that there is no such check.
+    pub(crate) async fn authorize_check(&self, id: &CheckId) -> ApiResult<bool> {
+        let state = self.app.local.state();
+        let needed = self.check_permission(&state, id);
+        Ok(self.authorize_entry(needed, Access::Write).await?.is_some())
+    }
+
+    /// Requires write permission on the local service and checks that a registration would replace. A hidden
+    /// one cannot pass for a missing one here, but the refusal does not name its owner.
+    pub(crate) async fn authorize_replacing(
+        &self,
+        service: Option<&ServiceId>,
+        checks: &[CheckId],
+    ) -> ApiResult<()> {
+        let state = self.app.local.state();
+        let mut needed = Vec::from_iter(service.and_then(|id| service_permission(&state, id)));
+        needed.extend(
+            checks
+                .iter()
+                .filter_map(|id| self.check_permission(&state, id)),
+        );
+        self.authorize(&needed).await.map(drop)
+    }
+
+    /// Authorizes `access` to a local service or check that the request names by its ID. That takes
+    /// `needed`, which is `None` if there is no such entry.
+    ///
+    /// Returns `None` both for a missing entry and for one that the caller may not read.
+    ///
+    /// # Errors
+    /// 403: the caller lacks `needed` for an entry that it may read, or may read no entry at all.
+    pub(crate) async fn authorize_entry(
+        &self,
+        needed: Option<Permission<'_>>,
+        access: Access,
+    ) -> ApiResult<Option<Arc<Permissions>>> {
+        if let Some(needed) = needed {
+            let refusal = match self.authorize(&[needed]).await {
+                Ok(permissions) => return Ok(Some(permissions)),
+                Err(refusal) => refusal,
+            };
+            let permissions = self.authorize(&[]).await?;
+            if permissions.would_allow(needed.resource.read(needed.name)) {
+                return Err(refusal);
+            }
+        }
+        // Such a caller has most likely forgotten its token, and would take a 404 to mean that its
+        // service is gone.
+        let permissions = self.authorize(&[]).await?;
+        let read_node = Resource::Node.read(self.app.local.node_name().as_str());
+        if !permissions.reads_any(Resource::Service) && !permissions.would_allow(read_node) {
+            self.authorize(&[Resource::Service.access(access, "").stored()])
+                .await?;
+        }
+        Ok(None)
+    }
+
+    fn node_permission(&self) -> Permission<'_> {
+        Resource::Node.write(self.app.local.node_name().as_str())
+    }
+
+    /// Returns the permission to change the local check `id`, if there is one.
+    fn check_permission<'a>(
+        &'a self,
+        state: &'a LocalState,
+        id: &CheckId,
+    ) -> Option<Permission<'a>> {
+        match &state.check(id)?.check.service_id {
+            Some(service) => service_permission(state, service),
+            None => Some(self.node_permission()),
         }
     }
 
@@ -79,6 +145,12 @@ impl Call {
     pub(crate) async fn revoked(&self, needed: &[Permission<'_>]) -> ApiError {
         self.app.api.revoked(&self.context, needed).await.into()
     }
+}
+
+/// Returns the permission to change the local service `id`, if there is one.
+fn service_permission<'a>(state: &'a LocalState, id: &ServiceId) -> Option<Permission<'a>> {
+    let service = state.service(id)?;
+    Some(Resource::Service.write(service.name.as_str()).stored())
 }
 
 /// Returns whether `viewer` may read a check of the node `node`.

@@ -188,7 +188,7 @@ impl Get {
         let (app, presentation) = (&self.app, self.presentation);
         let options = HeaderOptions {
             consistency: self.reports_consistency,
-            // With a filter, the header would reveal whether a hidden row matches it.
+            // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
             filtering: !["filter", "node-meta", "tag"]
                 .iter()
                 .any(|it| self.query.has(it)),

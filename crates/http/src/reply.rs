@@ -47,7 +47,7 @@ pub(crate) fn set_read_headers(
     }
 }
 
-/// Adds the header that says that rows were hidden from the caller's token, if they were.
+/// Adds the header that says that the caller's token could hide rows, if it could.
 pub(crate) fn set_filtered_header(headers: &mut HeaderMap, is_filtered: bool) {
     if is_filtered {
         headers.insert(FILTERED, HeaderValue::from_static("true"));

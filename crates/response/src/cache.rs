@@ -22,7 +22,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Notify;
 
-use herald_acl::{Permission, Permissions, Resource, Viewer};
+use herald_acl::{Permission, Permissions, Resource};
 use herald_base::clock;
 use herald_base::conn_limit::quota::SharedBytes;
 use herald_base::metrics::{Metrics, metrics, set_count};
@@ -310,21 +310,11 @@ impl<T: Cacheable> ResponseCache<T> {
     pub async fn get_or_encode(
         &self,
         identity: Option<Identity>,
-        (meta, viewer): (ReadMeta, Viewer),
+        meta: ReadMeta,
         encoding: Encoding<T>,
         limiter: &EncodeLimiter,
     ) -> Result<(Arc<T>, ReadMeta), EncodeError> {
-        let encode = async || {
-            let response = Arc::new(encoding.run(limiter).await?);
-            let is_filtered = meta.is_filtered || viewer.has_hidden();
-            Ok((
-                response,
-                ReadMeta {
-                    is_filtered,
-                    ..meta
-                },
-            ))
-        };
+        let encode = async || Ok((Arc::new(encoding.run(limiter).await?), meta));
         let Some(Identity {
             key,
             version,

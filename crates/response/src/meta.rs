@@ -20,7 +20,7 @@ pub struct ReadMeta {
     pub last_contact: Duration,
     /// An upper bound on the response's age, if it came from the agent's cache.
     pub cache_age: Option<Duration>,
-    /// Whether the server that answered a forwarded read hid rows from the caller.
+    /// Whether the rules of the caller's token could hide rows of the response.
     pub is_filtered: bool,
 }
 

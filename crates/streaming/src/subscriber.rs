@@ -21,7 +21,7 @@ use herald_wire::{ServiceRequest, parse_non_empty};
 use crate::Server;
 use crate::grpc::{self, Code, Responder, Status};
 use crate::messages::{Event, SubscribeRequest, TOPIC_HEALTH, TOPIC_MESH};
-use crate::topic::{Key, Subscription, Update, frame_change};
+use crate::topic::{Key, Subscription, Update, Version, frame_change};
 
 /// The size from which the messages of a snapshot are sent, instead of collecting more.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -35,6 +35,8 @@ struct Subscriber {
     topic: Option<Subscription>,
     /// The number of the last version that was sent.
     version: u64,
+    /// The index of the snapshot, if that of the topic would tell whether a hidden service exists.
+    concealing_index: Option<Index>,
     permissions: Arc<Permissions>,
     /// Completes when those may have changed.
     permissions_changed: BoxFuture<'static, ()>,
@@ -125,7 +127,7 @@ async fn start(
     if let Some(key) = service {
         let topic = subscriber.topic.insert(server.topics.subscribe(key));
         let version = topic.current().await?;
-        (index, subscriber.version) = (version.index, version.number);
+        index = subscriber.start_at(&version);
         for row in &version.rows {
             if subscriber.may_see(&row.update) {
                 grpc::frame(&row.update.to_event(index), &mut messages);
@@ -158,6 +160,7 @@ async fn admit(
     let subscriber = |permissions, permissions_changed| Subscriber {
         topic: None,
         version: 0,
+        concealing_index: None,
         permissions,
         permissions_changed,
     };
@@ -179,15 +182,21 @@ async fn admit(
             key,
         ));
     }
+    let mut read_index = None;
     if let Some(service) = &service {
         // This read encodes nothing. It waits as every other does while the server's state is not complete.
         let request = ServiceRequest {
             service_name: service.as_str().into(),
             ..ServiceRequest::default()
         };
-        api.read::<ServiceNodes>(&context, &request).await?;
+        let response = api.read::<ServiceNodes>(&context, &request).await?;
+        read_index = Some(response.meta.index);
     }
     let permissions = api.authorize(&context, &[]).await?;
+    let concealing_index = match &service {
+        Some(name) if !permissions.may_observe(Resource::Service, name.as_str()) => read_index,
+        _ => None,
+    };
     let watched = Arc::clone(&permissions);
     let changed: BoxFuture<'static, ()> = if api.access().config.enabled {
         Box::pin(async move {
@@ -205,7 +214,10 @@ async fn admit(
         Box::pin(std::future::pending())
     };
     Ok((
-        subscriber(permissions, changed),
+        Subscriber {
+            concealing_index,
+            ..subscriber(permissions, changed)
+        },
         service.map(|service| Key {
             service,
             remote: None,
@@ -214,6 +226,12 @@ async fn admit(
 }
 
 impl Subscriber {
+    /// Records that the snapshot is `version`, and returns the index to send with it.
+    fn start_at(&mut self, version: &Version) -> Index {
+        self.version = version.number;
+        self.concealing_index.unwrap_or(version.index)
+    }
+
     fn may_see(&self, update: &Update) -> bool {
         self.permissions.allows(Resource::Node.read(&update.node))
             && self

@@ -246,7 +246,7 @@ impl Api {
             };
             let read_remote =
                 |forwarder| Box::pin(self.read_remote(forwarder, context, method, &request));
-            let ((mut source, meta), local) = match (from_primary, route) {
+            let ((mut source, mut meta), local) = match (from_primary, route) {
                 (Some(found), _) => (found, None),
                 (None, Ok(Route::Local(server))) => {
                     let (found, local) = self.read_local(server, context, method).await?;
@@ -256,7 +256,7 @@ impl Api {
                 (None, Err(error)) => (read_remote(Err(error)).await?, None),
             };
             let (permissions, mut origin) = match local {
-                Some((permissions, scopes)) => (permissions, Some(Origin::Local(scopes))),
+                Some((permissions, scopes)) => (permissions, scopes.map(Origin::Local)),
                 // The server that produces a forwarded response also authorizes and redacts it.
                 None => (
                     Arc::clone(&self.access().unrestricted),
@@ -270,6 +270,7 @@ impl Api {
                 // herald has no cluster peering, and must not return its own rows as those of a peer.
                 (source, origin) = (RowSource::State(Arc::default()), None);
             }
+            meta.is_filtered |= method.is_filtered_for(&permissions);
             let rows = Rows {
                 source,
                 origin,
@@ -289,18 +290,24 @@ impl Api {
     }
 
     /// Authorizes a read on a server, and waits for the state to answer it from. Also returns the
-    /// caller's permissions and the read's scopes.
+    /// caller's permissions and, if the response may be cached, the read's scopes.
     async fn read_local(
         &self,
         server: &Server,
         context: &RequestContext,
         method: &dyn AnyRead,
-    ) -> Result<((RowSource, ReadMeta), (Arc<Permissions>, Vec<Scope>)), MethodError> {
+    ) -> Result<
+        (
+            (RowSource, ReadMeta),
+            (Arc<Permissions>, Option<Vec<Scope>>),
+        ),
+        MethodError,
+    > {
         // Authorize before blocking, so that a denied caller fails immediately.
         let needed = method.permissions();
         let authorized_at = server.reader.peek(|state| state.acl.last_change());
         let mut permissions = server.authorize(context, &needed).await?;
-        let scopes = method.all_scopes(&server.reader.state());
+        let scopes = method.scopes_for(&server.reader.state(), &permissions);
         let blocks = context.index.is_some_and(|index| index > Index::ZERO);
         let (mut state, mut meta) = if blocks && permissions.accessor.is_some() {
             Box::pin(async {
@@ -326,9 +333,15 @@ impl Api {
             meta.index = state.read_index(&scopes);
         }
         // The token may have expired during the wait, or this server may have learned of a change.
+        let mut is_cacheable = true;
         if blocks || state.acl.last_change() != authorized_at {
-            permissions = server.authorize(context, &needed).await?;
+            let current = server.authorize(context, &needed).await?;
+            // Callers with the new permissions must not get an index of the scopes for the old ones.
+            is_cacheable = current.fingerprint == permissions.fingerprint
+                || method.scopes_for(&state, &current) == scopes;
+            permissions = current;
         }
+        let scopes = is_cacheable.then_some(scopes);
         Ok(((RowSource::State(state), meta), (permissions, scopes)))
     }
 
@@ -626,7 +639,8 @@ async fn forward_read(
     if method.needs_full_catalog() && forwarder.has_consul_servers() {
         // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
         let checks_scope = Scope::from(WatchKey::Checks);
-        let watches_checks = method.all_scopes(&State::default()).contains(&checks_scope);
+        let scopes = method.scopes_for(&State::default(), &Permissions::unrestricted());
+        let watches_checks = scopes.contains(&checks_scope);
         let (state, meta) = forwarder
             .fetch_all_instances(context, watches_checks)
             .await?;

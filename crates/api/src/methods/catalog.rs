@@ -4,6 +4,7 @@ use herald_store::catalog::{NodeEntry, WatchKey};
 use herald_store::{Scope, State};
 use herald_types::{Address, Datacenter};
 
+use super::redact::{can_read_service, read_whole_catalog};
 use super::select::{NodeSelector, ServiceSelector, all_instances};
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
 use crate::method::{Lookup, Read};
@@ -13,7 +14,7 @@ use crate::wire::{
     self, DatacenterRequest, Map, NamedService, Node, NodeRequest, NodeService, ServiceNode,
     ServiceRequest, Text,
 };
-use crate::{MethodError, Resource, Viewer};
+use crate::{MethodError, Permission, Permissions, Resource, Viewer};
 
 /// Lists the datacenter names, nearest first.
 #[derive(Debug)]
@@ -50,6 +51,10 @@ impl Read for ListNodes {
         self.0.shared_by()
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Node.read_all()]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![WatchKey::Nodes]
     }
@@ -62,12 +67,13 @@ impl Read for ListNodes {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let nodes = state.catalog.nodes().filter(|entry| {
             let node = &entry.node;
             self.0.matches_node(node) && self.0.matches_row(&NodeRow { node, datacenter })
         });
-        let nodes = self.0.sort_by_distance(state, nodes, |entry| entry);
+        let nodes = self.0.sort_by_distance(state, viewer, nodes, |entry| entry);
         nodes.map(|entry| Node::new(entry, datacenter))
     }
 }
@@ -97,25 +103,30 @@ impl Read for ListServices {
         self.0.shared_by()
     }
 
-    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        self.0.service_list_watch_keys()
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        if self.0.depends_on_instances() {
+            return read_whole_catalog();
+        }
+        vec![Resource::Service.read_all()]
     }
 
-    /// The response names no nodes, so redaction cannot keep a filter from probing hidden ones.
-    fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
-        self.0.viewer = Some(viewer.clone());
-        Ok(())
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        self.0.service_list_watch_keys()
     }
 
     fn rows<'a>(
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         // If the request does not filter instances, use the tags that the catalog already tracks
         // for each service.
-        let services: Vec<(_, Vec<_>)> = if self.0.depends_on_instances() {
-            let services = self.0.matching_service_tags(state, datacenter).into_iter();
+        let mut services: Vec<(Text<'a>, Vec<_>)> = if self.0.depends_on_instances() {
+            let services = self
+                .0
+                .matching_service_tags(state, datacenter, viewer)
+                .into_iter();
             services
                 .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
                 .collect()
@@ -126,6 +137,8 @@ impl Read for ListServices {
             });
             rows.collect()
         };
+        // The rotation of a service's tags depends on the tags of the services before it.
+        services.retain(|(name, _)| can_read_service(viewer, name));
         let rotated = state.catalog.rotate_tags(services.into_iter());
         std::iter::once(Map(rotated.collect()))
     }
@@ -151,6 +164,10 @@ impl Read for ServiceList {
         Ok(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Service.read_all()]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![WatchKey::Services]
     }
@@ -163,6 +180,7 @@ impl Read for ServiceList {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         state.catalog.services().map(|entry| NamedService {
             name: entry.name.as_str().into(),
@@ -202,6 +220,17 @@ impl Read for ServiceNodes {
         self.service.selection.shared_by()
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        match self.address {
+            Some(_) => read_whole_catalog(),
+            None => self.service.row_permissions(),
+        }
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        self.service.scopes_if_hidden(permissions)
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         // A blocking query cannot watch a single address, so its scopes (the parts of the state
         // whose changes wake it) are all services and all nodes.
@@ -224,6 +253,7 @@ impl Read for ServiceNodes {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let selection = &self.service.selection;
         let rows: Box<dyn Iterator<Item = _>> = match &self.address {
@@ -240,7 +270,7 @@ impl Read for ServiceNodes {
             };
             selection.matches_instance(node, instance) && selection.matches_row(&row)
         });
-        let rows = selection.sort_by_distance(state, rows, |(node, _)| node);
+        let rows = selection.sort_by_distance(state, viewer, rows, |(node, _)| node);
         rows.map(|(node, instance)| ServiceNode::new(node, instance, datacenter))
     }
 }
@@ -260,6 +290,14 @@ impl Read for NodeServices {
         NodeSelector::new(request).map(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        self.0.row_permissions()
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        self.0.scopes_if_hidden(permissions)
+    }
+
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         self.0.scopes(state)
     }
@@ -272,6 +310,7 @@ impl Read for NodeServices {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         self.0.find(state).into_iter().map(|entry| {
             let services = services_on(entry, &self.0.selection).map(|it| (it.id.clone(), it));
@@ -298,6 +337,14 @@ impl Read for NodeServiceList {
         NodeSelector::new(request).map(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        self.0.row_permissions()
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        self.0.scopes_if_hidden(permissions)
+    }
+
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         self.0.scopes(state)
     }
@@ -310,6 +357,7 @@ impl Read for NodeServiceList {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let entry = self.0.find(state);
         let services = entry.map(|entry| services_on(entry, &self.0.selection).collect::<Vec<_>>());
@@ -342,7 +390,12 @@ impl Read for GatewayServices {
         0
     }
 
-    fn rows<'a>(&'a self, _: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Self::Row<'a>> {
+    fn rows<'a>(
+        &'a self,
+        _: &'a State,
+        _: &'a Datacenter,
+        _: &'a Viewer,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
         std::iter::empty()
     }
 }

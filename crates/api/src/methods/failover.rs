@@ -13,7 +13,7 @@ use crate::method::{Read, Row};
 use crate::methods::health::ServiceNodes;
 use crate::methods::redact::can_read_service;
 use crate::wire::{DatacenterRequest, ServiceRequest, Text, record};
-use crate::{Api, HealthFilter, MethodError, Viewer};
+use crate::{Api, HealthFilter, MethodError, Permission, Resource, Viewer};
 
 /// How long to wait for one datacenter. DNS failover uses the same timeout.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -118,6 +118,10 @@ impl Read for List {
         Ok(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Service.read_all()]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         // A scope is a part of the state whose changes wake a blocking query. The empty prefix
         // covers the policies of all services.
@@ -132,6 +136,7 @@ impl Read for List {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         state.failovers.enabled().map(FailoverRecord::new)
     }

@@ -4,12 +4,13 @@ use herald_store::catalog::{CheckEntry, NodeEntry, WatchKey};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, Status, StatusError};
 
-use super::select::{ServiceSelector, node_name};
+use super::redact::{can_read_instance, read_whole_catalog};
+use super::select::{ServiceSelector, node_name, node_row_permissions, node_scopes_if_hidden};
 use crate::filter::{HealthRow, RowKind, check_row};
 use crate::method::Read;
 use crate::selection::{HealthFilter, Selection, should_hide_unreachable};
 use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
-use crate::{MethodError, Resource};
+use crate::{MethodError, Permission, Permissions, Resource, Viewer};
 
 /// Lists the instances of a service with their nodes and checks.
 #[derive(Debug)]
@@ -43,6 +44,14 @@ impl Read for ServiceNodes {
         self.service.selection.shared_by()
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        self.service.row_permissions()
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        self.service.scopes_if_hidden(permissions)
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![self.service.watch_key(WatchKey::ServiceHealth)]
     }
@@ -55,6 +64,7 @@ impl Read for ServiceNodes {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let selection = &self.service.selection;
         let matching_instances = || {
@@ -67,13 +77,15 @@ impl Read for ServiceNodes {
                 selection.matches_with_health(node, instance) && selection.matches_row(&row)
             })
         };
-        // Whether unreachable nodes are hidden depends on all matching instances, so this takes two
-        // passes over them.
+        // Whether unreachable nodes are hidden depends on all matching instances that the caller may
+        // read, so this takes two passes over them.
+        let readable =
+            matching_instances().filter(|(_, instance)| can_read_instance(viewer, instance));
         let hides_unreachable =
-            !self.include_unreachable && should_hide_unreachable(state, matching_instances());
+            !self.include_unreachable && should_hide_unreachable(state, readable);
         let visible =
             matching_instances().filter(move |(node, _)| !(hides_unreachable && node.unreachable));
-        let visible = selection.sort_by_distance(state, visible, |(node, _)| node);
+        let visible = selection.sort_by_distance(state, viewer, visible, |(node, _)| node);
         visible.map(|(node, instance)| {
             let mut row = CheckServiceNode::new(node, instance, datacenter);
             if self.include_unreachable {
@@ -117,6 +129,14 @@ impl Read for NodeChecks {
         })
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        node_row_permissions(self.name.as_ref())
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        node_scopes_if_hidden(self.name.as_ref()?.as_str(), permissions)
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let name = self.name.clone();
         // A scope is the part of the state from which a response takes its Raft index. An invalid
@@ -134,10 +154,11 @@ impl Read for NodeChecks {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let node = self.name.iter().filter_map(|name| state.catalog.node(name));
         let checks = node.flat_map(|node| node.checks().map(|check| (&**node, &**check)));
-        select(&self.selection, state, checks)
+        select(&self.selection, state, viewer, checks)
     }
 }
 
@@ -159,6 +180,14 @@ impl Read for ServiceChecks {
         self.0.selection.shared_by()
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        self.0.row_permissions()
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        self.0.scopes_if_hidden(permissions)
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let key = self.0.watch_key(WatchKey::ServiceChecks);
         self.0.selection.watch_keys(key)
@@ -172,13 +201,14 @@ impl Read for ServiceChecks {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let mut checks: Vec<(&NodeEntry, &CheckEntry)> = Vec::new();
         for (node, instance) in self.0.instances(state) {
             checks.extend(instance.checks.iter().map(|check| (node, &**check)));
         }
         checks.sort_by_key(|&(node, entry)| (&node.node.name, &entry.check.id));
-        select(&self.0.selection, state, checks.into_iter())
+        select(&self.0.selection, state, viewer, checks.into_iter())
     }
 }
 
@@ -211,6 +241,10 @@ impl Read for ChecksInState {
         self.selection.shared_by()
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.selection.watch_keys(WatchKey::Checks)
     }
@@ -224,11 +258,12 @@ impl Read for ChecksInState {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let status = self.status.iter();
         let checks = status.flat_map(|status| state.catalog.checks_in(*status));
         let checks = checks.map(|(node, entry, _)| (&**node, &**entry));
-        select(&self.selection, state, checks)
+        select(&self.selection, state, viewer, checks)
     }
 }
 
@@ -236,6 +271,7 @@ impl Read for ChecksInState {
 fn select<'a>(
     selection: &'a Selection,
     state: &State,
+    viewer: &Viewer,
     checks: impl Iterator<Item = (&'a NodeEntry, &'a CheckEntry)> + 'a,
 ) -> impl Iterator<Item = HealthCheck<'a>> {
     let rows = checks.map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)));
@@ -243,6 +279,6 @@ fn select<'a>(
         selection.matches_node(&node.node)
             && selection.matches_row(&check_row(node, &entry.check, *owner))
     });
-    let rows = selection.sort_by_distance(state, rows, |(node, ..)| node);
+    let rows = selection.sort_by_distance(state, viewer, rows, |(node, ..)| node);
     rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
 }

@@ -1,6 +1,7 @@
 //! Removes from catalog rows what the caller may not read, and replaces their addresses with WAN
 //! addresses for callers in other datacenters.
 
+use herald_store::catalog::Instance;
 use herald_types::find_wan_address;
 
 use crate::method::Row;
@@ -8,7 +9,7 @@ use crate::wire::{
     CheckServiceNode, HealthCheck, Map, NamedService, Node, NodeInfo, NodeService, NodeServiceList,
     NodeServices, ServiceAddress, ServiceNode, Text,
 };
-use crate::{Resource, Viewer};
+use crate::{Permission, Permissions, Resource, Viewer};
 
 impl Row for Node<'_> {
     fn redact(&mut self, permissions: &Viewer) -> bool {
@@ -68,15 +69,8 @@ impl Row for CheckServiceNode<'_> {
     }
 }
 
-/// The response of `Catalog.ListServices`: service names with their tags.
-impl Row for Map<'_, Vec<Text<'_>>> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        self.0
-            .retain(|(name, _)| can_read_service(permissions, name));
-        // The map itself is always visible, even if no service is left in it.
-        true
-    }
-}
+/// The response of `Catalog.ListServices`, which omits the hidden services itself.
+impl Row for Map<'_, Vec<Text<'_>>> {}
 
 impl Row for NodeServices<'_> {
     fn redact(&mut self, permissions: &Viewer) -> bool {
@@ -100,7 +94,8 @@ impl Row for NodeServiceList<'_> {
             // A hidden node must be indistinguishable from a missing one.
             *self = Self::default();
         }
-        self.services.redact(permissions)
+        redact_list(&mut self.services, permissions);
+        true
     }
 
     fn translate(&mut self) {
@@ -111,9 +106,12 @@ impl Row for NodeServiceList<'_> {
 
 impl Row for NodeInfo<'_> {
     fn redact(&mut self, permissions: &Viewer) -> bool {
-        can_read_node(permissions, &self.node)
-            && self.services.redact(permissions)
-            && self.checks.redact(permissions)
+        if !can_read_node(permissions, &self.node) {
+            return false;
+        }
+        redact_list(&mut self.services, permissions);
+        redact_list(&mut self.checks, permissions);
+        true
     }
 }
 
@@ -135,6 +133,15 @@ impl<T: Row> Row for Vec<T> {
 
     fn translate(&mut self) {
         self.iter_mut().for_each(T::translate);
+    }
+}
+
+/// Redacts a list that is nil if it has no rows. An empty one would show that rows were removed.
+fn redact_list<T: Row>(list: &mut Option<Vec<T>>, permissions: &Viewer) {
+    let had_rows = list.as_ref().is_some_and(|rows| !rows.is_empty());
+    list.redact(permissions);
+    if had_rows {
+        list.take_if(|rows| rows.is_empty());
     }
 }
 
@@ -169,10 +176,20 @@ fn find<'m, T>(map: Option<&'m Map<'_, T>>, key: &str) -> Option<&'m T> {
     pair.map(|(_, value)| value)
 }
 
-pub(super) fn can_read_node(permissions: &Viewer, name: &str) -> bool {
+pub(super) fn can_read_node(permissions: &Permissions, name: &str) -> bool {
     permissions.allows(Resource::Node.read(name))
 }
 
-pub(super) fn can_read_service(permissions: &Viewer, name: &str) -> bool {
+pub(super) fn can_read_service(permissions: &Permissions, name: &str) -> bool {
     permissions.allows(Resource::Service.read(name))
+}
+
+pub(super) fn can_read_instance(permissions: &Permissions, instance: &Instance) -> bool {
+    can_read_node(permissions, instance.node.as_str())
+        && can_read_service(permissions, instance.service.name.as_str())
+}
+
+/// Returns the permissions to read all nodes and services.
+pub(super) fn read_whole_catalog() -> Vec<Permission<'static>> {
+    vec![Resource::Service.read_all(), Resource::Node.read_all()]
 }

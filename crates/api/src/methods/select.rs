@@ -1,13 +1,14 @@
 //! Validated requests that several reads share: a request for one service, and one for one node.
 
-use herald_store::State;
 use herald_store::catalog::{Instance, NodeEntry, WatchKey};
-use herald_types::{NodeName, ServiceName};
+use herald_store::history::History;
+use herald_store::{Scope, State};
+use herald_types::{NodeId, NodeName, SERVERS_SERVICE, ServiceName};
 
-use crate::MethodError;
 use crate::filter::RowKind;
 use crate::selection::{Selection, find_node, instances_of};
 use crate::wire::{NodeRequest, ServiceRequest};
+use crate::{MethodError, Permission, Permissions, Resource};
 
 /// A request for instances of one service.
 #[derive(Debug)]
@@ -68,6 +69,25 @@ impl ServiceSelector {
         self.name.clone().map_or(WatchKey::Services, to_key)
     }
 
+    pub(super) fn row_permissions(&self) -> Vec<Permission<'_>> {
+        match &self.name {
+            Some(name) => vec![
+                Resource::Service.read(name.as_str()),
+                Resource::Node.read_all(),
+            ],
+            None => Vec::new(),
+        }
+    }
+
+    pub(super) fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        let name = self.name.as_ref()?.as_str();
+        // The servers' service is known to exist. Every client agent watches it, whatever its DNS token,
+        // and must not wake on every change of the catalog.
+        let is_visible =
+            permissions.may_observe(Resource::Service, name) || name == SERVERS_SERVICE;
+        (!is_visible).then(health_scopes)
+    }
+
     pub(super) fn estimated_rows(&self, state: &State) -> usize {
         let name = self.name.as_ref();
         let entry = name.and_then(|name| state.catalog.service(name));
@@ -114,6 +134,26 @@ impl NodeSelector {
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeServices)]
     }
 
+    pub(super) fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![self.node_permission(), Resource::Service.read_all()]
+    }
+
+    pub(super) fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        let needed = self.node_permission();
+        if needed.is_tree {
+            return (!permissions.would_allow(needed)).then(health_scopes);
+        }
+        node_scopes_if_hidden(&self.name_or_id, permissions)
+    }
+
+    /// Returns the permission to read the node. An ID may be that of any node.
+    fn node_permission(&self) -> Permission<'_> {
+        match self.name_or_id.parse::<NodeId>() {
+            Ok(_) => Resource::Node.read_all(),
+            Err(_) => Resource::Node.read(&self.name_or_id),
+        }
+    }
+
     pub(super) fn estimated_rows(&self, state: &State) -> usize {
         let entry = self.find(state);
         let instances = entry.map_or(0, |entry| entry.instances().count());
@@ -127,6 +167,35 @@ pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, M
         return Err(MethodError::invalid("Must provide node"));
     }
     Ok(request.node.parse().ok())
+}
+
+/// Returns the permissions to read the node `name` with everything on it.
+pub(super) fn node_row_permissions(name: Option<&NodeName>) -> Vec<Permission<'_>> {
+    match name {
+        Some(name) => vec![
+            Resource::Node.read(name.as_str()),
+            Resource::Service.read_all(),
+        ],
+        None => Vec::new(),
+    }
+}
+
+/// Implements [`Read::scopes_if_hidden`](crate::Read::scopes_if_hidden) for a read of the node `name`.
+pub(super) fn node_scopes_if_hidden(name: &str, permissions: &Permissions) -> Option<Vec<Scope>> {
+    (!permissions.may_observe(Resource::Node, name)).then(health_scopes)
+}
+
+/// Returns the watch keys with which a blocking query wakes on any change to nodes, services or
+/// checks.
+pub(super) fn all_catalog_keys() -> Vec<WatchKey> {
+    vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
+}
+
+/// Returns all scopes (parts of the state) that health depends on. The history scope is included
+/// because it is the only one that changes when the servers find a node unreachable.
+pub(super) fn health_scopes() -> Vec<Scope> {
+    let catalog = all_catalog_keys().into_iter().map(Scope::from);
+    catalog.chain([History::scope().into()]).collect()
 }
 
 /// Returns every instance with its node, ordered by node and ID.

@@ -9,8 +9,8 @@ use herald_types::{Datacenter, Node, NodeId, NodeName, ServiceName, Status};
 
 use super::error::MethodError;
 use super::wire::{Map, QueryOptions, QuerySource, Text};
-use crate::Resource;
 use crate::filter::{CatalogRow, Filter, NodeRow, Row, RowKind, ServiceRow};
+use crate::{Permissions, Resource};
 
 /// Selects instances by health. Node checks count as checks of each instance on the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::FromRepr)]
@@ -55,8 +55,6 @@ pub(crate) struct Selection {
     pub(crate) filter: Option<Filter>,
     /// The node from which distances are measured. With `None`, rows stay in name order.
     pub(crate) near: Option<NodeName>,
-    /// If set, only the nodes that it may read match.
-    pub(crate) viewer: Option<crate::Viewer>,
 }
 
 impl Selection {
@@ -100,11 +98,18 @@ impl Selection {
     pub(crate) fn sort_by_distance<'a, T: 'a>(
         &self,
         state: &State,
+        permissions: &Permissions,
         rows: impl Iterator<Item = T> + 'a,
         node_of: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
-        // As in Consul, an origin without a coordinate leaves the order unchanged.
-        let Some(round_trip) = self.near.as_ref().and_then(|it| state.rtt_estimator(it)) else {
+        // As in Consul, an origin without a coordinate leaves the order unchanged. So does a hidden one,
+        // since the order would show that it exists, and where.
+        let origin = self.near.as_ref().and_then(|name| state.catalog.node(name));
+        let round_trip = origin
+            .map(|entry| &entry.node.name)
+            .filter(|name| permissions.allows(Resource::Node.read(name.as_str())))
+            .and_then(|name| state.rtt_estimator(name));
+        let Some(round_trip) = round_trip else {
             return Box::new(rows);
         };
         let mut rows: Vec<_> = rows.collect();
@@ -159,15 +164,20 @@ impl Selection {
     }
 
     /// Returns the services that have a matching instance, each with the distinct tags of those
-    /// instances. The filter sees each instance as a row of `/v1/catalog/service`.
+    /// instances. The filter sees each instance as a row of `/v1/catalog/service`. Only
+    /// readable nodes match: the result names no nodes, so redaction could not remove the others.
     pub(crate) fn matching_service_tags<'a>(
         &self,
         state: &'a State,
         datacenter: &Datacenter,
+        permissions: &Permissions,
     ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
         let mut tags_by_service: BTreeMap<&ServiceName, BTreeSet<&str>> = BTreeMap::new();
         let nodes = state.catalog.nodes();
-        let nodes = nodes.filter(|entry| self.matches_node(&entry.node));
+        let nodes = nodes.filter(|entry| {
+            permissions.allows(Resource::Node.read(entry.node.name.as_str()))
+                && self.matches_node(&entry.node)
+        });
         let instances = nodes.flat_map(|node| node.instances().map(move |it| (node, it)));
         let matches = instances.filter(|(entry, instance)| {
             let (node, service) = (&entry.node, ServiceRow(&instance.service));
@@ -191,9 +201,7 @@ impl Selection {
     /// Returns whether the node has all of the required metadata.
     pub(crate) fn matches_node(&self, node: &Node) -> bool {
         let mut required = self.node_meta.iter();
-        let is_readable = |it: &crate::Viewer| it.allows(Resource::Node.read(node.name.as_str()));
-        self.viewer.as_ref().is_none_or(is_readable)
-            && required.all(|(key, value)| node.meta.get(key) == Some(value))
+        required.all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
     /// Returns whether the instance has all required tags, ignoring case, and its node has the

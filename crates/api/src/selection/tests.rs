@@ -84,7 +84,8 @@ fn selected(selection: &Selection) -> String {
     let rows = instances_of(&state, &web)
         .filter(|(node, instance)| selection.matches_with_health(node, instance))
         .filter(|(_, instance)| selection.matches_row(&ServiceRow(&instance.service)));
-    let rows = selection.sort_by_distance(&state, rows, |(node, _)| node);
+    let rows =
+        selection.sort_by_distance(&state, &Permissions::unrestricted(), rows, |(node, _)| node);
     rows.map(|(node, _)| node.node.name.as_str()).collect()
 }
 
@@ -186,7 +187,11 @@ fn service_tags_come_only_from_selected_nodes() {
     };
     let state = state();
     let services: Vec<_> = selection
-        .matching_service_tags(&state, &"dc1".parse().unwrap())
+        .matching_service_tags(
+            &state,
+            &"dc1".parse().unwrap(),
+            &Permissions::unrestricted(),
+        )
         .into_iter()
         .collect();
     let (name, tags) = &services[0];

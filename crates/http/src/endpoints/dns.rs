@@ -73,7 +73,11 @@ async fn queries(
 async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let viewer = call.viewer().await?;
     let all = explainer(&call.app)?.guarded().into_iter();
-    let visible = all.filter(|(name, _)| viewer.allows(Resource::Service.read(name.as_str())));
+    // The reason counts the instances on all nodes.
+    let visible = all.filter(|(name, _)| {
+        viewer.allows(Resource::Service.read(name.as_str()))
+            && viewer.allows(Resource::Node.read_all())
+    });
     let reasons: BTreeMap<_, _> = visible
         .map(|(name, reason)| (name.to_string(), reason.to_string()))
         .collect();

@@ -149,7 +149,10 @@ async fn list(call: Call) -> ApiResult<Response> {
             continue;
         }
         let rows = matching.into_iter().map(|event| EventResponse::new(event));
-        let mut response = visible_rows(rows.collect::<Vec<_>>(), &viewer);
+        let needed = name_filter.map_or(Resource::Event.read_all(), |name| {
+            Resource::Event.read(name)
+        });
+        let mut response = visible_rows(rows.collect::<Vec<_>>(), &viewer, &[needed]);
         reply::set_index_header(response.headers_mut(), index);
         return Ok(response);
     }

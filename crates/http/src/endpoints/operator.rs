@@ -195,8 +195,16 @@ async fn usage(call: Call) -> ApiResult<Json<Value>> {
 /// 500: this is a client agent, or the agent is stopping. 503: too many large responses are being
 /// encoded.
 async fn digest(call: Call) -> ApiResult<Response> {
-    // The error of a client agent names servers.
-    call.authorize(&[Resource::Operator.read("")]).await?;
+    // The error of a client agent names servers, and the checksum would confirm a guess of any object.
+    let needed = [
+        Resource::Operator.read(""),
+        Resource::Key.read_all(),
+        Resource::Node.read_all(),
+        Resource::Query.read_all(),
+        Resource::Service.read_all(),
+        Resource::Session.read_all(),
+    ];
+    call.authorize(&needed).await?;
     let Call { app, context, .. } = call;
     app.api.require_local(&context)?;
     if !app.control.description().server {

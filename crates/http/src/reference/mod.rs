@@ -47,7 +47,7 @@ X-Consul-Index: Index of the returned state; pass it as `index` in the next bloc
 X-Consul-KnownLeader: Whether the responding server knows of a leader.
 X-Consul-LastContact: Milliseconds since that server last heard from the leader.
 X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Omitted for coordinate, KV and session reads.
-X-Consul-Results-Filtered-By-ACLs: `true` if rows were hidden from the token of a request without `filter`, `node-meta` or `tag`.";
+X-Consul-Results-Filtered-By-ACLs: `true` if the rules of the token could hide rows of a request without `filter`, `node-meta` or `tag`.";
 
 /// The errors that any read of the replicated state can return.
 const READ_ERRORS: &str = "\

@@ -86,6 +86,13 @@ impl Step {
     }
 }
 
+impl CatalogStep {
+    /// Returns why a `get` fails if its entry does not exist.
+    pub fn missing_reason(&self) -> String {
+        format!("{} doesn't exist", describe(&self.entry))
+    }
+}
+
 impl State {
     /// Applies `step` to this private copy of the state, to show what later steps would find. A step
     /// that fails changes nothing.
@@ -154,7 +161,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
     let what = || describe(&step.entry);
     let operation = match (step.verb, &step.registration) {
         (Verb::Get, _) if current_index.is_none() => {
-            return Err(format!("{} doesn't exist", what()));
+            return Err(step.missing_reason());
         }
         // A missing entry has modify index 0, so `cas` with 0 creates it.
         (Verb::Cas, _) if current_index.unwrap_or_default() != step.index => {

@@ -85,7 +85,12 @@ impl<T: Methods> Read for Get<T> {
         1
     }
 
-    fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = T> {
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+        _: &'a Viewer,
+    ) -> impl Iterator<Item = T> {
         let row = self.find(&state.acl);
         row.map(|row| T::from_row(&state.acl, row)).into_iter()
     }
@@ -113,7 +118,12 @@ impl<T: Methods> Read for List<T> {
         vec![Acl::kind_scope(T::KIND), Acl::rules_scope()]
     }
 
-    fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = T> {
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+        _: &'a Viewer,
+    ) -> impl Iterator<Item = T> {
         let method = &self.0.auth_method;
         let rows = state.acl.all(T::KIND).filter(move |row| {
             is_live(row)
@@ -182,7 +192,12 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
         self.0.len()
     }
 
-    fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = T> {
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+        _: &'a Viewer,
+    ) -> impl Iterator<Item = T> {
         let rows = self.0.iter().filter_map(|id| state.acl.find(T::KIND, id));
         rows.filter(|it| is_live(it))
             .map(|row| T::from_row(&state.acl, row))

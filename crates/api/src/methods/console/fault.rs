@@ -6,9 +6,11 @@ use std::rc::Rc;
 
 use itertools::Itertools as _;
 
-use herald_store::catalog::{Catalog, CheckEntry, NodeEntry};
+use herald_store::catalog::{CheckEntry, NodeEntry};
 use herald_types::excerpt::truncate_utf8;
 use herald_types::{Check, NodeName, ServiceName, Status, Timestamp};
+
+use super::visible::VisibleCatalog;
 
 /// Maximum number of bytes taken from a check's output.
 const MAX_TEXT_BYTES: usize = 120;
@@ -65,10 +67,11 @@ impl<'a> Fault<'a> {
 
     /// Returns the fault of each unhealthy instance on `node`, with its service name.
     pub(super) fn for_instances_on(
+        catalog: VisibleCatalog<'a>,
         node: &'a NodeEntry,
     ) -> impl Iterator<Item = (&'a ServiceName, Self)> {
         let node_fault = Self::for_node(node);
-        node.instances().filter_map(move |instance| {
+        catalog.instances_on(node).filter_map(move |instance| {
             let mut fault = match node.worst_check_of(instance) {
                 Some(worst) if worst.check.service_id.is_some() => {
                     Self::new(worst, &describe(&worst.check, mask_addresses))
@@ -85,10 +88,10 @@ impl<'a> Fault<'a> {
     }
 
     /// Returns the faults of all unhealthy instances in the catalog.
-    pub(super) fn all(catalog: &'a Catalog) -> Vec<(&'a ServiceName, Self)> {
+    pub(super) fn all(catalog: VisibleCatalog<'a>) -> Vec<(&'a ServiceName, Self)> {
         let nodes = catalog.nodes();
         nodes
-            .flat_map(|node| Self::for_instances_on(node))
+            .flat_map(|node| Self::for_instances_on(catalog, node))
             .collect()
     }
 

@@ -7,21 +7,21 @@ use std::collections::HashMap;
 use itertools::Itertools as _;
 
 use herald_store::catalog::{NodeEntry, ServiceEntry};
-use herald_store::history::History;
 use herald_store::kv::KvStore;
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, ServiceName, Status};
 
 use super::fault::Fault;
+use super::visible::VisibleCatalog;
 use crate::method::{Read, Row};
-use crate::methods::internal::all_catalog_keys;
-use crate::methods::redact::{can_read_node, can_read_service};
+use crate::methods::redact::read_whole_catalog;
+use crate::methods::select::health_scopes;
 use crate::wire::{DatacenterRequest, Map, QueryOptions, Text, meta_to_wire, record};
-use crate::{MethodError, Resource, Viewer};
+use crate::{MethodError, Permission, Resource, Viewer};
 
 // In `record!`, each field starts with its name on the wire. A marker after the type applies only
-// to JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, `hidden` always
-// leaves it out, and `time` writes Unix milliseconds as an RFC 3339 time.
+// to JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, and `time`
+// writes Unix milliseconds as an RFC 3339 time.
 record! {
     /// The health of a service. An instance is up unless it is critical. The service is `critical`
     /// if no instance is up, and otherwise `warning` if any instance is not passing.
@@ -32,11 +32,10 @@ record! {
         "All" all: u64,
         "Maintenance" maintenance: u64 => omit_zero,
         "Since" since: u64 => time,
-        // These three fields describe the most common fault among those with the worst status: its
-        // text, how many instances have it, and its node if it is a node's fault.
+        // These two fields describe the most common fault among those with the worst status: its
+        // text, and how many instances have it.
         "Output" output: Text<'a> => omit_zero,
         "Count" count: u64 => omit_zero,
-        "Node" node: Text<'a> => hidden,
         "Tags" tags: Vec<Text<'a>> => omit_zero,
         // The `key=value` that a search of the metadata has found.
         "Meta" meta: String [rpc_omit_zero] => omit_zero,
@@ -75,13 +74,6 @@ record! {
 /// passing.
 pub(super) type FaultsByService<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
 
-/// Returns all scopes (parts of the state) that health depends on. The history scope is included
-/// because it is the only one that changes when the servers find a node unreachable.
-pub(super) fn health_scopes() -> Vec<Scope> {
-    let catalog = all_catalog_keys().into_iter().map(Scope::from);
-    catalog.chain([History::scope().into()]).collect()
-}
-
 /// Counts items as a `u64`, the wire's integer type.
 pub(super) fn count(items: impl IntoIterator) -> u64 {
     items.into_iter().count() as u64
@@ -89,8 +81,12 @@ pub(super) fn count(items: impl IntoIterator) -> u64 {
 
 impl<'a> ServiceHealth<'a> {
     /// Summarizes the faults of a service's instances. Leaves the tags empty.
-    pub(super) fn new(service: &'a ServiceEntry, faults: &[Fault<'a>]) -> Self {
-        let all = service.len() as u64;
+    pub(super) fn new(
+        catalog: VisibleCatalog<'a>,
+        service: &'a ServiceEntry,
+        faults: &[Fault<'a>],
+    ) -> Self {
+        let all = catalog.instance_count(service);
         let up = all - count(faults.iter().filter(|fault| fault.is_critical()));
         let status_times = || faults.iter().filter_map(|fault| fault.status_since);
         // A service has been down since its last instance failed, and degraded since its first one
@@ -121,31 +117,17 @@ impl<'a> ServiceHealth<'a> {
                 .iter()
                 .filter(|it| it.text == *text && it.node == node);
             (row.output, row.count) = (Fault::common_text(sharing).into(), count as u64);
-            row.node = node.map_or("", |name| name.as_str()).into();
         }
         row
     }
 }
 
-impl Row for ServiceHealth<'_> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        // The output names a node, or comes from a check on a node that is not known here.
-        let needed = match &*self.node {
-            "" => Resource::Node.read_all(),
-            node => Resource::Node.read(node),
-        };
-        if !permissions.would_allow(needed) {
-            (self.output, self.node) = Default::default();
-        }
-        can_read_service(permissions, &self.name)
-            && (self.meta.is_empty() || permissions.would_allow(Resource::Node.read_all()))
-    }
-}
+impl Row for ServiceHealth<'_> {}
 
 impl<'a> NodeHealth<'a> {
-    fn new(entry: &'a NodeEntry) -> Self {
+    fn new(catalog: VisibleCatalog<'a>, entry: &'a NodeEntry) -> Self {
         let fault = Fault::for_node(entry);
-        let all = count(entry.instances());
+        let all = count(catalog.instances_on(entry));
         let mut checks = entry.node_checks();
         let serf_health = checks.find(|entry| entry.check.is_serf_health());
         // For a healthy node, report since when its agent has been alive.
@@ -159,7 +141,8 @@ impl<'a> NodeHealth<'a> {
             address: entry.node.address.to_string().into(),
             has_agent: serf_health.is_some(),
             status: status.as_str().into(),
-            up: all - count(Fault::for_instances_on(entry).filter(|(_, it)| it.is_critical())),
+            up: all
+                - count(Fault::for_instances_on(catalog, entry).filter(|(_, it)| it.is_critical())),
             all,
             since: since.unwrap_or_default().0,
             output: output.into(),
@@ -169,11 +152,7 @@ impl<'a> NodeHealth<'a> {
     }
 }
 
-impl Row for NodeHealth<'_> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        can_read_node(permissions, &self.name)
-    }
-}
+impl Row for NodeHealth<'_> {}
 
 impl Row for LockHolder<'_> {
     fn redact(&mut self, permissions: &Viewer) -> bool {
@@ -200,6 +179,10 @@ impl Read for ListServices {
         })
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         health_scopes()
     }
@@ -208,10 +191,14 @@ impl Read for ListServices {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let faults: FaultsByService<'_> = Fault::all(&state.catalog).into_iter().into_group_map();
-        state.catalog.services().filter_map(move |service| {
-            let pairs = service.instances().flat_map(|it| it.service.meta.iter());
+        let catalog = VisibleCatalog::new(&state.catalog, viewer);
+        let faults: FaultsByService<'_> = Fault::all(catalog).into_iter().into_group_map();
+        catalog.services().filter_map(move |service| {
+            let pairs = catalog
+                .instances_of(service)
+                .flat_map(|instance| instance.service.meta.iter());
             let mut pairs = pairs.map(|(key, value)| format!("{key}={value}"));
             let meta = match &*self.meta {
                 "" => String::new(),
@@ -222,7 +209,7 @@ impl Read for ListServices {
             Some(ServiceHealth {
                 tags: tags.collect(),
                 meta,
-                ..ServiceHealth::new(service, faults)
+                ..ServiceHealth::new(catalog, service, faults)
             })
         })
     }
@@ -246,6 +233,10 @@ impl Read for ListNodes {
         Ok(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         health_scopes()
     }
@@ -254,8 +245,12 @@ impl Read for ListNodes {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.catalog.nodes().map(|entry| NodeHealth::new(entry))
+        let catalog = VisibleCatalog::new(&state.catalog, viewer);
+        catalog
+            .nodes()
+            .map(move |entry| NodeHealth::new(catalog, entry))
     }
 
     fn needs_full_catalog_from_consul(&self) -> bool {
@@ -277,6 +272,10 @@ impl Read for ListLocks {
         Ok(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Key.read_all()]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![KvStore::locks_scope()]
     }
@@ -289,6 +288,7 @@ impl Read for ListLocks {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         state.kv.locks().map(|(session, key)| LockHolder {
             key: key.into(),

@@ -11,10 +11,12 @@ use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};
 
 use crate::method::{Read, Row};
-use crate::methods::redact::{can_read_node, can_read_service};
+use crate::methods::redact::{
+    can_read_instance, can_read_node, can_read_service, read_whole_catalog,
+};
 use crate::selection::instances_of;
 use crate::wire::{QueryOptions, Text, parse_non_empty, record};
-use crate::{MethodError, Viewer};
+use crate::{MethodError, Permission, Resource, Viewer};
 
 /// Number of changes returned if the request sets no limit.
 const DEFAULT_LIMIT: usize = 100;
@@ -96,6 +98,10 @@ impl Read for ListChanges {
         })
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![History::scope()]
     }
@@ -104,9 +110,13 @@ impl Read for ListChanges {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let instances = self.service.iter().flat_map(|it| instances_of(state, it));
-        let service_nodes: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
+        let service_nodes: HashSet<_> = instances
+            .filter(|(_, instance)| can_read_instance(viewer, instance))
+            .map(|(_, instance)| &instance.node)
+            .collect();
         let affects = move |entry: &Entry, service: &ServiceName| match &entry.instance {
             Some((name, _)) => name == service,
             // A change in a node's health affects the instances that are on it now.
@@ -120,15 +130,19 @@ impl Read for ListChanges {
                 && self.kind.is_none_or(|kind| kind == entry.kind)
                 && self.node.as_ref().is_none_or(|node| *node == entry.node)
                 && self.service.as_ref().is_none_or(|it| affects(entry, it))
+                && is_visible(entry, viewer)
         });
-        entries.take(self.limit).map(Change::new)
+        entries
+            .take(self.limit)
+            .map(|entry| Change::new(entry, viewer))
     }
 }
 
 impl<'a> Change<'a> {
-    pub(super) fn new(entry: &'a Entry) -> Self {
+    /// Converts a visible entry, without what it says about objects that the caller may not read.
+    pub(super) fn new(entry: &'a Entry, viewer: &Viewer) -> Self {
         let instance = entry.instance.as_ref();
-        Self {
+        let mut change = Self {
             id: entry.id,
             index: entry.index.0,
             time: entry.time.0,
@@ -142,8 +156,29 @@ impl<'a> Change<'a> {
             to: (&*entry.to).into(),
             output: (&*entry.output).into(),
             author: (&*entry.author).into(),
+        };
+        if entry.kind == Kind::Leadership && !viewer.would_allow(Resource::Node.read(&entry.from)) {
+            change.from = Text::default();
         }
+        // The output of such an entry has the former name of a renamed node.
+        let is_node_registration = entry.kind == Kind::Registration && instance.is_none();
+        if is_node_registration && !viewer.would_allow(Resource::Node.read_all()) {
+            change.output = Text::default();
+        }
+        let is_own = viewer.accessor.as_ref() == Some(&entry.author);
+        if !is_own && !viewer.would_allow(Resource::Acl.read("")) {
+            change.author = Text::default();
+        }
+        change
     }
+}
+
+/// Returns whether the caller may read the node and the service that an entry is about. Check this before
+/// applying a limit, or hidden entries would displace visible ones.
+pub(super) fn is_visible(entry: &Entry, viewer: &Viewer) -> bool {
+    let service = entry.instance.as_ref();
+    can_read_node(viewer, entry.node.as_str())
+        && service.is_none_or(|(name, _)| can_read_service(viewer, name.as_str()))
 }
 
 /// Returns the sentence that describes a change. `entry.from` and `entry.to` are the states before
@@ -174,9 +209,4 @@ fn describe(entry: &Entry) -> String {
     }
 }
 
-impl Row for Change<'_> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        can_read_node(permissions, &self.node)
-            && (self.service.is_empty() || can_read_service(permissions, &self.service))
-    }
-}
+impl Row for Change<'_> {}

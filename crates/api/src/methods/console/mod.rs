@@ -4,7 +4,8 @@
 //! A fault is the main reason why an instance or a node is unhealthy. The `fault` module determines
 //! it, `health` aggregates the faults by service and by node, and `overview` aggregates them for
 //! the whole datacenter. `quorum` reports the state of the voting servers, and `history` lists
-//! recent changes. `summaries` provides the response formats of Consul's own UI.
+//! recent changes. `summaries` provides the response formats of Consul's own UI. `visible` limits all of
+//! this to what the caller may read.
 
 mod fault;
 mod health;
@@ -12,6 +13,7 @@ mod history;
 mod overview;
 mod quorum;
 mod summaries;
+mod visible;
 
 pub use self::health::{ListLocks, ListNodes, ListServices, ServicesRequest};
 #[cfg(any(test, feature = "test-support"))]

@@ -8,20 +8,21 @@ use std::collections::BTreeMap;
 use itertools::Itertools as _;
 
 use herald_gossip::tags;
-use herald_store::catalog::Catalog;
 use herald_store::{Scope, State};
 use herald_types::excerpt::truncate_utf8;
 use herald_types::{Datacenter, Member, MemberStatus, SERVERS_SERVICE, ServiceName, Status};
 
 use super::fault::Fault;
-use super::health::{FaultsByService, ServiceHealth, count, health_scopes};
-use super::history::Change;
+use super::health::{FaultsByService, ServiceHealth, count};
+use super::history::{self, Change};
 use super::quorum::Voter;
+use super::visible::VisibleCatalog;
 use crate::method::{Read, Row};
 use crate::methods::failover::FailoverRecord;
-use crate::methods::redact::{can_read_node, can_read_service};
+use crate::methods::redact::{can_read_service, read_whole_catalog};
+use crate::methods::select::health_scopes;
 use crate::wire::{DatacenterRequest, Text, record};
-use crate::{MethodError, Viewer};
+use crate::{MethodError, Permission, Resource, Viewer};
 
 const MAX_CAUSES: usize = 20;
 const MAX_UNHEALTHY_SERVICES: usize = 200;
@@ -56,8 +57,8 @@ record! {
         // The services that other datacenters currently serve, because no local instance is up.
         "FailingOver" failing_over: Vec<FailoverRecord<'a>> => omit_zero,
         "Recent" recent: Vec<Change<'a>>,
-        // Number of rows removed from the lists above because the token may not read them.
-        "Hidden" hidden: u64 => omit_zero,
+        // Whether the token's rules could hide nodes or services. Those are neither listed nor counted.
+        "Filtered" is_filtered: bool => omit_zero,
     }
 
     /// Counts the voting servers.
@@ -126,9 +127,13 @@ impl Read for GetOverview {
         Ok(Self)
     }
 
-    /// The counts cover the whole datacenter, and the response names its servers.
-    fn required_permissions(&self) -> Vec<crate::Permission<'_>> {
-        vec![crate::Resource::Operator.read("")]
+    /// The response names the datacenter's servers.
+    fn required_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Operator.read("")]
+    }
+
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -139,8 +144,9 @@ impl Read for GetOverview {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        std::iter::once(Overview::new(state))
+        std::iter::once(Overview::new(state, viewer))
     }
 
     fn needs_full_catalog_from_consul(&self) -> bool {
@@ -149,13 +155,19 @@ impl Read for GetOverview {
 }
 
 impl<'a> Overview<'a> {
-    fn new(state: &'a State) -> Self {
-        let catalog = &*state.catalog;
-        let node_faults = catalog.nodes().filter_map(|it| Fault::for_node(it));
+    fn new(state: &'a State, viewer: &'a Viewer) -> Self {
+        let catalog = VisibleCatalog::new(&state.catalog, viewer);
+        let is_filtered = !read_whole_catalog()
+            .into_iter()
+            .all(|needed| viewer.would_allow(needed));
+        let node_faults = catalog.nodes().filter_map(Fault::for_node);
         let node_faults: Vec<_> = node_faults.collect();
         let instance_faults = Fault::all(catalog);
         let faults = || instance_faults.iter().map(|(_, fault)| fault);
-        let all: u64 = catalog.services().map(|it| it.len() as u64).sum();
+        let all: u64 = catalog
+            .services()
+            .map(|service| catalog.instance_count(service))
+            .sum();
         let instances = InstanceCounts {
             all,
             up: all - count(faults().filter(|fault| fault.is_critical())),
@@ -172,31 +184,42 @@ impl<'a> Overview<'a> {
             let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
             service.is_none() || unhealthy.iter().take_while(|it| it.up == 0).any(is_down)
         });
-        let failing_over = failing_over.map(FailoverRecord::new);
-        let failing_over = failing_over.take(MAX_CAUSES).collect();
+        let failing_over = failing_over
+            .filter(|(name, _)| can_read_service(viewer, name))
+            .map(FailoverRecord::new)
+            .take(MAX_CAUSES)
+            .collect();
         let mut service_names = catalog.services().map(|it| it.name.as_str());
-        let recent = state.history.newest_first().map(|entry| Change {
-            output: truncate_utf8(&entry.output, MAX_RECENT_OUTPUT_BYTES).into(),
-            ..Change::new(entry)
-        });
+        let entries = state.history.newest_first();
+        let recent = entries
+            .filter(|entry| history::is_visible(entry, viewer))
+            .map(|entry| {
+                let change = Change::new(entry, viewer);
+                let output = truncate_utf8(&change.output, MAX_RECENT_OUTPUT_BYTES).to_owned();
+                Change {
+                    output: output.into(),
+                    ..change
+                }
+            });
         Self {
             services: ServiceCounts {
-                all: catalog.service_count() as u64,
+                all: count(catalog.services()),
                 down,
                 degraded: count(&unhealthy) - down,
             },
             instances,
             nodes: NodeCounts {
-                all: catalog.node_count() as u64,
+                all: count(catalog.nodes()),
                 down: count(node_faults.iter().filter(|fault| fault.is_critical())),
             },
-            is_empty: service_names.all(|name| name == SERVERS_SERVICE),
+            is_empty: !is_filtered && service_names.all(|name| name == SERVERS_SERVICE),
             // Count before truncating, so that clients know how many causes are not listed.
             cause_count: count(&causes),
             causes: causes.into_iter().take(MAX_CAUSES).collect(),
             troubled: unhealthy.into_iter().take(MAX_UNHEALTHY_SERVICES).collect(),
             failing_over,
             recent: recent.take(MAX_RECENT_CHANGES).collect(),
+            is_filtered,
             ..Self::default()
         }
     }
@@ -236,11 +259,15 @@ impl<'a> Overview<'a> {
             all: count(&servers),
         };
         self.servers = servers;
-        if self.leader.is_empty() {
-            // Without a leader, failures are not written to the catalog, so use gossip's count.
+        if self.leader.is_empty() && !self.is_filtered {
+            // Without a leader, failures are not written to the catalog, so use gossip's count. That
+            // includes hidden nodes.
             self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
         }
-        let (status, headline) = self.summarize();
+        let (status, mut headline) = self.summarize();
+        if self.is_filtered {
+            headline.push_str(" (this token may not read all services and nodes)");
+        }
         (self.status, self.headline) = (status.as_str().into(), headline);
         self
     }
@@ -301,8 +328,6 @@ impl<'a> Overview<'a> {
         let mut names: Vec<_> = names.take(MAX_NAMED_SERVICES).collect();
         match self.services.down.saturating_sub(count(&names)) {
             0 => {}
-            // Redaction may have removed every name; then report only the count.
-            more if names.is_empty() => return count_with_verb(more, "service"),
             more => names.push(format!("{more} more")),
         }
         let last = names.pop().unwrap_or_default();
@@ -323,11 +348,12 @@ fn count_with_verb(count: u64, noun: &str) -> String {
 
 /// Lists the services that have a fault, starting with the smallest fraction of instances up.
 fn unhealthy_services<'a>(
-    catalog: &'a Catalog,
+    catalog: VisibleCatalog<'a>,
     faults: &FaultsByService<'a>,
 ) -> Vec<ServiceHealth<'a>> {
     let rows = faults.iter();
-    let rows = rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog.service(name)?, it)));
+    let rows =
+        rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog, catalog.service(name)?, it)));
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|left, right| {
         // Cross-multiply to compare the fractions without division.
@@ -382,35 +408,4 @@ fn group_causes<'a>(
     causes.map(|(_, cause)| cause).collect()
 }
 
-impl Row for Overview<'_> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        let count_rows = |it: &Self| {
-            count(&it.causes) + count(&it.troubled) + count(&it.failing_over) + count(&it.recent)
-        };
-        let rows_before = count_rows(self);
-        self.causes.redact(permissions);
-        self.troubled.redact(permissions);
-        self.failing_over.redact(permissions);
-        self.recent.redact(permissions);
-        // The counts are not redacted, so say how many rows are missing from the lists.
-        self.hidden = self.hidden.saturating_add(rows_before - count_rows(self));
-        true
-    }
-}
-
-impl Row for Cause<'_> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        let listed_before = count(&self.services);
-        self.services
-            .retain(|it| can_read_service(permissions, &it.name));
-        self.more = self
-            .more
-            .saturating_add(listed_before - count(&self.services));
-        // Check output is visible only to a caller that can read one of the services that produced
-        // it.
-        match &*self.node {
-            "" => !self.services.is_empty(),
-            node => can_read_node(permissions, node),
-        }
-    }
-}
+impl Row for Overview<'_> {}

@@ -14,7 +14,7 @@ use crate::wire::{
     DatacenterRequest, Decode, DecodeError, Encode, NodeRequest, QueryOptions, Text, encode,
     parse_non_empty, record,
 };
-use crate::{MethodError, Permission, Resource, Viewer};
+use crate::{MethodError, Permission, Permissions, Resource, Viewer};
 use herald_base::document::Fields;
 use herald_base::msgpack::{Reader, Writer};
 use herald_gossip::pool::Pool;
@@ -40,6 +40,10 @@ impl Read for ListNodes {
         Ok(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Node.read_all()]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         // A scope is a part of the state whose changes wake a blocking query. The empty prefix
         // covers the coordinates of all nodes.
@@ -54,6 +58,7 @@ impl Read for ListNodes {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let rows = state.coordinates.list("");
         rows.map(|(_, row)| to_record(&row.value))
@@ -80,6 +85,11 @@ impl Read for GetNode {
         vec![Resource::Node.read(self.0.as_ref().map_or("", |it| it.as_str()))]
     }
 
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        let is_visible = permissions.may_observe(Resource::Node, self.0.as_ref()?.as_str());
+        (!is_visible).then(|| vec![Coordinates::prefix_scope("").into()])
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let scope = self.0.as_ref().map(Coordinates::scope_of);
         vec![scope.unwrap_or_else(|| Coordinates::prefix_scope(""))]
@@ -93,6 +103,7 @@ impl Read for GetNode {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let name = self.0.as_ref();
         let row = name.and_then(|name| state.coordinates.for_node(name));

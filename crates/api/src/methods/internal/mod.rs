@@ -12,7 +12,8 @@ use herald_store::catalog::{NodeEntry, WatchKey};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, RequestContext, ServiceName};
 
-use super::select::all_instances;
+use super::redact::read_whole_catalog;
+use super::select::{all_catalog_keys, all_instances, node_row_permissions, node_scopes_if_hidden};
 use crate::filter::{HealthRow, NodeRow, RowKind};
 use crate::method::{Read, Write};
 use crate::rpc::{RpcService, decode, token};
@@ -22,7 +23,9 @@ use crate::wire::{
     self, CheckServiceNode, DatacenterRequest, Encoded, EventFireRequest, KeyringReply,
     KeyringRequest, NodeRequest, QueryMeta, ServiceDumpRequest, encode,
 };
-use crate::{KeyQueryOptions, MethodError, Permission, PoolKeys, Resource, event};
+use crate::{
+    KeyQueryOptions, MethodError, Permission, Permissions, PoolKeys, Resource, Viewer, event,
+};
 
 /// The error for a keyring operation from a caller without a verified certificate.
 const UNVERIFIED_CALLER_MESSAGE: &str = "keyring operations over RPC are allowed only for callers with a verified \
@@ -100,6 +103,14 @@ impl Read for NodeInfo {
         })
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        node_row_permissions(self.name.as_ref())
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        node_scopes_if_hidden(self.name.as_ref()?.as_str(), permissions)
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         match self.name.clone() {
             Some(name) => vec![
@@ -118,6 +129,7 @@ impl Read for NodeInfo {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let node = self.name.iter().filter_map(|name| state.catalog.node(name));
         node.filter_map(|entry| dump(entry, &self.selection, datacenter))
@@ -138,6 +150,10 @@ impl Read for NodeDump {
         Selection::new(&request.options, RowKind::Node).map(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         all_catalog_keys()
     }
@@ -146,6 +162,7 @@ impl Read for NodeDump {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let nodes = state.catalog.nodes();
         nodes.filter_map(|entry| dump(entry, &self.0, datacenter))
@@ -184,6 +201,10 @@ impl Read for ServiceDump {
         })
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        read_whole_catalog()
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         all_catalog_keys()
     }
@@ -203,6 +224,7 @@ impl Read for ServiceDump {
         &'a self,
         state: &'a State,
         datacenter: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let instances = match &self.names {
             Some(names) => Either::Left(names.iter().flat_map(|name| instances_of(state, name))),
@@ -245,12 +267,6 @@ impl Read for ServiceDump {
             && self.selection.node_meta.iter().all(has_meta_pair)
             && self.selection.health.accepts(row.status())
     }
-}
-
-/// Returns the watch keys with which a blocking query wakes on any change to nodes, services or
-/// checks.
-pub(super) fn all_catalog_keys() -> Vec<WatchKey> {
-    vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
 
 /// Returns the row for a node with its services and checks, if the node passes the filter.

@@ -13,7 +13,7 @@ use herald_types::{Datacenter, Index, RequestContext};
 use crate::method::{Read, Row, Write};
 use crate::server::Server;
 use crate::wire::{Blob, QueryOptions, Text, encode, record, text_or_empty};
-use crate::{Limits, MethodError, Permission, Resource, Viewer};
+use crate::{Limits, MethodError, Permission, Permissions, Resource, Viewer};
 
 /// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
 /// failing. Clients set 1 ms when they want no delay, but even that delay lasts until its end has
@@ -106,10 +106,17 @@ impl<'a> KeyRecord<'a> {
     }
 }
 
-/// Marks a list as filtered if the rules could hide a key with `prefix`. If the mark depended on the
-/// keys that exist, a caller could find their names one character at a time.
-fn mark_if_restricted(viewer: &Viewer, prefix: &str) {
-    viewer.allows(Resource::Key.read(prefix).for_tree());
+/// Returns the permission to read every key with `prefix`.
+pub(super) fn read_tree(prefix: &str) -> Permission<'_> {
+    Resource::Key.read(prefix).for_tree()
+}
+
+/// Returns the scope of all keys if the rules could hide one with `prefix`. With the index of the prefix
+/// itself, a caller could find the names of hidden keys one character at a time.
+fn tree_scopes_if_hidden(prefix: &str, permissions: &Permissions) -> Option<Vec<Scope>> {
+    // A dry run records the prefix here, even while it has no keys.
+    let is_readable = permissions.allows(read_tree(prefix));
+    (!is_readable).then(|| vec![Entries::prefix_scope("").into()])
 }
 
 impl Row for KeyRecord<'_> {
@@ -257,6 +264,7 @@ impl Read for Get {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = KeyRecord<'a>> {
         let row = state.kv.entries.get(&self.0);
         row.map(|row| KeyRecord::new((&self.0, row))).into_iter()
@@ -281,9 +289,12 @@ impl Read for List {
         vec![Resource::Key.access(Access::List, &self.0)]
     }
 
-    fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
-        mark_if_restricted(viewer, &self.0);
-        Ok(())
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![read_tree(&self.0)]
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        tree_scopes_if_hidden(&self.0, permissions)
     }
 
     fn shared_by(&self) -> Option<&'static [Resource]> {
@@ -303,6 +314,7 @@ impl Read for List {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = KeyRecord<'a>> {
         state.kv.entries.list(&self.0).map(KeyRecord::new)
     }
@@ -314,9 +326,6 @@ impl Read for List {
 pub struct ListKeys {
     prefix: String,
     separator: String,
-    /// Set by `check_state`. Keys are filtered before they are truncated, so that a folder is listed
-    /// exactly if a key in it is readable.
-    viewer: Option<Viewer>,
 }
 
 impl Read for ListKeys {
@@ -329,7 +338,6 @@ impl Read for ListKeys {
         Ok(Self {
             prefix: request.prefix.to_string(),
             separator: request.separator.to_string(),
-            viewer: None,
         })
     }
 
@@ -337,10 +345,12 @@ impl Read for ListKeys {
         vec![Resource::Key.access(Access::List, &self.prefix)]
     }
 
-    fn check_state(&mut self, _: &State, viewer: &Viewer) -> Result<(), MethodError> {
-        mark_if_restricted(viewer, &self.prefix);
-        self.viewer = Some(viewer.clone());
-        Ok(())
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![read_tree(&self.prefix)]
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        tree_scopes_if_hidden(&self.prefix, permissions)
     }
 
     fn shared_by(&self) -> Option<&'static [Resource]> {
@@ -356,20 +366,18 @@ impl Read for ListKeys {
         rows.take(MAX_COUNTED_ROWS).count()
     }
 
-    fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Text<'a>> {
-        let Self {
-            prefix,
-            separator,
-            viewer,
-        } = self;
-        let is_readable = |name| {
-            viewer
-                .as_ref()
-                .is_some_and(|it| it.allows(Resource::Key.read(name)))
-        };
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+        viewer: &'a Viewer,
+    ) -> impl Iterator<Item = Text<'a>> {
+        let Self { prefix, separator } = self;
+        // Keys are filtered before they are truncated, so that a folder is listed exactly if a key in it
+        // is readable.
         let entries = state.kv.entries.list(prefix);
         let names = entries
-            .filter(move |(name, _)| is_readable(name))
+            .filter(move |(name, _)| viewer.allows(Resource::Key.read(name)))
             .map(move |(name, _)| {
                 let separator_offset = name[prefix.len()..].find(separator);
                 // An empty separator would match at offset 0, but means no truncation.

@@ -12,25 +12,24 @@ use rand::seq::SliceRandom as _;
 use herald_rpc::{Call, CallResult};
 use herald_store::State;
 use herald_store::catalog::index::InstanceView;
-use herald_store::catalog::state::AddressOwner;
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_store::query::QueryRow;
 use herald_types::{Datacenter, NodeName, RequestContext, RoutingHints, ServiceName, Status};
 
 use super::definition::{PreparedQuery, ServiceQuery};
-use super::failover;
 use super::messages::{ExecuteRemoteRequest, ExecuteRequest, QueryResult};
 use super::template::{self, PatternCache};
+use super::{failover, read_permission};
 use crate::call::Route;
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::error::QueryLookupError;
-use crate::methods::redact::{can_read_node, can_read_service};
+use crate::methods::redact::{can_read_instance, can_read_node};
 use crate::rpc::{self, RpcService};
 use crate::selection::{HealthFilter, Selection, instances_of};
 use crate::wire::{
     CheckServiceNode, QueryMeta, QuerySource, decode, decode_response, encode, with_header,
 };
-use crate::{Api, MethodError, ReadMeta, Viewer};
+use crate::{Api, MethodError, ReadMeta, Resource, Viewer};
 
 /// The agent RPC method name.
 pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
@@ -114,9 +113,13 @@ impl Api {
         let permissions = self.query_permissions(context, query.as_ref().ok()).await?;
         let query = query?;
         let can_fail_over = query.service.failover.has_targets();
+        // Even an empty result would confirm the query's name, and reveal that of its service.
+        let is_hidden = !permissions.may_observe(Resource::Service, &query.service.service)
+            && read_permission(find(&state, &request.name)?)
+                .is_some_and(|needed| !permissions.would_allow(needed));
         let execution = Execution::new(&state, &query, request, self.datacenter(), permissions);
         let work = move |result: QueryResult<'_>| {
-            if can_fail_over && result.nodes.is_empty() {
+            if (can_fail_over || is_hidden) && result.nodes.is_empty() {
                 // Return the unused encoder, so that it can encode the result of the failover.
                 return Err(encoder);
             }
@@ -124,10 +127,15 @@ impl Api {
         };
         match execution.run(limiter, work).await? {
             Ok(output) => Ok(output),
+            Err(_) if !can_fail_over => Err(QueryLookupError::NotFound.into()),
             Err(encoder) => {
                 let remote_request = ExecuteRemoteRequest::new(query, request);
                 let bytes =
                     Box::pin(failover::fail_over(server, context, &remote_request, meta)).await?;
+                // The token may have other permissions in another datacenter.
+                if is_hidden && decode_response::<QueryResult<'_>>(&bytes)?.nodes.is_empty() {
+                    return Err(QueryLookupError::NotFound.into());
+                }
                 let meta = decode::<QueryMeta<'_>>(&bytes)?.into();
                 encode_forwarded(bytes.into(), meta, limiter, encoder).await
             }
@@ -293,7 +301,7 @@ impl Execution {
             state: Arc::clone(state),
             definition: encode(query),
             rows: entry.map_or(0, |entry| entry.len()),
-            near: near_node(state, &query.service, request),
+            near: near_node(state, &query.service, request, &permissions),
             // Zero or a negative limit means unlimited.
             limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
             is_mesh_request: request.connect,
@@ -341,8 +349,7 @@ impl Execution {
         let instances = instances.filter(|(node, instance)| {
             selection.matches_node(&node.node)
                 && matches_query(query, node, instance)
-                && can_read_node(permissions, node.node.name.as_str())
-                && can_read_service(permissions, instance.service.name.as_str())
+                && can_read_instance(permissions, instance)
         });
         let mut instances: Vec<_> = instances.collect();
         // Instances on nodes that the servers cannot reach are returned only if there are no
@@ -352,7 +359,8 @@ impl Execution {
         }
         // The sorts are stable, so instances at the same distance stay shuffled.
         instances.shuffle(&mut rand::rng());
-        let sorted = selection.sort_by_distance(state, instances.into_iter(), |(node, _)| node);
+        let sorted =
+            selection.sort_by_distance(state, permissions, instances.into_iter(), |(node, _)| node);
         let mut instances: Vec<_> = sorted.collect();
         // A node is nearest to itself, even before it has a coordinate.
         instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
@@ -392,6 +400,7 @@ fn near_node(
     state: &State,
     query: &ServiceQuery<'_>,
     request: &ExecuteRequest<'_>,
+    permissions: &Viewer,
 ) -> Option<NodeName> {
     let near = match &*request.source.node {
         "" => &*query.near,
@@ -401,10 +410,12 @@ fn near_node(
         // `_agent` is the agent that received the request; `_ip` is the node that has the client's
         // address.
         "_agent" => request.agent.node.parse().ok(),
-        "_ip" => match state.catalog.owner_of(request.source.ip.parse().ok()?)? {
-            AddressOwner::Node(node) => Some(node),
-            AddressOwner::Service(_) => None,
-        },
+        "_ip" => {
+            let mut nodes = state.catalog.nodes_at(request.source.ip.parse().ok()?);
+            nodes
+                .find(|name| can_read_node(permissions, name.as_str()))
+                .cloned()
+        }
         node => node.parse().ok(),
     }
 }

@@ -10,8 +10,6 @@ mod failover;
 mod messages;
 mod template;
 
-use std::sync::Arc;
-
 pub use self::definition::PreparedQuery;
 pub use self::execute::QueryInstances;
 pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
@@ -127,13 +125,13 @@ impl Write for Apply {
         let old_query = state.queries.find(self.id()).map(|row| &row.value.0);
         let permission_for =
             |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
-                Some(session) if !query.is_named() => {
-                    Resource::Session.write(session.value.node.as_str())
-                }
+                Some(session) if !query.is_named() => Resource::Session
+                    .write(session.value.node.as_str())
+                    .stored(),
                 _ => Resource::Query.write(&query.name),
             };
-        let queries = old_query.into_iter().chain(self.new_query());
-        let mut required: Vec<_> = queries.map(permission_for).collect();
+        let mut required = Vec::from_iter(old_query.map(|query| permission_for(query).stored()));
+        required.extend(self.new_query().map(permission_for));
         if old_query.is_none() && !matches!(self.0, Operation::Create(..)) {
             // The leader may already have the query, under a name that this server does not know
             // yet. So require write permission on all queries.
@@ -176,10 +174,8 @@ impl Write for Apply {
 
 /// Lists the queries, ordered by ID. Listing unnamed queries requires `acl:write`,
 /// because their IDs are secrets.
-///
-/// The field holds the IDs of the queries that the caller may read; `check_state` fills it in.
 #[derive(Debug)]
-pub struct List(Vec<Arc<str>>);
+pub struct List;
 
 impl Read for List {
     const METHOD: &'static str = "PreparedQuery.List";
@@ -188,37 +184,35 @@ impl Read for List {
     type Row<'a> = PreparedQuery<'a>;
 
     fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self(Vec::new()))
+        Ok(Self)
+    }
+
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Query.read_all(), Resource::Acl.write("")]
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![Queries::scope()]
     }
 
-    fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
-        let queries = state.queries.all().map(|row| &row.value.0);
-        let visible = queries.filter(|query| {
-            if query.is_named() {
-                permissions.allows(Resource::Query.read(&query.name))
-            } else {
-                permissions.allows(Resource::Acl.write(""))
-            }
-        });
-        // Select the rows here, because `rows` has no access to the permissions.
-        self.0 = visible.map(|query| Arc::clone(&query.id)).collect();
-        Ok(())
-    }
-
-    fn estimated_rows(&self, _: &State) -> usize {
-        self.0.len()
+    fn estimated_rows(&self, state: &State) -> usize {
+        state.queries.all().count()
     }
 
     fn rows<'a>(
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let rows = self.0.iter().filter_map(|id| state.queries.find(id));
+        let rows = state.queries.all().filter(|row| {
+            let query = &row.value.0;
+            if query.is_named() {
+                viewer.allows(Resource::Query.read(&query.name))
+            } else {
+                viewer.allows(Resource::Acl.write(""))
+            }
+        });
         rows.map(PreparedQuery::from_row)
     }
 }
@@ -243,7 +237,8 @@ impl Read for Get {
 
     fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
         let row = state.queries.find(&self.0);
-        require_read(row.ok_or(QueryLookupError::NotFound)?, permissions)
+        let needed = read_permission(row.ok_or(QueryLookupError::NotFound)?);
+        Ok(permissions.require(needed.as_slice())?)
     }
 
     fn estimated_rows(&self, _: &State) -> usize {
@@ -254,6 +249,7 @@ impl Read for Get {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let row = state.queries.find(&self.0);
         row.map(PreparedQuery::from_row).into_iter()
@@ -280,7 +276,12 @@ impl Read for Explain {
     }
 
     fn check_state(&mut self, state: &State, permissions: &Viewer) -> Result<(), MethodError> {
-        require_read(execute::find(state, &self.0)?, permissions)
+        let needed = read_permission(execute::find(state, &self.0)?);
+        // Unlike an ID, a name can be guessed, so a refusal would confirm it.
+        if needed.is_some_and(|needed| !permissions.allows(needed)) {
+            return Err(QueryLookupError::NotFound.into());
+        }
+        Ok(())
     }
 
     fn estimated_rows(&self, _: &State) -> usize {
@@ -291,6 +292,7 @@ impl Read for Explain {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         execute::resolve(state, &self.0, &PatternCache::default()).into_iter()
     }
@@ -309,11 +311,10 @@ pub fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError>
     Ok(query)
 }
 
-/// Checks permission to read a query. Anyone who knows its ID may read an unnamed query.
-fn require_read(row: &QueryRow, permissions: &Viewer) -> Result<(), MethodError> {
+/// Returns the permission to read a query. Anyone who knows its ID may read an unnamed query.
+fn read_permission(row: &QueryRow) -> Option<Permission<'_>> {
     let query = &row.value.0;
-    if query.is_named() {
-        permissions.require(&[Resource::Query.read(&query.name)])?;
-    }
-    Ok(())
+    query
+        .is_named()
+        .then(|| Resource::Query.read(&query.name).stored())
 }

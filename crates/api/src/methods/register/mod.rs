@@ -5,10 +5,10 @@ mod remove;
 use std::time::Duration;
 
 use herald_base::clock;
-use herald_store::State;
 use herald_store::catalog::{
     Catalog, CatalogError, Deregistration, NodeEntry, Operation, Registration,
 };
+use herald_store::{State, StoreError};
 use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label};
 
 pub use self::remove::Remove;
@@ -95,7 +95,7 @@ impl Write for Register {
             );
         }
         operations.push(Operation::Register(registration));
-        server.commit(context, operations).await.map(drop)
+        commit(server, context, operations).await
     }
 }
 
@@ -162,34 +162,46 @@ impl Write for Deregister {
             operations.extend(claim_node(server, context, self.target.node(), self.node_id).await?);
         }
         operations.push(Operation::Deregister(self.target));
-        server.commit(context, operations).await.map(drop)
+        commit(server, context, operations).await
     }
 }
 
 /// Returns the permissions needed for everything that a registration writes or replaces.
+///
+/// A refusal names the first missing permission. So those that the request alone determines come first,
+/// and the others are worded so that a hidden entry is refused like a missing one.
 pub(crate) fn register_permissions<'a>(
     registration: &'a Registration,
     state: &'a State,
 ) -> Vec<Permission<'a>> {
-    let (node, service) = (&registration.node, registration.service.as_ref());
-    let (mut node_entry, mut permissions) = (state.catalog.node(&node.name), Vec::new());
-    // A missing node is created even with `SkipNodeUpdate`.
-    let changes_node = |entry: &NodeEntry| {
-        !registration.skip_node_update
-            && (*entry.node != *node || !entry.node.name.same_spelling(&node.name))
+    let node = &registration.node;
+    let service = registration.service.as_ref();
+    let mut permissions =
+        Vec::from_iter(service.map(|service| Resource::Service.write(service.name.as_str())));
+    let mut node_entry = state.catalog.node(&node.name);
+    let is_unchanged = |entry: &NodeEntry| {
+        registration.skip_node_update
+            || (*entry.node == *node && entry.node.name.same_spelling(&node.name))
     };
-    if node_entry.is_none_or(|entry| changes_node(entry)) {
+    if let Some(entry) = node_entry.filter(|entry| is_unchanged(entry)) {
+        // Success would confirm a guess of the node's fields or, without anything to write, of its name.
+        if !registration.skip_node_update || (service.is_none() && registration.checks.is_empty()) {
+            let read = Resource::Node.read(entry.node.name.as_str());
+            permissions.push(read.stored_on(node.name.as_str()));
+        }
+    } else {
+        // A missing node is created even with `SkipNodeUpdate`.
         permissions.push(Resource::Node.write(node.name.as_str()));
         // Rules distinguish spellings that the catalog takes to be the same name.
-        permissions.extend(node_entry.map(|entry| write_permission(entry, None)));
+        permissions.extend(node_entry.map(|entry| write_permission(entry, None).stored()));
         // A known ID with a new name renames that node.
         let node_with_same_id = node.id.and_then(|id| state.catalog.node_by_id(id));
-        permissions.extend(node_with_same_id.map(|entry| write_permission(entry, None)));
+        permissions.extend(node_with_same_id.map(|entry| write_permission(entry, None).stored()));
         node_entry = node_with_same_id.or(node_entry);
     }
-    permissions.extend(service.map(|service| Resource::Service.write(service.name.as_str())));
-    let joined_service = service.and_then(|service| state.catalog.service(&service.name));
-    permissions.extend(joined_service.map(|entry| Resource::Service.write(entry.name.as_str())));
+    if let Some(joined) = service.and_then(|service| state.catalog.service(&service.name)) {
+        permissions.push(Resource::Service.write(joined.name.as_str()).stored());
+    }
     // A node that does not exist yet has no instances or checks to replace.
     let Some(node_entry) = node_entry else {
         return permissions;
@@ -197,7 +209,8 @@ pub(crate) fn register_permissions<'a>(
     let new_instance_id = service.map(|service| &service.id);
     // Reusing an instance ID overwrites that instance, which may belong to another service.
     let replaced_instance_id = new_instance_id.filter(|id| node_entry.instance(id).is_some());
-    permissions.extend(replaced_instance_id.map(|id| write_permission(node_entry, Some(id))));
+    permissions
+        .extend(replaced_instance_id.map(|id| write_permission(node_entry, Some(id)).stored()));
     for check in &registration.checks {
         let replaced_check = node_entry.check(&check.id).map(|entry| &entry.check);
         // A check needs permission on both its old and its new owner.
@@ -213,7 +226,7 @@ pub(crate) fn register_permissions<'a>(
             replaced_check.is_none() && check.is_maintenance() && check.status == Status::Critical;
         permissions.extend(other_owners.map(|owner| Permission {
             or_node: (is_update || is_maintenance).then_some(node_entry.node.name.as_str()),
-            ..write_permission(node_entry, owner)
+            ..write_permission(node_entry, owner).stored_on(node.name.as_str())
         }));
     }
     permissions
@@ -234,7 +247,8 @@ pub(crate) fn deregister_permissions<'a>(
             .check(id)
             .and_then(|it| it.check.service_id.as_ref()),
     };
-    vec![write_permission(node_entry, owner).or_node(node_entry.node.name.as_str())]
+    let needed = write_permission(node_entry, owner).or_node(node_entry.node.name.as_str());
+    vec![needed.stored_on(target.node().as_str())]
 }
 
 /// Returns the permission to change an instance on `node_entry`, or the node itself if there is no
@@ -268,15 +282,44 @@ async fn claim_node(
     if let (Some(membership), Some(source)) = (&server.membership, context.source)
         && membership.lan.rejected_name_claim(node.as_str(), source)
     {
-        let catalog = server.reader.catalog();
-        let owner = catalog.node(node).and_then(|entry| entry.node.id);
-        let error = CatalogError::NodeNameTaken {
-            name: node.to_string(),
-            owner: text_or_empty(owner).into(),
-        };
-        return Err(MethodError::Rejected(error.into()));
+        return Err(name_taken(server, context, node));
     }
     Ok(id.map(|id| Operation::CheckOwnership(node.clone(), id)))
+}
+
+/// Commits a registration or a deregistration.
+async fn commit(
+    server: &Server,
+    context: &RequestContext,
+    operations: Vec<Operation>,
+) -> Result<(), MethodError> {
+    let Err(error) = server.commit(context, operations).await else {
+        return Ok(());
+    };
+    // The store names the owner to every caller.
+    if let MethodError::Rejected(StoreError::Catalog(CatalogError::NodeNameTaken { name, .. })) =
+        &error
+        && let Ok(node) = name.parse()
+    {
+        return Err(name_taken(server, context, &node));
+    }
+    Err(error)
+}
+
+/// Returns the error that another agent has the name `node`. It has the ID of that agent if the caller
+/// may read the node.
+fn name_taken(server: &Server, context: &RequestContext, node: &NodeName) -> MethodError {
+    let permissions = server.known_permissions(context);
+    let catalog = server.reader.catalog();
+    let owner = catalog.node(node).filter(|entry| {
+        let needed = Resource::Node.read(entry.node.name.as_str());
+        permissions.is_some_and(|permissions| permissions.would_allow(needed))
+    });
+    let error = CatalogError::NodeNameTaken {
+        name: node.to_string(),
+        owner: text_or_empty(owner.and_then(|entry| entry.node.id)).into(),
+    };
+    MethodError::Rejected(error.into())
 }
 
 /// Warns about names in a registration that are hard to look up over DNS, and about invalid DNS

@@ -7,7 +7,8 @@ use herald_store::catalog::Instance;
 use herald_store::{State, cluster};
 use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};
 
-use crate::method::Write;
+use crate::method::{Enforcement, Write};
+use crate::methods::redact::{can_read_instance, read_whole_catalog};
 use crate::server::Server;
 use crate::wire::{encode, record};
 use crate::{MethodError, Permission, Resource};
@@ -41,6 +42,8 @@ impl Remove {
 
 impl Write for Remove {
     const METHOD: &'static str = "Catalog.Remove";
+    // The refusal depends on what the caller may read, so `run` authorizes the call.
+    const ENFORCEMENT: Enforcement = Enforcement::Reply;
     type Request<'a> = Self;
     type Reply = String;
 
@@ -60,7 +63,7 @@ impl Write for Remove {
                     .or_node(it.node.as_str()),
             ],
             // The error says where the ID occurs.
-            _ => vec![Resource::Service.read_all(), Resource::Node.read_all()],
+            _ => read_whole_catalog(),
         }
     }
 
@@ -75,7 +78,22 @@ impl Write for Remove {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
         server.ensure_consistency(Consistency::Default).await?;
         let (state, id) = (server.reader.state(), quote_truncated(&self.id));
-        let instance = match &self.find(&state)[..] {
+        let found = self.find(&state);
+        if let Err(refusal) = server
+            .authorize(context, &self.required_permissions(&state))
+            .await
+        {
+            // A hidden instance is refused like a missing one.
+            let permissions = server.authorize(context, &[]).await?;
+            if !found
+                .iter()
+                .all(|instance| can_read_instance(&permissions, instance))
+            {
+                permissions.require(&read_whole_catalog())?;
+            }
+            return Err(refusal);
+        }
+        let instance = match &found[..] {
             [] => {
                 let place = if self.node.is_empty() {
                     String::new()
@@ -104,10 +122,6 @@ impl Write for Remove {
                 )));
             }
         };
-        // The instance may have appeared since the call was authorized.
-        server
-            .authorize(context, &self.required_permissions(&state))
-            .await?;
         let operation =
             cluster::Operation::Remove(instance.node.clone(), instance.service.id.clone());
         server.commit(context, vec![operation]).await?;

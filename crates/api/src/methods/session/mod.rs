@@ -15,7 +15,7 @@ use crate::forward::Forwarder;
 use crate::method::{Read, Row, Write};
 use crate::server::{ReadMeta, Server};
 use crate::wire::{Encoded, Map, NodeRequest, Text, encode, nanoseconds};
-use crate::{Api, Limits, MethodError, Permission, Resource, Viewer};
+use crate::{Api, Limits, MethodError, Permission, Permissions, Resource, Viewer};
 use herald_store::session::{Operation, Session, SessionId, Sessions};
 use herald_store::{Scope, State};
 use herald_types::{Consistency, Datacenter, NodeName, RequestContext, duration};
@@ -70,11 +70,11 @@ impl Write for Apply {
         match &self.operation {
             Some(Operation::Create(session)) => {
                 // Rules distinguish spellings that the catalog takes to be the same name.
-                let stored = state.catalog.node(&session.node).map(|it| &it.node.name);
-                let names = stored.into_iter().chain([&session.node]);
-                names
-                    .map(|it| Resource::Session.write(it.as_str()))
-                    .collect()
+                let mut needed = vec![Resource::Session.write(session.node.as_str())];
+                if let Some(entry) = state.catalog.node(&session.node) {
+                    needed.push(Resource::Session.write(entry.node.name.as_str()).stored());
+                }
+                needed
             }
             Some(Operation::Invalidate(id)) => Vec::from_iter(write_permission(*id, state)),
             None => Vec::new(),
@@ -145,7 +145,7 @@ fn check_limits(session: &Session, state: &State, limits: Limits) -> Result<(), 
 /// Returns the permission to change a session, if this server has the session.
 fn write_permission(id: SessionId, state: &State) -> Option<Permission<'_>> {
     let row = state.sessions.find(id)?;
-    Some(Resource::Session.write(row.value.node.as_str()))
+    Some(Resource::Session.write(row.value.node.as_str()).stored())
 }
 
 /// Resets a session's TTL, in the leader's memory only. The reply is a [`RenewReply`].
@@ -315,6 +315,15 @@ impl Read for Get {
         Ok(Self(request.id()))
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Session.read_all()]
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        let is_visible = permissions.would_allow(Resource::Session.read_all());
+        (!is_visible).then(|| vec![Sessions::scope_of(None).into()])
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         Vec::from_iter(self.0.map(|id| Sessions::scope_of(Some(id))))
     }
@@ -327,6 +336,7 @@ impl Read for Get {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         records_for(self.0, state)
     }
@@ -346,6 +356,10 @@ impl Read for List {
         Ok(Self)
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        vec![Resource::Session.read_all()]
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![Sessions::scope_of(None)]
     }
@@ -358,6 +372,7 @@ impl Read for List {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         state.sessions.all().map(SessionRecord::new)
     }
@@ -377,6 +392,17 @@ impl Read for NodeSessions {
         Ok(Self(request.node.parse().ok()))
     }
 
+    fn row_permissions(&self) -> Vec<Permission<'_>> {
+        let node = self.0.iter();
+        node.map(|name| Resource::Session.read(name.as_str()))
+            .collect()
+    }
+
+    fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {
+        let is_visible = permissions.may_observe(Resource::Session, self.0.as_ref()?.as_str());
+        (!is_visible).then(|| vec![Sessions::scope_of(None).into()])
+    }
+
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.0.iter().map(Sessions::node_scope).collect()
     }
@@ -389,6 +415,7 @@ impl Read for NodeSessions {
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
+        _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let node = self.0.iter();
         let ids = node.flat_map(|node| state.sessions.ids_for_node(node));

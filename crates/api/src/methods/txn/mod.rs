@@ -12,6 +12,7 @@ use std::borrow::Cow;
 use self::record::{TxnError, TxnResult};
 pub use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
+use super::redact::{can_read_instance, can_read_node};
 use super::register::{deregister_permissions, register_permissions};
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::method::{Enforcement, Write};
@@ -20,6 +21,7 @@ use crate::wire::{Encoded, QueryMeta, encode, non_empty};
 use crate::{MethodError, Permission, Permissions, RemoteError, Resource};
 use herald_acl::Access;
 use herald_raft::LOCAL_APPLY_TIMEOUT;
+use herald_store::catalog::Deregistration;
 use herald_store::kv::Verb;
 use herald_store::txn::{Step, StepResult, TxnFailures, TxnResults};
 use herald_store::{self as store, Operation, Reply, State};
@@ -27,6 +29,9 @@ use herald_types::{Consistency, Datacenter, RequestContext};
 
 /// Maximum number of operations in one transaction.
 const MAX_OPERATIONS: usize = 128;
+/// Maximum number of `get-tree` operations whose keys the caller may not all read. Hidden keys cost time,
+/// but do not count towards [`MAX_RESULTS_BYTES`].
+const MAX_FILTERED_TREES: usize = 16;
 /// Maximum size of a transaction's results in bytes, as estimated by `estimate_bytes`.
 const MAX_RESULTS_BYTES: usize = 48 << 20;
 /// Estimated size of a result, excluding its key and value.
@@ -139,24 +144,37 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             Err(TxnFailures(failures)) => (Vec::new(), failures),
         };
         let datacenter = server.config.datacenter.clone();
-        let bytes = estimate_bytes(&step_results);
-        // Each `get-tree` operation can return the whole KV store, so check the size before
-        // encoding anything.
-        if bytes > MAX_RESULTS_BYTES {
-            let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
-            return Err(results_unavailable(WRITES, &reason));
-        }
-        let encode = move || encode_reply(&step_results, failures, meta, &datacenter, &permissions);
+        let bytes = estimate_bytes(&step_results, &server.config.access.unrestricted);
+        let encode = move || {
+            // Each `get-tree` operation can return the whole KV store, so check the size before encoding
+            // anything. What is hidden must not count, or the limit would reveal its size.
+            if bytes > MAX_RESULTS_BYTES
+                && estimate_bytes(&step_results, &permissions) > MAX_RESULTS_BYTES
+            {
+                let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
+                return Err(results_unavailable(WRITES, &reason));
+            }
+            Ok(encode_reply(
+                &step_results,
+                failures,
+                meta,
+                &datacenter,
+                &permissions,
+            ))
+        };
         let limiter = server.unreplicated_state::<EncodeLimiter>();
         let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
         let encoded = limiter.run_sized(rows, encode).await;
-        encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))
+        encoded.map_err(|error| results_unavailable(WRITES, &error.to_string()))?
     }
 }
 
 /// Returns the permissions that one step needs.
 fn step_permissions<'a>(step: &'a Step, state: &'a State) -> Vec<Permission<'a>> {
     let mut permissions = match step {
+        Step::Key(operation) if operation.verb == Verb::GetTree => {
+            vec![kv::read_tree(&operation.key)]
+        }
         Step::Key(operation) => vec![kv::write_permission(operation)],
         Step::Catalog(step) => match &step.registration {
             Some(registration) => register_permissions(registration, state),
@@ -172,29 +190,43 @@ fn step_permissions<'a>(step: &'a Step, state: &'a State) -> Vec<Permission<'a>>
     permissions
 }
 
-/// Fails each step that lacks a permission, except for gets, whose results are filtered instead.
+/// Fails each step that lacks a permission, except for gets, which find nothing instead.
 fn authorize_steps(
     mut steps: Vec<Step>,
     permissions: &Permissions,
     state: &State,
 ) -> Result<Vec<Step>, TxnFailures> {
-    let (mut failures, mut state) = (Vec::new(), Cow::Borrowed(state));
-    for (position, step) in steps
-        .iter_mut()
-        .enumerate()
-        .filter(|_| permissions.accessor.is_some())
-    {
+    if permissions.accessor.is_none() {
+        return Ok(steps);
+    }
+    let mut state = Cow::Borrowed(state);
+    let mut failures = Vec::new();
+    let mut filtered_trees = 0;
+    for (position, step) in steps.iter_mut().enumerate() {
+        if let Step::Catalog(step) = step
+            && step.verb == Verb::Get
+        {
+            // A missing entry fails here too. Left to the store, it would be reported together with the
+            // failures of other steps, unlike a hidden one.
+            let sees_all = permissions.reads_all(&[Resource::Node, Resource::Service]);
+            if !sees_all && !is_visible(&step.entry, &state, permissions) {
+                failures.push((position, step.missing_reason()));
+            }
+            continue;
+        }
         let Err(refusal) = permissions.require(&step_permissions(step, &state)) else {
             // This step may create or move the entry whose owner a later step needs.
-            if matches!(step, Step::Catalog(_)) && step.verb().is_write() {
+            if matches!(step, Step::Catalog(_)) {
                 state.to_mut().preview(step.clone());
             }
             continue;
         };
         match (step.verb(), step) {
             // A missing key would fail the transaction, and so reveal that it is missing.
-            (Verb::Get, Step::Key(operation)) => operation.verb = Verb::GetOrEmpty,
-            (Verb::Get | Verb::GetOrEmpty | Verb::GetTree, _) => {}
+            (Verb::Get | Verb::GetOrEmpty, Step::Key(operation)) => {
+                operation.verb = Verb::GetOrEmpty;
+            }
+            (Verb::GetTree, _) if filtered_trees < MAX_FILTERED_TREES => filtered_trees += 1,
             _ => failures.push((position, refusal.to_string())),
         }
     }
@@ -202,6 +234,28 @@ fn authorize_steps(
         Ok(steps)
     } else {
         Err(TxnFailures(failures))
+    }
+}
+
+/// Returns whether the node, service or check exists, and the caller may read it.
+fn is_visible(entry: &Deregistration, state: &State, permissions: &Permissions) -> bool {
+    let Some(node) = state.catalog.node(entry.node()) else {
+        return false;
+    };
+    let instance = match entry {
+        Deregistration::Node(_) => None,
+        Deregistration::Service(_, id) => match node.instance(id) {
+            None => return false,
+            instance => instance,
+        },
+        Deregistration::Check(_, id) => match node.check(id) {
+            None => return false,
+            Some(check) => node.owner_of(check),
+        },
+    };
+    match instance {
+        Some(instance) => can_read_instance(permissions, instance),
+        None => can_read_node(permissions, node.node.name.as_str()),
     }
 }
 
@@ -256,8 +310,10 @@ pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
     RemoteError::Failed(text).into()
 }
 
-/// Estimates the size of `results`, and stops counting beyond [`MAX_RESULTS_BYTES`].
-fn estimate_bytes(results: &[StepResult]) -> usize {
+/// Estimates the size of the `results` that are readable with `permissions`, and stops counting beyond
+/// [`MAX_RESULTS_BYTES`].
+fn estimate_bytes(results: &[StepResult], permissions: &Permissions) -> usize {
+    let is_hidden = |key: &str| !permissions.would_allow(Resource::Key.read(key));
     let mut bytes = 0;
     let mut add_and_fits = |payload_bytes: usize| {
         bytes += RESULT_OVERHEAD_BYTES + payload_bytes;
@@ -265,10 +321,11 @@ fn estimate_bytes(results: &[StepResult]) -> usize {
     };
     // `all` is used only to stop early; the result is the running total.
     let _fits = results.iter().all(|result| match result {
-        StepResult::Key(key, row) => add_and_fits(key.len() + row.value.value.len()),
-        StepResult::Tree(prefix, entries) => {
-            (entries.list(prefix)).all(|(key, row)| add_and_fits(key.len() + row.value.value.len()))
+        StepResult::Key(key, row) => {
+            is_hidden(key) || add_and_fits(key.len() + row.value.value.len())
         }
+        StepResult::Tree(prefix, entries) => (entries.list(prefix))
+            .all(|(key, row)| is_hidden(key) || add_and_fits(key.len() + row.value.value.len())),
         StepResult::Catalog(entry, node) => {
             // Fall back to half the maximum, so that the sum cannot overflow.
             add_and_fits(node.entry_bytes(entry).try_into().unwrap_or(usize::MAX / 2))

@@ -5,6 +5,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use herald_acl::Access;
 use herald_api::wire::AgentService;
 use herald_api::{Resource, Viewer};
 use herald_local::{Health, LocalState};
@@ -78,8 +79,8 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
     let needed = service
         .as_ref()
         .map(|it| Resource::Service.read(it.name.as_str()));
-    let permissions = call.authorize(needed.as_slice()).await?;
-    let Some(service) = service else {
+    let permissions = call.authorize_entry(needed, Access::Read).await?;
+    let (Some(service), Some(permissions)) = (service, permissions) else {
         // The 404 has the same JSON shape as any other response, so clients can always decode it.
         let unknown = ServiceHealth {
             aggregated_status: Health::Critical.as_str(),
@@ -112,18 +113,14 @@ async fn by_name(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
         return Err(ApiError::bad_request("Bad request: Missing service Name"));
     }
     let as_text = wants_text(&call.query, &headers);
+    let viewer = Viewer::new(call.authorize(&[Resource::Service.read(name)]).await?);
     let state = app.local.state();
+    // The instances may spell the name differently from the request.
     let instances: Vec<_> = state
         .services()
         .filter(|service| service.name.as_str().eq_ignore_ascii_case(name))
+        .filter(|service| viewer.allows(Resource::Service.read(service.name.as_str())))
         .collect();
-    // The instances may spell the name differently from the request.
-    let names = instances
-        .iter()
-        .map(|it| it.name.as_str())
-        .chain([name.as_str()]);
-    let needed: Vec<_> = names.map(|name| Resource::Service.read(name)).collect();
-    let viewer = Viewer::new(call.authorize(&needed).await?);
     // `Health` is ordered from best to worst.
     let healths = instances.iter().map(|service| state.health(&service.id));
     let worst = healths.max();

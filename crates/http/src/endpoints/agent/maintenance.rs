@@ -37,7 +37,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: `enable` is missing or invalid.
 async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     call.catch_up_for_change().await?;
-    call.authorize_owner(None).await?;
+    call.authorize_node().await?;
     let reason = maintenance_reason(&call.query)?;
     // A change of node maintenance is never rejected; only writing it to disk can fail.
     match call.local_as_caller().set_node_maintenance(reason).await {
@@ -114,13 +114,19 @@ async fn set_maintenance(
     reason: Option<&str>,
 ) -> ApiResult<CheckId> {
     let unknown_service = || ApiError::not_found(format!("No service registered with ID {id:?}"));
+    let requested = id.parse().map_err(|_| unknown_service())?;
+    call.catch_up_for_change().await?;
+    if !call.authorize_service(&requested).await? {
+        return Err(unknown_service());
+    }
     // The maintenance check's ID is built from the service ID as it was registered, not as it is
     // written in the request.
     let state = call.app.local.state();
-    let service = id.parse().ok().and_then(|id| state.service(&id));
-    let service = service.ok_or_else(unknown_service)?.id.clone();
-    call.catch_up_for_change().await?;
-    call.authorize_owner(Some(&service)).await?;
+    let service = state
+        .service(&requested)
+        .ok_or_else(unknown_service)?
+        .id
+        .clone();
     let local = call.local_as_caller();
     let change = local.set_service_maintenance(&service, kind, reason);
     change.await.map_err(|error| match error {

@@ -63,7 +63,11 @@ async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
         let rows: Vec<_> = matching.map(AgentMember::new).collect();
         // A pool always contains this agent, so an empty list means that the agent is not in the
         // requested pool. The response is then `null`.
-        visible_rows((!members.is_empty()).then_some(rows), &viewer)
+        visible_rows(
+            (!members.is_empty()).then_some(rows),
+            &viewer,
+            &[Resource::Node.read_all()],
+        )
     })
     .await
 }

@@ -22,7 +22,7 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use herald_acl::{Access, Resource, Viewer};
+use herald_acl::{Access, Permission, Resource, Viewer};
 use herald_api::filter::{CheckRow, RowKind, ServiceRow};
 use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
@@ -165,7 +165,7 @@ async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
         let response: BTreeMap<_, _> = matching
             .map(|service| (service.id.as_str(), AgentService::new(service, &datacenter)))
             .collect();
-        visible_rows(response, &viewer)
+        visible_rows(response, &viewer, &[Resource::Service.read_all()])
     })
     .await
 }
@@ -192,15 +192,23 @@ async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
         let response: BTreeMap<_, _> = matching
             .map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry)))
             .collect();
-        visible_rows(response, &viewer)
+        visible_rows(
+            response,
+            &viewer,
+            &[Resource::Service.read_all(), Resource::Node.read(node)],
+        )
     })
     .await
 }
 
-/// Responds with the rows that `viewer` has let through.
-pub(crate) fn visible_rows(rows: impl Serialize, viewer: &Viewer) -> Response {
+/// Responds with the rows that `viewer` has let through. Seeing all rows would take `needed`.
+pub(crate) fn visible_rows(
+    rows: impl Serialize,
+    viewer: &Viewer,
+    needed: &[Permission<'_>],
+) -> Response {
     let mut response = Json(rows).into_response();
-    reply::set_filtered_header(response.headers_mut(), viewer.has_hidden());
+    reply::set_filtered_header(response.headers_mut(), viewer.marks_filtered(needed));
     response
 }
 
@@ -229,9 +237,9 @@ async fn service(call: Call) -> ApiResult<Response> {
         let registered = id.parse().ok().and_then(|id| state.service(&id).cloned());
         let needed = registered
             .as_ref()
-            .map(|it| Resource::Service.read(it.name.as_str()));
-        call.authorize(needed.as_slice()).await?;
-        let Some(service) = &registered else {
+            .map(|service| Resource::Service.read(service.name.as_str()).stored());
+        let permissions = call.authorize_entry(needed, Access::Read).await?;
+        let (Some(service), Some(_)) = (&registered, permissions) else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
         };
         let mut response = AgentService::new(service, &app.control.description().datacenter);
@@ -287,11 +295,10 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
         call.authorize(&[Resource::Service.write(definition.service.name.as_str())])
             .await?;
         // The registration may replace another service, or take over the ID of another's check.
-        call.authorize_owner(Some(&definition.service.id)).await?;
         // The registration itself rejects an invalid ID.
-        for id in &definition.check_ids().unwrap_or_default() {
-            call.authorize_check(id).await?;
-        }
+        let checks = definition.check_ids().unwrap_or_default();
+        call.authorize_replacing(Some(&definition.service.id), &checks)
+            .await?;
         definition.token = call.own_token.clone();
         local.register_service(definition, replace).await?;
         ApiResult::Ok(())
@@ -305,14 +312,17 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
 /// # Errors
 /// 404: the agent has no such service.
 async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
-    let id = call.tail.clone();
+    let id = &call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("ServiceID missing"));
     }
+    let unknown = || UnknownService { id: id.clone() };
     // An invalid ID cannot be registered, so it is reported as unknown.
-    let service_id = id.parse().map_err(|_| UnknownService { id })?;
+    let service_id = id.parse().map_err(|_| unknown())?;
     call.catch_up_for_change().await?;
-    call.authorize_owner(Some(&service_id)).await?;
+    if !call.authorize_service(&service_id).await? {
+        return Err(unknown().into());
+    }
     call.local_as_caller()
         .deregister_service(&service_id)
         .await?;
@@ -342,14 +352,20 @@ async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) ->
     let register = |body: CheckBody| async move {
         let mut definition = body.validate()?;
         call.catch_up_for_change().await?;
-        call.authorize_owner(definition.service_id.as_ref()).await?;
+        if let Some(id) = &definition.service_id {
+            if !call.authorize_service(id).await? {
+                return Err(RegisterError::UnknownService { id: id.to_string() }.into());
+            }
+        } else {
+            call.authorize_node().await?;
+        }
         // The registration may replace a check that has another owner. The ID defaults to the name.
         if let Some(id) = definition
             .id
             .clone()
             .or_else(|| definition.name.parse().ok())
         {
-            call.authorize_check(&id).await?;
+            call.authorize_replacing(None, &[id]).await?;
         }
         definition.token = call.own_token.clone();
         local.register_check(definition).await?;
@@ -364,13 +380,16 @@ async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) ->
 /// # Errors
 /// 404: the agent has no such check.
 async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
-    let id = call.tail.clone();
+    let id = &call.tail;
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
-    let check_id = id.parse().map_err(|_| UnknownCheck { id })?;
+    let unknown = || UnknownCheck { id: id.clone() };
+    let check_id = id.parse().map_err(|_| unknown())?;
     call.catch_up_for_change().await?;
-    call.authorize_check(&check_id).await?;
+    if !call.authorize_check(&check_id).await? {
+        return Err(unknown().into());
+    }
     call.local_as_caller().deregister_check(&check_id).await?;
     Ok(())
 }

@@ -80,13 +80,15 @@ async fn report(call: &Call, report: CheckResult) -> ApiResult<()> {
     if report.status != Status::Passing {
         call.catch_up_for_change().await?;
     }
+    let unknown = || UnknownCheck { id: id.clone() };
     let result = match id.parse() {
         Ok(parsed) => match call.authorize_check(&parsed).await {
-            Ok(()) => local.update_ttl(&parsed, report).await.map_err(Into::into),
-            refused => refused,
+            Ok(true) => local.update_ttl(&parsed, report).await.map_err(Into::into),
+            Ok(false) => Err(unknown().into()),
+            Err(refusal) => Err(refusal),
         },
         // An invalid ID cannot be registered, so it is reported as unknown.
-        Err(_) => Err(UnknownCheck { id: id.clone() }.into()),
+        Err(_) => Err(unknown().into()),
     };
     log.log_if_rejected("update of check", id, call.caller, result)
 }

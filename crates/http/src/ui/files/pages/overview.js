@@ -80,7 +80,7 @@ const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
     " · ",
   );
 
-function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Recent, Hidden }) {
+function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Recent }) {
   const more = (listed, all, text) => all > listed && h("p", link("services", "", `${all - listed} more ${text}`));
   const down = Troubled.filter(({ Status }) => Status === "critical");
   // The row of a service that is down has its reason, so a cause is listed only if it adds something.
@@ -97,7 +97,6 @@ function body({ Services, Empty, CauseCount, Causes, Troubled, FailingOver, Rece
   }).filter((it) => it.Instances > 0 || it.Node);
   const hello = curl("agent/service/register", "-X", "PUT", "-d", '{"Name": "hello", "Port": 8080}');
   return [
-    Hidden > 0 && h("p.problem", `Your token may not read ${several(Hidden, "row")} of this page.`),
     Empty && section("Register a service", h("p", "This page changes the moment you run:"), h("p", copyable(hello))),
     Services.Down > 0 &&
       section(
