@@ -3,6 +3,7 @@
 mod agents;
 mod datacenters;
 mod guards;
+mod hidden;
 mod logins;
 mod objects;
 mod partitions;

@@ -1,6 +1,7 @@
 //! Tests of all RPC methods, with calls recorded from Consul and with arbitrary bytes.
 
 mod blocking;
+mod hidden;
 mod newer_agents;
 mod permissions;
 mod queries;
