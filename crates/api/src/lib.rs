@@ -81,7 +81,10 @@ pub use self::rpc::{MethodEntry, RpcService, write};
 pub use self::selection::HealthFilter;
 pub use self::server::Server;
 pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
-pub use herald_acl::{AccessDenied, Permission, Permissions, Resource, TokenKind, Viewer};
+pub use herald_acl::{
+    AccessDenied, DRY_RUN_REPORT_INTERVAL, MAX_RULES_PER_REPORT, Permission, Permissions, Resource,
+    TokenKind, Viewer,
+};
 pub use herald_filter as filter;
 pub use herald_raft::ProposeError;
 pub use herald_response::{Cacheable, ReadMeta, ResponseCache, encode_limiter};

@@ -6,8 +6,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use herald_acl::{DRY_RUN_REPORT_INTERVAL, MAX_RULES_PER_REPORT};
-use herald_api::{Api, DRY_RUN_REVIEW_INTERVAL, Resource, TokenKind};
+use herald_api::{
+    Api, DRY_RUN_REPORT_INTERVAL, DRY_RUN_REVIEW_INTERVAL, MAX_RULES_PER_REPORT, Resource,
+    TokenKind,
+};
 use herald_types::RequestContext;
 
 use crate::Shared;
