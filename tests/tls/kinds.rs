@@ -52,7 +52,15 @@ const WORKING: [&str; 16] = [
 ];
 
 /// Like [`WORKING`], each with a part of the error.
-const REFUSED: [(&str, &str); 16] = [
+const REFUSED: [(&str, &str); 18] = [
+    (
+        r#"root ca; sign a ca "$CA keyUsage=digitalSignature"; sign own a $NAME; cat a.pem >> own.pem"#,
+        "is not a CA",
+    ),
+    (
+        "root above; sign ca above $NAME; sign own ca $NAME",
+        "is not a CA",
+    ),
     (
         "root ca; root other; sign own other $NAME",
         "its CA must be in ca_file",

@@ -3,6 +3,8 @@
 use rustls::DistinguishedName;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
 use webpki::VerifiedPath;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::x509::X509Version;
 
 use super::leaf::{self, Leaf, unix_time};
 use super::rejection::{Purpose, Rejection};
@@ -13,6 +15,8 @@ pub struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
     /// What webpki needs of each certificate, in the same order.
     anchors: Vec<TrustAnchor<'static>>,
+    /// Whether the only certificate is that of a server which signs for `auto_encrypt`, and so is no CA.
+    is_delegating_server: bool,
 }
 
 impl Authorities {
@@ -23,6 +27,16 @@ impl Authorities {
             drop(authorities.add(certificate));
         }
         authorities
+    }
+
+    /// Trusts what the server with this certificate has signed for `auto_encrypt`.
+    pub(super) fn of_delegating_server(server: CertificateDer<'static>) -> Result<Self, Rejection> {
+        let mut authorities = Self {
+            is_delegating_server: true,
+            ..Self::default()
+        };
+        authorities.add(server)?;
+        Ok(authorities)
     }
 
     /// Returns whether no CA is trusted.
@@ -66,7 +80,7 @@ impl Authorities {
         for algorithm in &owned_algorithms {
             algorithms.push(algorithm);
         }
-        let verify_anchor = |path: &VerifiedPath<'_>| self.verify_dates(path.anchor(), now);
+        let verify_issuers = |path: &VerifiedPath<'_>| self.verify_issuers(certificate, path, now);
         let verified = end_entity.verify_for_usage(
             &algorithms,
             &self.anchors,
@@ -74,7 +88,7 @@ impl Authorities {
             now,
             purpose,
             None,
-            Some(&verify_anchor),
+            Some(&verify_issuers),
         );
         match verified {
             Ok(_) => Ok(()),
@@ -85,15 +99,27 @@ impl Authorities {
         }
     }
 
-    /// Verifies that the CA behind `anchor` is valid at `time`. webpki ignores the dates of a CA,
-    /// but Consul's agents and most other peers do not.
-    fn verify_dates(&self, anchor: &TrustAnchor<'_>, time: UnixTime) -> Result<(), webpki::Error> {
+    /// Makes the checks of the issuers of `leaf` that webpki omits, but Consul's agents and most other
+    /// peers make: the dates and the basic constraints of the CA, and the key usage of all.
+    fn verify_issuers(
+        &self,
+        leaf: &[u8],
+        path: &VerifiedPath<'_>,
+        time: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        for intermediate in path.intermediate_certificates() {
+            verify_may_issue(&parse_issuer(&intermediate.der())?)?;
+        }
         // Compare addresses, because a CA that was renewed with its old key has an equal anchor.
         let mut known = self.anchors.iter().zip(&self.certificates);
-        let (_, certificate) = known
-            .find(|(known, _)| std::ptr::eq(*known, anchor))
+        let (_, der) = known
+            .find(|(known, _)| std::ptr::eq(*known, path.anchor()))
             .ok_or(webpki::Error::UnknownIssuer)?;
-        let certificate = leaf::parse(certificate).map_err(|_| webpki::Error::BadDer)?;
+        let certificate = parse_issuer(der)?;
+        // A self-signed certificate in `ca_file` stands for itself, even if it may issue no others.
+        if !self.is_delegating_server && der.as_ref() != leaf {
+            verify_may_issue(&certificate)?;
+        }
         let not_before = unix_time(certificate.validity().not_before);
         let not_after = unix_time(certificate.validity().not_after);
         if time < not_before {
@@ -104,4 +130,19 @@ impl Authorities {
         }
         Ok(())
     }
+}
+
+fn parse_issuer(der: &[u8]) -> Result<X509Certificate<'_>, webpki::Error> {
+    leaf::parse(der).map_err(|_| webpki::Error::BadDer)
+}
+
+/// Verifies that the holder of `issuer` may sign certificates (RFC 5280 §6.1.4 (k) and (n)).
+fn verify_may_issue(issuer: &X509Certificate<'_>) -> Result<(), webpki::Error> {
+    // Version 1 has no extensions with which to say so.
+    let is_ca = issuer.is_ca() || issuer.version() == X509Version::V1;
+    let usage = issuer.key_usage().map_err(|_| webpki::Error::BadDer)?;
+    if !is_ca || usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
+        return Err(webpki::Error::EndEntityUsedAsCa);
+    }
+    Ok(())
 }

@@ -72,9 +72,7 @@ impl ClientCertVerifier for ClientVerifier {
         {
             self.authorities
                 .verify(server, above_server, Purpose::Client, now)?;
-            // A trust anchor need not be a CA, unlike an intermediate certificate.
-            let mut anchor = Authorities::default();
-            anchor.add(server.clone().into_owned())?;
+            let anchor = Authorities::of_delegating_server(server.clone().into_owned())?;
             anchor.verify(certificate, &[], Purpose::Client, now)?;
         } else {
             self.authorities

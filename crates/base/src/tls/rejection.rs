@@ -59,7 +59,9 @@ pub(super) enum Rejection {
     CriticalExtension,
     #[error("certificate has a name that the name constraints of its CA do not allow")]
     NameConstraint,
-    #[error("certificate is signed by a certificate that is not a CA (basic constraints CA:TRUE)")]
+    #[error(
+        "certificate is signed by a certificate that is not a CA (with CA:TRUE, and with keyCertSign if it has a key usage)"
+    )]
     IssuerIsNoCa,
     #[error("certificate has more intermediate CAs than a CA's path length allows")]
     PathLength,
