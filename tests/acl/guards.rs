@@ -169,3 +169,32 @@ async fn rate_limit_of_the_servers_is_not_an_outage() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn reader_of_a_node_adds_nothing_to_the_log_by_registering_it_unchanged() {
+    let (cluster, _client) = start(1, "").await;
+    let server = &cluster.servers[0];
+    let node = json!({"Node": "vm", "Address": "10.0.0.1"});
+    manage(server, "PUT /v1/catalog/register", node.clone()).await;
+    let reader = grant(server, "node:read:vm").await;
+    let index_of_a_write = async |value: u8| {
+        manage(server, "PUT /v1/kv/mark", json!(value)).await;
+        let rows = manage(server, "GET /v1/kv/mark", Value::Null).await;
+        rows[0]["ModifyIndex"].as_u64().unwrap()
+    };
+    let transaction = json!([{"Node": {"Verb": "set", "Node": node}}]);
+    let before = index_of_a_write(1).await;
+
+    for (line, body) in [
+        ("PUT /v1/catalog/register", &node),
+        ("PUT /v1/txn", &transaction),
+    ] {
+        for _ in 0..30 {
+            let reply = call(server, &reader.secret, line, &body.to_string()).await;
+            assert_eq!(reply.status, 200, "{line}: {}", reply.text());
+        }
+    }
+
+    // The agents' own syncs may add a few entries.
+    assert!(index_of_a_write(2).await < before + 30);
+}

@@ -161,6 +161,11 @@ impl<'a> Permission<'a> {
         }
     }
 
+    /// Returns whether this is a permission to write.
+    pub fn is_write(&self) -> bool {
+        self.access == Access::Write
+    }
+
     /// Marks the name as that of a stored object; see [`NameSource::State`].
     #[must_use]
     pub fn stored(self) -> Self {

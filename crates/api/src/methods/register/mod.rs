@@ -9,7 +9,9 @@ use herald_store::catalog::{
     Catalog, CatalogError, Deregistration, NodeEntry, Operation, Registration,
 };
 use herald_store::{State, StoreError};
-use herald_types::{Failover, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label};
+use herald_types::{
+    Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label,
+};
 
 pub use self::remove::Remove;
 use crate::method::Write;
@@ -70,19 +72,31 @@ impl Write for Register {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
-        let (registration, mut operations) = (self.registration, Vec::new());
+        let mut registration = self.registration;
+        let mut operations = Vec::new();
         if self.by_agent {
             let node = &registration.node;
             let ownership_check = claim_node(server, context, &node.name, node.id).await?;
             // A registration that updates the node performs the same ownership check by itself.
             operations.extend(ownership_check.filter(|_| registration.skip_node_update));
         }
-        // A registration that needs no permission changes nothing. Anyone can send one, so it must
-        // not reach the Raft log.
-        if context.author.is_some()
-            && register_permissions(&registration, &server.reader.state()).is_empty()
-        {
-            return Ok(());
+        // Only with ACLs does a write have an author.
+        if context.author.is_some() {
+            // The node may have been removed while the claim waited, and other permissions be needed now.
+            let state = server.reader.state();
+            let needed = register_permissions(&registration, &state);
+            server.authorize(context, &needed).await?;
+            // Any reader can send a registration that changes nothing, so it must not reach the Raft log.
+            if !needed.iter().any(Permission::is_write) {
+                return Ok(());
+            }
+            // If the node is removed before this is applied, it is created again. That must not be with the
+            // caller's fields, for which nothing was required: another node's ID would rename that node.
+            if registration.skip_node_update
+                && let Some(entry) = state.catalog.node(&registration.node.name)
+            {
+                registration.node = Node::clone(&entry.node);
+            }
         }
         warn_about_names(&registration, &server.reader.catalog());
         // Warn only for a new service, or every anti-entropy sync would log it again.

@@ -154,7 +154,9 @@ async fn token_without_permissions_adds_nothing_to_the_log() {
             json!({"SkipNodeUpdate": true, "Service": null, "Check": null}),
         ),
     ] {
-        call(&fixture, method, "none", overrides).await.unwrap();
+        let result = call(&fixture, method, "none", overrides).await;
+        // Success would confirm the name of the node.
+        assert_eq!(result.is_ok(), method != "Catalog.Register", "{method}");
         assert_eq!(reader.applied(), applied, "{method}");
     }
 }

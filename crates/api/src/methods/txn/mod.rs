@@ -121,7 +121,15 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     drop(tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await);
                     return Ok(Encoded(response));
                 }
-                let has_writes = steps.iter().any(|step| step.verb().is_write());
+                let has_writes = steps.iter().any(|step| {
+                    // Setting a node as it is needs only the permission to read it.
+                    let state = server.reader.state();
+                    step.verb().is_write()
+                        && (context.author.is_none()
+                            || step_permissions(step, &state)
+                                .iter()
+                                .any(Permission::is_write))
+                });
                 match authorize(steps) {
                     Ok(steps) if has_writes => commit(steps, server, context).await?,
                     // Gets need no permission, so anyone could fill the Raft log with them.
