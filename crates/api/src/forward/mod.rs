@@ -42,6 +42,10 @@ use herald_rpc::{CallError, Caller, CallerError, RetryBudget, SnapshotClient};
 use herald_store::Reader;
 use herald_types::{Consistency, Datacenter, Index, RequestContext, TokenSecret};
 
+/// The method that executes a prepared query. It is the only read whose success says nothing about the caller's
+/// token, because the query may have one of its own.
+pub(crate) const EXECUTE_QUERY: &str = "PreparedQuery.Execute";
+
 /// Timeout of a non-blocking call, including the wait for a leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a read in a remote datacenter, on top of a blocking query's wait.
@@ -123,6 +127,7 @@ impl Forwarder {
             }
             let response = self.send_read(&context, method, request).await;
             match (&response, doubtful_token) {
+                (Ok(_), _) if method == EXECUTE_QUERY => {}
                 (Ok(_), Some(token)) => unknown_tokens.remove(token),
                 (Ok(_), None) => {
                     if let Some(token) = self.tracked_token(&context) {

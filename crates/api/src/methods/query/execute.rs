@@ -32,7 +32,7 @@ use crate::wire::{
 use crate::{Api, MethodError, ReadMeta, Resource, Viewer};
 
 /// The agent RPC method name.
-pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
+pub(crate) const EXECUTE: &str = crate::forward::EXECUTE_QUERY;
 
 /// The result of a query, in the form that DNS needs.
 #[derive(Clone, Debug)]
