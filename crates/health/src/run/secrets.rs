@@ -70,7 +70,11 @@ impl Secrets {
         secrets.add_url(&check.url);
         for (name, values) in &check.header {
             if !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-                for word in values.iter().flat_map(|value| words(value)) {
+                // The credential follows a scheme such as `Bearer`, or the name of a cookie.
+                for word in values
+                    .iter()
+                    .flat_map(|value| value.split([' ', ';', ',', '=']))
+                {
                     secrets.add(word);
                 }
             }
@@ -87,7 +91,11 @@ impl Secrets {
         let mut secrets = Self::default();
         // An argument may be a whole command line for a shell.
         let line = arguments.join(" ");
-        for part in line.split([' ', '"', '\'']) {
+        let parts: Vec<_> = line
+            .split([' ', '"', '\''])
+            .filter(|part| !part.is_empty())
+            .collect();
+        for part in &parts {
             // The URL may be the value of an option.
             let Some(scheme_end) = part.find("://") else {
                 continue;
@@ -95,10 +103,13 @@ impl Secrets {
             let start = part[..scheme_end].rfind('=').map_or(0, |equals| equals + 1);
             secrets.add_url(&part[start..]);
         }
-        let words: Vec<_> = words(&line).collect();
-        for pair in words.windows(2) {
-            let name = pair[0].to_ascii_lowercase();
-            if SECRET_NAMES.iter().any(|secret| name.contains(secret)) {
+        for (name, value) in parts.iter().filter_map(|part| part.split_once('=')) {
+            if is_secret_name(name) {
+                secrets.add(value);
+            }
+        }
+        for pair in parts.windows(2) {
+            if is_secret_name(pair[0]) && !pair[0].contains('=') {
                 secrets.add(pair[1]);
             }
         }
@@ -158,7 +169,15 @@ impl Secrets {
     }
 }
 
-/// Splits a header, a body or a command line at the punctuation that stands between names and values.
+/// Returns whether `name` is an option or a header whose value is a secret.
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    // The first two are curl's, for a user name with its password. The others are the password of common clients.
+    ["-u", "--user", "-a", "-p"].contains(&name.as_str())
+        || SECRET_NAMES.iter().any(|secret| name.contains(secret))
+}
+
+/// Splits a body at the punctuation that stands between names and values.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let is_separator =
         |character: char| character.is_whitespace() || "\"'&,:;<=>[]{}".contains(character);
@@ -192,7 +211,7 @@ mod tests {
     fn named_arguments_and_credentials_in_urls_are_masked() {
         let arguments = [
             "/usr/bin/check_database",
-            "--password=first-value",
+            "--password=first&value",
             "-token",
             "second-value",
             "--url=postgres://app:third-value@database/main",
