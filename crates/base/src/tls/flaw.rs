@@ -66,9 +66,12 @@ impl Flaw {
         let rejection = verified.err()?;
         let severity = if rejection.is_about_time() {
             Severity::OutOfDate
+        } else if is_client && matches!(rejection, Rejection::UnknownIssuer) {
+            // The servers may trust a CA for client agents that these themselves do not need.
+            Severity::Doubtful
         } else if is_verified {
             Severity::Fatal
-        } else if matches!(rejection, Rejection::UnknownIssuer) && !is_client {
+        } else if matches!(rejection, Rejection::UnknownIssuer) {
             Severity::ForeignIssuer
         } else {
             Severity::Doubtful
