@@ -57,8 +57,7 @@ async fn dry_run_leads_to_default_deny_under_load() {
             .find(|it| it["AccessorID"] == *application.accessor);
         own.map(|it| text(&it["Rules"])).unwrap_or_default()
     };
-    // The review: the load keeps inventing names, which only a prefix can cover. `Load::finish`
-    // compares the servers' catalogs.
+    // The review: the load keeps inventing names, which only a prefix can cover.
     wait_until(async || suggested().await.contains("service \"at-c1-")).await;
     let mut reviewed = rules("service:write:at-* node:write:node-at-* operator:read");
     wait_until(async || {
@@ -73,6 +72,9 @@ async fn dry_run_leads_to_default_deny_under_load() {
     configure(acl("deny"));
     load.roll(&mut cluster).await;
     let client = cluster.servers.pop().unwrap();
+    // `Load::finish` compares the servers' checksums, which takes permission to read everything.
+    reviewed += &rules("key:read:* node:read:* query:read:* service:read:* session:read:*");
+    application.set_rules(&client, &reviewed).await;
     load.finish(&cluster).await;
     assert_eq!(status(&client, "", "PUT /v1/kv/a").await, 403);
 }

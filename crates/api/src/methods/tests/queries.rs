@@ -155,17 +155,28 @@ async fn readers_see_a_query_but_only_management_sees_its_token() {
     // without any permission.
     for (method, token_pointer, without_permission) in [
         ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
-        ("PreparedQuery.Get", "/Queries/0/Token", Err(true)),
-        ("PreparedQuery.Explain", "/Query/Token", Err(true)),
+        (
+            "PreparedQuery.Get",
+            "/Queries/0/Token",
+            Err("'query:read' on a name that it may not read"),
+        ),
+        (
+            "PreparedQuery.Explain",
+            "/Query/Token",
+            Err("Query not found"),
+        ),
     ] {
         let visible_token = async |token: &str| {
             let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
             call(&fixture, method, request)
                 .await
                 .map(|it| it.pointer(token_pointer).cloned())
-                .map_err(|error| error.contains("lacks permission 'query:read' on \"q\""))
         };
-        assert_eq!(visible_token("none").await, without_permission, "{method}");
+        let outcome = visible_token("none").await;
+        match without_permission {
+            Ok(expected) => assert_eq!(outcome, Ok(expected), "{method}"),
+            Err(reason) => assert!(outcome.unwrap_err().ends_with(reason), "{method}"),
+        }
         for token in ["query:read", "query:write"] {
             assert_eq!(
                 visible_token(token).await,
@@ -203,7 +214,10 @@ async fn only_writers_can_change_a_query() {
 async fn query_token_replaces_the_callers_token() {
     let (fixture, _) = with_query_and_acl("").await;
     assert_eq!(nodes(&fixture, "node:read service:read").await, ["a", "b"]);
-    assert!(nodes(&fixture, "node:read").await.is_empty());
+    // This token may read neither the query nor its service.
+    let request = json!({"QueryIDOrName": "q", "Token": "node:read"});
+    let hidden = call(&fixture, "PreparedQuery.Execute", request).await;
+    assert!(hidden.unwrap_err().ends_with("Query not found"));
     assert!(nodes(&fixture, "service:read").await.is_empty());
     let (fixture, _) = with_query_and_acl("node:read service:read").await;
     assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
