@@ -146,7 +146,7 @@ fn golden_commands_round_trip() {
 
 #[test]
 fn golden_snapshot_round_trips() {
-    let bytes = fs::read(path("catalog_with_changes.snapshot")).unwrap();
+    let bytes = fs::read(path("catalog_with_health.snapshot")).unwrap();
     let state = snapshot::read(&mut &bytes[..]).unwrap();
     let expected = catalog();
     let mut restored = TestStore::new();
@@ -156,7 +156,7 @@ fn golden_snapshot_round_trips() {
     assert_eq!(snapshot_bytes(), bytes);
     // The state's digest (a hash) must be stable too, since servers compare their digests.
     let digest = restored.reader.state().digest();
-    assert_eq!(digest, 0x9532_5949_0b6e_d017);
+    assert_eq!(digest, 0x6729_725d_1030_765c);
 }
 
 #[test]
@@ -171,12 +171,23 @@ fn snapshot_without_change_counter_round_trips() {
 }
 
 #[test]
+fn snapshot_without_health_history_round_trips() {
+    // This file was written before an instance said whether it was ever healthy.
+    let bytes = fs::read(path("catalog_with_changes.snapshot")).unwrap();
+    let state = snapshot::read(&mut &bytes[..]).unwrap();
+    assert_eq!(state.digest(), 0x9532_5949_0b6e_d017);
+    let mut written = Vec::new();
+    snapshot::write(&state, &mut written).unwrap();
+    assert_eq!(written, bytes);
+}
+
+#[test]
 fn all_golden_files_exist() {
     let commands = commands().into_iter().chain(later_commands());
     let mut files: Vec<_> = commands
         .map(|(file, command)| (file, encode(&command).to_vec()))
         .collect();
-    files.push(("catalog_with_changes.snapshot", snapshot_bytes()));
+    files.push(("catalog_with_health.snapshot", snapshot_bytes()));
     fs::create_dir_all(path("")).unwrap();
     files.retain(|(file, _)| !path(file).exists());
     for (file, bytes) in &files {
