@@ -420,6 +420,22 @@ async fn start_components(
             middle,
         );
     }
+    let dns_handles = opened.dns;
+    let dns = dns_handles
+        .as_ref()
+        .map(|dns_handles| dns_handles.handle.clone());
+    let explainer = dns_handles
+        .as_ref()
+        .map(|dns_handles| dns_handles.explainer.clone());
+    // This precedes the local services, so that the first answers for them are logged and counted.
+    if let Some(explainer) = &explainer {
+        let (node, classifier) = (config.identity.node.clone(), explainer.clone());
+        let classify = move |name: &[u8]| classifier.classify(name);
+        let started = explainer
+            .tap()
+            .start(&config.tap, (api.clone(), node), classify, middle);
+        started.map_err(StartError::QueryLog)?;
+    }
     let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
@@ -433,21 +449,6 @@ async fn start_components(
             &opened.freshness,
             middle,
         );
-    }
-    let dns_handles = opened.dns;
-    let dns = dns_handles
-        .as_ref()
-        .map(|dns_handles| dns_handles.handle.clone());
-    let explainer = dns_handles
-        .as_ref()
-        .map(|dns_handles| dns_handles.explainer.clone());
-    if let Some(explainer) = &explainer {
-        let (node, classifier) = (config.identity.node.clone(), explainer.clone());
-        let classify = move |name: &[u8]| classifier.classify(name);
-        let started = explainer
-            .tap()
-            .start(&config.tap, (api.clone(), node), classify, middle);
-        started.map_err(StartError::QueryLog)?;
     }
     let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, &metrics));
     let state = (&api, &opened.reader, raft.as_ref());
