@@ -63,7 +63,8 @@ async fn wait_for_certificates(client: &Server, count: usize) {
 
 #[tokio::test]
 async fn certificate_is_renewed_when_the_ca_changes_and_when_it_is_refused() {
-    let (pki, new) = (Pki::new().await, Pki::new().await);
+    let pki = Pki::new().await;
+    let new = Pki::new().await;
     let mut cluster = start_signing_server(&pki).await;
     let [old_ca, new_ca] = [&pki, &new].map(|pki| std::fs::read_to_string(pki.pem(CA)).unwrap());
     let trusted = pki.0.write("trusted.pem", &old_ca);
@@ -119,7 +120,8 @@ async fn server_of_a_closed_cluster_signs_without_sending_its_key() {
 
 #[tokio::test]
 async fn both_logs_explain_why_no_certificate_is_issued() {
-    let (pki, other) = (Pki::new().await, Pki::new().await);
+    let pki = Pki::new().await;
+    let other = Pki::new().await;
     let flag = pki.config_flag("s", &pki.settings(SERVER, mutual()));
     let cluster = TestCluster::start_with(1, &[&flag]).await;
     let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);

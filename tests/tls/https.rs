@@ -136,7 +136,8 @@ async fn plain_http_on_the_https_port_gets_an_explanation() {
 
 #[tokio::test]
 async fn verify_incoming_admits_only_certificates_of_the_ca() {
-    let (pki, other) = (Pki::new().await, Pki::new().await);
+    let pki = Pki::new().await;
+    let other = Pki::new().await;
     let server = pki
         .start_server(json!({"verify_incoming_https": true}))
         .await;
@@ -221,7 +222,8 @@ async fn changed_files_are_loaded_without_dropping_a_connection() {
 
 #[tokio::test]
 async fn renewal_that_peers_would_reject_is_not_used() {
-    let (pki, foreign) = (Pki::new().await, Pki::new().await);
+    let pki = Pki::new().await;
+    let foreign = Pki::new().await;
     let server = pki
         .start_server(json!({"verify_server_hostname": true}))
         .await;

@@ -182,8 +182,8 @@ impl TokenWatches {
         let digest = digest(context.token.as_ref());
         let mut by_digest = self.by_digest.lock();
         // Without a watch, DNS would learn of changes late, and fail while the servers are down.
-        let has_room = is_own || by_digest.len() < MAX_WATCHED;
-        let tasks = if has_room { self.tasks.get() } else { None };
+        let has_capacity = is_own || by_digest.len() < MAX_WATCHED;
+        let tasks = if has_capacity { self.tasks.get() } else { None };
         permissions.is_watched = tasks.is_some();
         let permissions = Arc::new(permissions);
         // A concurrent call may have started the watch.

@@ -109,17 +109,13 @@ impl Containers {
             config,
         };
         // After a reboot, their ports may belong to other containers.
-        let (registry, output) = (
-            &shared.registry,
-            "The machine has restarted, and the container engine has not answered yet",
-        );
-        join_all(
-            registry
-                .of_earlier_boots()
-                .iter()
-                .map(|it| registry.report(it, Health::Down, output)),
-        )
-        .await;
+        let output = "The machine has restarted, and the container engine has not answered yet";
+        let registry = &shared.registry;
+        let outdated = registry.of_earlier_boots();
+        let reports = outdated
+            .iter()
+            .map(|id| registry.report(id, Health::Down, output));
+        join_all(reports).await;
         Self(shared)
     }
 

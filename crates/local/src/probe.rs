@@ -35,7 +35,7 @@ impl AliasProbe {
     /// Returns a context with the token of the alias check.
     fn context(&self) -> RequestContext {
         let token = self.shared.core().check_token(&self.id);
-        RequestContext::own(token.and_then(|it| it.secret(&self.api)))
+        RequestContext::own(token.and_then(|token| token.secret(&self.api)))
     }
 
     /// Looks up local checks, and omits the output of those that `permissions` may not read.

@@ -274,7 +274,8 @@ mod tests {
 
     #[test]
     fn runs_start_in_fifo_order() {
-        let (mut queue, now) = (queue_of(10), clock::now());
+        let mut queue = queue_of(10);
+        let now = clock::now();
         for name in ["b", "a"] {
             assert!(queue.push(&id(name), None, RunClass::Light, now));
         }
@@ -288,7 +289,8 @@ mod tests {
 
     #[test]
     fn cancelled_run_does_not_start_and_its_result_is_ignored() {
-        let (mut queue, now) = (queue_of(10), clock::now());
+        let mut queue = queue_of(10);
+        let now = clock::now();
         queue.push(&id("a"), None, RunClass::Light, now);
         queue.cancel(&id("a"));
         queue.push(&id("a"), None, RunClass::Light, now);
@@ -301,7 +303,8 @@ mod tests {
 
     #[test]
     fn full_queue_rejects_runs() {
-        let (mut queue, now) = (queue_of(1), clock::now());
+        let mut queue = queue_of(1);
+        let now = clock::now();
         assert!(queue.push(&id("a"), None, RunClass::Light, now));
         assert!(!queue.push(&id("b"), None, RunClass::Light, now));
         assert!(queue.push(&id("b"), None, RunClass::Heavy, now));

@@ -184,7 +184,9 @@ impl Forwarder {
         // A server without a leader sees no changes, so make the next query go to another server.
         // This does not apply if the local server only relayed the call to another datacenter,
         // because the response then describes a server in that datacenter.
-        if let Some(server) = target.filter(|_| is_stale && !wait.is_zero())
+        if let Some(server) = target
+            && is_stale
+            && !wait.is_zero()
             && servers.path != ServerPath::Relayed
             && decode::<QueryMeta<'_>>(&response).is_ok_and(|meta| !meta.known_leader)
         {

@@ -88,7 +88,8 @@ impl Servers {
     /// handle has its own stream permits, so that an unresponsive datacenter cannot delay local
     /// calls.
     pub(crate) fn as_relays(&self) -> Self {
-        let (pool, rotation) = (self.own.calls.pool(), Arc::clone(&self.rotation));
+        let pool = self.own.calls.pool();
+        let rotation = Arc::clone(&self.rotation);
         Self {
             has_consul: Arc::clone(&self.has_consul),
             ..Self::with_pool(pool, rotation, ServerPath::Relayed)

@@ -138,8 +138,8 @@ impl Core {
     /// Retains the token of a service that is about to be removed, until the removal
     /// is synced.
     pub(super) fn retire_service_token(&mut self, id: &ServiceId) {
-        let has_room = self.removed_tokens.services.len() < self.limits.max_services;
-        if let Some(token) = self.service_token(id).filter(|_| has_room) {
+        let has_capacity = self.removed_tokens.services.len() < self.limits.max_services;
+        if has_capacity && let Some(token) = self.service_token(id) {
             self.removed_tokens.services.insert(id.clone(), token);
         }
         self.service_tokens.remove(id);
@@ -147,9 +147,9 @@ impl Core {
 
     /// Retains the token of a check that is about to be removed, until the removal is synced.
     pub(super) fn retire_check_token(&mut self, id: &CheckId) {
-        let has_room = self.removed_tokens.checks.len() < self.limits.max_checks;
+        let has_capacity = self.removed_tokens.checks.len() < self.limits.max_checks;
         let id = catalog_id(id);
-        if has_room && let Some(token) = self.check_token(&id) {
+        if has_capacity && let Some(token) = self.check_token(&id) {
             self.removed_tokens.checks.insert(id, token);
         }
     }

@@ -444,7 +444,8 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn registration_succeeds_while_catalog_is_unavailable() {
-    let (tasks, metrics) = (Tasks::new(), Metrics::new());
+    let tasks = Tasks::new();
+    let metrics = Metrics::new();
     let (writer, reader) = store::open_server();
     let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
     // Stop Raft, so that no write can succeed.
@@ -490,7 +491,8 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
 
 #[tokio::test(start_paused = true)]
 async fn client_agent_without_servers_keeps_its_services() {
-    let (tasks, metrics) = (Tasks::new(), Metrics::new());
+    let tasks = Tasks::new();
+    let metrics = Metrics::new();
     let api = api_without_servers(api_config());
     let config = Config {
         node: node("c1"),
@@ -525,7 +527,8 @@ async fn client_agent_without_servers_keeps_its_services() {
 
 #[tokio::test(start_paused = true)]
 async fn sync_is_retried_soon_after_a_server_joins() {
-    let (tasks, metrics) = (Tasks::new(), Metrics::new());
+    let tasks = Tasks::new();
+    let metrics = Metrics::new();
     let api = api_without_servers(api_config());
     let config = Config {
         node: node("c1"),
@@ -649,7 +652,8 @@ fn api_config() -> herald_api::Config {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_synced_until_the_files_are_loaded() {
-    let (tasks, metrics) = (Tasks::new(), Metrics::new());
+    let tasks = Tasks::new();
+    let metrics = Metrics::new();
     let (writer, reader) = store::open_server();
     let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
     let api = Api::new(api_config(), reader.clone(), proposer);

@@ -2,7 +2,7 @@
 //! is appended to the local log. A follower forwards it to the leader.
 //!
 //! **Invariant**: a command is retried only if it cannot have been committed.
-//! **Invariant**: callers cannot use up the room for this server's own commands, such as the leader's
+//! **Invariant**: callers cannot use up the capacity for this server's own commands, such as the leader's
 //! changes of node health and its expiries of sessions.
 
 mod sender;
@@ -279,7 +279,7 @@ impl Proposer {
         }
     }
 
-    /// Reserves room for a command in the backlog.
+    /// Reserves capacity for a command in the backlog.
     fn reserve(&self, context: &RequestContext, bytes: usize) -> Option<Reservation> {
         let reservation = self.backlog.try_reserve(bytes);
         if reservation.is_none() && context.is_own {

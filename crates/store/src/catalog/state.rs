@@ -254,7 +254,7 @@ impl ServiceEntry {
         let eligibility_of = |it: &Instance| Some(eligibility(node(&it.node)?, it));
         let members = self
             .instances()
-            .filter_map(|it| Some((&*it.service.tags, eligibility_of(it)?)));
+            .filter_map(|instance| Some((&*instance.service.tags, eligibility_of(instance)?)));
         let mut view = ServiceView::build(&self.name, self.len(), members);
         let members = self
             .instances()
