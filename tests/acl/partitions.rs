@@ -92,6 +92,12 @@ async fn deleted_token_does_not_come_back_at_a_client_agent() {
         assert_eq!(status(&client, secret, line).await, 403, "{line}");
     }
 
+    // A prepared query runs with its own token, so its result proves nothing about the caller's.
+    let query = json!({"Name": "servers", "Token": ROOT, "Service": {"Service": "consul"}});
+    manage(&client, "POST /v1/query", query).await;
+    let execute = "GET /v1/query/servers/execute";
+    assert_eq!(status(&client, secret, execute).await, 200);
+
     // Now the agent has only the outdated server.
     for (position, server) in deletion.cluster.servers.iter_mut().enumerate() {
         if position != deletion.outdated {

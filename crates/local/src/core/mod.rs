@@ -35,8 +35,8 @@ pub use maintenance::ServiceMaintenance;
 use maintenance::{is_removed_by_registration, reject_reserved_check};
 use persist::UnsavedChanges;
 use runs::FirstRunLimiter;
-use tokens::{Authors, EntryTokens};
-pub(crate) use tokens::{EntryToken, SyncTokens};
+use tokens::Authors;
+pub(crate) use tokens::{EntryToken, EntryTokens, SyncTokens};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {

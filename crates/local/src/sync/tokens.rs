@@ -42,3 +42,33 @@ pub(super) fn candidates<'a>(operation: &Operation, tokens: &'a SyncTokens) -> V
     };
     candidates.into_iter().flatten().collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::EntryTokens;
+
+    #[test]
+    fn removal_tries_the_callers_token_then_the_agents_then_the_services() {
+        let own = |secret: &str| EntryToken::Own(secret.into());
+        let of_web = |secret| EntryTokens {
+            services: [("web".parse().unwrap(), own(secret))].into(),
+            ..EntryTokens::default()
+        };
+        let tokens = SyncTokens {
+            registered: of_web("service"),
+            authors: of_web("caller"),
+        };
+        let removal = |id: &str| {
+            let target = Deregistration::Service("n1".parse().unwrap(), id.parse().unwrap());
+            Operation::Deregister(target)
+        };
+        let agent = EntryToken::Agent(TokenKind::Agent);
+
+        assert_eq!(
+            candidates(&removal("web"), &tokens),
+            [&own("caller"), &agent, &own("service")]
+        );
+        assert_eq!(candidates(&removal("other"), &tokens), [&agent]);
+    }
+}

@@ -3,7 +3,7 @@ use herald_types::{Check, CheckType, Meta, Node, NodeId, SEGMENT_KEY, SERF_HEALT
 use super::*;
 use crate::catalog::{Registration, WatchKey};
 use crate::zone::{Serial, Version};
-use crate::{Command, Outcome, Reader, Scope, Writer, kv, open_server, snapshot, stored};
+use crate::{Command, Outcome, Reader, Scope, Writer, acl, kv, open_server, snapshot, stored};
 
 /// A store whose commands pass through the encoding of the log.
 struct Store(Writer, Reader);
@@ -30,17 +30,6 @@ impl Store {
         service: &str,
         port: u16,
     ) -> Result<(), StoreError> {
-        let serf_health = Check {
-            id: SERF_HEALTH.parse().unwrap(),
-            name: "serf".into(),
-            status: Status::Passing,
-            notes: "".into(),
-            output: "".into(),
-            service_id: None,
-            check_type: CheckType::Unknown,
-            definition: None,
-            passthrough: None,
-        };
         let address = std::net::IpAddr::from([10, 0, 0, 1]).into();
         self.apply(catalog::Operation::from(Registration {
             node: Node {
@@ -53,7 +42,7 @@ impl Store {
                 port,
                 ..Service::new(service.parse().unwrap(), service.parse().unwrap())
             }),
-            checks: Vec::from_iter((id > 0).then_some(serf_health)),
+            checks: Vec::from_iter((id > 0).then(serf_health)),
         }))
     }
 
@@ -123,6 +112,20 @@ impl Store {
     }
 }
 
+fn serf_health() -> Check {
+    Check {
+        id: SERF_HEALTH.parse().unwrap(),
+        name: "serf".into(),
+        status: Status::Passing,
+        notes: "".into(),
+        output: "".into(),
+        service_id: None,
+        check_type: CheckType::Unknown,
+        definition: None,
+        passthrough: None,
+    }
+}
+
 fn health_of(service: &str) -> Scope {
     WatchKey::ServiceHealth(service.parse().unwrap()).into()
 }
@@ -153,6 +156,73 @@ fn restore_replaces_external_nodes_and_keeps_those_of_agents() {
         ["external/db", "kept/new", "rebuilt/new", "z/new"]
     );
     assert!(!new.1.state().cluster.is_staging());
+}
+
+#[test]
+fn restore_keeps_the_instances_of_agents_whose_local_tokens_are_unknown() {
+    let put_token = |store: &mut Store, id: &str| {
+        let token = acl::Object {
+            id: id.into(),
+            is_local: id == "local",
+            ..acl::Object::default()
+        };
+        let operation = acl::Operation::Put(acl::Kind::Token, token, acl::Mode::Create);
+        store.apply(operation).unwrap();
+    };
+    let mut old = Store::new();
+    put_token(&mut old, "global");
+    put_token(&mut old, "local");
+    old.register(("n1", 1), "old", 80).unwrap();
+    for (known_tokens, expected) in [
+        (&["global", "local"][..], &["n1/new"][..]),
+        // A new secondary datacenter has only what it has replicated.
+        (&["global"], &["n1/new", "n1/old"]),
+    ] {
+        let mut new = Store::new();
+        for id in known_tokens {
+            put_token(&mut new, id);
+        }
+        new.register(("n1", 1), "new", 80).unwrap();
+
+        new.restore(&old.save()).unwrap();
+
+        assert_eq!(new.instances(), expected);
+    }
+}
+
+#[test]
+fn restore_keeps_whether_an_instance_was_ever_healthy() {
+    let mut old = Store::new();
+    old.register(("external", 0), "db", 80).unwrap();
+    old.register(("external", 0), "web", 80).unwrap();
+    // `db` fails, and `web` then moves to a port where it has never worked.
+    for service in ["db", "web"] {
+        let check = Check {
+            id: service.parse().unwrap(),
+            service_id: Some(service.parse().unwrap()),
+            status: Status::Critical,
+            ..serf_health()
+        };
+        let registration = Registration {
+            node: Node::new("external".parse().unwrap(), herald_types::Address::None),
+            skip_node_update: true,
+            service: None,
+            checks: vec![check],
+        };
+        old.apply(catalog::Operation::from(registration)).unwrap();
+    }
+    old.register(("external", 0), "web", 81).unwrap();
+    let mut new = Store::new();
+
+    new.restore(&old.save()).unwrap();
+
+    let catalog = new.1.catalog();
+    let instances = catalog.nodes().flat_map(|node| node.instances());
+    let never_healthy: Vec<_> = instances
+        .filter(|instance| instance.never_healthy)
+        .map(|instance| instance.service.id.as_str())
+        .collect();
+    assert_eq!(never_healthy, ["web"]);
 }
 
 #[test]

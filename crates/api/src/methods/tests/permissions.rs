@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use herald_base::msgpack::Writer;
 use herald_rpc::ServiceError;
+use herald_store::catalog::{self, Deregistration};
 use herald_store::cluster::{self, Format};
 use herald_store::coordinate::NodeCoordinate;
 use herald_store::{Command, LATEST_KIND, Operation};
@@ -231,6 +232,33 @@ async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     let fields = json!({"Until": until});
     let reply = call(&fixture, "Restart.Deregister", "other", fields).await;
     assert!(reply.is_ok() && !is_restarting());
+}
+
+#[tokio::test]
+async fn registration_that_waits_for_its_node_name_cannot_take_another_node() {
+    let fixture = fixture_with_acl().await;
+    let mine = json!({
+        "Node": "mine", "ID": "00000000-0000-4000-8000-000000000003", "Service": null,
+        "Check": {"CheckID": "serfHealth", "Status": "passing"},
+    });
+    call(&fixture, "Catalog.Register", "other", mine)
+        .await
+        .unwrap();
+    // The request has the ID of `safe`, so it waits until the live agent of `mine` has gone.
+    let with_foreign_id = json!({
+        "Node": "mine", "SkipNodeUpdate": true, "Service": {"Service": "web"}, "Check": null,
+    });
+    let removal = Deregistration::Node("mine".parse().unwrap());
+
+    let (registered, _) = tokio::join!(
+        call(&fixture, "Catalog.Register", "safe", with_foreign_id),
+        fixture.write(catalog::Operation::Deregister(removal)),
+    );
+
+    let refusal = registered.unwrap_err().to_string();
+    assert!(refusal.contains("Permission denied"), "{refusal}");
+    let catalog = fixture.service.api.reader().catalog();
+    assert!(catalog.node(&"safe".parse().unwrap()).is_some());
 }
 
 #[tokio::test]
