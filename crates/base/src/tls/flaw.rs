@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use super::authorities::Authorities;
 use super::config::{Audience, TlsConfig};
 use super::expiry::ChainExpiry;
-use super::leaf::verify_name;
+use super::leaf::{self, unix_time, verify_name};
 use super::rejection::{Purpose, Rejection};
 use crate::clock;
 
@@ -62,25 +62,46 @@ impl Flaw {
             // Without their CAs, there is no telling which of the intermediates the peers use.
             intermediates = &[];
         }
-        let verified = verify(own, intermediates, authorities, config, server_name);
-        let rejection = verified.err()?;
-        let severity = if rejection.is_about_time() {
-            Severity::OutOfDate
-        } else if is_client && matches!(rejection, Rejection::UnknownIssuer) {
-            // The servers may trust a CA for client agents that these themselves do not need.
-            Severity::Doubtful
-        } else if is_verified {
-            Severity::Fatal
-        } else if matches!(rejection, Rejection::UnknownIssuer) {
-            Severity::ForeignIssuer
-        } else {
-            Severity::Doubtful
+        let flaw_at = |time| {
+            let verified = verify(own, intermediates, authorities, config, server_name, time);
+            let rejection = verified.err()?;
+            Some(Self {
+                severity: Severity::of(&rejection, is_client, is_verified),
+                path: config.cert_file.clone()?,
+                rejection,
+            })
         };
-        Some(Self {
-            severity,
-            path: config.cert_file.clone()?,
-            rejection,
-        })
+        let flaw = flaw_at(UnixTime::since_unix_epoch(clock::since_epoch()))?;
+        if flaw.severity != Severity::OutOfDate {
+            return Some(flaw);
+        }
+        // The dates are checked first, so they may hide a flaw that no clock can cure.
+        let Ok(parsed) = leaf::parse(own) else {
+            return Some(flaw);
+        };
+        let dates = [parsed.validity().not_before, parsed.validity().not_after];
+        let mut hidden = dates.map(unix_time).into_iter().filter_map(flaw_at);
+        let fatal = hidden.find(|hidden| hidden.severity == Severity::Fatal);
+        Some(fatal.unwrap_or(flaw))
+    }
+}
+
+impl Severity {
+    /// `is_client` says whether this is a client agent, and `is_verified` whether its peers verify it.
+    fn of(rejection: &Rejection, is_client: bool, is_verified: bool) -> Self {
+        let is_foreign = matches!(rejection, Rejection::UnknownIssuer);
+        if rejection.is_about_time() {
+            Self::OutOfDate
+        } else if is_client && is_foreign {
+            // The servers may trust a CA for client agents that these themselves do not need.
+            Self::Doubtful
+        } else if is_verified {
+            Self::Fatal
+        } else if is_foreign {
+            Self::ForeignIssuer
+        } else {
+            Self::Doubtful
+        }
     }
 }
 
@@ -91,8 +112,8 @@ fn verify(
     authorities: &Authorities,
     config: &TlsConfig,
     server_name: &ServerName<'_>,
+    now: UnixTime,
 ) -> Result<(), Rejection> {
-    let now = UnixTime::since_unix_epoch(clock::since_epoch());
     let verify_for = |purpose| authorities.verify(certificate, intermediates, purpose, now);
     match config.audience {
         Audience::Servers { .. } => verify_for(Purpose::Client),

@@ -324,6 +324,29 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
 }
 
 #[test]
+fn dates_do_not_hide_a_wrong_name_or_ca() {
+    let own = Authority::new("own");
+    let foreign = Authority::new("foreign");
+    for years in [[2_000, 2_001], [3_000, 4_000]] {
+        for (issuer, name, severity) in [
+            (&own, NAME, Severity::OutOfDate),
+            (&own, "other", Severity::Fatal),
+            (&foreign, NAME, Severity::Fatal),
+        ] {
+            let config = TlsConfig {
+                ca_file: Some(own.file()),
+                verify_server_hostname: true,
+                ..issuer.sign_for(name, years)
+            };
+
+            let flaw = load(&config).flaw().unwrap();
+
+            assert_eq!(flaw.severity, severity, "{flaw}");
+        }
+    }
+}
+
+#[test]
 fn listener_may_have_a_foreign_certificate_but_does_not_change_to_one() {
     let own = Authority::new("own");
     let foreign = Authority::new("foreign");
