@@ -156,6 +156,8 @@ fn remove(options: &RemoveOptions) -> Result<()> {
     let client = options.connection.client()?;
     let (_, node): (_, String) = block_on(client.send_and_decode(Method::PUT, &path, ""))?
         .context("Error removing the instance")?;
+    // The name is empty if the token may not read it.
+    let node = if node.is_empty() { "its node" } else { &node };
     print_lines([format!(
         "Removed {id} from {node}. It stays away until it is re-registered."
     )]);

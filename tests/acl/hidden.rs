@@ -296,6 +296,26 @@ impl Hidden {
 }
 
 #[tokio::test]
+async fn removal_by_id_neither_counts_nor_names_hidden_nodes() {
+    let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let server = &cluster.servers[0];
+    wait_until_ready(server).await;
+    let closed_node = json!({"Node": "closed", "Address": "10.9.0.1"});
+    for node in [open_node(), closed_node] {
+        register(server, node, "web", json!({"Service": "web"}), "passing").await;
+    }
+    let token = grant(server, "service:write:web node:read:open").await;
+    let remove = async |path: &str| {
+        let line = format!("PUT /v1/catalog/remove/{path}");
+        let reply = call(server, &token.secret, &line, "").await;
+        format!("{} {}", reply.status, reply.text().trim())
+    };
+
+    assert_eq!(remove("web").await, r#"200 "open""#);
+    assert_eq!(remove("web").await, r#"200 """#);
+}
+
+#[tokio::test]
 async fn hidden_objects_change_no_response() {
     let (cluster, client) = start(1, "").await;
     let server = &cluster.servers[0];

@@ -109,7 +109,8 @@ async fn deregister(
 /// `PUT /v1/catalog/remove/:id?dc`: Removes an instance, wherever it is, and keeps its agent from
 /// bringing it back.
 ///
-/// Returns the name of its node. The instance stays away until it is re-registered.
+/// Returns the name of its node, or just `node` if the token may not read that. The instance stays away
+/// until it is re-registered.
 ///
 /// - `node`: The node of the instance; needed only if several nodes have one with this ID.
 ///

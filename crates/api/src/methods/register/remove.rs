@@ -8,17 +8,17 @@ use herald_store::{State, cluster};
 use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};
 
 use crate::method::{Enforcement, Write};
-use crate::methods::redact::{can_read_instance, read_whole_catalog};
+use crate::methods::redact::read_whole_catalog;
 use crate::server::Server;
 use crate::wire::{encode, record};
-use crate::{MethodError, Permission, Resource};
+use crate::{MethodError, Permission, Permissions, Resource};
 
 /// Maximum number of nodes that the error for an ambiguous ID names.
 const MAX_NAMED_NODES: usize = 5;
 
 record! {
-    /// Removes an instance, and returns the name of its node. `Node` may be empty if only one node
-    /// has an instance with this ID. Only herald has this method.
+    /// Removes an instance, and returns the name of its node, or `Node` if the caller may not read that.
+    /// `Node` may be empty if only one node has an instance with this ID. Only herald has this method.
     Remove {
         "Node" node: String,
         "ServiceID" id: String,
@@ -38,6 +38,32 @@ impl Remove {
             .filter_map(|it| it.instance(&id).map(AsRef::as_ref))
             .collect()
     }
+
+    /// Returns the instances that the caller may read. If there are none, returns the hidden one that it may
+    /// remove, provided that there is exactly one. An error about several would count and name their nodes.
+    fn find_for<'a>(&self, permissions: &Permissions, state: &'a State) -> Vec<&'a Instance> {
+        let (readable, mut hidden): (Vec<_>, Vec<_>) = self
+            .find(state)
+            .into_iter()
+            .partition(|instance| would_read(permissions, instance));
+        hidden.retain(|instance| permissions.would_allow(removal_permission(instance)));
+        if readable.is_empty() && hidden.len() == 1 {
+            return hidden;
+        }
+        readable
+    }
+}
+
+/// A removal does not depend on these permissions, so a dry run must not record them.
+fn would_read(permissions: &Permissions, instance: &Instance) -> bool {
+    permissions.would_allow(Resource::Node.read(instance.node.as_str()))
+        && permissions.would_allow(Resource::Service.read(instance.service.name.as_str()))
+}
+
+fn removal_permission(instance: &Instance) -> Permission<'_> {
+    Resource::Service
+        .write(instance.service.name.as_str())
+        .or_node(instance.node.as_str())
 }
 
 impl Write for Remove {
@@ -57,42 +83,30 @@ impl Write for Remove {
 
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         match self.find(state)[..] {
-            [it] => vec![
-                Resource::Service
-                    .write(it.service.name.as_str())
-                    .or_node(it.node.as_str()),
-            ],
-            // The error says where the ID occurs.
+            [instance] => vec![removal_permission(instance)],
             _ => read_whole_catalog(),
         }
     }
 
-    fn subject(&self, _: &State) -> String {
-        format!("service {} on", self.id)
-    }
-
-    fn outcome(node: &String) -> Result<&str, String> {
-        Ok(node)
+    fn subject(&self, state: &State) -> String {
+        match self.find(state)[..] {
+            [instance] => format!("service {} on {}", self.id, instance.node),
+            _ => format!("service {}", self.id),
+        }
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
         server.ensure_consistency(Consistency::Default).await?;
-        let (state, id) = (server.reader.state(), quote_truncated(&self.id));
-        let found = self.find(&state);
-        if let Err(refusal) = server
-            .authorize(context, &self.required_permissions(&state))
-            .await
-        {
-            // A hidden instance is refused like a missing one.
-            let permissions = server.authorize(context, &[]).await?;
-            if !found
-                .iter()
-                .all(|instance| can_read_instance(&permissions, instance))
-            {
-                permissions.require(&read_whole_catalog())?;
-            }
-            return Err(refusal);
-        }
+        let permissions = server.authorize(context, &[]).await?;
+        let state = server.reader.state();
+        let id = quote_truncated(&self.id);
+        let found = self.find_for(&permissions, &state);
+        let needed = match found[..] {
+            [] => read_whole_catalog(),
+            [instance] => vec![removal_permission(instance)],
+            _ => Vec::new(),
+        };
+        server.authorize(context, &needed).await?;
         let instance = match &found[..] {
             [] => {
                 let place = if self.node.is_empty() {
@@ -125,6 +139,9 @@ impl Write for Remove {
         let operation =
             cluster::Operation::Remove(instance.node.clone(), instance.service.id.clone());
         server.commit(context, vec![operation]).await?;
+        if !permissions.would_allow(Resource::Node.read(instance.node.as_str())) {
+            return Ok(self.node);
+        }
         Ok(instance.node.to_string())
     }
 }
