@@ -101,3 +101,18 @@ async fn udp_check_passes_if_the_target_responds() {
     let (result, ()) = tokio::join!(run(udp(address.to_string())), respond);
     assert_eq!(result.status, Status::Passing);
 }
+
+#[tokio::test]
+async fn credentials_in_a_target_are_not_quoted() {
+    let target = "app:secret@127.0.0.1:1";
+    for check in [
+        settings(|check| check.tcp = target.into()),
+        settings(|check| check.udp = target.into()),
+        settings(|check| check.grpc = target.into()),
+    ] {
+        let result = run(check).await;
+
+        assert_critical(&result, "xxxxx@127.0.0.1:1");
+        assert!(!result.output.contains("secret"), "{}", result.output);
+    }
+}

@@ -343,6 +343,11 @@ impl CheckDefinition {
         // The error is logged, so leave out the credentials and the query.
         let (host, path) =
             without_scheme.split_at(without_scheme.find('/').unwrap_or(without_scheme.len()));
+        // After a mistyped scheme, or with a slash in the password, the credentials look like a path.
+        if path.contains('@') && !host.contains('@') {
+            let example = "http://host:8080/health".to_owned();
+            return Err(DefinitionError::Url { example });
+        }
         let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
         let mut example = format!("http://{host}{path}");
         example.truncate(example.find(['?', '#']).unwrap_or(example.len()));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use herald_health::subprocess::Subprocess;
-use herald_health::{CheckRunner, HttpCheck};
+use herald_health::{CheckRunner, HttpCheck, Secrets};
 
 use super::view::{INDEX_ENV_VAR, WatchUpdate};
 
@@ -29,13 +29,10 @@ impl Handler {
         let index = change.index.to_string();
         match self {
             Self::Script(args, limit) => {
-                let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, &index)], None)?;
-                let exit = program.wait_with_output(change.content.as_bytes(), MAX_OUTPUT_BYTES);
-                // On timeout the future is dropped, which kills the process group.
-                let exit = tokio::time::timeout(*limit, exit).await;
-                match exit.map_err(|_| format!("killed after {limit:?}"))?? {
-                    (status, output) if status.success() => Ok(output),
-                    (status, output) => Err(format!("{status}; output: {output}")),
+                let secrets = Secrets::of_arguments(args);
+                match run_script(args, *limit, &index, &change.content).await {
+                    Ok(output) => Ok(secrets.mask(&output)),
+                    Err(reason) => Err(secrets.mask(&reason)),
                 }
             }
             Self::Request(http, limit) => {
@@ -44,6 +41,49 @@ impl Handler {
                 http.header.push(("X-Consul-Index".to_owned(), vec![index]));
                 Ok(runner.request(&http, *limit).await?.into())
             }
+        }
+    }
+}
+
+async fn run_script(
+    args: &[String],
+    limit: Duration,
+    index: &str,
+    input: &str,
+) -> Result<String, String> {
+    let program = Subprocess::spawn(args, &[(INDEX_ENV_VAR, index)], None)?;
+    let exit = program.wait_with_output(input.as_bytes(), MAX_OUTPUT_BYTES);
+    // On timeout the future is dropped, which kills the process group.
+    let exit = tokio::time::timeout(limit, exit).await;
+    match exit.map_err(|_| format!("killed after {limit:?}"))?? {
+        (status, output) if status.success() => Ok(output),
+        (status, output) => Err(format!("{status}; output: {output}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_health::RunnerConfig;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn secrets_among_the_arguments_are_masked() {
+        let runner = CheckRunner::new(RunnerConfig::default());
+        let change = WatchUpdate {
+            index: 1,
+            content: String::new(),
+        };
+        for args in [
+            &["echo", "--token", "first-value"][..],
+            &["/missing --token first-value"],
+        ] {
+            let args = args.iter().map(ToString::to_string).collect();
+            let handler = Handler::Script(args, Duration::from_secs(60));
+
+            let (Ok(text) | Err(text)) = handler.run(&change, &runner).await;
+
+            assert!(text.contains("--token xxxxx"), "{text}");
         }
     }
 }

@@ -15,7 +15,6 @@ use herald_client::exchange::{self, Body, format_io_error};
 use herald_client::http::encode;
 
 use super::script::{status_from_exit_code, timeout_message};
-use super::secrets::Secrets;
 use super::{RunContext, RunResult, report};
 use crate::subprocess::TailBuffer;
 
@@ -53,8 +52,7 @@ async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResul
     let code = state.get("ExitCode").and_then(Value::as_i64);
     let code = code.ok_or("the container engine returned no exit code")?;
     let status = status_from_exit_code(Some(code));
-    let output = Secrets::of_arguments(args).mask(&output.tail.into_string());
-    Ok(report(status, output))
+    Ok(report(status, output.tail.into_string()))
 }
 
 /// Sends one request on a new connection: POST if there is a body, otherwise GET. If the response

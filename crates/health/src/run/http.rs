@@ -15,7 +15,7 @@ use herald_client::exchange::{self, Body, RequestLabel};
 use herald_types::Status;
 
 use super::address_filter::ALLOW_KEY;
-use super::secrets::{Secrets, basic_credentials, redact_url};
+use super::secrets::{basic_credentials, redact_url};
 use super::tls::{Alpn, TlsOptions};
 use super::{RunContext, RunResult, report, truncate_lossy};
 use crate::{CheckResult, HttpCheck};
@@ -51,14 +51,6 @@ struct CheckRequest {
 
 /// Sends the check's request, follows redirects, and evaluates the final response.
 pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
-    let secrets = Secrets::of(check);
-    match send_and_follow(run, check).await {
-        Ok(result) => Ok(report(result.status, secrets.mask(&result.output))),
-        Err(problem) => Err(secrets.mask(&problem)),
-    }
-}
-
-async fn send_and_follow(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
     let invalid_check =
         |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
     let mut request = CheckRequest::new(check).map_err(invalid_check)?;

@@ -37,6 +37,7 @@ use super::{CheckKind, CheckResult, HttpCheck, Schedule};
 
 pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck};
 use self::dial::Dialer;
+pub use self::secrets::Secrets;
 pub use self::tls::TrustRoots;
 use self::tls::{Alpn, CheckTls, TlsOptions};
 
@@ -216,11 +217,13 @@ impl CheckRunner {
         // Reusing the HTTP check's code also blocks link-local and cloud metadata addresses, and
         // restricts redirects to the same host and port.
         let result = http::run(run, http).await;
-        let path = secrets::Secrets::path_of(http);
+        let secrets = Secrets::of_webhook(http);
         match result {
-            Ok(report) if report.status == Status::Passing => Ok(path.mask(&report.output).into()),
-            Ok(report) => Err(path.mask(&report.output).into()),
-            Err(problem) => Err(path.mask(&problem).into()),
+            Ok(report) if report.status == Status::Passing => {
+                Ok(secrets.mask(&report.output).into())
+            }
+            Ok(report) => Err(secrets.mask(&report.output).into()),
+            Err(problem) => Err(secrets.mask(&problem).into()),
         }
     }
 
@@ -237,11 +240,16 @@ impl CheckRunner {
     ) -> CheckResult {
         // The future is boxed, because it takes 16 kB, which every caller's future would too.
         let outcome = Box::pin(self.dispatch(kind, origin, max_output_bytes, resolver)).await;
-        // A failure message may quote the peer, so truncate it.
-        outcome.unwrap_or_else(|failure| {
-            let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
-            report(Status::Critical, output)
-        })
+        let secrets = Secrets::of(kind);
+        match outcome {
+            Ok(result) => report(result.status, secrets.mask(&result.output)),
+            Err(failure) => {
+                // A failure message may quote the peer, so truncate it.
+                let failure = secrets.mask(&failure);
+                let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
+                report(Status::Critical, output)
+            }
+        }
     }
 
     /// Calls the runner for `kind`.

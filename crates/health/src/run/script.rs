@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use herald_types::Status;
 
-use super::secrets::Secrets;
 use super::{RunContext, RunResult, passing, report};
 use crate::subprocess::Subprocess;
 
@@ -21,7 +20,7 @@ pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
     // be critical with no explanation.
     let output = match status.signal() {
         Some(signal) if output.is_empty() => format!("ended by signal {signal}"),
-        _ => Secrets::of_arguments(args).mask(&output),
+        _ => output,
     };
     let code = status.code().map(i64::from);
     Ok(report(status_from_exit_code(code), output))

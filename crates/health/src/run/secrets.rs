@@ -4,12 +4,15 @@ use data_encoding::BASE64;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::HttpCheck;
+use crate::subprocess::TRUNCATION_MARK;
+use crate::{CheckKind, HttpCheck};
 
 /// What is shown in place of a secret.
 const MASK: &str = "xxxxx";
 /// A shorter value is not searched for in a response, because it would match ordinary words.
 const MIN_SECRET_BYTES: usize = 8;
+/// A segment of a URL's path is taken to be a secret if it has this many bytes, and a digit among them.
+const MIN_PATH_SECRET_BYTES: usize = 16;
 /// Bounds the work of masking if a body has very many words.
 const MAX_SECRETS: usize = 256;
 /// The values of all other headers are taken to be secrets.
@@ -26,6 +29,9 @@ const SECRET_NAMES: [&str; 9] = [
     "secret",
     "token",
 ];
+
+/// The options that take a password in common clients. With `-u` and `--user`, it follows a user name and a colon.
+const PASSWORD_OPTIONS: [&str; 4] = ["-u", "--user", "-a", "-p"];
 
 /// Returns the URL with its credentials and the values in its query masked, and without a fragment.
 pub(super) fn redact_url(url: &str) -> String {
@@ -61,11 +67,31 @@ fn redact_query(query: &str) -> String {
 
 /// The values of a definition that a response or a program may repeat, as error messages often do.
 #[derive(Debug, Default)]
-pub(super) struct Secrets(Vec<String>);
+pub struct Secrets(Vec<String>);
 
 impl Secrets {
-    /// Collects the credentials, query values, headers and body of `check`.
-    pub(super) fn of(check: &HttpCheck) -> Self {
+    /// Collects the secrets of a check of any kind.
+    pub(super) fn of(kind: &CheckKind) -> Self {
+        match kind {
+            CheckKind::Http(_, check) => Self::of_request(check),
+            CheckKind::Script(_, args) | CheckKind::Docker { args, .. } => Self::of_arguments(args),
+            CheckKind::Tcp { target, .. }
+            | CheckKind::Udp(_, target)
+            | CheckKind::Grpc { target, .. }
+            | CheckKind::H2Ping { target, .. } => {
+                // A target cannot have credentials, but the error about them would quote it.
+                let credentials = target.rsplit_once('@').map(|(before, _)| before.to_owned());
+                Self(Vec::from_iter(credentials.filter(|text| !text.is_empty())))
+            }
+            CheckKind::OsService(..)
+            | CheckKind::Alias { .. }
+            | CheckKind::Ttl(_)
+            | CheckKind::Maintenance => Self::default(),
+        }
+    }
+
+    /// Collects the secrets in the URL, the headers and the body of `check`.
+    fn of_request(check: &HttpCheck) -> Self {
         let mut secrets = Self::default();
         secrets.add_url(&check.url);
         for (name, values) in &check.header {
@@ -87,15 +113,22 @@ impl Secrets {
 
     /// Collects the secrets among the arguments of a program. Most arguments explain its output, so this
     /// takes only those that are named as secrets, and the credentials and query values of URLs.
-    pub(super) fn of_arguments(arguments: &[String]) -> Self {
+    pub fn of_arguments(arguments: &[String]) -> Self {
         let mut secrets = Self::default();
         // An argument may be a whole command line for a shell.
         let line = arguments.join(" ");
         let parts: Vec<_> = line
             .split([' ', '"', '\''])
-            .filter(|part| !part.is_empty())
+            // In JSON, a colon stands between a quoted name and its value.
+            .filter(|part| !matches!(*part, "" | ":"))
             .collect();
         for part in &parts {
+            // Connection strings often have the credentials of a URL, but no scheme.
+            if let Some((credentials, _)) = part.rsplit_once('@')
+                && let Some((_, password)) = credentials.rsplit_once(':')
+            {
+                secrets.add(password);
+            }
             // The URL may be the value of an option.
             let Some(scheme_end) = part.find("://") else {
                 continue;
@@ -105,42 +138,72 @@ impl Secrets {
         }
         for (name, value) in parts.iter().filter_map(|part| part.split_once('=')) {
             if is_secret_name(name) {
-                secrets.add(value);
+                secrets.add_argument(value);
             }
         }
         for pair in parts.windows(2) {
             if is_secret_name(pair[0]) && !pair[0].contains('=') {
-                secrets.add(pair[1]);
+                secrets.add_argument(pair[1]);
+            }
+        }
+        // A short option needs no space before its value, and MySQL's clients allow none.
+        for option in PASSWORD_OPTIONS {
+            for value in parts.iter().filter_map(|part| part.strip_prefix(option)) {
+                secrets.add_argument(value);
             }
         }
         secrets
     }
 
-    /// Returns the path of `check`. In the URL of a webhook, that is often the secret.
-    pub(super) fn path_of(check: &HttpCheck) -> Self {
+    /// Collects the secrets of a request to a webhook. They include the whole path, which is often the secret.
+    pub(super) fn of_webhook(check: &HttpCheck) -> Self {
         let mut secrets = Self::default();
         if let Ok(url) = Url::parse(&check.url) {
             secrets.add_encoded(url.path().trim_start_matches('/'));
         }
+        secrets.0.append(&mut Self::of_request(check).0);
         secrets
     }
 
     /// Returns `text` without the secrets.
-    pub(super) fn mask(&self, text: &str) -> String {
+    pub fn mask(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for secret in &self.0 {
             text = text.replace(secret, MASK);
+            // Some encoders of JSON escape slashes, which keys in base64 often have.
+            if secret.contains('/') {
+                text = text.replace(&secret.replace('/', "\\/"), MASK);
+            }
         }
-        // The limit on the output may have cut through a secret.
-        let longest_part = self
+        // The limit on the output may have cut through a secret. Of a response, the start is kept.
+        let parts = self
             .0
             .iter()
-            .filter_map(|secret| cut_part(&text, secret))
-            .max();
-        if let Some(length) = longest_part {
+            .filter_map(|secret| part_at_end(&text, secret));
+        if let Some(length) = parts.max() {
             text.replace_range(text.len() - length.., MASK);
         }
+        // Of the output of a program, the end is kept.
+        if let Some((_, kept)) = text.split_once(TRUNCATION_MARK) {
+            let start = text.len() - kept.len();
+            let parts = self
+                .0
+                .iter()
+                .filter_map(|secret| part_at_start(kept, secret));
+            if let Some(length) = parts.max() {
+                text.replace_range(start..start + length, MASK);
+            }
+        }
         text
+    }
+
+    fn add_argument(&mut self, value: &str) {
+        self.add(value);
+        if let Some((_user, password)) = value.split_once(':')
+            && !password.starts_with("//")
+        {
+            self.add(password);
+        }
     }
 
     fn add_url(&mut self, url: &str) {
@@ -151,6 +214,12 @@ impl Secrets {
         self.add_encoded(url.password().unwrap_or_default());
         if !url.username().is_empty() {
             self.add(&basic_credentials(&url));
+        }
+        for segment in url.path().split('/') {
+            let has_digit = segment.bytes().any(|byte| byte.is_ascii_digit());
+            if has_digit && segment.len() >= MIN_PATH_SECRET_BYTES {
+                self.add_encoded(segment);
+            }
         }
         for pair in url.query().unwrap_or_default().split('&') {
             self.add_encoded(pair.split_once('=').map_or(pair, |(_, value)| value));
@@ -172,8 +241,7 @@ impl Secrets {
 /// Returns whether `name` is an option or a header whose value is a secret.
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    // The first two are curl's, for a user name with its password. The others are the password of common clients.
-    ["-u", "--user", "-a", "-p"].contains(&name.as_str())
+    PASSWORD_OPTIONS.contains(&name.as_str())
         || SECRET_NAMES.iter().any(|secret| name.contains(secret))
 }
 
@@ -185,7 +253,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the length of the longest start of `secret` with which `text` ends, unless that is short.
-fn cut_part(text: &str, secret: &str) -> Option<usize> {
+fn part_at_end(text: &str, secret: &str) -> Option<usize> {
     (MIN_SECRET_BYTES..secret.len().min(text.len() + 1))
         .rev()
         .find(|&length| {
@@ -193,6 +261,14 @@ fn cut_part(text: &str, secret: &str) -> Option<usize> {
                 .get(..length)
                 .is_some_and(|start| text.ends_with(start))
         })
+}
+
+/// Returns the length of the longest end of `secret` with which `text` starts, unless that is short.
+fn part_at_start(text: &str, secret: &str) -> Option<usize> {
+    let ends = (1..secret.len()).filter_map(|start| secret.get(start..));
+    ends.take_while(|end| end.len() >= MIN_SECRET_BYTES)
+        .find(|end| text.starts_with(end))
+        .map(str::len)
 }
 
 /// Encodes the URL's user name and password for Basic authentication (RFC 7617 §2).
@@ -206,6 +282,7 @@ pub(super) fn basic_credentials(url: &Url) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::subprocess::TailBuffer;
 
     #[test]
     fn named_arguments_and_credentials_in_urls_are_masked() {
@@ -229,11 +306,48 @@ mod tests {
     }
 
     #[test]
+    fn secrets_in_json_connection_strings_and_paths_are_masked() {
+        let arguments = [
+            r#"{"password":"first/value"}"#,
+            "app:second-value@tcp(database:3306)/main",
+            "https://web/actuator-readiness/0123456789abcdef",
+        ]
+        .map(str::to_owned);
+        let secrets = Secrets::of_arguments(&arguments);
+
+        assert_eq!(
+            secrets.mask(&arguments.join(" ")),
+            r#"{"password":"xxxxx"} app:xxxxx@tcp(database:3306)/main https://web/actuator-readiness/xxxxx"#
+        );
+        assert_eq!(secrets.mask(r"first\/value"), "xxxxx");
+    }
+
+    #[test]
     fn secret_that_is_cut_off_is_masked() {
         let secrets = Secrets(vec!["0123456789abcdef".to_owned()]);
 
         assert_eq!(secrets.mask("key 0123456789abc"), "key xxxxx");
         assert_eq!(secrets.mask("count 01"), "count 01");
+    }
+
+    #[test]
+    fn secret_whose_start_is_cut_off_is_masked() {
+        let secrets = Secrets(vec!["0123456789abcdef".to_owned()]);
+        let mut output = TailBuffer::new(18);
+        output.push(b"key 0123456789abcdef is bad");
+
+        let masked = secrets.mask(&output.into_string());
+
+        assert_eq!(masked, "Captured 18 of 27 bytes\n...\nxxxxx is bad");
+    }
+
+    #[test]
+    fn password_is_masked_without_its_option_or_user_name() {
+        let arguments = ["mysqladmin -pfirst-value ping; curl -u app:second-value web".to_owned()];
+
+        let masked = Secrets::of_arguments(&arguments).mask("first-value, second-value: ping");
+
+        assert_eq!(masked, "xxxxx, xxxxx: ping");
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub use environment::{Account, Restrictions};
 pub use foreground::{ForegroundProcess, SignalPolicy, StdinMode, WaitOutcome};
 use group::ProcessGroup;
 pub use signals::{Signals, is_fatal};
-pub(crate) use tail::TailBuffer;
+pub(crate) use tail::{TRUNCATION_MARK, TailBuffer};
 
 /// Size of one read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;

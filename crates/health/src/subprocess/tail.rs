@@ -2,6 +2,9 @@
 
 use herald_types::excerpt::truncate_lossy;
 
+/// What stands right before the output if its start is missing.
+pub(crate) const TRUNCATION_MARK: &str = "\n...\n";
+
 /// The last bytes written, and the total number written.
 #[derive(Debug)]
 pub(crate) struct TailBuffer {
@@ -45,7 +48,7 @@ impl TailBuffer {
             return text;
         }
         let (captured, total) = (self.buffer.len(), self.total);
-        format!("Captured {captured} of {total} bytes\n...\n{text}")
+        format!("Captured {captured} of {total} bytes{TRUNCATION_MARK}{text}")
     }
 
     fn trim(&mut self) {

@@ -356,6 +356,7 @@ fn http_check_without_scheme_is_rejected_with_suggestion() {
         ("localhost:80/health", "http://localhost:80/health"),
         ("10.0.0.1", "http://10.0.0.1"),
         ("user:secret@a:80/b@c", "http://a:80/b@c"),
+        ("htp:/user:secret@a/b", "http://host:8080/health"),
         ("tcp://a:80", "http://a:80"),
     ] {
         let text = "Invalid check: HTTP must begin with http:// or https://, as in";
