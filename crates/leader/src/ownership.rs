@@ -16,14 +16,16 @@ pub(crate) fn is_node_of(entry: &NodeEntry, member: &Member) -> bool {
     if entry.node.name.as_str() != member.name {
         return false;
     }
-    let has_same_id = entry.node.id == tags::node_id(member);
+    // Every member knows the IDs of all others, so the ID alone proves nothing.
+    let address = entry.node.address.ip().map(|ip| ip.to_canonical());
+    let is_same_machine =
+        entry.node.id == tags::node_id(member) && address == Some(member.address.to_canonical());
     if entry.node.is_registered_by_agent() {
-        return has_same_id;
+        return is_same_machine;
     }
     // An agent without a token for its node can still register services. Another machine must not
     // get their traffic.
-    let has_same_address = entry.node.address.ip() == Some(member.address.to_canonical());
-    is_created_by_leader(entry) && (!has_services(entry) || has_same_id && has_same_address)
+    is_created_by_leader(entry) && (!has_services(entry) || is_same_machine)
 }
 
 /// Returns whether `entry` is the node of any member, present or former.

@@ -283,19 +283,21 @@ impl Planner<'_> {
         }
         let by_id = id.and_then(|id| self.catalog.node_by_id(id));
         let renamed = by_id.filter(|entry| entry.node.name != *name);
-        // A server holds every token anyway. But its ID is mere gossip, so it gets no other's node.
+        let by_name = self.catalog.node(name);
+        // A server holds every token anyway. But its name and ID are mere gossip, so it renames only a
+        // server's node, and gets no external one.
         if service(member).is_some() {
-            return renamed.is_none_or(|entry| {
+            let is_of_a_server = |entry: &NodeEntry| {
                 entry
                     .instances()
                     .any(|instance| entries::is_servers_service(&instance.service))
-            });
+            };
+            return renamed.is_none_or(|entry| is_of_a_server(entry))
+                && by_name.is_none_or(|entry| {
+                    is_of_a_server(entry) || ownership::is_node_of_a_member(entry)
+                });
         }
-        renamed.is_none()
-            && self
-                .catalog
-                .node(name)
-                .is_none_or(|entry| self.may_change(entry, member))
+        renamed.is_none() && by_name.is_none_or(|entry| self.may_change(entry, member))
     }
 
     /// Returns the operation that makes the `serfHealth` of a node critical, unless it is.
@@ -338,14 +340,17 @@ impl Planner<'_> {
             let service = Deregistration::Service(name.clone(), service_id);
             operations.push(Operation::Deregister(service));
         }
+        let is_server = desired_service.is_some();
         let service =
             desired_service.filter(|desired_service| stored_service != Some(desired_service));
+        let is_outdated = service.is_some() || !has_check(entry, &self.alive);
         let node = self.node(name, member, id);
-        // Until the node's agent has registered the node itself, use the address from gossip.
-        let has_moved = is_leader_created(entry)
-            && entry.node.id == node.id
-            && entry.node.address != node.address;
-        if has_moved || service.is_some() || !has_check(entry, &self.alive) {
+        // Until the node's agent has registered the node itself, use the address from gossip. So does a server
+        // that returns to DNS, since a caller may have changed its node in the meantime.
+        let uses_gossip =
+            (is_leader_created(entry) && entry.node.id == node.id) || (is_server && is_outdated);
+        let has_moved = uses_gossip && entry.node.address != node.address;
+        if has_moved || is_outdated {
             operations.push(Operation::from(Registration {
                 node,
                 skip_node_update: !has_moved,

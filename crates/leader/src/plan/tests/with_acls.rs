@@ -35,6 +35,7 @@ fn external_node() -> Node {
 fn agents_node(number: u8) -> Node {
     Node {
         id: Some(id(number)),
+        address: Address::from_text(&format!("10.0.0.{number}")),
         meta: Meta::from_pairs([(SEGMENT_KEY.to_owned(), String::new())]),
         ..external_node()
     }
@@ -56,6 +57,7 @@ fn no_member_changes_an_external_node() {
             client("DB", 3),
             client("other", 2),
             server("s2", 2),
+            server("db", 3),
         ] {
             let mut leader = leader_with(node.clone());
             for status in [
@@ -106,6 +108,31 @@ fn another_machine_gets_a_node_only_by_registering_it() {
 }
 
 #[test]
+fn member_at_another_address_neither_revives_nor_removes_a_node() {
+    let mut leader = leader_with(agents_node(2));
+    let failed = with_status(client("db", 2), MemberStatus::Failed);
+    leader.reconcile(&[server("s1", 1), failed]);
+    let moved = Member {
+        address: [10, 0, 0, 3].into(),
+        ..client("db", 2)
+    };
+
+    for status in [MemberStatus::Alive, MemberStatus::Left] {
+        leader.reconcile(&[server("s1", 1), with_status(moved.clone(), status)]);
+        assert_eq!(health_of_db(&leader), Some(Status::Critical));
+    }
+
+    // An agent that has really moved registers its new address.
+    let node = Node {
+        address: Address::from_text("10.0.0.3"),
+        ..agents_node(2)
+    };
+    register(&mut leader, node);
+    leader.reconcile(&[server("s1", 1), moved]);
+    assert_eq!(health_of_db(&leader), Some(Status::Passing));
+}
+
+#[test]
 fn member_with_the_id_of_a_failed_agent_does_not_rename_its_node() {
     let mut leader = leader_with(agents_node(2));
     let failed = with_status(client("db", 2), MemberStatus::Failed);
@@ -143,4 +170,21 @@ fn member_with_another_spelling_does_not_speak_for_a_node() {
     assert_eq!(health_of_db(&leader), Some(Status::Passing));
     leader.reconcile(&[server("s1", 1), failed, client("DB", 2)]);
     assert_eq!(health_of_db(&leader), Some(Status::Critical));
+}
+
+#[test]
+fn server_gets_its_instance_back_only_at_its_own_address() {
+    let mut leader = leader_with(external_node());
+    let forged = Node {
+        name: "s2".parse().unwrap(),
+        address: Address::from_text("10.9.9.9"),
+        ..agents_node(3)
+    };
+    register(&mut leader, forged);
+
+    leader.reconcile(&[server("s1", 1), server("s2", 3)]);
+
+    assert_eq!(leader.service_ids("s2"), ["consul"]);
+    let address = leader.entry("s2").unwrap().node.address.clone();
+    assert_eq!(address, Address::from_text("10.0.0.3"));
 }
