@@ -53,6 +53,19 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
     wait_until(async || status(secondary, &deleted.secret, "GET /v1/kv/a").await == 403).await;
     kept.set_rules(primary, &rules("key:write:a")).await;
     wait_until(async || status(secondary, &kept.secret, "PUT /v1/kv/a").await == 200).await;
+    // A new secondary asks the primary about tokens, so the above does not show that it has copies.
+    let policy = format!("GET /v1/acl/policy/{}", kept.policy);
+    wait_until(async || {
+        let policies = call(secondary, ROOT, "GET /v1/acl/policies", "").await;
+        let tokens = call(secondary, ROOT, "GET /v1/acl/tokens", "").await;
+        policies.text().contains(&kept.policy)
+            && call(secondary, ROOT, &policy, "")
+                .await
+                .text()
+                .contains("write")
+            && !tokens.text().contains(&deleted.accessor)
+    })
+    .await;
     let replication = manage(secondary, "GET /v1/acl/replication", Value::Null).await;
     assert_eq!(
         (&replication["Running"], &replication["SourceDatacenter"]),
@@ -149,4 +162,29 @@ async fn deletion_takes_effect_while_replication_fails() {
         assert_eq!(read(&deleted.secret).await, 403);
         assert_eq!(read(&local).await, 404);
     }
+}
+
+#[tokio::test]
+async fn restart_of_a_secondary_does_not_revive_a_deleted_token() {
+    let (dc1, mut dc2) = start_both_with(r#"token_ttl = "1h""#).await;
+    let primary = &dc1.servers[0];
+    let secondary = &mut dc2.servers[0];
+    let deleted = grant(primary, "key:read:b").await;
+    wait_until(async || {
+        let copies = call(secondary, ROOT, "GET /v1/acl/tokens", "").await;
+        copies.text().contains(&deleted.accessor)
+    })
+    .await;
+    secondary.kill();
+    deleted.delete(primary).await;
+
+    secondary.add_flag(&format!(
+        r#"-hcl=acl {{ tokens {{ replication = "{UNKNOWN}" }} }}"#
+    ));
+    secondary.start();
+
+    wait_until_ready(secondary).await;
+    wait_until(async || status(secondary, &deleted.secret, "GET /v1/kv/b").await == 403).await;
+    let copies = call(secondary, ROOT, "GET /v1/acl/tokens", "").await;
+    assert!(copies.text().contains(&deleted.accessor));
 }

@@ -314,27 +314,26 @@ impl Server {
         if let Some(recovery) = access.resolve_recovery(token) {
             return Ok(Ok(Arc::new(recovery)));
         }
-        // Replication would not bring a newer token, so catching up is pointless.
-        if let Some(primary) = access.remote_primary()
-            && self.replicas().are_outdated()
-        {
-            let copy = self.resolve(context);
-            if copy.as_ref().is_ok_and(|permissions| !permissions.is_local) {
-                return Ok(replicas::resolve_outdated(self, primary, token, copy).await);
-            }
-        }
-        // Without a state, fail as any read would. Clients take a refusal to be permanent.
-        let meta = self.ensure_consistency(Consistency::Stale).await?;
-        if meta.known_leader {
-            let initialized = self.unreplicated_state::<Initialized>();
-            let caught_up = async {
-                initialized.0.wait().await;
-                self.raft.wait_until_fresh(Consistency::Default).await
-            };
-            // If this fails, the state at hand decides.
-            drop(timeout(CATCH_UP_TIMEOUT, caught_up).await);
+        let is_global = |permissions: &Permissions| !permissions.is_local;
+        // While replication fails, catching up would not bring a newer copy of a global token.
+        let is_stuck = access.remote_primary().is_some()
+            && self.replicas().outage_reason().is_some()
+            && self.resolve(context).is_ok_and(|copy| is_global(&copy));
+        if !is_stuck {
+            self.try_to_catch_up().await?;
         }
         let resolved = self.resolve(context);
+        if let Some(primary) = access.remote_primary()
+            && self.replicas().are_outdated()
+            && let Ok(copy) = &resolved
+            && is_global(copy)
+        {
+            return match replicas::resolve_outdated(self, primary, token, Arc::clone(copy)).await {
+                Ok(permissions) => Ok(Ok(permissions)),
+                Err(MethodError::Denied(denied)) => Ok(Err(denied)),
+                Err(error) => Err(error),
+            };
+        }
         // The token may be in the primary datacenter, and not replicated yet. Only the leader there
         // can tell that from a token whose deletion has been replicated.
         if matches!(resolved, Err(AccessDenied::UnknownToken))
@@ -347,6 +346,21 @@ impl Server {
             }
         }
         Ok(resolved)
+    }
+
+    /// Gives this server a moment to catch up with its leader. If it does not, the state at hand decides.
+    async fn try_to_catch_up(&self) -> Result<(), MethodError> {
+        // Without a state, fail as any read would. Clients take a refusal to be permanent.
+        let meta = self.ensure_consistency(Consistency::Stale).await?;
+        if meta.known_leader {
+            let initialized = self.unreplicated_state::<Initialized>();
+            let caught_up = async {
+                initialized.0.wait().await;
+                self.raft.wait_until_fresh(Consistency::Default).await
+            };
+            drop(timeout(CATCH_UP_TIMEOUT, caught_up).await);
+        }
+        Ok(())
     }
 
     /// [`Api::permissions_changed`] on a server.

@@ -44,11 +44,9 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         return;
     }
     if let Some(primary) = api.access().remote_primary() {
-        server
-            .replicas()
-            .watches
-            .tasks
-            .get_or_init(|| tasks.clone());
+        let replicas = server.replicas();
+        replicas.watches.tasks.get_or_init(|| tasks.clone());
+        replicas.distrust();
         tasks.spawn(replicas::monitor(
             server.clone(),
             primary.clone(),

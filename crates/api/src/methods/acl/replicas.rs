@@ -1,7 +1,7 @@
 //! Decides whether a server of a secondary datacenter may rely on its copies of global tokens.
 //!
 //! Each server asks its leader whether replication works. Once that has not been confirmed for
-//! `acl.token_ttl`, the server resolves global tokens in the primary datacenter, as a client agent
+//! `acl.token_ttl`, and from its start until the first confirmation, the server resolves global tokens in the primary datacenter, as a client agent
 //! does with its servers. If that datacenter does not respond, `acl.down_policy` applies.
 
 use std::sync::Arc;
@@ -21,10 +21,13 @@ use crate::datacenters::PRIMARY_TIMEOUT;
 use crate::method::Write as _;
 use crate::remote_tokens::{self, ResolveError, TokenWatches, unresolved};
 use crate::server::Server;
+use crate::{MethodError, RemoteError};
 
 /// The bounds of the interval between two checks, which is a third of `acl.token_ttl`.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest interval while a server that has just started waits for the first confirmation.
+const STARTUP_INTERVAL: Duration = Duration::from_millis(500);
 
 metrics! {
     /// Metrics of replication.
@@ -43,10 +46,10 @@ pub(crate) struct Replicas {
     pub(super) watches: TokenWatches,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Outage {
-    /// Why replication is not confirmed.
-    reason: String,
+    /// Why replication is not confirmed. `None` while a server that has just started gives it time.
+    reason: Option<String>,
     is_primary_down: bool,
 }
 
@@ -63,12 +66,14 @@ impl Replicas {
         self.outage.borrow().is_some()
     }
 
-    /// Returns why they may be outdated.
+    /// Returns why they are outdated, if replication has failed for long enough to report that.
     pub(crate) fn outage_reason(&self) -> Option<String> {
-        self.outage
-            .borrow()
-            .as_ref()
-            .map(|outage| outage.reason.clone())
+        self.outage.borrow().as_ref()?.reason.clone()
+    }
+
+    /// Treats the copies as outdated until [`monitor`] confirms them. The age of those on the disk is unknown.
+    pub(super) fn distrust(&self) {
+        self.outage.send_replace(Some(Outage::default()));
     }
 
     fn is_primary_down(&self) -> bool {
@@ -107,12 +112,15 @@ impl Replicas {
 }
 
 /// Resolves a global token while the copies are outdated. `copy` is what they say about it.
+///
+/// # Errors
+/// [`MethodError::Denied`], or another error if a retry will soon have an answer.
 pub(crate) async fn resolve_outdated(
     server: &Server,
     primary: &Datacenter,
     token: Option<&TokenSecret>,
-    copy: Result<Arc<Permissions>, AccessDenied>,
-) -> Result<Arc<Permissions>, AccessDenied> {
+    copy: Arc<Permissions>,
+) -> Result<Arc<Permissions>, MethodError> {
     let access = &server.config.access;
     let replicas = server.replicas();
     // While it is down, each call would wait for it in vain.
@@ -126,25 +134,32 @@ pub(crate) async fn resolve_outdated(
         {
             Ok(permissions) => return Ok(permissions),
             Err(ResolveError::Denied(denied)) => {
-                if let (AccessDenied::UnknownToken, Some(token), Ok(_)) = (&denied, token, &copy) {
+                if let (AccessDenied::UnknownToken, Some(token)) = (&denied, token) {
                     access.unknown_tokens.insert_deleted(token);
                 }
-                return Err(denied);
+                return Err(denied.into());
             }
             Err(ResolveError::Down(_)) => {}
         }
     }
     if token.is_some_and(|token| access.unknown_tokens.contains(token)) {
-        return Err(AccessDenied::UnknownToken);
+        return Err(AccessDenied::UnknownToken.into());
     }
     match access.config.down_policy {
-        DownPolicy::Deny => Err(unresolved("the primary datacenter does not respond")),
+        // A server that has just started may not have joined the WAN yet, and clients take a refusal to be permanent.
+        DownPolicy::Deny if replicas.outage_reason().is_none() => {
+            let text = "Not ready: this server has not reached the primary datacenter yet";
+            Err(RemoteError::Unavailable(text.to_owned()).into())
+        }
+        DownPolicy::Deny => Err(unresolved("the primary datacenter does not respond").into()),
         // A server has every secret, so it never allows everything. What that datacenter has said last
         // is newer than the copy.
         DownPolicy::ExtendCache | DownPolicy::Allow => match replicas.watches.watched(token) {
-            Some(permissions) if permissions.has_expired() => Err(AccessDenied::UnknownToken),
+            Some(permissions) if permissions.has_expired() => {
+                Err(AccessDenied::UnknownToken.into())
+            }
             Some(permissions) => Ok(permissions),
-            None => copy,
+            None => Ok(copy),
         },
     }
 }
@@ -162,32 +177,41 @@ pub(crate) fn primary_context(primary: &Datacenter, token: Option<&TokenSecret>)
 pub(super) async fn monitor(server: Server, primary: Datacenter, metrics: ReplicaMetrics) {
     let interval = (server.config.access.config.token_ttl / 3).clamp(MIN_INTERVAL, MAX_INTERVAL);
     let max_age = server.config.access.config.token_ttl.max(interval);
-    let mut confirmed_at = clock::now();
+    let replicas = server.replicas();
+    let mut failing_since = clock::now();
     loop {
+        let failure = find_failure(&server).await;
+        let is_overdue = failure.is_some() && failing_since.elapsed() >= max_age;
         let mut outage = None;
-        match find_failure(&server).await {
-            None => confirmed_at = clock::now(),
-            Some(reason) if confirmed_at.elapsed() >= max_age => {
-                outage = Some(Outage {
-                    reason,
-                    is_primary_down: !responds(&server, &primary).await,
-                });
-            }
-            Some(_) => {}
+        if failure.is_none() {
+            failing_since = clock::now();
+        } else if is_overdue || replicas.are_outdated() {
+            outage = Some(Outage {
+                reason: if is_overdue { failure } else { None },
+                is_primary_down: !responds(&server, &primary).await,
+            });
         }
-        metrics.outdated.set(outage.is_some().into());
-        publish(&server.replicas(), &primary, outage);
-        sleep(interval).await;
+        let is_starting = outage.is_some() && !is_overdue;
+        metrics.outdated.set(is_overdue.into());
+        publish(&replicas, &primary, outage);
+        sleep(if is_starting {
+            interval.min(STARTUP_INTERVAL)
+        } else {
+            interval
+        })
+        .await;
     }
 }
 
 fn publish(replicas: &Replicas, primary: &Datacenter, outage: Option<Outage>) {
-    match (&outage, replicas.are_outdated()) {
-        (Some(outage), false) => tracing::warn!(
-            "the copies of the tokens of {primary} are outdated, so resolving tokens there: {}",
-            outage.reason
+    let reason = outage.as_ref().and_then(|outage| outage.reason.as_ref());
+    match (reason, replicas.outage_reason()) {
+        (Some(reason), None) => tracing::warn!(
+            "the copies of the tokens of {primary} are outdated, so resolving tokens there: {reason}"
         ),
-        (None, true) => tracing::info!("the copies of the tokens of {primary} are current again"),
+        (None, Some(_)) => {
+            tracing::info!("the copies of the tokens of {primary} are current again");
+        }
         _ => {}
     }
     let mode = |outage: &Option<Outage>| outage.as_ref().map(|outage| outage.is_primary_down);
