@@ -294,3 +294,45 @@ async fn nobody_can_register_an_instance_of_the_servers_service() {
         .wait_for_addresses("consul", &[cluster.servers[0].ip])
         .await;
 }
+
+#[tokio::test]
+async fn nobody_can_replace_or_move_the_instance_of_a_server() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    cluster.wait_for_addresses("consul", &[server.ip]).await;
+    let id = std::fs::read_to_string(server.directory.0.join("data/node-id")).unwrap();
+    let service = json!({"ID": "consul", "Service": "web"});
+    let moved = json!({"Node": "s1", "ID": id.trim(), "Address": "10.0.0.1"});
+    let register = "/v1/catalog/register";
+    for (path, body) in [
+        (register, moved.clone()),
+        (
+            register,
+            json!({"Node": "other", "ID": id.trim(), "Address": "10.0.0.1", "SkipNodeUpdate": true}),
+        ),
+        (
+            register,
+            json!({"Node": "s1", "SkipNodeUpdate": true, "Service": service}),
+        ),
+        (
+            register,
+            json!({"Node": "s1", "SkipNodeUpdate": true, "Check": {"Name": "down", "ServiceID": "consul"}}),
+        ),
+        (
+            register,
+            json!({"Node": "s1", "SkipNodeUpdate": true, "Check": {"Name": "serfHealth"}}),
+        ),
+        ("/v1/txn", json!([{"Node": {"Verb": "set", "Node": moved}}])),
+        (
+            "/v1/txn",
+            json!([{"Service": {"Verb": "set", "Node": "s1", "Service": service}}]),
+        ),
+    ] {
+        let error = server.put(path, &body).await.unwrap_err().to_string();
+        assert!(error.contains("managed by the servers"), "{body}: {error}");
+    }
+
+    let other = json!({"Node": "s1", "SkipNodeUpdate": true, "Service": {"Service": "web"}});
+    server.put(register, &other).await.unwrap();
+    cluster.wait_for_addresses("consul", &[server.ip]).await;
+}

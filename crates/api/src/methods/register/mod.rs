@@ -1,6 +1,7 @@
 //! `Catalog.Register`, `Catalog.Deregister` and `Catalog.Remove`.
 
 mod remove;
+mod servers;
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use herald_types::{
 };
 
 pub use self::remove::Remove;
+pub(super) use self::servers::spare_servers;
 use crate::method::Write;
 use crate::server::Server;
 use crate::wire::{
@@ -98,6 +100,7 @@ impl Write for Register {
                 registration.node = Node::clone(&entry.node);
             }
         }
+        spare_servers(&registration, &server.reader.catalog()).map_err(MethodError::invalid)?;
         warn_about_names(&registration, &server.reader.catalog());
         // Warn only for a new service, or every anti-entropy sync would log it again.
         if let Some(service) = registration.service.as_ref().filter(|_| self.in_mesh)

@@ -13,7 +13,7 @@ use self::record::{TxnError, TxnResult};
 pub use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
 use super::redact::{can_read_instance, can_read_node};
-use super::register::{deregister_permissions, register_permissions};
+use super::register::{deregister_permissions, register_permissions, spare_servers};
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::method::{Enforcement, Write};
 use crate::server::{ReadMeta, Server};
@@ -130,7 +130,8 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                                 .iter()
                                 .any(Permission::is_write))
                 });
-                match authorize(steps) {
+                let check = |steps| spare_servers_in(steps, &server.reader.state());
+                match authorize(steps).and_then(check) {
                     Ok(steps) if has_writes => commit(steps, server, context).await?,
                     // Gets need no permission, so anyone could fill the Raft log with them.
                     Ok(steps) => server.reader.state().dry_run(steps),
@@ -243,6 +244,19 @@ fn authorize_steps(
     } else {
         Err(TxnFailures(failures))
     }
+}
+
+/// Fails the first step that would change the entries of a server.
+fn spare_servers_in(steps: Vec<Step>, state: &State) -> Result<Vec<Step>, TxnFailures> {
+    for (position, step) in steps.iter().enumerate() {
+        if let Step::Catalog(step) = step
+            && let Some(registration) = &step.registration
+            && let Err(error) = spare_servers(registration, &state.catalog)
+        {
+            return Err(TxnFailures(vec![(position, error.to_string())]));
+        }
+    }
+    Ok(steps)
 }
 
 /// Returns whether the node, service or check exists, and the caller may read it.
