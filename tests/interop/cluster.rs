@@ -102,6 +102,29 @@ async fn consul_client_survives_the_loss_of_the_herald_leader() {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs Consul"]
+async fn rejected_service_does_not_stop_the_sync_of_a_consul_client() {
+    let server = HttpAgent::herald("s1", loopback(1), Role::Server, json!({})).await;
+    server.wait_for_leader().await;
+    let extra = json!({"retry_join": [loopback(1).to_string()], "retry_interval": "1s"});
+    let client = HttpAgent::consul("c", loopback(9), Role::Client, extra).await;
+    let path = "/v1/agent/service/register";
+    let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
+    assert_eq!(client.put(path, &web).await.status, 200);
+    wait_until(async || !resolve(&server, "web").await.is_empty()).await;
+    // Consul accepts these names, and sends its services before its checks.
+    for reserved in ["consul", "wpad"] {
+        register(&client, reserved).await;
+    }
+
+    let failed = client.put("/v1/agent/check/fail/service:web", &Value::Null);
+    assert_eq!(failed.await.status, 200);
+
+    wait_until(async || resolve(&server, "web").await.is_empty()).await;
+    assert_eq!(services(&server).await, ["web"]);
+}
+
 async fn register(client: &HttpAgent, service: &str) {
     let body = json!({"Name": service, "Port": 80});
     let registered = client.put("/v1/agent/service/register", &body).await;

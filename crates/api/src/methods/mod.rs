@@ -39,7 +39,7 @@ use super::wire::{HEARTBEAT, Header, KEYRING_OPERATION};
 
 /// All methods. Add new ones here.
 const METHODS: &[MethodEntry] = &[
-    write::<register::Register>(),
+    register::REGISTER,
     write::<register::Deregister>(),
     write::<register::Remove>(),
     write::<restart::Begin>(),

@@ -1,5 +1,6 @@
 //! `Catalog.Register`, `Catalog.Deregister` and `Catalog.Remove`.
 
+mod consul_agents;
 mod remove;
 mod servers;
 
@@ -14,6 +15,7 @@ use herald_types::{
     Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label,
 };
 
+pub(super) use self::consul_agents::REGISTER;
 pub use self::remove::Remove;
 pub(super) use self::servers::spare_servers;
 use crate::method::Write;
