@@ -95,7 +95,7 @@ groups:
           summary: "The KV store of {{ $labels.job }} uses more than 80% of limits.kv_max_bytes."
 
       - alert: HeraldSyncFailing
-        expr: rate(herald_local_sync_failures_total[5m]) > 0
+        expr: rate(herald_local_sync_failures_total[5m]) > 0 or herald_local_sync_refused > 0
         for: 10m
         labels: {severity: warning}
         annotations:

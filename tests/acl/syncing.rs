@@ -55,6 +55,52 @@ async fn changes_reach_the_catalog_with_their_callers_token_after_that_of_the_se
 }
 
 #[tokio::test]
+async fn change_that_the_servers_refuse_is_reported_as_failed() {
+    let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
+    let server = &cluster.servers[0];
+    // Without ACLs of its own, an agent accepts changes that the servers do not.
+    let client = cluster.client_with("c1", 9, &[]);
+    wait_until_ready(server).await;
+    wait_until_ready(&client).await;
+    let token = grant(server, "service:write:web").await;
+    let web = json!({"Name": "web"}).to_string();
+    call(
+        &client,
+        &token.secret,
+        "PUT /v1/agent/service/register",
+        &web,
+    )
+    .await;
+    wait_until(async || {
+        let instances = call(server, ROOT, "GET /v1/health/service/web", "").await;
+        instances.status == 200 && instances.json() != json!([])
+    })
+    .await;
+    token.delete(server).await;
+
+    for change in [
+        "service/maintenance/web?enable=true",
+        "service/drain/web?enable=true",
+        "maintenance?enable=true",
+    ] {
+        // The agent waits only briefly for the servers, so on a busy machine a later call may be the first to fail.
+        let line = format!("PUT /v1/agent/{change}");
+        wait_until(async || {
+            let reply = call(&client, "", &line, "").await;
+            reply.status == 500 && reply.text().contains("not in the catalog")
+        })
+        .await;
+    }
+    assert_eq!(passing_count(server).await, 1);
+    assert!(client.metric("herald_local_sync_refused").await > Some(0));
+
+    // Repeating a change with a better token makes it work.
+    let line = "PUT /v1/agent/service/maintenance/web?enable=true";
+    wait_until(async || status(&client, ROOT, line).await == 200).await;
+    assert_eq!(passing_count(server).await, 0);
+}
+
+#[tokio::test]
 async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refused() {
     let (mut cluster, client) = start(1, "").await;
     let token = register_web(&client).await;

@@ -39,6 +39,16 @@ pub enum PersistError {
     Stopping,
 }
 
+/// The servers have refused a change. It is in effect at this agent, which keeps sending it.
+///
+/// The message omits the refusal itself, which may name a token that is not the caller's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this agent has made the change, but the servers refuse it for lack of permission, so it is \
+     not in the catalog; the agent will retry, and its log has the reason"
+)]
+pub struct SyncRefused;
+
 /// A registration was rejected; nothing changed. The messages match Consul's where it has one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {

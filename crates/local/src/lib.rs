@@ -54,6 +54,7 @@ mod node;
 mod parse;
 mod pending;
 mod probe;
+mod refused;
 mod restart;
 mod runs;
 mod scheduler;
@@ -83,8 +84,8 @@ use self::core::Core;
 pub use self::core::ServiceMaintenance;
 pub use self::definition::{CheckDefinition, ServiceDefinition};
 pub use self::error::{
-    ChangeError, MaintenanceError, PersistError, RegisterError, ReportError, UnknownCheck,
-    UnknownService,
+    ChangeError, MaintenanceError, PersistError, RegisterError, ReportError, SyncRefused,
+    UnknownCheck, UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
 pub use self::journal::{FileError, OpenError, Registrations, Storage, boot_id};

@@ -20,6 +20,7 @@ use herald_types::{Node, NodeName, ServiceId};
 use super::config::Config;
 use super::core::Core;
 use super::metrics::LocalMetrics;
+use super::refused::RefusedEntries;
 use super::scheduler::RunClass;
 use super::state::LocalState;
 
@@ -50,6 +51,8 @@ pub(super) struct Shared {
     /// The generation up to which the catalog has been synced. The core increments its generation
     /// for each change that needs a sync.
     pub(super) synced: watch::Sender<u64>,
+    /// What the servers have refused up to that generation.
+    pub(super) refused: Mutex<RefusedEntries>,
     /// The number of changes of a check's status or output that have been persisted.
     pub(super) persisted_states: watch::Sender<u64>,
     /// Counts changes of services.
@@ -81,6 +84,7 @@ impl Shared {
             timer_wake: Notify::new(),
             dispatcher_wakes: [Notify::new(), Notify::new()],
             synced: watch::Sender::new(0),
+            refused: Mutex::default(),
             persisted_states: watch::Sender::new(0),
             services_changed: watch::Sender::new(0),
             new_registrations: Mutex::default(),

@@ -506,7 +506,7 @@ impl Core {
         self.pending.add_service(id);
     }
 
-    fn mark_check_dirty(&mut self, id: CheckId) {
+    pub(super) fn mark_check_dirty(&mut self, id: CheckId) {
         self.generation += 1;
         // This sync includes the latest output, so a deferred one is no longer needed.
         let catalog_id = catalog_id(&id);

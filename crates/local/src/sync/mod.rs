@@ -27,17 +27,19 @@ use std::time::Duration;
 
 use deferred::{CapacityEvent, DeferredEntries};
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
 use refusals::{Refusals, Refused};
 use tokio::time::Instant;
 
 use herald_api::{Api, MethodError, TokenKind};
 use herald_base::clock;
-use herald_base::metrics::metrics;
+use herald_base::metrics::{metrics, set_count};
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Consistency, RequestContext, TokenSecret};
 
 use super::core::SyncTokens;
 use super::pending::DirtyEntries;
+use super::refused::RefusedEntries;
 use super::state::LocalState;
 use super::{Local, Shared, SyncConfig, sleep_until};
 pub use schedule::NodeCount;
@@ -88,6 +90,7 @@ struct Sent {
     /// Whether it rejected an entry for a reason that a full sync might fix.
     any_rejected: bool,
     refused: Option<Refused>,
+    refused_entries: RefusedEntries,
 }
 
 metrics! {
@@ -99,6 +102,8 @@ metrics! {
             "Number of attempts to sync to the catalog that failed and were retried";
         rejections: Counter = "local_sync_rejections",
             "Number of this agent's changes that the catalog rejected";
+        refused: Gauge = "local_sync_refused",
+            "Number of services and checks that this agent lacks permission to sync to the catalog";
     }
 }
 
@@ -223,6 +228,7 @@ impl Syncer {
                     None if is_full_sync => refusals.clear(),
                     None => {}
                 }
+                self.publish_refused(&work, sent.refused_entries, is_full_sync);
                 self.shared.core().forget_removed_tokens(&work);
                 self.shared
                     .new_registrations
@@ -248,6 +254,19 @@ impl Syncer {
                 Err(error)
             }
         }
+    }
+
+    /// Tells callers and the metric that, of `work`, the servers have refused `entries`.
+    fn publish_refused(&self, work: &DirtyEntries, entries: RefusedEntries, is_full_sync: bool) {
+        let mut refused = self.shared.refused.lock();
+        if is_full_sync {
+            // Whatever this round has not sent is in sync.
+            *refused = entries;
+        } else {
+            refused.forget(work);
+            refused.merge(entries);
+        }
+        set_count(&self.metrics.refused, refused.len());
     }
 
     /// Takes the pending entries. For a full sync, adds those that differ in the catalog.
@@ -328,11 +347,17 @@ impl Syncer {
                 // Send the checks on their own, so that a status change does not wait for an entry
                 // that needs more capacity or another token.
                 for check in plan::split_checks(operation) {
-                    self.write_alone(&check, tokens).await?;
+                    let rejection = self.write_alone(&check, tokens).await?;
+                    if rejection.is_some_and(|rejection| rejection.is_denied()) {
+                        sent.refused_entries.add(&check);
+                    }
                 }
                 if rejection.is_full() {
                     deferred.defer(operation, rejection);
-                } else if let Some(entry) = plan::describe(operation, is_full_sync) {
+                    continue;
+                }
+                sent.refused_entries.add(operation);
+                if let Some(entry) = plan::describe(operation, is_full_sync) {
                     let mut entries = sent
                         .refused
                         .map_or_else(Vec::new, |refused| refused.entries);

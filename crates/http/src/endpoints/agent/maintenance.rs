@@ -8,7 +8,7 @@ use herald_api::TokenKind;
 use herald_base::clock;
 use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
-use herald_types::{CheckId, RequestContext, duration};
+use herald_types::{CheckId, NODE_MAINTENANCE, RequestContext, duration};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, LocalCall};
@@ -34,16 +34,19 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// - `reason`: Text for the notes of the maintenance check.
 ///
 /// # Errors
-/// 400: `enable` is missing or invalid.
+/// 400: `enable` is missing or invalid. 500: the servers have refused the change; the agent retries it.
 async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     call.catch_up_for_change().await?;
     call.authorize_node().await?;
     let reason = maintenance_reason(&call.query)?;
     // A change of node maintenance is never rejected; only writing it to disk can fail.
-    match call.local_as_caller().set_node_maintenance(reason).await {
-        Ok(()) => Ok(()),
-        Err(ChangeError::Persist(error)) => Err(error.into()),
+    let local = call.local_as_caller();
+    match local.set_node_maintenance(reason).await {
+        Ok(()) => {}
+        Err(ChangeError::Persist(error)) => return Err(error.into()),
     }
+    let check = NODE_MAINTENANCE.parse().expect("it is a valid check ID");
+    Ok(local.ensure_check_not_refused(&check).await?)
 }
 
 /// `PUT /v1/agent/service/maintenance/:id`: Enables or disables maintenance mode for a service.
@@ -53,6 +56,7 @@ async fn node_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid. 404: the agent has no such service.
+/// 500: the servers have refused the change; the agent retries it.
 async fn service_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
     let id = call.required_tail("service ID")?;
     let reason = maintenance_reason(&call.query)?;
@@ -73,6 +77,7 @@ async fn service_maintenance(LocalCall(call): LocalCall) -> ApiResult<()> {
 ///
 /// # Errors
 /// 400: `enable` is missing or invalid, or `wait` is too long. 404: the agent has no such service.
+/// 500: the servers have refused the change; the agent retries it.
 async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
     let (app, context) = (&call.app, &call.context);
     let id = call.required_tail("service ID")?;
@@ -136,8 +141,11 @@ async fn set_maintenance(
         }
         ChangeError::Persist(error) => error.into(),
     })?;
-    let check = ServiceMaintenance::Manual.check_id(&service);
-    Ok(check.expect("the check ID was just validated"))
+    let check = ServiceMaintenance::Manual
+        .check_id(&service)
+        .expect("the check ID was just validated");
+    local.ensure_check_not_refused(&check).await?;
+    Ok(check)
 }
 
 /// Returns the (possibly empty) reason if the request enables maintenance, or `None` if it disables

@@ -30,7 +30,7 @@ use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
 use herald_gossip::tags;
 use herald_local::{
-    ChangeError, CheckKind, PersistError, RegisterError, UnknownCheck, UnknownService,
+    ChangeError, CheckKind, PersistError, RegisterError, SyncRefused, UnknownCheck, UnknownService,
 };
 use herald_types::Coordinate;
 
@@ -310,7 +310,7 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
 /// `PUT /v1/agent/service/deregister/:id`: Deregisters a service and its checks from this agent.
 ///
 /// # Errors
-/// 404: the agent has no such service.
+/// 404: the agent has no such service. 500: the servers have refused the change; the agent retries it.
 async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
     let id = &call.tail;
     if id.is_empty() {
@@ -323,10 +323,9 @@ async fn deregister_service(LocalCall(call): LocalCall) -> ApiResult<()> {
     if !call.authorize_service(&service_id).await? {
         return Err(unknown().into());
     }
-    call.local_as_caller()
-        .deregister_service(&service_id)
-        .await?;
-    Ok(())
+    let local = call.local_as_caller();
+    local.deregister_service(&service_id).await?;
+    Ok(local.ensure_service_not_refused(&service_id)?)
 }
 
 /// `PUT /v1/agent/reload`: Reloads the agent's configuration.
@@ -378,7 +377,7 @@ async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) ->
 /// `PUT /v1/agent/check/deregister/:id`: Deregisters a check from this agent.
 ///
 /// # Errors
-/// 404: the agent has no such check.
+/// 404: the agent has no such check. 500: the servers have refused the change; the agent retries it.
 async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
     let id = &call.tail;
     if id.is_empty() {
@@ -390,8 +389,16 @@ async fn deregister_check(LocalCall(call): LocalCall) -> ApiResult<()> {
     if !call.authorize_check(&check_id).await? {
         return Err(unknown().into());
     }
-    call.local_as_caller().deregister_check(&check_id).await?;
-    Ok(())
+    let local = call.local_as_caller();
+    local.deregister_check(&check_id).await?;
+    Ok(local.ensure_check_not_refused(&check_id).await?)
+}
+
+impl From<SyncRefused> for ApiError {
+    fn from(error: SyncRefused) -> Self {
+        // Not 403, which would say that nothing has changed.
+        Self::internal(error.to_string())
+    }
 }
 
 impl<E: Into<ApiError>> From<ChangeError<E>> for ApiError {
