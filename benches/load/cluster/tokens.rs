@@ -1,5 +1,5 @@
 //! The cost of ACLs: CPU per request with and without tokens, instructions per DNS query, and the
-//! time until a deleted token is refused.
+//! time until a deleted token is refused. With `--before`, also compares the first two with that build.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -58,10 +58,24 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             ..bench.herald.clone()
         },
     ];
+    if let Some(before) = &bench.before {
+        programs.push(with_tokens("before, tokens", before));
+    }
+    instructions(bench, &programs).await?;
     programs.extend(bench.consul()?.map(|it| with_tokens("Consul, tokens", it)));
     revocation(bench, &programs).await?;
-    instructions(bench, &programs[..2]).await?;
-    requests(bench, &programs, options).await
+    for entry in [Entry::Server, Entry::ClientAgent] {
+        requests(bench, &programs, entry, options).await?;
+    }
+    Ok(())
+}
+
+/// The agent that gets the requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    Server,
+    /// It forwards them, and the CPU time of its server counts too.
+    ClientAgent,
 }
 
 /// Returns `program` with ACLs enabled. Client agents cache a token for `ttl`.
@@ -123,23 +137,38 @@ async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -
     Ok(agent)
 }
 
-/// Starts a server for [`requests`]. If it has ACLs, it gets `policies` policies with their tokens.
+/// Starts the agents for [`requests`], of which the last is the `entry`. If they have ACLs, they get
+/// `policies` policies with their tokens.
 async fn start_with_policies(
     bench: &Bench,
     program: &Program,
+    entry: Entry,
     policies: usize,
-) -> Result<[Agent; 1]> {
+) -> Result<Vec<Agent>> {
     let launch = Launch::new("s1", &["-dev", "-log-level=warn"]).pinned(bench);
-    let agent = [start(bench, program, launch, 10).await?];
+    let mut agents = vec![start(bench, program, launch, 10).await?];
     if !program.flags.is_empty() {
         let create = async |it: &mut Connection, number| create_tokens(it, number, READ_ALL).await;
-        drive(connect(&agent, 16).await?, |it| it < policies, create).await?;
+        drive(connect(&agents, 16).await?, |it| it < policies, create).await?;
     }
-    wait_until_idle(&agent).await?;
-    Ok(agent)
+    if entry == Entry::ClientAgent {
+        let join = format!("-retry-join={}", agents[0].ip);
+        let launch = Launch::new("c1", &[&join, "-log-level=warn"]).pinned(bench);
+        let client = Agent::spawn(bench, program, launch)?;
+        let can_read = async || client.get("/v1/kv/a").await;
+        client.daemon.wait_until(can_read).await?;
+        agents.push(client);
+    }
+    wait_until_idle(&agents).await?;
+    Ok(agents)
 }
 
-async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Result<()> {
+async fn requests(
+    bench: &Bench,
+    programs: &[Program],
+    entry: Entry,
+    options: &Options,
+) -> Result<()> {
     bench.pin_load()?;
     let mut agents = Vec::new();
     for program in programs {
@@ -150,11 +179,15 @@ async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Res
         };
         let mut processes = Vec::new();
         for _ in 0..count {
-            processes.push(start_with_policies(bench, program, options.policies).await?);
+            processes.push(start_with_policies(bench, program, entry, options.policies).await?);
         }
         agents.push(processes);
     }
-    let mut table = Table::new("CPU per request, µs", programs.iter().map(|it| it.name));
+    let title = match entry {
+        Entry::Server => "CPU per request, µs",
+        Entry::ClientAgent => "CPU per request through a client agent, µs",
+    };
+    let mut table = Table::new(title, programs.iter().map(|it| it.name));
     let all = 10 * options.policies;
     for (path, tokens) in [
         ("health/service/web", 1),
@@ -173,22 +206,26 @@ async fn requests(bench: &Bench, programs: &[Program], options: &Options) -> Res
             );
             Ok(())
         };
-        let measure = async |processes: &mut Vec<[Agent; 1]>, round: usize| {
+        let measure = async |processes: &mut Vec<Vec<Agent>>, round: usize| {
             let count = processes.len();
-            let agent = &mut processes[round % count];
+            let agents = &processes[round % count];
             // The first use of a token compiles it.
             drive(
-                connect(&*agent, 8).await?,
+                connect(agents.last(), 8).await?,
                 |number| round < count && number < tokens,
                 &get,
             )
             .await?;
-            let load = drive(connect(&*agent, 8).await?, during(options.time), &get);
-            Throughput::measure(agent, load).await
+            let load = drive(connect(agents.last(), 8).await?, during(options.time), &get);
+            Throughput::measure(agents, load).await
         };
         let results = interleave(options.rounds, &mut agents, measure).await?;
         let title = format!("{path}, {tokens} tokens in turn");
         let row = table.median(title, &results, Throughput::server_micros);
+        // The targets are for a server.
+        if entry == Entry::ClientAgent {
+            continue;
+        }
         row.target(if tokens == 1 { "<= 1.05" } else { "" });
         let pairs = results[0].0.iter().zip(&results[1].0);
         let extra = pairs.map(|(with, without)| with.server_micros() - without.server_micros());
@@ -222,12 +259,17 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
         ("it has deny rules", DENY_SOME),
     ];
     for (number, (title, rules)) in cases.into_iter().enumerate() {
-        let mut connection = subjects[0].0.connect().await?;
-        create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
-        let token = json!({"Token": token_id(10 * number, false)});
-        connection
-            .put("/v1/agent/token/dns", token.to_string())
-            .await?;
+        for (program, (agent, _)) in programs.iter().zip(&subjects) {
+            if program.flags.is_empty() {
+                continue;
+            }
+            let mut connection = agent.connect().await?;
+            create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
+            let token = json!({"Token": token_id(10 * number, false)});
+            connection
+                .put("/v1/agent/token/dns", token.to_string())
+                .await?;
+        }
         let count = async |(agent, callgrind): &mut (Agent, Callgrind), _| {
             agent.expect_addresses("web", 1).await?;
             callgrind
