@@ -302,13 +302,25 @@ impl Shared {
             return;
         };
         let target = SocketAddr::new(service.address.ip().unwrap_or(self.host.ip), service.port);
-        let (status, verb) = match timeout(PROBE_INTERVAL, TcpStream::connect(target)).await {
-            Ok(Ok(_)) => (Status::Passing, "accepts"),
-            _ => (Status::Critical, "does not accept"),
+        let mut is_open = accepts_connections(target).await;
+        if !is_open {
+            // An engine that starts closes the published ports for a moment, while it sets them up again.
+            sleep(PROBE_INTERVAL / 2).await;
+            is_open = accepts_connections(target).await;
+        }
+        let (status, verb) = if is_open {
+            (Status::Passing, "accepts")
+        } else {
+            (Status::Critical, "does not accept")
         };
         let output = format!("The container engine is away, and {target} {verb} connections");
         self.registry
             .report(id, Health::Running(status), &output)
             .await;
     }
+}
+
+async fn accepts_connections(target: SocketAddr) -> bool {
+    let connected = timeout(PROBE_INTERVAL, TcpStream::connect(target)).await;
+    matches!(connected, Ok(Ok(_)))
 }
