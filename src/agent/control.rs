@@ -77,9 +77,10 @@ impl Control for AgentControl {
 
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
         let build = group([
+            ("herald_version", VERSION.to_owned()),
             ("prerelease", String::new()),
             ("revision", REVISION.to_owned()),
-            ("version", VERSION.to_owned()),
+            ("version", self.description().consul_version.clone()),
         ]);
         let groups = [
             ("build", build),
@@ -249,6 +250,7 @@ pub(super) fn describe(config: &Config) -> AgentDescription {
         datacenter: identity.datacenter.clone(),
         server: identity.server,
         version: VERSION.to_owned(),
+        consul_version: identity.consul_version.to_string(),
         revision: REVISION.to_owned(),
         build_date: build_date(),
         development: identity.development,
@@ -257,7 +259,7 @@ pub(super) fn describe(config: &Config) -> AgentDescription {
 
 /// Returns the build time from `SOURCE_DATE_EPOCH` (Unix seconds, as in reproducible builds), or an
 /// empty string.
-fn build_date() -> String {
+pub fn build_date() -> String {
     let seconds = option_env!("SOURCE_DATE_EPOCH").and_then(|text| text.parse().ok());
     let date = seconds.map(|seconds| Utc::new(Duration::from_secs(seconds)).to_string());
     date.unwrap_or_default()

@@ -94,6 +94,7 @@ use self::security::enrolment;
 use crate::config::{Config, NodeIdFileError};
 
 pub use banner::{GREETING, banner};
+pub use control::build_date;
 pub use herald_raft::{RecoverError, StoppedServer};
 pub use join::JoinError;
 pub use keyring_file::KeyringFileError;

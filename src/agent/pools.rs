@@ -133,6 +133,7 @@ fn agent_tags(identity: &Identity, tls: bool) -> tags::AgentTags {
         id: identity.node_id,
         datacenter: identity.datacenter.clone(),
         version: VERSION.to_owned(),
+        consul_version: identity.consul_version,
         server: identity.server.then(server),
     }
 }

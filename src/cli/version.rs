@@ -1,5 +1,7 @@
 //! `herald version`.
 
+use herald_gossip::tags::CONSUL_VERSION;
+
 use super::{Exit, VERSION, flags, print};
 
 /// Prints the version.
@@ -9,7 +11,7 @@ pub(super) struct Options {}
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let Options {} = flags::parse("version", arguments)?;
     print(&format!(
-        "herald v{VERSION}\nHTTP API, DNS and configuration at compatibility level 1.8.7\n"
+        "herald v{VERSION}\nReports itself to clients as Consul v{CONSUL_VERSION}\n"
     ));
     Ok(())
 }

@@ -568,8 +568,34 @@ mod host_info {
         let agent = TestAgent::start().await;
         let version = agent.get("/v1/agent/version").await.json();
         let keys: Vec<_> = version.as_object().unwrap().keys().cloned().collect();
-        assert_eq!(keys, ["BuildDate", "FIPS", "HumanVersion", "SHA"]);
-        assert_eq!(version["HumanVersion"], env!("CARGO_PKG_VERSION"));
+        assert_eq!(
+            keys,
+            ["BuildDate", "FIPS", "HeraldVersion", "HumanVersion", "SHA"]
+        );
+        assert_eq!(version["HeraldVersion"], env!("CARGO_PKG_VERSION"));
         agent.stop().await;
+    }
+
+    #[tokio::test]
+    async fn one_consul_version_is_reported_everywhere() {
+        const PLACES: [(&str, &str); 8] = [
+            ("agent/self", "/Config/Version"),
+            ("agent/self", "/DebugConfig/Version"),
+            ("agent/self", "/Stats/build/version"),
+            ("agent/self", "/Meta/consul-version"),
+            ("agent/version", "/HumanVersion"),
+            ("operator/autopilot/health", "/Servers/0/Version"),
+            ("catalog/node/n1", "/Node/Meta/consul-version"),
+            ("catalog/service/consul", "/0/ServiceMeta/version"),
+        ];
+        for (config, expected) in [("{}", "2.1.0"), (r#"{"version": "1.21.5"}"#, "1.21.5")] {
+            let agent = TestAgent::with_config(config).await;
+            agent.wait_until_registered().await;
+            for (path, pointer) in PLACES {
+                let body = agent.get(&format!("/v1/{path}")).await.json();
+                assert_eq!(body.pointer(pointer), Some(&json!(expected)), "{path}");
+            }
+            agent.stop().await;
+        }
     }
 }

@@ -48,7 +48,7 @@ async fn members_detailed_prints_sorted_tags() {
             _ => format!("{key}={}", value.as_str().unwrap()),
         })
         .collect();
-    assert!(tags.contains(&"build=1.8.7:herald".to_owned()) && tags.is_sorted());
+    assert!(tags.contains(&"build=2.1.0:herald".to_owned()) && tags.is_sorted());
     let address = agent.lan().to_string();
     let table = format!(
         "Node  {:width$}  Status  Tags\nn1    {address}  alive   {}\n",

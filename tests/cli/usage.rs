@@ -80,7 +80,7 @@ Subcommands:
 #[tokio::test]
 async fn the_version_is_printed() {
     let text = format!(
-        "herald v{}\nHTTP API, DNS and configuration at compatibility level 1.8.7\n",
+        "herald v{}\nReports itself to clients as Consul v2.1.0\n",
         env!("CARGO_PKG_VERSION")
     );
     for arguments in [&["version"][..], &["-v"], &["--version"], &["-version"]] {

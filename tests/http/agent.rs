@@ -477,7 +477,7 @@ mod agent_info {
         assert_eq!(reply["Config"]["NodeName"], "n1");
         assert_eq!(reply["Config"]["Server"], true);
         // Nomad only places jobs with services on nodes that report version 1.8.0 or later.
-        assert_eq!(reply["Config"]["Version"], "1.8.7");
+        assert_eq!(reply["Config"]["Version"], "2.1.0");
         assert_eq!(reply["Member"]["Name"], "n1");
         assert_eq!(reply["Meta"], json!({"consul-network-segment": ""}));
         assert_eq!(reply["Coord"]["Vec"].as_array().unwrap().len(), 8);

@@ -110,7 +110,7 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
             &format!("{}:8301", loopback(2)),
             "alive",
             "client",
-            "1.8.7"
+            "2.1.0"
         ],
         "{row}"
     );

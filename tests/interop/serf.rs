@@ -42,7 +42,7 @@ async fn herald_and_serf_see_each_other_alive_with_their_tags() {
         ("dc", "dc1"),
         ("port", "8300"),
         ("vsn", "2"),
-        ("build", "1.8.7:herald"),
+        ("build", "2.1.0:herald"),
         ("bootstrap", "1"),
         ("wan_join_port", "8302"),
     ] {

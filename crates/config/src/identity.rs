@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use herald_base::document::keys;
 use herald_base::document::{Node, Problem};
 use herald_dns as dns;
+use herald_gossip::tags::{Build, CONSUL_VERSION};
 use herald_http as http;
 use herald_import::Directory;
 use herald_local as local;
@@ -17,6 +18,9 @@ use herald_types::{self as types, Datacenter, Meta, NodeId, NodeName};
 use super::addresses::{ip, ip_list, ips_and_sockets, port};
 use super::error::ConfigError;
 use super::{advertise, node_id};
+
+/// The key of a node's metadata that holds the Consul version of its agent (Consul 1.16.1).
+const VERSION_KEY: &str = "consul-version";
 
 // In `keys!`, each field is `name: Type = default => how it is read`. `key`, `key_with`, `integer`
 // and `port` read the named setting, and `derived()` means that the field is computed from other
@@ -97,6 +101,12 @@ keys! {
         region: String => key("locality.region").reloads(),
         /// Zone of this node. It becomes the node's metadata `zone`.
         zone: String => key("locality.zone").reloads(),
+        /// The [Consul version](link.md#the-reported-version) that the agent reports to
+        /// clients, as in `1.21.5`. It changes no behaviour of herald. Default: what
+        /// `herald version` prints.
+        consul_version: Build = CONSUL_VERSION
+            => key_with("version", |field| field.parse("a version", parse_version))
+                .shown_as("Version", as_string),
         /// Runs the agent as a server, which holds a replica of the catalog.
         server: bool => key("server").shown("ServerMode"),
         /// Lets this server bootstrap a cluster on its own. Equivalent to a `bootstrap_expect` of
@@ -254,15 +264,21 @@ impl Identity {
     /// Returns this node's catalog entry.
     pub(super) fn node_entry(&self) -> types::Node {
         let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
-        let located =
-            types::Locality::new(&self.region, &self.zone).map(|it| it.add_to(&self.meta));
-        local::node_entry(
-            self.node_id,
-            self.node.clone(),
-            lan,
-            wan,
-            located.as_ref().unwrap_or(&self.meta),
-        )
+        let meta = self.node_meta();
+        local::node_entry(self.node_id, self.node.clone(), lan, wan, &meta)
+    }
+
+    /// Returns the configured metadata, with the locality and the Consul version added.
+    fn node_meta(&self) -> Meta {
+        let meta = match types::Locality::new(&self.region, &self.zone) {
+            Some(locality) => locality.add_to(&self.meta),
+            None => self.meta.clone(),
+        };
+        let pairs = meta
+            .iter()
+            .map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let version = (VERSION_KEY.to_owned(), self.consul_version.to_string());
+        Meta::from_pairs(pairs.chain([version]))
     }
 
     /// Returns the directory for registrations and the Raft log, or `None` in development mode,
@@ -295,6 +311,11 @@ impl Identity {
 /// Returns the Raft directory within `data_dir`.
 pub fn raft_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
+}
+
+/// Parses a Consul version. A prefix such as `v` and a suffix such as `-dev` are dropped.
+fn parse_version(text: &str) -> Result<Build, &'static str> {
+    Build::find(text).ok_or("a version has three numbers, as in 1.21.5")
 }
 
 fn host_name() -> Result<NodeName, Problem> {

@@ -326,16 +326,16 @@ impl Config {
         // These fields derive from several settings. All other fields are declared next to their
         // setting.
         let mut json = serde_json::json!({
-            // Nomad reads these two to find out whether there is a service mesh.
+            // Nomad reads these three to find out whether there is a service mesh.
             "ConnectEnabled": false,
             "GRPCPort": -1,
+            "GRPCTLSPort": -1,
             "DNSAddrs": self.dns_addresses().iter().map(keys::as_tcp_url).collect::<Vec<_>>(),
             "DNSPort": self.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
             "HTTPSPort": self.http.listen_tls.first().map_or(-1, |it| i32::from(it.port())),
             "VerifyIncomingHTTPS": self.tls.select(Protocol::Https).verify_incoming,
             "VerifyIncomingRPC": self.tls.rpc().verify_incoming,
             "VerifyOutgoing": self.tls.rpc().verifies_servers(),
-            "Version": env!("CARGO_PKG_VERSION"),
         });
         if let Some(rpc) = &self.rpc {
             let advertised = self.identity.server_address;

@@ -22,6 +22,8 @@ pub struct AgentDescription {
     pub server: bool,
     /// The herald version, such as `0.1.0`.
     pub version: String,
+    /// The Consul version that the agent reports, such as `2.1.0`.
+    pub consul_version: String,
     /// The commit the binary was built from, or empty if unknown.
     pub revision: String,
     /// The build time in RFC 3339 format, or empty if unknown.

@@ -137,7 +137,7 @@ fn state(options: &StateOptions) -> Result<()> {
         "Address",
         "Status",
         "Healthy",
-        "Version",
+        "HeraldVersion",
         "LastContact",
         "Lag",
         "Problem",

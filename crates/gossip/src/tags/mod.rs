@@ -19,9 +19,13 @@ use super::node::Tags;
 pub use server::{Build, Server};
 pub use tls::{Incoming, Outgoing, TlsMismatch, TlsMode, tls_mismatches};
 
-/// The value of the `build` tag. It starts with the Consul release whose features peers may rely
-/// on. The part after the colon identifies the build.
-pub const BUILD: &str = "1.8.7:herald";
+/// The Consul version that herald reports by default. Clients compare it with the version that
+/// introduced a feature, so it is the newest with which the tests of real clients pass.
+pub const CONSUL_VERSION: Build = Build {
+    major: 2,
+    minor: 1,
+    patch: 0,
+};
 
 /// The tag of a server whose Raft has stopped after an error. A restart clears it.
 pub const RAFT_STOPPED: &str = "raft_stopped";
@@ -44,12 +48,6 @@ pub const LEFT_OUT: &str = "left_out";
 
 /// The tag of a server that can import Consul's state. Its value is where that server's log ends.
 pub const IMPORT: &str = "import";
-
-/// Returns the Consul release in `BUILD`, such as `1.8.7`.
-pub fn consul_release() -> &'static str {
-    let (release, _) = BUILD.split_once(':').unwrap_or((BUILD, ""));
-    release
-}
 
 /// Marks `tags` as those of an agent on which ACLs are enabled, if they are. Consul's agents
 /// resolve tokens only once the servers have this mark.
@@ -87,6 +85,8 @@ pub struct AgentTags {
     pub datacenter: Datacenter,
     /// Version of herald, as in `0.1.0`.
     pub version: String,
+    /// The Consul version that the agent reports.
+    pub consul_version: Build,
     /// The server tags; `None` for a client agent.
     pub server: Option<ServerTags>,
 }
@@ -137,7 +137,8 @@ impl AgentTags {
         let base = [
             // See `with_acls`.
             (ACLS, "0".to_owned()),
-            ("build", BUILD.to_owned()),
+            // Consul puts its commit after the colon.
+            ("build", format!("{}:herald", self.consul_version)),
             ("dc", self.datacenter.to_string()),
             ("id", self.id.to_string()),
             ("impl", format!("{HERALD_IMPL_PREFIX}{}", self.version)),

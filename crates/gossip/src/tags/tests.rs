@@ -9,6 +9,7 @@ fn agent(server: Option<ServerTags>) -> AgentTags {
         id: ID.parse().unwrap(),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
+        consul_version: CONSUL_VERSION,
         server,
     }
 }
@@ -75,7 +76,7 @@ fn server_advertises_consul_tags_and_herald_tags() {
     let expected = [
         "acls=0",
         "bootstrap=1",
-        "build=1.8.7:herald",
+        "build=2.1.0:herald",
         "cmd=2",
         "dc=dc1",
         "ft_fs=1",
@@ -119,7 +120,7 @@ fn a_client_has_no_port_and_is_not_in_the_wan_pool() {
     let own = agent(None);
     let expected = [
         "acls=0",
-        "build=1.8.7:herald",
+        "build=2.1.0:herald",
         "dc=dc1",
         "id=204be26b-3673-d00d-0bce-ad280c546c67",
         "impl=herald/0.1.0",
@@ -168,7 +169,7 @@ fn own_tags_parse_as_a_herald_server() {
     assert_eq!(parsed.address, ([10, 0, 0, 1], 8300).into());
     assert_eq!(parsed.wan_join_port, Some(8302));
     assert_eq!((parsed.bootstrap, parsed.expect), (true, 0));
-    assert_eq!(parsed.build.to_string(), "1.8.7");
+    assert_eq!(parsed.build, CONSUL_VERSION);
     assert_eq!((parsed.protocol, parsed.raft_version), (2, 3));
     assert_eq!((parsed.tls, parsed.read_replica), (false, false));
     assert_eq!(parsed.implementation, "herald/0.1.0");

@@ -35,6 +35,7 @@ fn member(name: &str, number: u8, server: bool) -> Member {
         id: id(number),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
+        consul_version: herald_gossip::tags::CONSUL_VERSION,
         server,
     };
     Member {
@@ -214,7 +215,7 @@ fn only_servers_get_the_consul_service() {
         ("serf_protocol_current", "2"),
         ("serf_protocol_max", "5"),
         ("serf_protocol_min", "1"),
-        ("version", "1.8.7"),
+        ("version", "2.1.0"),
     ];
     assert_eq!(meta, expected);
 }

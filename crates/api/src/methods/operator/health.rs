@@ -30,7 +30,7 @@ record! {
     }
 
     /// The health of one server. `Lag` is the number of log entries by which it trails the leader,
-    /// and `Problem` says why it is unhealthy.
+    /// and `Problem` says why it is unhealthy. `Version` is the Consul version that it reports.
     ServerHealth {
         "ID" id: String,
         "Name" name: String,
@@ -46,6 +46,7 @@ record! {
         "StableSince" stable_since: Time,
         "Lag" lag: u64,
         "Problem" problem: String => omit_zero,
+        "HeraldVersion" herald_version: String => omit_zero,
     }
 
     /// Returns the health of the servers.
@@ -118,6 +119,9 @@ impl Server {
                 address: server.peer.address.to_string(),
                 status: member_status as u8,
                 version: member
+                    .map(|member| member.build.to_string())
+                    .unwrap_or_default(),
+                herald_version: member
                     .and_then(|it| it.implementation.rsplit('/').next())
                     .unwrap_or_default()
                     .to_owned(),

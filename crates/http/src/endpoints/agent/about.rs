@@ -71,9 +71,12 @@ struct VersionResponse<'a> {
     human_version: &'a str,
     #[serde(rename = "FIPS")]
     fips: &'static str,
+    herald_version: &'a str,
 }
 
 /// `GET /v1/agent/version`: Returns the version, revision and build date of the binary.
+///
+/// `HumanVersion` is the Consul version that the agent reports, and `HeraldVersion` its own.
 ///
 /// Answer: object.
 async fn version(State(app): State<SharedApp>) -> Response {
@@ -81,8 +84,9 @@ async fn version(State(app): State<SharedApp>) -> Response {
     let response = VersionResponse {
         sha: &description.revision,
         build_date: &description.build_date,
-        human_version: &description.version,
+        human_version: &description.consul_version,
         fips: "",
+        herald_version: &description.version,
     };
     Json(response).into_response()
 }

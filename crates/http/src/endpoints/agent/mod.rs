@@ -28,7 +28,6 @@ use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
 use herald_base::clock;
 use herald_base::metrics::GaugeGuard;
-use herald_gossip::tags;
 use herald_local::{
     ChangeError, CheckKind, PersistError, RegisterError, SyncRefused, UnknownCheck, UnknownService,
 };
@@ -86,7 +85,7 @@ struct SelfConfig<'a> {
     server: bool,
     /// The Consul release that herald is compatible with. This is not herald's own version, which
     /// is in `Stats`, because schedulers use this field to decide where jobs can run.
-    version: &'static str,
+    version: &'a str,
 }
 
 /// `GET /v1/agent/self`: Returns the agent's configuration, member entry, statistics and metadata.
@@ -118,7 +117,7 @@ async fn agent_self(LocalCall(call): LocalCall) -> ApiResult<Response> {
             node_id: description.node_id.to_string(),
             revision: &description.revision,
             server: description.server,
-            version: tags::consul_release(),
+            version: &description.consul_version,
         },
         debug_config: &configuration,
         coord: (&coordinate).into(),
