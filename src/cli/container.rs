@@ -6,6 +6,7 @@
 //! exit statuses that its checks wait for.
 
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
@@ -58,16 +59,26 @@ fn program(name: &str) -> Result<Vec<String>> {
     if !is_command && !name.starts_with('-') && unsupported::rejection(name).is_none() {
         return Ok(vec![name.to_owned()]);
     }
-    let herald = std::env::current_exe()?.display().to_string();
-    let mut args = vec![herald, name.to_owned()];
+    let herald = std::env::current_exe()?;
+    if name != "agent" {
+        return Ok(vec![herald.display().to_string(), name.to_owned()]);
+    }
+    // Testcontainers waits for a line that the agent prints only under the name `consul`.
+    let agent = consul_link(&herald).unwrap_or(herald);
+    let mut args = vec![agent.display().to_string(), name.to_owned()];
     // These come before the user's flags, so that an explicit `-data-dir` wins.
-    if name == "agent" {
-        for (flag, variable, default) in DIRECTORIES {
-            let directory = environment::value(variable).unwrap_or_else(|| default.to_owned());
-            args.extend([flag.to_owned(), directory]);
-        }
+    for (flag, variable, default) in DIRECTORIES {
+        let directory = environment::value(variable).unwrap_or_else(|| default.to_owned());
+        args.extend([flag.to_owned(), directory]);
     }
     Ok(args)
+}
+
+/// Returns the link named `consul` next to `herald`, unless it leads to another program.
+fn consul_link(herald: &Path) -> Option<PathBuf> {
+    let link = herald.with_file_name(environment::CONSUL_LINK);
+    let target = link.canonicalize().ok()?;
+    (target == herald).then_some(link)
 }
 
 /// Runs `args` to completion and returns the exit code as a shell would.
@@ -91,4 +102,27 @@ async fn supervise(name: &str, args: &[String]) -> Result<u8> {
     // A shell reports death by a signal as 128 plus the signal's number.
     let signalled = || 128 + status.signal().unwrap_or(0);
     Ok(status.code().unwrap_or_else(signalled).try_into()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_testkit::Directory;
+
+    use super::*;
+
+    #[test]
+    fn only_a_link_to_herald_starts_the_agent() {
+        let directory = Directory::new();
+        directory.write("herald", "");
+        let herald = directory.0.join("herald").canonicalize().unwrap();
+        let link = herald.with_file_name("consul");
+        assert_eq!(consul_link(&herald), None);
+
+        directory.write("consul", "another program");
+        assert_eq!(consul_link(&herald), None);
+
+        std::fs::remove_file(&link).unwrap();
+        std::os::unix::fs::symlink("herald", &link).unwrap();
+        assert_eq!(consul_link(&herald), Some(link));
+    }
 }

@@ -1,5 +1,7 @@
-//! Environment variables. Each can be set as `HERALD_…` or as `CONSUL_…`, and `HERALD_…` takes
-//! precedence.
+//! The name under which the program was started, and environment variables. Each variable can be
+//! set as `HERALD_…` or as `CONSUL_…`, and `HERALD_…` takes precedence.
+
+use std::path::Path;
 
 use anyhow::{Result, bail};
 
@@ -7,6 +9,15 @@ use super::flags;
 
 /// The variable that names a file where an agent writes its HTTP address for commands to find.
 pub(super) const ADDRESS_FILE: &str = "HTTP_ADDR_FILE";
+
+/// The name of the link through which tools that expect Consul start herald.
+pub(super) const CONSUL_LINK: &str = "consul";
+
+/// Whether the program was started through a link named `consul`.
+pub(super) fn is_started_as_consul() -> bool {
+    let program = std::env::args_os().next().unwrap_or_default();
+    Path::new(&program).ends_with(CONSUL_LINK)
+}
 
 /// Returns the full name and value of a variable. An empty variable counts as unset.
 pub(super) fn variable(name: &str) -> Option<(String, String)> {

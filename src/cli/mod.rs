@@ -4,8 +4,8 @@
 //! process. Tables, messages and exit codes match what scripts written for Consul rely on: 0 for
 //! success, 1 for an error, 2 if `members` finds no members, and 127 for an unknown command.
 //!
-//! The program behaves the same under any name (such as `consul`, through a link) and always calls
-//! itself herald.
+//! The program behaves the same under any name. Through a link named `consul`, `version` and `agent`
+//! each print one more line, which tools wait for.
 
 mod acl;
 mod agent;

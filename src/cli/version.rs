@@ -1,17 +1,60 @@
 //! `herald version`.
 
+use serde_json::json;
+
 use herald_gossip::tags::CONSUL_VERSION;
 
-use super::{Exit, VERSION, flags, print};
+use super::{Exit, VERSION, environment, flags, print};
+use crate::agent::{REVISION, build_date};
 
 /// Prints the version.
+///
+/// Through a link named `consul`, the first line is `Consul v` and the Consul version that herald
+/// reports. In JSON, `Version` is always that version, and `HeraldVersion` is herald's own.
 #[derive(Debug, clap::Parser)]
-pub(super) struct Options {}
+pub(super) struct Options {
+    /// Output format: `pretty` or `json`.
+    #[arg(long, value_name = "format", default_value = "pretty")]
+    format: Format,
+}
+
+/// The output formats, under Consul's names.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Format {
+    // Other commands of herald call it `text`.
+    #[value(alias = "text")]
+    Pretty,
+    Json,
+}
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let Options {} = flags::parse("version", arguments)?;
-    print(&format!(
-        "herald v{VERSION}\nReports itself to clients as Consul v{CONSUL_VERSION}\n"
-    ));
+    let options: Options = flags::parse("version", arguments)?;
+    let text = match options.format {
+        Format::Json => format!("{:#}\n", as_json()),
+        Format::Pretty if environment::is_started_as_consul() => format!(
+            "Consul v{CONSUL_VERSION}\nThis is herald v{VERSION}, started through a link named consul\n"
+        ),
+        Format::Pretty => {
+            format!("herald v{VERSION}\nReports itself to clients as Consul v{CONSUL_VERSION}\n")
+        }
+    };
+    print(&text);
     Ok(())
+}
+
+/// Returns the object that `consul version -format=json` prints.
+fn as_json() -> serde_json::Value {
+    let mut version = json!({
+        "Version": CONSUL_VERSION.to_string(),
+        "HeraldVersion": VERSION,
+        "Revision": REVISION,
+        "Prerelease": "",
+        "RPC": {"Default": 2, "Min": 2, "Max": 3},
+    });
+    // Go reads this field as a time, and rejects an empty one.
+    let date = build_date();
+    if !date.is_empty() {
+        version["BuildDate"] = date.into();
+    }
+    version
 }

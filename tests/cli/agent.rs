@@ -772,17 +772,29 @@ async fn server_warns_if_its_name_is_not_a_valid_host_name() {
 }
 
 #[tokio::test]
-async fn binary_linked_as_consul_still_calls_itself_herald() {
+async fn only_a_link_named_consul_prints_the_lines_that_tools_wait_for() {
     let directory = Directory::new();
-    let link = directory.0.join("consul");
-    std::os::unix::fs::symlink(program(), &link).unwrap();
-    let agent = AgentProcess::start(&link, &["-dev"]).await;
-    assert_eq!(agent.banner[0], "==> Starting herald agent...");
-    let all = agent.banner.join("\n");
-    assert!(!all.contains("Consul"), "{all}");
-    agent.stop_with("INT").await;
-    let finished = finish(command(&link, &["version"])).await;
-    assert!(finished.out.starts_with("herald v"));
+    for name in ["consul", "my-consul"] {
+        let link = directory.0.join(name);
+        std::os::unix::fs::symlink(program(), &link).unwrap();
+        let is_consul = name == "consul";
+
+        let agent = AgentProcess::start(&link, &["-dev"]).await;
+        assert_eq!(agent.banner[0], "==> Starting herald agent...");
+        // The banner ends with herald's own line.
+        let before_last = &agent.banner[agent.banner.len() - 2];
+        assert_eq!(before_last == "==> Consul agent running!", is_consul);
+        agent.stop_with("INT").await;
+
+        let text = finish(command(&link, &["version"])).await.out;
+        assert_eq!(text.starts_with("Consul v2.1.0\n"), is_consul, "{text}");
+        assert!(text.contains("herald v"), "{text}");
+
+        let json = finish(command(&link, &["version", "-format=json"])).await;
+        let version: serde_json::Value = serde_json::from_str(&json.out).unwrap();
+        assert_eq!(version["Version"], "2.1.0");
+        assert_eq!(version["HeraldVersion"], env!("CARGO_PKG_VERSION"));
+    }
 }
 
 #[tokio::test]

@@ -165,7 +165,12 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     }
     print("==> Log data will now stream in as it occurs:\n\n");
     gate.open();
-    print("==> herald agent running!\n");
+    // Testcontainers waits for Consul's line. One write keeps log lines from separating the two.
+    if environment::is_started_as_consul() {
+        print("==> Consul agent running!\n==> herald agent running!\n");
+    } else {
+        print("==> herald agent running!\n");
+    }
     let stop_request = tokio::select! {
         // Dropping the future that `reload` returns does not cancel the reload, which logs its own
         // result.
