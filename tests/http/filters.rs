@@ -255,10 +255,11 @@ async fn invalid_filter_is_rejected_everywhere_with_the_reason() {
     }
     for path in ["/v1/agent/services", "/v1/agent/checks"] {
         let reply = get_filtered(api.address, path, "Bogus == 1").await;
-        let text = "Selector \"Bogus\" is not valid";
-        assert_eq!((reply.status, reply.text().as_str()), (400, text), "{path}");
+        let text = format!("{prefix}Selector \"Bogus\" is not valid");
+        assert_eq!((reply.status, reply.text()), (400, text), "{path}");
         let reply = get_filtered(api.address, path, " ").await;
-        assert!(reply.text().starts_with("1:2 (1): "), "{}", reply.text());
+        let start = format!("{prefix}1:2 (1): ");
+        assert!(reply.text().starts_with(&start), "{}", reply.text());
     }
 }
 

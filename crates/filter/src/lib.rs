@@ -90,6 +90,13 @@ pub enum FilterError {
     TooManyRegexes,
 }
 
+impl FilterError {
+    /// Returns the message for an API response. It starts as Consul's does, which clients match.
+    pub fn to_response_text(&self) -> String {
+        format!("Failed to create boolean expression evaluator: {self}")
+    }
+}
+
 /// A filter compiled for one kind of row.
 #[derive(Clone, Debug)]
 pub struct Filter {

@@ -133,12 +133,17 @@ macro_rules! from_errors {
 }
 
 from_errors! {
-    FilterError => bad_request,
     RegisterError => bad_request,
     UnknownCheck => not_found,
     UnknownService => not_found,
     LeaveError => internal,
     ReloadError => internal,
+}
+
+impl From<FilterError> for ApiError {
+    fn from(error: FilterError) -> Self {
+        Self::bad_request(error.to_response_text())
+    }
 }
 
 impl From<RemoteError> for ApiError {

@@ -62,8 +62,7 @@ impl Selection {
     pub(crate) fn new(options: &QueryOptions<'_>, row_kind: RowKind) -> Result<Self, MethodError> {
         let text = Some(&options.filter).filter(|text| !text.is_empty());
         let filter = text.map(|text| Filter::parse(text, row_kind)).transpose();
-        let prefix = "Failed to create boolean expression evaluator";
-        let filter = filter.map_err(|error| MethodError::Invalid(format!("{prefix}: {error}")))?;
+        let filter = filter.map_err(|error| MethodError::Invalid(error.to_response_text()))?;
         Ok(Self {
             filter,
             ..Self::default()
