@@ -39,8 +39,13 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let notice = block_on(client.put(&path, &Value::Null))?
         .context("Error force leaving")?
         .text();
-    if !notice.is_empty() {
-        eprintln!("{}", escape(&notice));
+    if notice.is_empty() {
+        return Ok(());
     }
+    // The agent has left a live member alone. A script that prunes relies on the member being gone.
+    if options.prune {
+        bail!("Error force leaving: {notice}");
+    }
+    eprintln!("{}", escape(&notice));
     Ok(())
 }

@@ -213,6 +213,9 @@ async fn live_server_is_removed_only_by_force_and_then_returns() {
         "is alive",
     )
     .await;
+    let prune = format!("PUT /v1/agent/force-leave/{}?prune", target.name);
+    let reply = call(asked, &prune, "").await;
+    assert!(reply.status == 200 && reply.text().contains("is alive"));
     let line = format!("operator raft remove-peer -id={}", target.name);
     fails(asked, &line, "run `herald leave` there, or pass -force").await;
     assert!(

@@ -133,7 +133,7 @@ async fn leave(LocalCall(call): LocalCall) -> ApiResult<()> {
 /// - `prune`: Also removes the member from the member list.
 ///
 /// # Errors
-/// 409: `prune` was given for a member that is alive. 500: there is no such member, or the agent is stopping; nothing changed.
+/// 500: there is no such member, or the agent is stopping; nothing changed.
 async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Operator.write("")]).await?;
     let (app, node) = (&call.app, &call.tail);
@@ -152,15 +152,11 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
         .find(|it| it.name == *node && it.status == MemberStatus::Alive)
         && pool.responds_to_ping(member).await
     {
-        let status = if prune {
-            StatusCode::CONFLICT
-        } else {
-            StatusCode::OK
-        };
+        // Consul succeeds here too: the member refutes the news, and stays.
         let text = format!(
             "{node} is alive, so nothing was changed: run `herald leave` there, or stop it first"
         );
-        return Ok((status, text).into_response());
+        return Ok(text.into_response());
     }
     let is_known =
         knows_member(pool, node) || !is_wan(&call.query) && has_agent_in_catalog(&call).await;
