@@ -37,6 +37,9 @@ async fn passthrough_fields_are_returned_as_registered() {
     assert_eq!(returned["Locality"], locality);
     assert_eq!(returned["Connect"], json!({"Native": true}));
     assert_eq!(returned["Meta"], json!({}));
+    let usage = get(api.address, "/v1/operator/usage").await.json();
+    let mesh = &usage["Usage"]["dc1"]["ConnectServiceInstances"];
+    assert_eq!(mesh["connect-native"], 1, "{usage}");
     // Fields that were not registered stay absent.
     let returned = first_row(&api, "/v1/health/service/db").await["Service"].clone();
     assert_eq!(

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use herald_types::{PassthroughFields, duration};
+use herald_types::{PassthroughFields, Service, duration};
 
 use super::{
     Decode, Encode, HealthCheckDefinition, Locality, Map, Proxy, ServiceConnect, Text, decode,
@@ -49,6 +49,16 @@ pub fn check_schedule(interval: Duration, timeout: Duration) -> Option<Passthrou
         ..CheckPassthrough::default()
     }
     .to_stored()
+}
+
+/// Returns the part that an instance would have in a service mesh: its `Kind`, or `connect-native`.
+/// The result is empty for an ordinary instance.
+pub fn mesh_role(service: &Service) -> Text<'_> {
+    let fields = ServicePassthrough::from_stored(service.passthrough.as_ref());
+    if fields.connect.native {
+        return "connect-native".into();
+    }
+    fields.kind
 }
 
 /// A record that the catalog stores as a [`PassthroughFields`].

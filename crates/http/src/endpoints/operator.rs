@@ -176,9 +176,6 @@ async fn usage(call: Call) -> ApiResult<Json<Value>> {
             all.insert(name, json!(api.lookup::<GetUsage>(&context).await?));
         }
     }
-    for counts in all.values_mut() {
-        counts["ConnectServiceInstances"] = json!({});
-    }
     Ok(Json(
         json!({"Usage": all, "Index": own.index, "KnownLeader": has_leader}),
     ))

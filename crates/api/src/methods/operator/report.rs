@@ -8,14 +8,14 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use herald_base::clock;
-use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};
+use herald_types::{Consistency, RequestContext};
 
 use super::{ClusterHealth, GetHealth, GetUpgrade, Upgrade};
 use crate::forward::Forwarder;
 use crate::method::Lookup;
 use crate::methods::status::Leader;
 use crate::server::Server;
-use crate::wire::{decode, encode, record};
+use crate::wire::{decode, encode, mesh_role, record};
 use crate::{Api, MethodError, Permission, Resource};
 
 /// How long the summary waits for one server.
@@ -61,13 +61,25 @@ record! {
         "Error" error: String => omit_zero,
     }
 
-    /// The size of a datacenter's catalog. The billable instances exclude those of the servers.
+    /// The size of a datacenter's catalog. The billable instances exclude those of the servers,
+    /// and proxies and gateways.
     Usage {
         "Services" services: u64,
         "ServiceInstances" instances: u64,
         "BillableServiceInstances" billable_instances: u64,
         "Nodes" nodes: u64,
+        "ConnectServiceInstances" mesh: MeshUsage,
         "Index" index: u64 => hidden,
+    }
+
+    /// The instances that were registered for a service mesh, which herald only stores.
+    MeshUsage {
+        "api-gateway" api_gateways: u64,
+        "connect-native" native: u64,
+        "connect-proxy" proxies: u64,
+        "ingress-gateway" ingress_gateways: u64,
+        "mesh-gateway" mesh_gateways: u64,
+        "terminating-gateway" terminating_gateways: u64,
     }
 }
 
@@ -143,14 +155,28 @@ impl Lookup for GetUsage {
     fn respond(server: &Server) -> Usage {
         let state = server.reader.state();
         let catalog = &state.catalog;
-        let own = SERVERS_SERVICE
-            .parse()
-            .ok()
-            .and_then(|name| catalog.service(&name));
+        let mut mesh = MeshUsage::default();
+        let mut billable_instances = 0;
+        for instance in catalog.services().flat_map(|entry| entry.instances()) {
+            match &*mesh_role(&instance.service) {
+                "api-gateway" => mesh.api_gateways += 1,
+                "connect-proxy" => mesh.proxies += 1,
+                "ingress-gateway" => mesh.ingress_gateways += 1,
+                "mesh-gateway" => mesh.mesh_gateways += 1,
+                "terminating-gateway" => mesh.terminating_gateways += 1,
+                "connect-native" => {
+                    mesh.native += 1;
+                    billable_instances += 1;
+                }
+                _ if instance.service.name.is_servers() => {}
+                _ => billable_instances += 1,
+            }
+        }
         Usage {
             services: catalog.service_count() as u64,
             instances: catalog.instance_count(),
-            billable_instances: catalog.instance_count() - own.map_or(0, |it| it.len() as u64),
+            billable_instances,
+            mesh,
             nodes: catalog.node_count() as u64,
             index: state.latest_index().0,
         }
