@@ -156,6 +156,8 @@ fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
                 };
                 fields.get_with(key, |it| it.parse("a string", check));
             }
+            // Ignoring the permissions could leave the log readable to more users than intended.
+            fields.reject_unsupported(&["mode"]);
             let default = FileConfig::default();
             let max_age: Duration = fields.get("rotate_duration");
             let max_files: usize =

@@ -21,6 +21,8 @@ pub(super) struct Values {
     components: Setter<Config>,
     /// The names of the settings that a reload can change.
     reloadable: Vec<&'static str>,
+    /// Warnings about values that are ignored or adjusted.
+    warnings: Vec<Problem>,
 }
 
 /// Reads all settings in `tree`, or returns every error in it.
@@ -41,6 +43,7 @@ pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
             host: HostSettings::read(&mut source),
             identity: Identity::read(&mut source),
             components: Config::read(&mut source),
+            warnings: source.fields.take_warnings(),
             reloadable: source.reloadable,
         }
     });
@@ -89,7 +92,8 @@ pub(super) fn assemble(
 
     config.flags = flags.clone();
     config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
-    config.warnings = warnings(load_warnings, tree, &config);
+    let located = [load_warnings, values.warnings.as_slice()].concat();
+    config.warnings = warnings(&located, tree, &config);
     Ok(config)
 }
 

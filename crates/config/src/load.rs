@@ -8,8 +8,8 @@ use std::str::FromStr;
 
 use herald_base::document::{Entry, Node, Problem, SourceLocation, Value, hcl};
 
+use super::assemble;
 use super::error::ConfigError;
-use super::{assemble, unsupported};
 
 /// Maximum size of a configuration file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
@@ -168,7 +168,6 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
 /// Normalises a file for merging, and appends its warnings to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.duplicate_key_warnings());
-    warnings.extend(unsupported::ignored_warnings(&node));
     // Two settings have two names each. Convert them to one name before merging, so that the last
     // file wins whichever name it uses. `ui_config.enabled` becomes `ui`, and
     // `ui_config.content_path` becomes `ui_content_path`.

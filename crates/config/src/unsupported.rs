@@ -1,15 +1,20 @@
-//! Consul settings for features that herald does not support yet. Such a setting is rejected by
-//! name, unless its value leaves the corresponding feature disabled. Settings that could have no
-//! effect in herald are accepted with any value.
+//! Consul settings for features that herald does not have.
+//!
+//! Such a setting is ignored with a warning, unless herald would then serve something wrong or be
+//! less secure than the operator asked for. In that case it is rejected by name. A value that leaves
+//! the feature off gets neither.
 
 use itertools::Itertools as _;
 
-use herald_base::document::keys::{UNSUPPORTED, is_no_op};
-use herald_base::document::{Fields, FromField as _, Node, Problem};
+use herald_base::document::keys::is_no_op;
+use herald_base::document::{Fields, Node, Value};
 
 /// The unsupported settings, by section.
-const UNSUPPORTED_KEYS: [(&str, &[&str]); 11] = [
-    ("", &TOP_LEVEL),
+const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
+    ("", TOP_LEVEL),
+    // Anyone could bootstrap ACLs, and RPCs would be missing from the audit log.
+    ("acl", &["msp_disable_bootstrap"]),
+    ("audit", &["rpc_enabled"]),
     ("auto_encrypt", &["dns_san", "ip_san"]),
     // Datacenters that reach each other only through mesh gateways would be cut off.
     ("connect", &["enable_mesh_gateway_wan_federation"]),
@@ -21,25 +26,16 @@ const UNSUPPORTED_KEYS: [(&str, &[&str]); 11] = [
             "upgrade_version_tag",
         ],
     ),
-    ("dns_config", &["prefer_namespace"]),
-    (
-        "http_config",
-        &[
-            "allow_write_http_from",
-            "block_endpoints",
-            "max_header_bytes",
-        ],
-    ),
-    ("telemetry", &TELEMETRY),
+    // The API would be open to more callers than intended.
+    ("http_config", &["allow_write_http_from", "block_endpoints"]),
     ("tls.https", &TLS),
     ("tls.defaults", &TLS),
     ("tls.internal_rpc", &TLS),
     ("ui_config", &["dir"]),
 ];
 
-/// Settings that are accepted with any value, by section. They concern alternative ways to produce
-/// the same results, details of the service mesh, or licensing.
-const IGNORED_KEYS: [(&str, &[&str]); 11] = [
+/// Settings that are accepted with any value and have no effect, by section.
+const IGNORED_KEYS: &[(&str, &[&str])] = &[
     // herald always replicates tokens, and `acl.token_ttl` also covers policies and roles.
     (
         "acl",
@@ -50,35 +46,36 @@ const IGNORED_KEYS: [(&str, &[&str]); 11] = [
             "role_ttl",
         ],
     ),
+    ("acl.tokens", &["managed_service_provider"]),
+    ("", IGNORED_TOP_LEVEL),
+    ("addresses", &["grpc", "grpc_tls"]),
     (
-        "",
+        "connect",
         &[
-            "cache",
-            "default_intention_policy",
-            "disable_anonymous_signature",
-            "disable_kv_key_validation",
-            "disable_update_check",
-            "enable_acl_replication",
-            "enable_central_service_config",
-            "raft_boltdb",
-            "raft_logstore",
-            "raft_prevote_disabled",
-            "raft_snapshot_interval",
-            "reporting",
-            "rpc",
-            "use_streaming_backend",
-            "xds",
+            "ca_config",
+            "ca_provider",
+            "test_ca_leaf_root_change_spread",
         ],
     ),
-    ("addresses", &["grpc", "grpc_tls"]),
-    ("connect", &["ca_config", "ca_provider"]),
     // DNS always answers from memory, which blocking queries keep current.
-    ("dns_config", &["cache_max_age", "use_cache"]),
-    // No timeout cuts a blocking query short.
+    (
+        "dns_config",
+        &["cache_max_age", "prefer_namespace", "use_cache"],
+    ),
     (
         "http_config",
-        &["read_timeout", "use_cache", "write_timeout"],
+        &[
+            "max_header_bytes",
+            "read_timeout",
+            "use_cache",
+            "write_timeout",
+        ],
     ),
+    (
+        "limits",
+        &["rpc_client_timeout", "rpc_max_burst", "rpc_rate"],
+    ),
+    ("peering", &["test_allow_peer_registrations"]),
     (
         "performance",
         &[
@@ -92,6 +89,8 @@ const IGNORED_KEYS: [(&str, &[&str]); 11] = [
         &[
             "expose_max_port",
             "expose_min_port",
+            "proxy_max_port",
+            "proxy_min_port",
             "sidecar_max_port",
             "sidecar_min_port",
         ],
@@ -106,7 +105,15 @@ const IGNORED_KEYS: [(&str, &[&str]); 11] = [
             "retry_failed_connection",
         ],
     ),
+    ("telemetry", &TELEMETRY),
     ("tls", &["grpc"]),
+    ("tls.defaults", &["use_auto_cert"]),
+    // Two of these concern outgoing HTTPS connections, which herald does not make.
+    (
+        "tls.https",
+        &["use_auto_cert", "verify_outgoing", "verify_server_hostname"],
+    ),
+    ("tls.internal_rpc", &["use_auto_cert"]),
     (
         "ui_config",
         &[
@@ -118,17 +125,61 @@ const IGNORED_KEYS: [(&str, &[&str]); 11] = [
     ),
 ];
 
-/// The ignored settings that get a warning, because an operator may expect an effect.
-const IGNORED_WITH_WARNING: [&str; 9] = [
+const IGNORED_TOP_LEVEL: &[&str] = &[
     "acl_enforce_version_8",
+    "advertise_reconnect_timeout",
+    "ae_interval",
+    "build_date",
+    "cache",
+    "check_deregister_interval_min",
+    "check_reap_interval",
+    "cloud",
+    "config_entries",
+    "consul",
+    "default_intention_policy",
+    "disable_anonymous_signature",
+    "disable_coordinates",
+    "disable_host_node_id",
+    "disable_http_unprintable_char_filter",
+    "disable_kv_key_validation",
+    "disable_update_check",
     "discovery_max_stale",
+    "enable_acl_replication",
+    "enable_central_service_config",
     "enable_debug",
     "experiments",
-    "limits.rpc_client_timeout",
-    "limits.rpc_max_burst",
-    "limits.rpc_rate",
+    "license_path",
+    "license_poll_base_time",
+    "license_poll_max_time",
+    "license_update_base_time",
+    "license_update_max_time",
+    "primary_gateways_interval",
+    "raft_boltdb",
+    "raft_logstore",
+    "raft_prevote_disabled",
+    "raft_snapshot_interval",
+    "reporting",
+    "revision",
+    "rpc",
+    "segment_limit",
+    "segment_name_limit",
     "server_rejoin_age_max",
+    "snapshot_agent",
+    "sync_coordinate_interval_min",
+    "sync_coordinate_rate_target",
+    "tagged_addresses",
     "tls_prefer_server_cipher_suites",
+    "use_streaming_backend",
+    "version_metadata",
+    "version_prerelease",
+    "xds",
+];
+
+/// The ignored settings whose feature herald has, and cannot turn off.
+const ALWAYS_ON: [&str; 3] = [
+    "disable_coordinates",
+    "enable_acl_replication",
+    "enable_token_replication",
 ];
 
 /// The settings that switch on the service mesh. Most published files have them without using it, so
@@ -140,7 +191,7 @@ const MESH_SWITCHES: [&str; 4] = [
     "ports.grpc_tls",
 ];
 
-/// The unsupported `telemetry` settings, which configure other metrics sinks.
+/// The `telemetry` settings that configure other metrics sinks.
 const TELEMETRY: [&str; 14] = [
     "circonus_api_app",
     "circonus_api_token",
@@ -160,64 +211,56 @@ const TELEMETRY: [&str; 14] = [
 
 const TLS: [&str; 1] = ["tls_cipher_suites"];
 
-const TOP_LEVEL: [&str; 26] = [
+const TOP_LEVEL: &[&str] = &[
     "advertise_addr_ipv4",
     "advertise_addr_ipv6",
     "advertise_addr_wan_ipv4",
     "advertise_addr_wan_ipv6",
-    "advertise_reconnect_timeout",
     "auto_config",
-    "cloud",
-    "config_entries",
-    "disable_host_node_id",
-    "disable_http_unprintable_char_filter",
     "discard_check_output",
     "enable_agent_tls_for_checks",
-    "license_path",
     "non_voting_server",
     "partition",
     "primary_gateways",
-    "primary_gateways_interval",
     "protocol",
     "raft_protocol",
     "read_replica",
     "segment",
     "segments",
     "server_name",
-    "tagged_addresses",
     "tls_cipher_suites",
     "ui_dir",
 ];
 
 /// Removes all unsupported and ignored settings from `fields`, so that they do not count as
-/// unknown. Records an error for each unsupported setting whose value would enable its feature.
+/// unknown. If a value asks for an effect, records an error for an unsupported setting and a
+/// warning for an ignored one.
 pub(super) fn consume(fields: &mut Fields<'_>) {
-    for (section, keys) in UNSUPPORTED_KEYS {
+    for &(section, keys) in UNSUPPORTED_KEYS {
         fields.section(section).reject_unsupported(keys);
     }
-    for (section, keys) in IGNORED_KEYS {
-        fields.section(section).skip(keys);
+    for &(section, keys) in IGNORED_KEYS {
+        for &key in keys {
+            if let Some(field) = fields.section(section).remove(key)
+                && asks_for_effect(key, &field.node.value)
+            {
+                field.warn("has no effect");
+            }
+        }
     }
-    for path in IGNORED_WITH_WARNING.into_iter().chain(MESH_SWITCHES) {
+    for path in MESH_SWITCHES {
         let (section, key) = path.rsplit_once('.').unwrap_or(("", path));
         fields.section(section).skip(&[key]);
     }
-    // The `disable_` settings in the tables above turn off features that herald lacks, so they may
-    // be `true`. `disable_coordinates` is different: herald has network coordinates and cannot turn
-    // them off, so only `false` is accepted.
-    if let Some(mut field) = fields.remove("disable_coordinates")
-        && field.non_empty().and_then(bool::from_field) == Some(true)
-    {
-        field.reject::<()>(UNSUPPORTED);
-    }
 }
 
-/// Returns a warning for each setting in `tree` that requests an effect but has none.
-pub(super) fn ignored_warnings(tree: &Node) -> Vec<Problem> {
-    let problem = |(path, node): (&str, &Node)| {
-        Problem::at(node.location.clone(), "has no effect").with_parent(path)
-    };
-    active(tree, &IGNORED_WITH_WARNING).map(problem).collect()
+/// Returns whether `value` asks for something else than what herald does anyway.
+fn asks_for_effect(key: &str, value: &Value) -> bool {
+    let turns_feature_off = is_no_op(key, value);
+    if ALWAYS_ON.contains(&key) && matches!(value, Value::Boolean(_)) {
+        return turns_feature_off;
+    }
+    !turns_feature_off
 }
 
 /// Returns one warning for all settings in `tree` that switch on the service mesh.

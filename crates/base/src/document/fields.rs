@@ -57,6 +57,7 @@ pub fn read<T>(
         dialect,
         count: Cell::new(0),
         problems: RefCell::default(),
+        warnings: RefCell::default(),
         skipped: Cell::new(None),
     };
     let mut fields = report
@@ -81,6 +82,8 @@ struct Report {
     /// Number of errors, including those beyond [`MAX_PROBLEMS`].
     count: Cell<usize>,
     problems: RefCell<Vec<Problem>>,
+    /// Warnings about values that were accepted.
+    warnings: RefCell<Vec<Problem>>,
     /// The note about a skipped unknown field, which `read` returns.
     skipped: Cell<Option<String>>,
 }
@@ -135,6 +138,13 @@ impl Field<'_> {
             Problem::at(self.node.location.clone(), message.to_string()).with_parent(&self.path())
         });
         None
+    }
+
+    /// Records a warning about this value, for [`Fields::take_warnings`].
+    pub fn warn(&self, message: impl Display) {
+        let warning = Problem::at(self.node.location.clone(), message.to_string());
+        let mut warnings = self.report.warnings.borrow_mut();
+        warnings.push(warning.with_parent(&self.path()));
     }
 
     /// Returns the value of `result`, or records its error for this value.
@@ -365,6 +375,11 @@ impl Fields<'_> {
         for name in names {
             self.remove(name);
         }
+    }
+
+    /// Removes and returns the warnings about the whole document, in the order found.
+    pub fn take_warnings(&self) -> Vec<Problem> {
+        self.report.warnings.take()
     }
 
     /// Accepts the key `alias` in place of `name`.

@@ -177,11 +177,6 @@ where
 /// Declares a setting for connections to servers, which only RPC opens.
 fn outgoing_setting(name: &'static str) -> Key<bool> {
     Key::new(name, move |source| {
-        // Consul accepts these in `tls.https` too, for connections that herald does not make.
-        source
-            .fields
-            .section(Protocol::Https.section())
-            .skip(&[name]);
         let top = source.fields.get(name);
         read_rpc(source.fields, name, top).0
     })

@@ -481,16 +481,12 @@ fn disabled_features_and_no_op_settings_are_accepted() {
         r#""config_entries": {"bootstrap": []}"#,
         r#""connect": {"enabled": false}"#,
         r#""datacenter": "dc7", "primary_datacenter": "DC7""#,
-        r#""default_intention_policy": "allow""#,
+        r#""disable_coordinates": false, "acl": {"enable_token_replication": true}"#,
+        r#""disable_update_check": true, "telemetry": {"disable_hostname": true}"#,
         r#""limits": {"request_limits": {"mode": "disabled", "read_rate": 9}}"#,
         r#""partition": "", "service": {"name": "a", "namespace": "default"}"#,
         r#""partition": "default""#,
         r#""peering": {"enabled": false}"#,
-        r#""performance": {"enable_xds_load_balancing": true}"#,
-        r#""raft_logstore": {"backend": "default"}"#,
-        r#""raft_prevote_disabled": true"#,
-        r#""reporting": {"license": {"enabled": true}}"#,
-        r#""rpc": {"enable_streaming": true}, "use_streaming_backend": true"#,
         r#""ui_config": {"enabled": true, "content_path": "/ui/"}"#,
     ] {
         let config = read(&format!("{{{text}}}"));
@@ -693,10 +689,6 @@ fn invalid_telemetry_settings_are_rejected() {
             r#"{"statsd_address": "127.0.0.1"}"#,
             "c.json:1: telemetry.statsd_address: \"127.0.0.1\" is not of the form host:port",
         ),
-        (
-            r#"{"statsite_address": "127.0.0.1:8125"}"#,
-            "c.json:1: telemetry.statsite_address: is not supported yet",
-        ),
     ] {
         assert_eq!(error(keys), expected);
     }
@@ -828,6 +820,7 @@ fn invalid_json_is_rejected_with_line() {
     assert!(load_error(&deep).contains("c.json:1"));
 }
 
+mod consul;
 mod definitions;
 mod hcl;
 mod membership;
