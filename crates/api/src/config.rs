@@ -54,13 +54,13 @@ keys! {
         /// Maximum size of a KV value, in bytes. The agent that receives the request and the server
         /// each enforce their own limit.
         max_value_bytes: usize = 524_288
-            => integer("limits.kv_max_value_size", 1..=3_145_728).shown("KVMaxValueSize"),
+            => size_capped("limits.kv_max_value_size", 3_145_728).shown("KVMaxValueSize"),
         /// Maximum size of a transaction's JSON body, in bytes.
         max_txn_bytes: usize = 2_097_152
-            => integer("limits.txn_max_req_len", 1..=4_194_304).shown("TxnMaxReqLen"),
+            => size_capped("limits.txn_max_req_len", 4_194_304).shown("TxnMaxReqLen"),
         /// Minimum session TTL that a server accepts.
         min_session_ttl: Duration = Duration::from_secs(10)
-            => duration_within("session_ttl_min", Duration::from_millis(1)..=MAX_SESSION_TTL)
+            => duration_clamped("session_ttl_min", Duration::from_millis(1)..=MAX_SESSION_TTL)
                 .shown_as("SessionTTLMin", as_go_duration),
         /// Maximum number of sessions per node. A session belongs to the node of the agent that
         /// receives the request, unless the request names another node.

@@ -67,7 +67,7 @@ pub(super) fn assemble(
     let mut config = Config::new(&host, &identity);
     (values.components)(&mut config);
 
-    validate_acl(&config, tree)?;
+    config.acl.enabled |= has_legacy_acl_switch(tree);
     config.leader.has_acls = config.acl.enabled;
     if config.acl.enabled {
         // DNS reveals nothing until the running agent has resolved its token.
@@ -97,18 +97,10 @@ pub(super) fn assemble(
     Ok(config)
 }
 
-/// Rejects settings that look as if they protected the agent, but would not.
-fn validate_acl(config: &Config, tree: &Node) -> Result<(), ConfigError> {
-    if config.acl.audit_enabled && config.acl.audit_file.is_none() {
-        let message = "needs audit { sink \"name\" { path = \"…\" } }";
-        return Err(tree.problem("audit.enabled", message).into());
-    }
-    let legacy = tree.find("acl_datacenter").filter(|it| it.to_json() != "");
-    if legacy.is_some() && tree.find("acl.enabled").is_none() {
-        let message = "no longer enables ACLs: use acl.enabled = true and primary_datacenter";
-        return Err(tree.problem("acl_datacenter", message).into());
-    }
-    Ok(())
+/// Returns whether `acl_datacenter` enables ACLs, as it does in Consul. `acl.enabled` overrides it.
+fn has_legacy_acl_switch(tree: &Node) -> bool {
+    let datacenter = tree.find("acl_datacenter");
+    datacenter.is_some_and(|name| name.to_json() != "") && tree.find("acl.enabled").is_none()
 }
 
 /// Rejects a recursor that is this agent itself, because every external query would loop.

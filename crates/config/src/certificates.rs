@@ -27,6 +27,10 @@ pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> 
         // Raft connects to other servers with the same TLS settings as RPC.
         config.raft.tls.clone_from(&config.rpc_pool.tls);
     }
+    if !has_certificate(&config.tls.select(Protocol::Https)) {
+        // Consul opens the port and fails every handshake. A closed port serves as little.
+        config.http.listen_tls.clear();
+    }
     if !config.http.listen_tls.is_empty() {
         config.http.tls = Some(read_listener(config, tree, Protocol::Https, "ports.https")?);
     }
@@ -40,6 +44,11 @@ pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> 
     Ok(())
 }
 
+/// Returns whether `settings` names at least one of a certificate and its key.
+fn has_certificate(settings: &TlsConfig) -> bool {
+    settings.cert_file.is_some() || settings.key_file.is_some()
+}
+
 /// Loads the files for a listener that the setting `port` has enabled.
 fn read_listener(
     config: &mut Config,
@@ -48,7 +57,7 @@ fn read_listener(
     port: &str,
 ) -> Result<Tls, ConfigError> {
     let (mut settings, section) = (config.tls.select(protocol), protocol.section());
-    if settings.cert_file.is_none() && settings.key_file.is_none() {
+    if !has_certificate(&settings) {
         let message = format!(
             "needs cert_file and key_file, in tls.defaults or {section}; \
              `herald tls cert create` creates them"

@@ -72,8 +72,8 @@ keys! {
         http_port: Option<u16> = Some(8500) => port("ports.http"),
         /// Port for DNS; -1 disables DNS, and 0 lets the system choose.
         dns_port: Option<u16> = Some(8600) => port("ports.dns"),
-        /// Port for HTTPS, usually 8501; -1 disables HTTPS, and 0 lets the system choose. Requires
-        /// `cert_file` and `key_file`. Default: -1.
+        /// Port for HTTPS, usually 8501; -1 disables HTTPS, and 0 lets the system choose. Without
+        /// `cert_file` and `key_file`, the port stays closed. Default: -1.
         https_port: Option<u16> => port("ports.https"),
         /// Port for DNS over TLS, usually 8853; -1 disables it, and 0 lets the system choose.
         /// Requires `cert_file` and `key_file`. Default: -1.

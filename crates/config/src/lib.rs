@@ -28,7 +28,7 @@
 //! ```text
 //! /// Maximum number of bytes retained from a check's output.
 //! max_output_bytes: usize = 4_096
-//!     => integer("check_output_max_size", 1..=1_048_576)
+//!     => size_capped("check_output_max_size", 1_048_576)
 //!         .reloads()
 //!         .shown("CheckOutputMaxSize"),
 //! ```
@@ -228,7 +228,7 @@ keys! {
         /// Also sends the log to the local syslog daemon.
         syslog: bool => key("enable_syslog"),
         /// The facility of those messages, such as `DAEMON`, or `LOCAL0` to `LOCAL7`. Default: `LOCAL0`.
-        facility: Facility = Facility::LOG_LOCAL0 => key_with("syslog_facility", |it| it.parse("a string", facility)),
+        facility: Facility = Facility::LOG_LOCAL0 => key_with("syslog_facility", |field| field.non_empty()?.parse("a string", facility)),
     }
 }
 
@@ -240,6 +240,9 @@ fn facility(name: &str) -> Result<Facility, String> {
         "DAEMON" => Facility::LOG_DAEMON,
         "AUTH" => Facility::LOG_AUTH,
         "SYSLOG" => Facility::LOG_SYSLOG,
+        "LPR" => Facility::LOG_LPR,
+        "NEWS" => Facility::LOG_NEWS,
+        "UUCP" => Facility::LOG_UUCP,
         "LOCAL0" => Facility::LOG_LOCAL0,
         "LOCAL1" => Facility::LOG_LOCAL1,
         "LOCAL2" => Facility::LOG_LOCAL2,
@@ -250,7 +253,7 @@ fn facility(name: &str) -> Result<Facility, String> {
         "LOCAL7" => Facility::LOG_LOCAL7,
         _ => {
             return Err(format!(
-                "{name:?} is not USER, MAIL, DAEMON, AUTH, SYSLOG, or LOCAL0 to LOCAL7"
+                "{name:?} is not USER, MAIL, DAEMON, AUTH, SYSLOG, LPR, NEWS, UUCP, or LOCAL0 to LOCAL7"
             ));
         }
     })

@@ -71,6 +71,8 @@ impl Format {
 
     fn parse(self, source: &str, text: &str) -> Result<Node, Problem> {
         match self {
+            // Tools create an empty file first, and fill it for a later reload.
+            Self::Json if text.trim().is_empty() => Node::parse(source, "{}"),
             Self::Json => Node::parse(source, text),
             Self::Hcl => hcl::parse(source, text),
         }
@@ -116,7 +118,7 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
     let files = find_files(&flags.files, flags.format)?.into_iter();
     let files = files.map(|(path, format)| read(&path, format));
     let variable = flags.variable.iter();
-    let variable = variable.map(|(name, text)| Ok(Node::parse(name, text)?));
+    let variable = variable.map(|(name, text)| Ok(Format::Json.parse(name, text)?));
     for node in files.chain(variable) {
         let node = node?;
         // Validate each file on its own, so that an error counts even if a later file or flag

@@ -91,9 +91,9 @@ keys! {
         /// `exec=PROGRAM ARGUMENT…` runs that program for each attempt, without a shell, and joins the
         /// addresses that it prints.
         retry: Vec<JoinTarget> => key_with("retry_join|retry_join_wan", targets).shown_as("RetryJoin*", |it| without_arguments(it)),
-        /// Time between join attempts.
+        /// Time between join attempts, at least 100 ms.
         interval: Duration = Duration::from_secs(30)
-            => duration_within("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
+            => duration_clamped("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
                 .shown_as("RetryJoinInterval*", as_go_duration),
         /// Number of failed join attempts after which the agent exits; 0 means unlimited.
         max_attempts: u32

@@ -21,6 +21,7 @@ use super::{Config, Identity, unsupported};
 pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) -> Vec<String> {
     let mut warnings: Vec<String> = load_warnings.iter().map(Problem::to_string).collect();
     warnings.extend(unsupported::mesh_warning(tree));
+    warnings.extend(incomplete_features(tree, config));
     warnings.extend(invalid_check_urls(&config.definitions));
     warnings.extend(even_server_count(config.identity.bootstrap_expect));
     warnings.extend(invalid_server_name(&config.identity));
@@ -36,6 +37,26 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     let keys = keys.unique();
     warnings.extend(keys.filter_map(|path| exposed_file(&path, "this agent's TLS private key")));
     warnings.extend(flawed_certificates(config));
+    warnings
+}
+
+/// Warns about settings that have no effect because another setting is missing.
+fn incomplete_features(tree: &Node, config: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut warn = |key: &str, lacking: &str| {
+        let message = format!("has no effect without {lacking}");
+        warnings.push(tree.problem(key, &message).to_string());
+    };
+    let https_port = tree.find("ports.https").map(Node::to_json);
+    if https_port.is_some_and(|port| port.as_u64().is_some()) && config.http.tls.is_none() {
+        warn(
+            "ports.https",
+            "cert_file and key_file, in tls.defaults or tls.https",
+        );
+    }
+    if config.acl.audit_enabled && config.acl.audit_file.is_none() {
+        warn("audit.enabled", "audit { sink \"name\" { path = \"…\" } }");
+    }
     warnings
 }
 

@@ -113,7 +113,7 @@ keys! {
         tls: Option<Tls>,
         /// Time allowed for the TLS handshake of an HTTPS connection.
         handshake_timeout: Duration = Duration::from_secs(5)
-            => duration_within("limits.https_handshake_timeout", Duration::from_millis(1)..=Duration::from_secs(3_600))
+            => duration_clamped("limits.https_handshake_timeout", Duration::from_millis(1)..=Duration::from_secs(3_600))
                 .shown_as("HTTPSHandshakeTimeout", as_go_duration),
         /// Additional names accepted in the `Host` header of requests that arrive on a loopback
         /// address. This machine's own names are always accepted. The agent also rejects cross-site
@@ -148,12 +148,11 @@ keys! {
         /// Maximum number of connections. Further connections get 503.
         max_connections: usize = MAX_CONNECTIONS,
         /// Maximum number of HTTP connections from one client address; further connections get 429.
-        /// With 0, only the overall connection limit applies. Default: 200, and 4,096 for a
+        /// With 0 or -1, only the overall connection limit applies. Default: 200, and 4,096 for a
         /// loopback address.
         max_connections_per_client: ClientLimit = ClientLimit { remote: 200, loopback: 4_096 }
             => key_with("limits.http_max_conns_per_client", |field| {
-                let count = field.integer(0..=1_000_000)?;
-                Some(ClientLimit::uniform(if count == 0 { MAX_CONNECTIONS } else { count }))
+                read_connection_limit(field, MAX_CONNECTIONS).map(ClientLimit::uniform)
             }).reloads().shown_as("HTTPMaxConnsPerClient", |limit| limit.remote.into()),
         /// Limits the rate of requests per client address. Further requests get 429.
         request_limiter: Option<Arc<RequestLimiter>>,

@@ -36,9 +36,9 @@ keys! {
         max_services: usize = 65_536,
         /// Maximum number of checks.
         max_checks: usize = 262_144,
-        /// Maximum size of a check's stored output, in bytes.
+        /// Maximum size of a check's stored output, in bytes, at most 1 MiB.
         max_output_bytes: usize = 4_096
-            => integer("check_output_max_size", 1..=1_048_576)
+            => size_capped("check_output_max_size", 1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
         /// Checks may not connect to link-local addresses or cloud metadata services, unless the
         /// address is in one of these networks. Also, an HTTP check that was registered over HTTP

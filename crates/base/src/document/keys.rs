@@ -333,13 +333,53 @@ pub fn duration_within(name: &'static str, range: RangeInclusive<Duration>) -> K
     })
 }
 
-/// Declares a per-client connection limit. As in Consul, 0 disables it, so that only the total
-/// limit `all` applies.
+/// Declares a key that takes a duration which Consul does not limit. A value outside `range` is
+/// replaced by the nearest bound, with a warning. Zero selects the default.
+pub fn duration_clamped(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
+    Key::new(name, move |source| {
+        let mut field = source.take(name)?;
+        let value: Duration = field.get()?;
+        if value.is_zero() {
+            return None;
+        }
+        let used = value.clamp(*range.start(), *range.end());
+        if used != value {
+            let used = duration::format(used);
+            field.warn(format!("is out of range: herald uses {used}"));
+        }
+        Some(used)
+    })
+}
+
+/// Declares a key that takes a positive size which Consul does not limit. A value above `max` is
+/// replaced by `max`, with a warning.
+pub fn size_capped(name: &'static str, max: usize) -> Key<usize> {
+    Key::new(name, move |source| {
+        let mut field = source.take(name)?;
+        let value: usize = field.integer(1..=i64::MAX)?;
+        if value > max {
+            field.warn(format!("is out of range: herald uses {max}"));
+        }
+        Some(value.min(max))
+    })
+}
+
+/// Declares a per-client connection limit; see [`read_connection_limit`].
 pub fn connection_limit(name: &'static str, all: usize) -> Key<usize> {
     Key::new(name, move |source| {
-        let count = source.take(name)?.integer(0..=1_000_000)?;
-        Some(if count == 0 { all } else { count })
+        read_connection_limit(&mut source.take(name)?, all)
     })
+}
+
+/// Reads a per-client connection limit. As in Consul, 0 or less disables it, so that only the total
+/// limit `all` applies.
+pub fn read_connection_limit(field: &mut Field<'_>, all: usize) -> Option<usize> {
+    /// More connections than any total limit allows.
+    const UNREACHABLE: usize = 1_000_000;
+    match usize::try_from(field.get::<i64>()?) {
+        Ok(count @ 1..=UNREACHABLE) => Some(count),
+        _ => Some(all),
+    }
 }
 
 /// Presents a value as a string.

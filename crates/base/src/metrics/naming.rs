@@ -16,14 +16,21 @@ keys! {
         /// name.
         prefix: String = "herald".to_owned()
             => key_with("telemetry.metrics_prefix", |prefix| {
-                prefix.parse("a prefix as a string", Naming::validate_prefix)
+                let validate = |text: &str| Naming::validate_prefix(&text.replace('-', "_"));
+                prefix.non_empty()?.parse("a prefix as a string", validate)
             })
                 .shown("Telemetry.MetricsPrefix"),
         /// Rules that export (`+prefix`) or hide (`-prefix`) the metrics whose names start with
         /// that prefix. The longest matching prefix wins; on a tie, the metric is hidden.
         rules: Vec<FilterRule>
             => key_with("telemetry.prefix_filter", |rules| {
-                rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
+                rules.list(|rule| match rule.get::<String>()?.parse::<FilterRule>() {
+                    Ok(parsed) => Some(parsed),
+                    Err(error) => {
+                        rule.warn(format!("is ignored: {error}"));
+                        None
+                    }
+                })
             }),
         /// Also exports the metrics that Consul's dashboards and alerts use, under Consul's names.
         has_consul_names: bool => key("telemetry.consul_metric_names"),

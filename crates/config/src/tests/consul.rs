@@ -45,3 +45,82 @@ fn ignored_setting_that_asks_for_an_effect_gets_a_warning() {
         );
     }
 }
+
+#[test]
+fn configuration_of_consuls_test_server_is_accepted() {
+    let settings = json!({
+        "bootstrap": true, "server": true, "segments": null, "disable_update_check": true,
+        "performance": {"raft_multiplier": 1}, "addresses": {}, "raft_protocol": 3,
+        "ports": {"dns": 1, "http": 2, "https": 3, "serf_lan": 4, "serf_wan": 5, "server": 6,
+            "grpc": 7, "grpc_tls": 8, "proxy_min_port": 9, "proxy_max_port": 10},
+        "acl": {"enabled": true, "tokens": {"master": "root"}}, "audit": {"enabled": true},
+        "connect": {"enabled": true, "ca_config": {"cluster_id": "1"}},
+        "peering": {"enabled": true}, "enable_debug": true, "skip_leave_on_interrupt": true,
+        "locality": {"region": "r", "zone": "z"},
+        "limits": {"http_max_conns_per_client": -1, "rpc_max_conns_per_client": -1},
+    });
+    let config = read(&settings.to_string()).unwrap();
+    assert!(config.http.listen_tls.is_empty());
+    let per_client = config.http.max_connections_per_client;
+    assert_eq!(per_client.remote, config.http.max_connections);
+    let rpc = config.rpc.as_ref().unwrap();
+    assert_eq!(rpc.max_conns_per_client, rpc.max_connections);
+    let warnings = config.warnings.join("\n");
+    for key in ["ports.https", "audit.enabled"] {
+        assert!(
+            warnings.contains(&format!("{key}: has no effect without")),
+            "{warnings}"
+        );
+    }
+}
+
+#[test]
+fn empty_file_has_no_settings() {
+    let directory = TempDirectory::new();
+    directory.write("a.json", r#"{"datacenter": "dc7"}"#);
+    directory.write("b.json", "");
+    directory.write("c.json", " \n");
+    directory.write("d.hcl", "");
+    let config = load(&[&directory.0], Vec::new()).unwrap();
+    assert_eq!(config.identity.datacenter.as_str(), "dc7");
+}
+
+#[test]
+fn acl_datacenter_enables_acls_unless_they_are_turned_off() {
+    let config = read(r#"{"acl_datacenter": "dc1"}"#).unwrap();
+    assert!(config.acl.enabled && config.leader.has_acls);
+    assert_eq!(config.acl.primary_datacenter.unwrap().as_str(), "dc1");
+    for text in [
+        r#"{"acl_datacenter": ""}"#,
+        r#"{"acl_datacenter": "dc1", "acl": {"enabled": false}}"#,
+    ] {
+        assert!(!read(text).unwrap().acl.enabled, "{text}");
+    }
+}
+
+#[test]
+fn value_out_of_range_is_adjusted_with_a_warning() {
+    let text = r#"{"retry_interval": "1ms", "check_output_max_size": 2000000,
+        "limits": {"rpc_handshake_timeout": "0s"}}"#;
+    let config = read(text).unwrap();
+    assert_eq!(config.gossip.lan.join.interval, Duration::from_millis(100));
+    assert_eq!(config.local.limits.max_output_bytes, 1_048_576);
+    assert_eq!(
+        config.rpc.unwrap().handshake_timeout,
+        Duration::from_secs(5)
+    );
+    for (settings, expected) in [
+        (json!({"reconnect_timeout": "1h"}), "herald uses 8h0m0s"),
+        (
+            json!({"limits": {"kv_max_value_size": 9_000_000}}),
+            "herald uses 3145728",
+        ),
+        (
+            json!({"telemetry": {"prefix_filter": ["+a", "b"]}}),
+            "item 2: is ignored",
+        ),
+    ] {
+        let warning = only_warning(&settings);
+        assert!(warning.contains(expected), "{warning}");
+    }
+}

@@ -168,16 +168,8 @@ fn invalid_gossip_keys_and_join_addresses_are_rejected_with_location() {
 fn out_of_range_gossip_settings_are_rejected_with_location() {
     assert_errors(&[
         (
-            r#""retry_interval": "99ms""#,
-            "retry_interval: duration of 99ms, it must be at least 100ms",
-        ),
-        (
             r#""retry_max": -1"#,
             "retry_max: expected a whole number from 0 to 4294967295, found -1",
-        ),
-        (
-            r#""reconnect_timeout": "7h59m""#,
-            "reconnect_timeout: duration of 7h59m0s, it must be at least 8h0m0s",
         ),
         (
             r#""serf_lan_allowed_cidrs": ["10.0.0.0/33"]"#,

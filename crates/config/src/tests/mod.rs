@@ -672,11 +672,6 @@ fn invalid_telemetry_settings_are_rejected() {
     let error = |keys: &str| load_error(&format!("{{\"telemetry\": {keys}}}"));
     for (keys, expected) in [
         (
-            r#"{"prefix_filter": ["+a", "herald"]}"#,
-            "c.json:1: telemetry.prefix_filter.item 2: rule \"herald\" must begin with '+' (show) \
-             or '-' (hide)",
-        ),
-        (
             r#"{"metrics_prefix": "9"}"#,
             "c.json:1: telemetry.metrics_prefix: prefix \"9\" must consist of letters, digits, '_' \
              and '.', and not begin with a digit",
@@ -810,7 +805,6 @@ fn unreadable_file_is_named_in_error() {
 fn invalid_json_is_rejected_with_line() {
     assert!(load_error("{\n\"ui\": tru\n}").starts_with("c.json:2: not valid JSON"));
     assert!(load_error("[]").contains("one object"));
-    assert!(load_error("").starts_with("c.json:"));
     // Deep nesting must cause an error, not a stack overflow.
     let deep = format!(
         "{{\"acl\": {}{}}}",
@@ -924,10 +918,6 @@ fn recursors_must_not_be_this_agent() {
         (
             r#"{"dns_config": {"recursor_strategy": "any"}}"#,
             "neither sequential nor random",
-        ),
-        (
-            r#"{"dns_config": {"recursor_timeout": "0s"}}"#,
-            "from 1ms to 1m0s",
         ),
     ] {
         let error = load_error(content);

@@ -63,14 +63,6 @@ fn rpc_limits_are_applied() {
 fn invalid_rpc_settings_are_rejected_with_location() {
     for (keys, expected) in [
         (
-            r#""limits": {"rpc_handshake_timeout": "0s"}"#,
-            "limits.rpc_handshake_timeout: duration of 0s, it must be at least 1ms",
-        ),
-        (
-            r#""limits": {"rpc_max_conns_per_client": -1}"#,
-            "limits.rpc_max_conns_per_client: expected a whole number from 0 to 1000000, found -1",
-        ),
-        (
             r#""ports": {"server": -1}"#,
             "ports.server: cannot be disabled on a server, because agents connect to it",
         ),
@@ -88,8 +80,8 @@ fn invalid_rpc_settings_are_rejected_with_location() {
             "invalid config key tls.internal_rpc.verify_incomming, did you mean verify_incoming?",
         ),
         (
-            r#""ports": {"https": 8501}"#,
-            "ports.https: needs cert_file and key_file, in tls.defaults or tls.https; `herald tls \
+            r#""ports": {"dns_tls": 8853}"#,
+            "ports.dns_tls: needs cert_file and key_file, in tls.defaults or tls.dns; `herald tls \
              cert create` creates them",
         ),
         (

@@ -13,7 +13,7 @@ keys! {
     pub struct SerfConfig {
         /// How long a failed member stays in the member list before it is removed.
         reconnect_timeout: Duration = Duration::from_secs(72 * 3_600)
-            => duration_within("reconnect_timeout|reconnect_timeout_wan", MIN_RECONNECT_TIMEOUT..=Duration::MAX)
+            => duration_clamped("reconnect_timeout|reconnect_timeout_wan", MIN_RECONNECT_TIMEOUT..=Duration::MAX)
                 .shown_as("ReconnectTimeout*", as_go_duration),
         /// How long a member that has left stays in the member list.
         tombstone_timeout: Duration = Duration::from_secs(24 * 3_600),

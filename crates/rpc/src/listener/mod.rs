@@ -75,7 +75,7 @@ keys! {
         /// How long a server waits for a new connection to send its first byte, including the time
         /// for a TLS handshake.
         handshake_timeout: Duration = Duration::from_secs(5)
-            => duration_within("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
+            => duration_clamped("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
                 .shown_as("RPCHandshakeTimeout", as_go_duration),
         /// Maximum streams per yamux session. Each blocking query from an agent uses one stream.
         max_streams: usize = MAX_STREAMS_PER_PEER,

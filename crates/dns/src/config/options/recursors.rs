@@ -32,7 +32,7 @@ keys! {
         .reloads().shown_as("DNSRecursorStrategy", as_string),
         /// Maximum time to wait for one recursor before trying the next.
         timeout: Duration = Duration::from_secs(2)
-            => duration_within("dns_config.recursor_timeout", Duration::from_millis(1)..=Duration::from_secs(60))
+            => duration_clamped("dns_config.recursor_timeout", Duration::from_millis(1)..=Duration::from_secs(60))
                 .reloads().shown_as("DNSRecursorTimeout", as_go_duration),
         /// Maximum number of recursor answers in the cache; 0 disables the cache.
         cache_entries: usize = 8_192
