@@ -28,9 +28,6 @@ const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
     ),
     // The API would be open to more callers than intended.
     ("http_config", &["allow_write_http_from", "block_endpoints"]),
-    ("tls.https", &TLS),
-    ("tls.defaults", &TLS),
-    ("tls.internal_rpc", &TLS),
     ("ui_config", &["dir"]),
 ];
 
@@ -209,8 +206,6 @@ const TELEMETRY: [&str; 14] = [
     "statsite_address",
 ];
 
-const TLS: [&str; 1] = ["tls_cipher_suites"];
-
 const TOP_LEVEL: &[&str] = &[
     "advertise_addr_ipv4",
     "advertise_addr_ipv6",
@@ -228,7 +223,6 @@ const TOP_LEVEL: &[&str] = &[
     "segment",
     "segments",
     "server_name",
-    "tls_cipher_suites",
     "ui_dir",
 ];
 

@@ -2,8 +2,13 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
+
+use super::algorithms::{CipherSuites, Curves};
 use super::credentials;
+use super::provider::crypto_provider;
 use super::version::TlsVersion;
 
 /// The TLS settings of one port. [`AgentTlsConfig`](super::AgentTlsConfig) documents them.
@@ -23,6 +28,10 @@ pub struct TlsConfig {
     pub ca_path: Option<PathBuf>,
     /// The oldest protocol version to use.
     pub min_version: TlsVersion,
+    /// The cipher suites to use with TLS 1.2. `None` means all.
+    pub cipher_suites: Option<CipherSuites>,
+    /// The key exchanges to use. `None` means all.
+    pub curves: Option<Curves>,
     /// Whether clients must present a certificate from a trusted CA.
     pub verify_incoming: bool,
     /// Whether servers must present a certificate from a trusted CA.
@@ -81,6 +90,18 @@ impl TlsConfig {
     /// Returns whether CAs are configured.
     pub fn has_ca(&self) -> bool {
         self.ca_file.is_some() || self.ca_path.is_some()
+    }
+
+    /// Returns the cryptography that these settings allow.
+    pub(super) fn provider(&self) -> Arc<CryptoProvider> {
+        let mut provider = Arc::unwrap_or_clone(crypto_provider());
+        if let Some(suites) = &self.cipher_suites {
+            suites.restrict(&mut provider);
+        }
+        if let Some(curves) = &self.curves {
+            curves.restrict(&mut provider);
+        }
+        Arc::new(provider)
     }
 
     /// Returns `path`, unless it is a file that the cluster has not issued yet.

@@ -5,6 +5,7 @@
 //! the algorithms of `provider`. `endpoint` is TLS on one of an agent's ports, `settings` reads its
 //! `config`, and `flaw` tries its certificate. `client` is TLS for the command line.
 
+mod algorithms;
 mod authorities;
 mod client;
 mod config;
@@ -24,6 +25,7 @@ mod version;
 
 pub use tokio_rustls::server::TlsStream as ServerStream;
 
+pub use self::algorithms::{CipherSuites, Curves};
 pub use self::authorities::Authorities;
 pub use self::client::{TlsClient, TlsSettings};
 pub use self::config::{Audience, FileVersions, TlsConfig};

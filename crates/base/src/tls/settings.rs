@@ -9,6 +9,7 @@
 
 use std::path::PathBuf;
 
+use super::algorithms::{CipherSuites, Curves};
 use super::config::{Audience, TlsConfig};
 use super::version::TlsVersion;
 use crate::document::keys;
@@ -77,6 +78,12 @@ keys! {
         ca_path: PerProtocol<Option<PathBuf>> => setting("ca_path").shown_as("CAPath", path),
         /// Oldest TLS version that the agent accepts: `TLSv1_2` or `TLSv1_3`. Default: `TLSv1_2`.
         min_version: PerProtocol<Option<TlsVersion>> => setting("tls_min_version"),
+        /// Cipher suites for TLS 1.2, separated by commas. Those that [herald
+        /// lacks](tls.md#cipher-suites-and-curves) are left out with a warning. Default: all.
+        cipher_suites: PerProtocol<Option<CipherSuites>> => setting("tls_cipher_suites"),
+        /// Curves for the key exchange, preferred first and separated by commas: `X25519`, `P-256`,
+        /// `P-384` or `P-521`. Others are left out with a warning. Default: all.
+        curves: PerProtocol<Option<Curves>> => setting("tls_ecdh_curves"),
         /// Requires TLS and a client certificate on the server port, and a client certificate for
         /// HTTPS. The names with a suffix apply to only one of the two. DNS over TLS requires a
         /// client certificate only if this is set in `tls.dns`. Default: `false`.
@@ -109,6 +116,8 @@ impl AgentTlsConfig {
             ca_file: self.ca_file.get(protocol),
             ca_path: self.ca_path.get(protocol),
             min_version: self.min_version.get(protocol).unwrap_or_default(),
+            cipher_suites: self.cipher_suites.get(protocol),
+            curves: self.curves.get(protocol),
             verify_incoming: self.verify_incoming.get(protocol),
             verify_outgoing: is_rpc && self.verify_outgoing,
             verify_server_hostname: is_rpc && self.verify_server_hostname,
@@ -149,11 +158,20 @@ impl AgentTlsConfig {
 impl FromField for TlsVersion {
     fn from_field(field: &mut Field<'_>) -> Option<Self> {
         let expected = "a TLS version as a string";
-        field.non_empty()?.parse(expected, |text| match text {
+        let mut is_too_old = false;
+        let version = field.non_empty()?.parse(expected, |text| match text {
+            "TLSv1_0" | "tls10" | "TLSv1_1" | "tls11" => {
+                is_too_old = true;
+                Ok(Self::Tls12)
+            }
             "TLS_AUTO" | "TLSv1_2" | "tls12" => Ok(Self::Tls12),
             "TLSv1_3" | "tls13" => Ok(Self::Tls13),
             _ => Err(format!("{text:?} is neither TLSv1_2 nor TLSv1_3")),
-        })
+        });
+        if is_too_old {
+            field.warn("herald has no version before TLS 1.2, so peers need at least that");
+        }
+        version
     }
 }
 

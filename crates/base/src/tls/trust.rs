@@ -8,11 +8,11 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 
 use super::authorities::Authorities;
+use super::config::TlsConfig;
 use super::error::TlsError;
 use super::leaf;
-use super::provider::{crypto_provider, signature_algorithms};
+use super::provider::signature_algorithms;
 use super::rejection::Purpose;
-use super::version::TlsVersion;
 
 /// Which server certificates a client accepts. The server must always hold the certificate's key.
 #[derive(Debug)]
@@ -35,18 +35,18 @@ impl Trust {
         self,
         identity: Option<Arc<CertifiedKey>>,
     ) -> Result<ClientConfig, TlsError> {
-        self.client_config_from(TlsVersion::default(), identity)
+        self.client_config_from(&TlsConfig::default(), identity)
     }
 
-    /// Like [`Trust::client_config`], but uses no protocol version older than `min_version`.
+    /// Like [`Trust::client_config`], but uses only the versions and algorithms of `config`.
     pub(super) fn client_config_from(
         self,
-        min_version: TlsVersion,
+        config: &TlsConfig,
         identity: Option<Arc<CertifiedKey>>,
     ) -> Result<ClientConfig, TlsError> {
         // rustls calls every custom verifier dangerous.
-        let builder = ClientConfig::builder_with_provider(crypto_provider())
-            .with_protocol_versions(&min_version.and_later())
+        let builder = ClientConfig::builder_with_provider(config.provider())
+            .with_protocol_versions(&config.min_version.and_later())
             .map_err(TlsError::Versions)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self));

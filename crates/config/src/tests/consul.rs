@@ -124,3 +124,30 @@ fn value_out_of_range_is_adjusted_with_a_warning() {
         assert!(warning.contains(expected), "{warning}");
     }
 }
+
+#[test]
+fn tls_algorithms_that_herald_lacks_are_named() {
+    let suites = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,\
+                  TLS_RSA_WITH_AES_128_CBC_SHA";
+    for (settings, expected) in [
+        (
+            json!({"tls_cipher_suites": suites}),
+            "does not have TLS_RSA_WITH_AES_128_CBC_SHA",
+        ),
+        (
+            json!({"tls": {"https": {"tls_ecdh_curves": "X25519MLKEM768,P-256"}}}),
+            "does not have X25519MLKEM768",
+        ),
+        (
+            json!({"tls_min_version": "tls10"}),
+            "peers need at least that",
+        ),
+    ] {
+        let warning = only_warning(&settings);
+        assert!(warning.ends_with(expected), "{warning}");
+    }
+    let settings = json!({"tls": {"https": {"tls_cipher_suites": suites}}});
+    let tls = read(&settings.to_string()).unwrap().tls;
+    assert!(tls.select(Protocol::Https).cipher_suites.is_some());
+    assert!(tls.rpc().cipher_suites.is_none());
+}

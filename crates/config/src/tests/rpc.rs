@@ -68,12 +68,12 @@ fn invalid_rpc_settings_are_rejected_with_location() {
         ),
         (r#""cert_file": 1"#, "cert_file: expected a string, found 1"),
         (
-            r#""tls": {"defaults": {"tls_cipher_suites": "x"}}"#,
-            "tls.defaults.tls_cipher_suites: is not supported yet",
+            r#""tls": {"defaults": {"tls_ecdh_curves": "X25519MLKEM768"}}"#,
+            "tls.defaults.tls_ecdh_curves: needs at least one of X25519, P-256, P-384 and P-521",
         ),
         (
-            r#""tls": {"defaults": {"tls_min_version": "TLSv1_1"}}"#,
-            r#"tls.defaults.tls_min_version: "TLSv1_1" is neither TLSv1_2 nor TLSv1_3"#,
+            r#""tls": {"defaults": {"tls_min_version": "SSLv3"}}"#,
+            r#"tls.defaults.tls_min_version: "SSLv3" is neither TLSv1_2 nor TLSv1_3"#,
         ),
         (
             r#""tls": {"internal_rpc": {"verify_incomming": true}}"#,

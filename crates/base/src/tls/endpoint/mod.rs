@@ -33,7 +33,6 @@ use super::flaw::{Flaw, Severity};
 use super::leaf::verify_name;
 use super::trust::Trust;
 use crate::clock;
-use crate::tls::crypto_provider;
 
 const NOT_ISSUED: &str = "this agent has not received its certificate yet";
 
@@ -92,7 +91,7 @@ impl Loaded {
         } else {
             Trust::AnyCertificate
         };
-        let client = trust.client_config_from(config.min_version, identity.clone())?;
+        let client = trust.client_config_from(config, identity.clone())?;
         Ok(Self {
             acceptor,
             enrolment_acceptor,
@@ -396,7 +395,7 @@ fn build_acceptor(
     identity: &Arc<CertifiedKey>,
     verifier: Option<ClientVerifier>,
 ) -> Result<TlsAcceptor, TlsError> {
-    let builder = ServerConfig::builder_with_provider(crypto_provider())
+    let builder = ServerConfig::builder_with_provider(config.provider())
         .with_protocol_versions(&config.min_version.and_later())
         .map_err(TlsError::Versions)?;
     let builder = match verifier {

@@ -585,3 +585,36 @@ fn server_name_must_be_a_host_name() {
         "server name \"server dc1\" is not a host name"
     );
 }
+
+#[tokio::test]
+async fn peers_need_a_curve_in_common() {
+    use rustls::NamedGroup::{X25519, secp384r1};
+
+    use crate::tls::Curves;
+
+    let authority = Authority::new("a");
+    let mut server = authority.sign("anything");
+    server.curves = Some(Curves(vec![secp384r1]));
+    let mut client = TlsConfig::default();
+    assert_eq!(handshake(&server, &client).await, BOTH_OK);
+    client.curves = Some(Curves(vec![X25519]));
+    let [at_server, at_client] = handshake(&server, &client).await;
+    assert!(at_server.is_err() && at_client.is_err());
+}
+
+#[test]
+fn cipher_suites_restrict_only_the_older_version() {
+    use crate::tls::CipherSuites;
+
+    let allowed = rustls::CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384;
+    let config = TlsConfig {
+        cipher_suites: Some(CipherSuites(vec![allowed])),
+        ..TlsConfig::default()
+    };
+    let provider = config.provider();
+    let suites = &provider.cipher_suites;
+    assert!(suites.iter().any(|suite| suite.tls13().is_some()));
+    let older = suites.iter().filter(|suite| suite.tls13().is_none());
+    let names: Vec<_> = older.map(rustls::SupportedCipherSuite::suite).collect();
+    assert_eq!(names, [allowed]);
+}
