@@ -18,6 +18,9 @@ pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> 
             rpc_settings.audience = Audience::Servers { are_verifying };
         }
         let tls = read(config, tree, Protocol::Rpc, &rpc_settings)?;
+        if config.local.limits.use_agent_tls {
+            config.local.limits.agent_tls = Some(tls.clone());
+        }
         if let Some(rpc) = &mut config.rpc {
             rpc.tls = rpc_settings.accepts_tls().then(|| tls.clone());
             rpc.tls_only = rpc_settings.verify_incoming;

@@ -212,8 +212,6 @@ const TOP_LEVEL: &[&str] = &[
     "advertise_addr_wan_ipv4",
     "advertise_addr_wan_ipv6",
     "auto_config",
-    "discard_check_output",
-    "enable_agent_tls_for_checks",
     "non_voting_server",
     "partition",
     "primary_gateways",
@@ -222,7 +220,6 @@ const TOP_LEVEL: &[&str] = &[
     "read_replica",
     "segment",
     "segments",
-    "server_name",
     "ui_dir",
 ];
 

@@ -57,6 +57,13 @@ fn incomplete_features(tree: &Node, config: &Config) -> Vec<String> {
     if config.acl.audit_enabled && config.acl.audit_file.is_none() {
         warn("audit.enabled", "audit { sink \"name\" { path = \"…\" } }");
     }
+    let checks = &config.local.limits;
+    if checks.use_agent_tls && checks.agent_tls.is_none() {
+        warn("enable_agent_tls_for_checks", "TLS settings for RPC");
+    }
+    if !checks.server_name.is_empty() && !checks.use_agent_tls {
+        warn("server_name", "enable_agent_tls_for_checks");
+    }
     warnings
 }
 

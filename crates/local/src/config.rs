@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use herald_base::document::keys;
-use herald_health::CheckRunner;
+use herald_base::tls::Tls;
 use herald_health::subprocess::{Account, Restrictions};
+use herald_health::{AgentTls, CheckRunner};
 use herald_types::{Network, Node};
 
 use super::{NodeCount, StartError};
@@ -40,6 +41,17 @@ keys! {
         max_output_bytes: usize = 4_096
             => size_capped("check_output_max_size", 1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
+        /// Stores no output of checks, so that only a change of status causes a write. The log
+        /// still shows the output with which a check changes its status.
+        discard_output: bool => key("discard_check_output").reloads().shown("DiscardCheckOutput"),
+        /// Makes checks present the agent's certificate for RPC, and trust its CAs instead of the
+        /// system's. This includes checks that are registered over HTTP.
+        use_agent_tls: bool => key("enable_agent_tls_for_checks").shown("EnableAgentTLSForChecks"),
+        /// With `enable_agent_tls_for_checks`, the name that certificates are verified against if a
+        /// check has no `tls_server_name`. Default: the host of the check's target.
+        server_name: String => key("server_name").shown("ServerName"),
+        /// The agent's certificate and CAs for RPC, if it has TLS settings and checks use them.
+        agent_tls: Option<Tls>,
         /// Checks may not connect to link-local addresses or cloud metadata services, unless the
         /// address is in one of these networks. Also, an HTTP check that was registered over HTTP
         /// shows the response body only for this machine, its service's address and these networks.
@@ -96,7 +108,11 @@ pub struct SyncConfig {
 
 impl Limits {
     /// Passes on the limits that `runner` enforces.
-    pub(super) fn apply_to(&self, runner: &CheckRunner) {
+    pub fn apply_to(&self, runner: &CheckRunner) {
+        runner.set_agent_tls(self.agent_tls.clone().map(|tls| AgentTls {
+            tls,
+            server_name: self.server_name.clone(),
+        }));
         runner.set_allowed_networks(self.check_allowed_networks.clone());
         runner.set_restrictions(Restrictions {
             env_vars: self.check_env_vars.clone(),

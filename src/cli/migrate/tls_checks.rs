@@ -31,7 +31,7 @@ pub(super) async fn run(config: Option<&Config>, data_dir: &Path) -> Vec<Finding
     let mut findings = Vec::new();
     let mut candidates = Vec::new();
     if let Some(config) = config {
-        runner.set_allowed_networks(config.local.limits.check_allowed_networks.clone());
+        config.local.limits.apply_to(&runner);
         candidates = in_files(config);
     }
     match registered(data_dir) {

@@ -20,6 +20,7 @@ mod tls;
 mod udp;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -38,7 +39,7 @@ use super::{CheckKind, CheckResult, HttpCheck, Schedule};
 pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck};
 use self::dial::Dialer;
 pub use self::secrets::Secrets;
-pub use self::tls::TrustRoots;
+pub use self::tls::{AgentTls, TrustRoots};
 use self::tls::{Alpn, CheckTls, TlsOptions};
 
 /// Maximum size of a failure message.
@@ -195,6 +196,11 @@ impl CheckRunner {
     /// metadata services are blocked unless they are in one of these networks.
     pub fn set_allowed_networks(&self, networks: Vec<Network>) {
         self.dialer.filter.set_allowed(networks);
+    }
+
+    /// Makes checks use the agent's certificate and CAs, or with `None` stops that.
+    pub fn set_agent_tls(&self, agent: Option<AgentTls>) {
+        self.tls.agent.store(agent.map(Arc::new));
     }
 
     /// Sets the environment and the user of the programs that checks run.

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwapOption;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use herald_base::tls::{Authorities, Trust, explain_handshake_error, system_roots};
+use herald_base::tls::{Authorities, Tls, Trust, explain_handshake_error, system_roots};
 
 /// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]
@@ -17,6 +18,15 @@ pub enum TrustRoots {
     System,
     /// Only these CA certificates.
     Custom(Vec<CertificateDer<'static>>),
+}
+
+/// The agent's own TLS settings, for checks to use (`enable_agent_tls_for_checks`).
+#[derive(Clone, Debug)]
+pub struct AgentTls {
+    /// The certificate to present. Its CAs, if it has any, replace the [`TrustRoots`].
+    pub tls: Tls,
+    /// Server name to verify if a check sets none. Empty means the target's host.
+    pub server_name: String,
 }
 
 /// The application protocol over TLS (ALPN).
@@ -53,6 +63,9 @@ impl<'a> TlsOptions<'a> {
 #[derive(Debug)]
 pub(super) struct CheckTls {
     roots: TrustRoots,
+    /// The parsed `roots`.
+    authorities: OnceLock<Arc<Authorities>>,
+    pub(super) agent: ArcSwapOption<AgentTls>,
     /// Cached client configurations, indexed by protocol and then by `skip_verify`.
     configs: [[OnceLock<Arc<ClientConfig>>; 2]; 3],
 }
@@ -61,6 +74,8 @@ impl CheckTls {
     pub(super) fn new(roots: TrustRoots) -> Self {
         Self {
             roots,
+            authorities: OnceLock::new(),
+            agent: ArcSwapOption::empty(),
             configs: Default::default(),
         }
     }
@@ -73,13 +88,20 @@ impl CheckTls {
         host: &str,
         options: TlsOptions<'_>,
     ) -> Result<TlsStream<TcpStream>, String> {
-        let name = match options.server_name {
-            "" => host,
-            name => name,
+        let agent = self.agent.load_full();
+        let name = match agent.as_deref() {
+            _ if !options.server_name.is_empty() => options.server_name,
+            Some(agent) if !agent.server_name.is_empty() => agent.server_name.as_str(),
+            _ => host,
         };
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| format!("tls: server name {name:?}: {error}"))?;
-        let connector = TlsConnector::from(self.config(options)?);
+        let config = match agent.as_deref() {
+            // Not cached, because the agent's files may have been renewed.
+            Some(agent) => Arc::new(self.build(options, Some(&agent.tls))?),
+            None => self.config(options)?,
+        };
+        let connector = TlsConnector::from(config);
         let failed = |error: std::io::Error| format!("tls: {}", explain_handshake_error(&error));
         let stream = connector.connect(name, stream).await.map_err(failed)?;
         let negotiated = stream.get_ref().1.alpn_protocol();
@@ -96,19 +118,24 @@ impl CheckTls {
             return Ok(Arc::clone(config));
         }
         // Build outside the cell, so that a failure is not cached and the next run retries.
-        let config = self.build(options)?;
+        let config = self.build(options, None)?;
         Ok(Arc::clone(cell.get_or_init(|| Arc::new(config))))
     }
 
-    fn build(&self, options: TlsOptions<'_>) -> Result<ClientConfig, String> {
+    fn build(&self, options: TlsOptions<'_>, agent: Option<&Tls>) -> Result<ClientConfig, String> {
         // Unless verification is skipped, the certificate must come from a trusted CA and must
         // match the server name.
         let trust = if options.skip_verify {
             Trust::AnyCertificate
+        } else if let Some(authorities) = agent.and_then(Tls::configured_authorities) {
+            Trust::MatchingName(authorities)
         } else {
-            Trust::MatchingName(Arc::new(self.authorities()?))
+            Trust::MatchingName(self.authorities()?)
         };
-        let config = trust.client_config(None);
+        let config = match agent {
+            Some(tls) => tls.client_config(trust),
+            None => trust.client_config(None),
+        };
         let mut config = config.map_err(|error| format!("tls: {error}"))?;
         config.alpn_protocols = match options.protocol {
             Alpn::Any => Vec::new(),
@@ -120,7 +147,10 @@ impl CheckTls {
         Ok(config)
     }
 
-    fn authorities(&self) -> Result<Authorities, String> {
+    fn authorities(&self) -> Result<Arc<Authorities>, String> {
+        if let Some(authorities) = self.authorities.get() {
+            return Ok(Arc::clone(authorities));
+        }
         let authorities = match &self.roots {
             TrustRoots::Custom(certificates) => Authorities::from_parsable(certificates.clone()),
             TrustRoots::System => system_roots().unwrap_or_default(),
@@ -128,6 +158,8 @@ impl CheckTls {
         if authorities.is_empty() {
             return Err("tls: no trusted CAs on this system".to_owned());
         }
-        Ok(authorities)
+        Ok(Arc::clone(
+            self.authorities.get_or_init(|| Arc::new(authorities)),
+        ))
     }
 }

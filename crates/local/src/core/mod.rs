@@ -411,6 +411,9 @@ impl Core {
             }
             self.machines.insert(id.clone(), machine);
         }
+        if self.limits.discard_output {
+            output = Box::default();
+        }
         self.unsaved.mark_check(&id);
         if kind_changed {
             self.schedule(now, &id, &definition.kind);
@@ -443,7 +446,7 @@ impl Core {
 
     /// Stores a check result and publishes it locally. The first result and status changes are
     /// synced to the catalog immediately; a change of the output alone is deferred.
-    fn record_result(&mut self, now: Instant, id: &CheckId, report: CheckResult) {
+    fn record_result(&mut self, now: Instant, id: &CheckId, mut report: CheckResult) {
         let machine = self.machines.get_mut(id);
         let is_first = machine.is_some_and(CheckMachine::mark_first_result);
         let Some(old_check) = self.state.check(id).map(|local| &local.check) else {
@@ -454,6 +457,9 @@ impl Core {
         // logging.
         if status_differs || (is_first && report.status == Status::Critical) {
             log::status_changed(id, &report);
+        }
+        if self.limits.discard_output {
+            report.output = Box::default();
         }
         if !status_differs && old_check.output == report.output {
             return;

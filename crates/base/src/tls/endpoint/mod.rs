@@ -12,10 +12,10 @@ mod stream;
 use std::io;
 use std::sync::Arc;
 
-use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, watch};
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
@@ -211,6 +211,23 @@ impl Tls {
     /// Returns the certificate chain and the key that are in use.
     pub fn identity(&self) -> Option<Arc<CertifiedKey>> {
         self.loaded.borrow().identity.clone()
+    }
+
+    /// Returns the CAs in use, or `None` if the settings name none.
+    pub fn configured_authorities(&self) -> Option<Arc<Authorities>> {
+        if !self.config.has_ca() {
+            return None;
+        }
+        Some(Arc::clone(&self.loaded.borrow().authorities))
+    }
+
+    /// Builds a configuration for connections to other programs than agents. It presents the
+    /// certificate in use, and has this port's versions and algorithms.
+    ///
+    /// # Errors
+    /// [`TlsError`] if rustls rejects the protocol versions.
+    pub fn client_config(&self, trust: Trust) -> Result<ClientConfig, TlsError> {
+        trust.client_config_from(&self.config, self.identity())
     }
 
     /// Returns a copy for calls to another datacenter, whose server certificates name that
