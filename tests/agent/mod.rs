@@ -11,5 +11,6 @@ mod memory;
 mod names;
 mod reference;
 mod rpc;
+mod settings;
 mod telemetry;
 mod watches;

@@ -29,11 +29,12 @@ pub(super) struct Values {
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     let read = document::read(tree.clone(), Dialect::File, |fields| {
         unsupported::consume(fields);
-        // The `load` module renames these two settings to their legacy names before it merges
+        // The `load` module renames these settings to their legacy names before it merges
         // files. Read them here only to check their types, and so that they do not count as
         // unknown.
         fields.section("ui_config").get::<bool>("enabled");
         fields.section("ui_config").get::<String>("content_path");
+        fields.section("ui_config").get::<String>("dir");
         let mut source = Source {
             fields,
             is_wan: false,

@@ -170,11 +170,11 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
 /// Normalises a file for merging, and appends its warnings to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.duplicate_key_warnings());
-    // Two settings have two names each. Convert them to one name before merging, so that the last
-    // file wins whichever name it uses. `ui_config.enabled` becomes `ui`, and
-    // `ui_config.content_path` becomes `ui_content_path`.
+    // Some settings have two names. Convert them to one name before merging, so that the last file
+    // wins whichever name it uses.
     node.rename_to_alias("ui_config", "enabled", "ui");
     node.rename_to_alias("ui_config", "content_path", "ui_content_path");
+    node.rename_to_alias("ui_config", "dir", "ui_dir");
     node
 }
 

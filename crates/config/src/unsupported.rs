@@ -28,7 +28,6 @@ const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
     ),
     // The API would be open to more callers than intended.
     ("http_config", &["allow_write_http_from", "block_endpoints"]),
-    ("ui_config", &["dir"]),
 ];
 
 /// Settings that are accepted with any value and have no effect, by section.
@@ -59,15 +58,7 @@ const IGNORED_KEYS: &[(&str, &[&str])] = &[
         "dns_config",
         &["cache_max_age", "prefer_namespace", "use_cache"],
     ),
-    (
-        "http_config",
-        &[
-            "max_header_bytes",
-            "read_timeout",
-            "use_cache",
-            "write_timeout",
-        ],
-    ),
+    ("http_config", &["use_cache"]),
     (
         "limits",
         &["rpc_client_timeout", "rpc_max_burst", "rpc_rate"],
@@ -220,7 +211,6 @@ const TOP_LEVEL: &[&str] = &[
     "read_replica",
     "segment",
     "segments",
-    "ui_dir",
 ];
 
 /// Removes all unsupported and ignored settings from `fields`, so that they do not count as

@@ -40,6 +40,7 @@
 //!   `authorize`). Handlers cannot read the store directly.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -128,23 +129,33 @@ keys! {
         /// Maximum size of a request body, in bytes. Larger bodies get 413.
         max_body_bytes: usize = 2 * 1024 * 1024,
         /// Time allowed for a whole request body to arrive. Slower requests get 408.
-        body_timeout: Duration = Duration::from_secs(30),
+        body_timeout: Duration = Duration::from_secs(30)
+            => duration_clamped("http_config.read_timeout", TIMEOUT_RANGE),
         /// Maximum bytes buffered for all request bodies together, each until its handler returns.
         /// Further requests get 503, unless their body is small.
         max_total_body_bytes: usize = 256 * 1024 * 1024,
         /// Maximum total bytes of read responses that clients have not received yet. One client
         /// address may use half of this limit. Further requests get 503.
         max_response_bytes: usize = 256 * 1024 * 1024,
-        /// Maximum size of a request header, at least 8,192 bytes. Larger headers get 431.
-        max_header_bytes: usize = 65_536,
+        /// Maximum size of a request header, in bytes. Larger headers get 431. With 0 or -1, the
+        /// default applies.
+        max_header_bytes: usize = 65_536
+            => key_with("http_config.max_header_bytes", |field| {
+                let bytes = usize::try_from(field.get::<i64>()?).ok()?;
+                (bytes > 0).then_some(bytes)
+            }),
         /// Maximum number of header fields. Requests with more get 431.
         max_header_fields: usize = 100,
         /// Time allowed for a whole request header to arrive. Slower requests get 408.
-        header_timeout: Duration = Duration::from_secs(10),
+        header_timeout: Duration = Duration::from_secs(10)
+            => duration_clamped("http_config.read_header_timeout", TIMEOUT_RANGE),
         /// Idle time between requests after which a connection is closed.
-        idle_timeout: Duration = Duration::from_secs(120),
+        idle_timeout: Duration = Duration::from_secs(120)
+            => duration_clamped("http_config.idle_timeout", TIMEOUT_RANGE),
         /// How long a client may stall reading its response before the connection is closed.
-        write_timeout: Duration = Duration::from_secs(30),
+        /// It never cuts a blocking query short.
+        write_timeout: Duration = Duration::from_secs(30)
+            => duration_clamped("http_config.write_timeout", TIMEOUT_RANGE),
         /// Maximum number of connections. Further connections get 503.
         max_connections: usize = MAX_CONNECTIONS,
         /// Maximum number of HTTP connections from one client address; further connections get 429.
@@ -170,6 +181,8 @@ keys! {
 }
 
 const MAX_CONNECTIONS: usize = 16_384;
+const TIMEOUT_RANGE: RangeInclusive<Duration> =
+    Duration::from_millis(1)..=Duration::from_secs(86_400);
 
 fn response_headers(field: &mut Field<'_>) -> Option<Vec<(HeaderName, HeaderValue)>> {
     let parse = |(name, value): (String, String)| {

@@ -195,6 +195,8 @@ flags! {
     "ui" Boolean => "ui",
     /// Path of the web console, instead of /ui/.
     "ui-content-path" Text("path") => "ui_content_path",
+    /// Directory of files to serve instead of the web console.
+    "ui-dir" Text("path") => "ui_dir",
     /// Also log to syslog.
     "syslog" Boolean => "enable_syslog",
     /// Reload the configuration when its files change.
@@ -218,8 +220,6 @@ flags! {
     "primary-gateway" Item("address") => "primary_gateways" hidden,
     /// Run as a non-voting server; only false is accepted.
     "read-replica" Boolean => "read_replica" hidden,
-    /// Directory of a custom web UI.
-    "ui-dir" Text("path") => "ui_dir" hidden,
 }
 
 impl Flag {

@@ -1,5 +1,7 @@
 //! The `ui_config` settings.
 
+use std::path::PathBuf;
+
 use herald_base::document::{Field, keys};
 
 keys! {
@@ -10,6 +12,9 @@ keys! {
         /// This setting is not needed if a reverse proxy only adds a path prefix.
         /// `ui_config.content_path` is an alias.
         path: String = "/ui/".to_owned() => key_with("ui_content_path", path).shown("UIContentPath"),
+        /// Directory of files that are served instead of the console, to anyone and even without
+        /// `ui`. `ui_config.dir` is an alias. Default: none.
+        directory: Option<PathBuf> => key("ui_dir"),
         /// Hides all buttons in the console that change something. The HTTP API still accepts
         /// writes.
         read_only: bool => key("ui_config.read_only"),

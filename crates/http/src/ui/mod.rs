@@ -10,6 +10,7 @@
 //! **Invariant**: the content security policy allows no inline script or style, and no other host.
 
 mod config;
+mod directory;
 mod plain;
 
 use std::sync::{Arc, OnceLock};
@@ -26,6 +27,7 @@ use flate2::Compression;
 use serde_json::json;
 
 pub use self::config::Config;
+use self::directory::UiDirectory;
 use super::error::ApiError;
 use super::routes::{Routes, accepts_gzip, gzip};
 use super::server::moved_permanently;
@@ -55,11 +57,11 @@ const FILES: &[(&str, &str)] = embed!(
 /// as in `dc1/services`.
 const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
-/// Adds the route for `/`, and the console's routes if it is `enabled`.
+/// Adds the route for `/`, and the console's routes if it is `enabled` or replaced by a directory.
 pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let path = config.path.as_str();
     let without_slash = path.trim_end_matches('/');
-    if !enabled {
+    if !enabled && config.directory.is_none() {
         // Route the paths anyway, so that a visitor learns how to enable the console.
         let disabled = async || ApiError::not_found(DISABLED_MESSAGE);
         return routes
@@ -70,14 +72,20 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
     let redirect = |target: String| async move |method: Method| moved_permanently(&method, &target);
     // Redirect targets are relative, so `/a/ui` redirects to `ui/`.
     let last_segment = without_slash.rsplit('/').next().unwrap_or_default();
+    let routes = routes
+        .read("/", redirect(path.trim_start_matches('/').to_owned()))
+        .read(without_slash, redirect(format!("{last_segment}/")));
+    if let Some(root) = &config.directory {
+        let directory = Arc::new(UiDirectory::new(root.clone(), config.path.clone()));
+        let serve = async move |uri: Uri| directory.serve(uri).await;
+        return routes.read_prefix(path, serve);
+    }
     let console = Arc::new(Console {
         config: config.clone(),
         files: OnceLock::new(),
     });
     let serve = async move |State(app), headers, uri| console.serve(&app, &headers, uri).await;
     routes
-        .read("/", redirect(path.trim_start_matches('/').to_owned()))
-        .read(without_slash, redirect(format!("{last_segment}/")))
         .read(&format!("{path}plain"), plain::page)
         .read_prefix(path, serve)
 }
