@@ -80,7 +80,7 @@ fn names(keys: &Shapes, wanted: &Shape) -> String {
 }
 
 /// Describes the settings of an agent with every component enabled and at its defaults.
-fn descriptions() -> Vec<Description> {
+pub(super) fn descriptions() -> Vec<Description> {
     let host = HostSettings {
         node: "node".parse().ok(),
         bind: Ipv4Addr::LOCALHOST.into(),

@@ -2,6 +2,8 @@
 
 use serde_json::json;
 
+use herald_base::document::keys::UNSUPPORTED;
+
 use super::*;
 
 /// Loads `settings`, which must be valid, and returns its only warning.
@@ -150,4 +152,47 @@ fn tls_algorithms_that_herald_lacks_are_named() {
     let tls = read(&settings.to_string()).unwrap().tls;
     assert!(tls.select(Protocol::Https).cipher_suites.is_some());
     assert!(tls.rpc().cipher_suites.is_none());
+}
+
+/// Returns the name under which a component declares the setting `key`.
+fn declared_name(key: &str) -> &str {
+    let mut legacy = herald_acl::LEGACY_KEYS.into_iter();
+    if let Some((_, current)) = legacy.find(|(old, _)| *old == key) {
+        return current;
+    }
+    match key {
+        "ui_config.content_path" => "ui_content_path",
+        "ui_config.dir" => "ui_dir",
+        "ui_config.enabled" => "ui",
+        _ if key.starts_with("tls.") => key.rsplit('.').next().unwrap(),
+        _ => key,
+    }
+}
+
+/// `consul_keys.txt` lists the settings of Consul 1.22, and a few of earlier and later releases. It
+/// leaves out the definitions of services and checks.
+#[test]
+fn every_consul_setting_is_stored_refused_or_warned_about() {
+    let descriptions = reference::descriptions();
+    let declared: Vec<_> = descriptions
+        .iter()
+        .flat_map(|key| key.names.split('|'))
+        .collect();
+    for key in include_str!("consul_keys.txt").lines() {
+        // No setting that herald stores takes this value, and it turns no feature off.
+        let settings = key
+            .rsplit('.')
+            .fold(json!(0.5), |value, name| json!({name: value}));
+        match read(&settings.to_string()) {
+            Ok(config) => assert!(!config.warnings.is_empty(), "{key} is dropped silently"),
+            Err(error) if error.contains(UNSUPPORTED) => {}
+            Err(error) => {
+                assert!(!error.contains("invalid config key"), "{error}");
+                assert!(
+                    declared.contains(&declared_name(key)),
+                    "{key} is not stored"
+                );
+            }
+        }
+    }
 }
