@@ -162,6 +162,29 @@ async fn verify_incoming_admits_only_certificates_of_the_ca() {
     assert!(finished.out.contains("alive"), "{finished:?}");
 }
 
+#[tokio::test]
+async fn check_uses_the_certificate_ca_and_server_name_of_the_agent() {
+    let pki = Pki::new().await;
+    let settings = json!({"verify_incoming_https": true, "enable_agent_tls_for_checks": true,
+        "server_name": "server.dc1.consul"});
+    let server = pki.start_server(settings).await;
+    // The agent's own port asks for a certificate, and has one that the system does not trust.
+    let url = format!("https://{}:{HTTPS_PORT}/v1/status/leader", server.client);
+    for (id, name) in [("inherited", ""), ("own", "other.example")] {
+        let check = json!({"Name": id, "HTTP": url, "TLSServerName": name, "Interval": "1s"});
+        server
+            .put("/v1/agent/check/register", &check)
+            .await
+            .unwrap();
+    }
+    wait_until(async || {
+        let checks = server.get("/v1/agent/checks").await.unwrap();
+        let refusal = checks["own"]["Output"].as_str().unwrap();
+        checks["inherited"]["Status"] == "passing" && refusal.contains("tls: ")
+    })
+    .await;
+}
+
 /// A resumed session would skip the verification of the client's certificate.
 #[tokio::test]
 async fn session_with_a_client_certificate_is_never_resumed() {
