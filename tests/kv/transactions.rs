@@ -171,3 +171,17 @@ async fn size_limit_on_results_also_applies_to_catalog_entries() {
     let reply = transact(api.address, &vec![check_op("get"); 128]).await;
     assert!(reply.status == 500 && reply.text().contains("its results cannot be returned"));
 }
+
+#[tokio::test]
+async fn value_may_be_a_list_of_bytes() {
+    let api = InProcessApi::start().await;
+    let set = |value: Value| [json!({"KV": {"Verb": "set", "Key": "k", "Value": value}})];
+    // This is longer than any other list in a request may be.
+    let bytes = vec![b'v'; 2_000];
+    assert_eq!(transact(api.address, &set(json!(bytes))).await.status, 200);
+    for invalid in [json!([256]), json!([-1]), json!(["v"])] {
+        assert_eq!(transact(api.address, &set(invalid)).await.status, 400);
+    }
+    let stored = send(api.address, "GET kv/k?raw", "").await.text();
+    assert_eq!(stored.as_bytes(), bytes);
+}

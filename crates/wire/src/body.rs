@@ -118,15 +118,24 @@ impl NodeService<'_> {
     }
 }
 
+/// Reads bytes in either form that Go's decoder takes: base64, or a list of numbers.
+fn blob(field: &mut Field<'_>) -> Option<Vec<u8>> {
+    if matches!(field.node.value, herald_base::document::Value::List(_)) {
+        // `Field::list` would apply the limit for lists of objects, which is too low for a value.
+        return field.deserialize();
+    }
+    field.parse("base64", |text| {
+        let bytes = data_encoding::BASE64_MIME.decode(text.as_bytes());
+        bytes.map_err(|error| format!("not base64: {error}"))
+    })
+}
+
 // `from_field!` defines how each type is parsed from a field of a request body or a file. `Raw` and
 // `RawStruct` hold opaque msgpack, and `Blob` holds a KV value.
 from_field! {
     Raw<'_> => |field| raw(field, &field.node.to_json()),
     RawStruct<'_> => |field| field.get().and_then(non_zero_struct),
-    Blob<'_> => |field| field.parse("base64", |text| {
-        let bytes = data_encoding::BASE64_MIME.decode(text.as_bytes());
-        bytes.map(|it| Self(it.into())).map_err(|error| format!("not base64: {error}"))
-    }),
+    Blob<'_> => |field| blob(field).map(|bytes| Self(bytes.into())),
     Node<'_> => |field| field.object(node),
     NodeService<'_> => |field| field.object(service),
     HealthCheck<'_> => |field| field.object(check),
