@@ -259,3 +259,27 @@ async fn filtered_response_says_so_to_a_token_but_not_to_the_anonymous_caller() 
         }
     }
 }
+
+#[tokio::test]
+async fn transaction_reports_invalid_and_refused_operations_together() {
+    let (_cluster, client) = start(1, "").await;
+    let token = grant(&client, "key:write:own").await;
+    let operations = [
+        ("set", "other"),
+        ("bogus", "own"),
+        ("set", "own"),
+        ("delete", "other"),
+    ]
+    .map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
+    let body = json!(operations).to_string();
+    let reply = call(&client, &token.secret, "PUT /v1/txn", &body)
+        .await
+        .json();
+    let errors = reply["Errors"].as_array().unwrap();
+    let positions: Value = errors
+        .iter()
+        .map(|error| error["OpIndex"].clone())
+        .collect();
+    assert_eq!(positions, json!([0, 1, 3]), "{reply}");
+    assert_eq!(status(&client, ROOT, "GET /v1/kv/own").await, 404);
+}

@@ -86,6 +86,8 @@ async fn failed_transaction_reports_every_error_and_changes_nothing() {
         node_op("set", 0),
         node_op("cas", 1),
         service_op("get", &json!({"ID": "s"})),
+        kv_op("lock", "l"),
+        kv_op("unlock", "l"),
     ];
     let reply = transact(address, &operations).await;
     let errors = json!([
@@ -93,6 +95,8 @@ async fn failed_transaction_reports_every_error_and_changes_nothing() {
         {"OpIndex": 2, "What": "Missing node registration"},
         {"OpIndex": 4, "What": r#"failed to set node "x", index is stale"#},
         {"OpIndex": 5, "What": r#"service "s" on node "x" doesn't exist"#},
+        {"OpIndex": 6, "What": "missing session"},
+        {"OpIndex": 7, "What": "missing session"},
     ]);
     assert_eq!(
         (reply.status, reply.json()),

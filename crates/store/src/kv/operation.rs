@@ -77,6 +77,19 @@ pub struct Operation {
     pub session: Box<str>,
 }
 
+impl Operation {
+    /// Checks that a `lock` or an `unlock` names a session.
+    ///
+    /// # Errors
+    /// [`KvError::MissingSession`].
+    pub fn require_session(&self) -> Result<(), KvError> {
+        if matches!(self.verb, Verb::Lock | Verb::Unlock) && self.session.is_empty() {
+            return Err(KvError::MissingSession);
+        }
+        Ok(())
+    }
+}
+
 /// Why a KV operation was rejected. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum KvError {
@@ -101,6 +114,9 @@ pub enum KvError {
     /// The condition of a `get` or `check-…` verb does not hold.
     #[error("{0}")]
     Unexpected(String),
+    /// A `lock` or an `unlock` names no session.
+    #[error("missing session")]
+    MissingSession,
 }
 
 // These macros define the stored encoding: `numbered!` gives each variant its number, and `record!`

@@ -153,7 +153,12 @@ pub(super) fn apply(
 /// own conditions.
 fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String> {
     let step = match step {
-        Step::Key(operation) => return Ok(Some(operation.clone().into())),
+        Step::Key(operation) => {
+            operation
+                .require_session()
+                .map_err(|error| error.to_string())?;
+            return Ok(Some(operation.clone().into()));
+        }
         Step::Catalog(step) => step,
     };
     let node = state.catalog.node(step.entry.node());

@@ -86,12 +86,17 @@ impl<'a> KeyRecord<'a> {
     /// # Errors
     /// The key is invalid, or the verb needs a session.
     pub fn to_operation(&self, verb: Verb) -> Result<Operation, MethodError> {
+        let operation = self.to_step(verb)?;
+        operation.require_session().map_err(MethodError::invalid)?;
+        Ok(operation)
+    }
+
+    /// Like [`Self::to_operation`], for a step of a transaction. There, the store reports a missing
+    /// session, together with the failures of the other steps.
+    pub(super) fn to_step(&self, verb: Verb) -> Result<Operation, MethodError> {
         // These verbs take a prefix, which may be empty.
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
             key::validate(&self.key).map_err(MethodError::invalid)?;
-        }
-        if matches!(verb, Verb::Lock | Verb::Unlock) && self.session.is_empty() {
-            return Err(MethodError::invalid("missing session"));
         }
         let value = verb.sets_value().then(|| Arc::from(&*self.value.0));
         Ok(Operation {

@@ -47,9 +47,33 @@ pub type ReadOnly = Transaction<false>;
 pub struct Transaction<const WRITES: bool> {
     /// The validated steps or, if any operation is invalid, the errors. These errors are reported
     /// in the reply; the call itself succeeds.
-    steps: Result<Vec<Step>, TxnFailures>,
+    steps: Result<Vec<Step>, InvalidTransaction>,
     /// The encoded request, for forwarding to the leader.
     request: Vec<u8>,
+}
+
+/// A transaction of which at least one operation is invalid.
+#[derive(Debug)]
+struct InvalidTransaction {
+    failures: Vec<(usize, String)>,
+    /// The other operations.
+    valid_steps: Vec<Step>,
+}
+
+impl InvalidTransaction {
+    /// Returns the invalid operations together with those that lack a permission, in order.
+    fn into_failures(self, permissions: &Permissions, state: &State) -> TxnFailures {
+        let mut failures = self.failures;
+        let is_valid = |position: &usize| failures.iter().all(|(failed, _)| failed != position);
+        let positions: Vec<usize> = (0..MAX_OPERATIONS).filter(is_valid).collect();
+        if let Err(TxnFailures(refused)) = authorize_steps(self.valid_steps, permissions, state) {
+            for (index, reason) in refused {
+                failures.push((positions[index], reason));
+            }
+        }
+        failures.sort();
+        TxnFailures(failures)
+    }
 }
 
 impl<const WRITES: bool> Write for Transaction<WRITES> {
@@ -79,9 +103,16 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 Err(reason) => failures.push((position, reason)),
             }
         }
-        let steps = failures.is_empty().then_some(steps);
+        let steps = if failures.is_empty() {
+            Ok(steps)
+        } else {
+            Err(InvalidTransaction {
+                failures,
+                valid_steps: steps,
+            })
+        };
         Ok(Self {
-            steps: steps.ok_or(TxnFailures(failures)),
+            steps,
             request: encoded,
         })
     }
@@ -111,7 +142,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let permissions = server.authorize(context, &[]).await?;
         let authorize = |steps| authorize_steps(steps, &permissions, &server.reader.state());
         let outcome = match self.steps {
-            Err(rejected) => Err(rejected),
+            Err(invalid) => Err(invalid.into_failures(&permissions, &server.reader.state())),
             Ok(steps) if WRITES => {
                 let forwarded = server.call_leader(context, Self::METHOD, || self.request);
                 if let Some(response) = forwarded.await? {
@@ -246,17 +277,22 @@ fn authorize_steps(
     }
 }
 
-/// Fails the first step that would change the entries of a server.
+/// Fails each step that would change the entries of a server.
 fn spare_servers_in(steps: Vec<Step>, state: &State) -> Result<Vec<Step>, TxnFailures> {
+    let mut failures = Vec::new();
     for (position, step) in steps.iter().enumerate() {
         if let Step::Catalog(step) = step
             && let Some(registration) = &step.registration
             && let Err(error) = spare_servers(registration, &state.catalog)
         {
-            return Err(TxnFailures(vec![(position, error.to_string())]));
+            failures.push((position, error.to_string()));
         }
     }
-    Ok(steps)
+    if failures.is_empty() {
+        Ok(steps)
+    } else {
+        Err(TxnFailures(failures))
+    }
 }
 
 /// Returns whether the node, service or check exists, and the caller may read it.

@@ -150,7 +150,7 @@ impl TxnOperation<'_> {
         let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
             (Some(KeyOperation { verb, entry }), None, None, None) => {
                 let unknown = |_| format!("unknown KV verb {verb:?}");
-                let operation = entry.to_operation(verb.parse::<Verb>().map_err(unknown)?);
+                let operation = entry.to_step(verb.parse::<Verb>().map_err(unknown)?);
                 return operation.map(Step::Key).map_err(|it| it.to_string());
             }
             (None, Some(operation), None, None) => {
