@@ -211,16 +211,18 @@ async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
     assert_fails(&agent, "delete -recurse", text).await;
     let text =
         "Error! The last segment of the prefix is empty, so it would delete more than intended";
-    for line in ["delete -recurse /", "delete -recurse a//"] {
-        assert_fails(&agent, line, text).await;
-    }
+    assert_fails(&agent, "delete -recurse a//", text).await;
     assert_succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
     let text = "Success! Deleted keys with prefix: a/c\n";
     assert_succeeds(&agent, "delete -recurse /a/c", text).await;
     assert_succeeds(&agent, "get -keys -separator=", "a/b\nz\n").await;
     let address = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["kv", "delete", &address, "-recurse", ""]).await;
-    finished.assert_output(0, "Success! Deleted keys with prefix: \n", "");
+    let text = "Success! Deleted keys with prefix: \n";
+    finished.assert_output(0, text, "");
+    assert_succeeds(&agent, "get -keys", "").await;
+    assert_succeeds(&agent, "put a 1", "Success! Data written to: a\n").await;
+    assert_succeeds(&agent, "delete -recurse /", text).await;
     assert_succeeds(&agent, "get -keys", "").await;
     agent.stop().await;
 }

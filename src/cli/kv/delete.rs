@@ -18,7 +18,7 @@ pub(super) struct Options {
     /// Expected modify index of the key, for -cas.
     #[arg(long, value_name = "index", default_value_t = 0)]
     modify_index: u64,
-    /// Delete all keys with this prefix. To delete every key, pass the prefix "" explicitly.
+    /// Delete all keys with this prefix. To delete every key, pass the prefix "" or / explicitly.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     recurse: bool,
     /// The key, or the prefix.
@@ -52,7 +52,7 @@ impl Options {
             (None, true) => bail!("{MISSING_KEY}; to delete all keys, pass the prefix \"\""),
             (None | Some(""), false) => bail!(MISSING_KEY),
             // Such a prefix typically comes from a script's `$A/$B/` in which a variable is empty.
-            (Some(_), true) if self.key.iter().any(|it| it == "/" || it.ends_with("//")) => {
+            (Some(_), true) if self.key.iter().any(|key| key.ends_with("//")) => {
                 bail!(
                     "Error! The last segment of the prefix is empty, so it would delete more than intended"
                 )
