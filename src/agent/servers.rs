@@ -60,7 +60,7 @@ fn local_server(config: &Config) -> LocalServer {
         bootstrap: identity.bootstrap || identity.development,
         bootstrap_expect: identity.bootstrap_expect,
         has_join_addresses: !(join.start.is_empty() && join.retry.is_empty()),
-        autopilot: config.api.autopilot,
+        autopilot: config.api.autopilot.clone(),
         format: None,
     }
 }

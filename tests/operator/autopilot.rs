@@ -10,6 +10,32 @@ use crate::support::load::Load;
 const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
 
 #[tokio::test]
+async fn settings_read_back_as_written() {
+    let cluster = TestCluster::start(1).await;
+    let server = &cluster.servers[0];
+    wait_until(async || server.get(CONFIGURATION).await.is_ok()).await;
+    let written = serde_json::json!({
+        "CleanupDeadServers": false, "LastContactThreshold": "0s", "MaxTrailingLogs": 0,
+        "MinQuorum": 4, "ServerStabilizationTime": "0s", "RedundancyZoneTag": "zone",
+        "DisableUpgradeMigration": true, "UpgradeVersionTag": "build",
+    });
+    let put = format!("PUT {CONFIGURATION}");
+    assert_eq!(
+        call(server, &put, &written.to_string()).await.text(),
+        "true"
+    );
+
+    let read = call(server, &format!("GET {CONFIGURATION}"), "")
+        .await
+        .json();
+    for (name, value) in written.as_object().unwrap() {
+        assert_eq!(&read[name], value, "{name}");
+    }
+    assert_eq!(call(server, &put, &read.to_string()).await.text(), "true");
+    wait_until(async || server.log().contains("UpgradeVersionTag have no effect")).await;
+}
+
+#[tokio::test]
 async fn settings_that_are_left_out_keep_their_values() {
     let cluster = TestCluster::start(1).await;
     let client = cluster.client("c1", 9);
@@ -35,8 +61,7 @@ async fn settings_that_are_left_out_keep_their_values() {
         (r#"{"Bogus": 1}"#, "Bogus"),
         (r#"{"LastContactThreshold": "abc"}"#, "abc"),
         (r#"{"ServerStabilizationTime": "-1s"}"#, "below zero"),
-        (r#"{"MinQuorum": 4}"#, "even"),
-        (r#"{"MinQuorum": 9}"#, "known servers"),
+        (r#"{"MinQuorum": -1}"#, "MinQuorum"),
     ] {
         let reply = put("", body).await;
         assert!(

@@ -18,14 +18,6 @@ const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
     ("auto_encrypt", &["dns_san", "ip_san"]),
     // Datacenters that reach each other only through mesh gateways would be cut off.
     ("connect", &["enable_mesh_gateway_wan_federation"]),
-    (
-        "autopilot",
-        &[
-            "disable_upgrade_migration",
-            "redundancy_zone_tag",
-            "upgrade_version_tag",
-        ],
-    ),
     // The API would be open to more callers than intended.
     ("http_config", &["allow_write_http_from", "block_endpoints"]),
 ];
@@ -45,6 +37,14 @@ const IGNORED_KEYS: &[(&str, &[&str])] = &[
     ("acl.tokens", &["managed_service_provider"]),
     ("", IGNORED_TOP_LEVEL),
     ("addresses", &["grpc", "grpc_tls"]),
+    (
+        "autopilot",
+        &[
+            "disable_upgrade_migration",
+            "redundancy_zone_tag",
+            "upgrade_version_tag",
+        ],
+    ),
     (
         "connect",
         &[

@@ -180,6 +180,9 @@ impl Converter {
             min_quorum: record.min_quorum,
             last_contact_threshold: duration(record.last_contact_threshold),
             max_trailing_logs: record.max_trailing_logs,
+            redundancy_zone_tag: record.redundancy_zone_tag.clone(),
+            disable_upgrade_migration: record.disable_upgrade_migration,
+            upgrade_version_tag: record.upgrade_version_tag.clone(),
         };
         cluster::Operation::SetAutopilot(settings, self.autopilot_index()).into()
     }

@@ -72,12 +72,21 @@ struct SetOptions {
     /// Number of log entries by which a healthy server may trail the leader.
     #[arg(long, value_name = "count")]
     max_trailing_logs: Option<u64>,
-    /// Odd number of voters below which dead ones are not removed; 0 means 3.
+    /// Number of voters below which dead ones are not removed. At least three always remain.
     #[arg(long, value_name = "count")]
     min_quorum: Option<u16>,
     /// How long a new server must be healthy before it votes.
     #[arg(long, value_name = "time", value_parser = parse_duration)]
     server_stabilization_time: Option<Duration>,
+    /// A setting of Consul Enterprise, which is stored but has no effect.
+    #[arg(long, value_name = "key")]
+    redundancy_zone_tag: Option<String>,
+    /// A setting of Consul Enterprise, which is stored but has no effect.
+    #[arg(long, value_name = "bool", value_parser = |text: &str| parse_bool(text).ok_or("expected true or false"))]
+    disable_upgrade_migration: Option<bool>,
+    /// A setting of Consul Enterprise, which is stored but has no effect.
+    #[arg(long, value_name = "key")]
+    upgrade_version_tag: Option<String>,
 }
 
 fn set_config(options: &SetOptions) -> Result<()> {
@@ -87,6 +96,9 @@ fn set_config(options: &SetOptions) -> Result<()> {
         json!(options.max_trailing_logs),
         json!(options.min_quorum),
         json!(options.server_stabilization_time.map(duration::format)),
+        json!(options.redundancy_zone_tag),
+        json!(options.disable_upgrade_migration),
+        json!(options.upgrade_version_tag),
     ];
     // Consul's servers reset what is left out, so send everything, on the condition that it is current.
     let mut settings = options

@@ -97,7 +97,7 @@ fn autopilot_defaults_to_consul_values() {
     };
     let defaults = Autopilot::default();
     assert_eq!(defaults.stabilization_time, Duration::from_secs(10));
-    assert_eq!(rules(""), Ok(defaults));
+    assert_eq!(rules(""), Ok(defaults.clone()));
     assert_eq!(rules(r#""min_quorum": 0"#), Ok(defaults));
     let configured = r#""cleanup_dead_servers": false, "min_quorum": 5,
         "server_stabilization_time": "1m", "max_trailing_logs": 7, "last_contact_threshold": "1s""#;
@@ -107,16 +107,15 @@ fn autopilot_defaults_to_consul_values() {
         min_quorum: 5,
         max_trailing_logs: 7,
         last_contact_threshold: Duration::from_secs(1),
+        ..Autopilot::default()
     };
     assert_eq!(rules(configured), Ok(expected));
-    assert_eq!(
-        rules(r#""min_quorum": 4"#),
-        Err(
-            "c.json:1: autopilot.min_quorum: 4 is even: an even number of servers survives no more \
-             failures than one less"
-                .to_owned()
-        )
-    );
+    let harmless = r#""min_quorum": 2, "max_trailing_logs": 0, "redundancy_zone_tag": "zone",
+        "disable_upgrade_migration": true, "upgrade_version_tag": "build""#;
+    let settings = rules(harmless).unwrap();
+    assert_eq!(settings.min_quorum, 2);
+    assert_eq!(settings.min_voters(), 3);
+    assert_eq!(settings.max_lag(), 250);
 }
 
 #[test]

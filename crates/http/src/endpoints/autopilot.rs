@@ -138,27 +138,20 @@ impl ApiBody for AutopilotChange {
     const DIALECT: Dialect = Dialect::StrictBody;
     const READER: fn(&mut Fields<'_>) -> Self = |fields| {
         // Clients send back all that they have read.
-        fields.skip(&["CreateIndex", "ModifyIndex", "DisableUpgradeMigration"]);
-        fields.reject_unsupported(&["RedundancyZoneTag", "UpgradeVersionTag"]);
+        fields.skip(&["CreateIndex", "ModifyIndex"]);
         Self {
-            cleanup_dead_servers: fields
-                .take("CleanupDeadServers")
-                .and_then(|mut it| it.get()),
-            last_contact_threshold: fields.take("LastContactThreshold").and_then(|mut it| {
-                match nanoseconds(&mut it)? {
-                    0 => it.reject("must be above 0s, or no server would be healthy"),
-                    threshold => Some(threshold),
-                }
-            }),
-            max_trailing_logs: fields
-                .take("MaxTrailingLogs")
-                .and_then(|mut it| it.integer(1..=i64::MAX)),
-            min_quorum: fields
-                .take("MinQuorum")
-                .and_then(|mut it| it.integer(0..=63)),
+            cleanup_dead_servers: fields.get("CleanupDeadServers"),
+            last_contact_threshold: fields
+                .take("LastContactThreshold")
+                .and_then(|mut field| nanoseconds(&mut field)),
+            max_trailing_logs: fields.get("MaxTrailingLogs"),
+            min_quorum: fields.get("MinQuorum"),
             stabilization_time: fields
                 .take("ServerStabilizationTime")
-                .and_then(|mut it| nanoseconds(&mut it)),
+                .and_then(|mut field| nanoseconds(&mut field)),
+            redundancy_zone_tag: fields.get("RedundancyZoneTag"),
+            disable_upgrade_migration: fields.get("DisableUpgradeMigration"),
+            upgrade_version_tag: fields.get("UpgradeVersionTag"),
             modify_index: 0,
         }
     };

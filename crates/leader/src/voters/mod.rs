@@ -83,7 +83,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             let probe_results = probes.fresh_results(now);
             let gossip = members.members();
             self.reader.peek(|state| {
-                local.autopilot = state.cluster.autopilot_or(self.local.autopilot);
+                local.autopilot = state.cluster.autopilot_or(&self.local.autopilot);
                 local.format = state.cluster.format().cloned();
             });
             let plan = plan(&local, &gossip, servers, &observations, &probe_results);

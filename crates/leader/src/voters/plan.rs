@@ -279,7 +279,7 @@ impl Planner<'_> {
         // A silent voter becomes dead by time alone, without any gossip event.
         plan.recheck_soon |= self.voters().any(is_dying);
         let removals_needed = if voter_count.is_multiple_of(2) { 1 } else { 2 };
-        let autopilot = self.local.autopilot;
+        let autopilot = &self.local.autopilot;
         if !autopilot.cleanup_dead_servers
             || dead.len() < removals_needed
             || voter_count < autopilot.min_voters() + removals_needed

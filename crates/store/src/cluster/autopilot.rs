@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use herald_base::document::{Field, keys};
+use herald_base::document::keys;
 
 use crate::stored::{Decoder, Encoder, Stored, StoredError, record};
+
+const DEFAULT_LAST_CONTACT_THRESHOLD: Duration = Duration::from_millis(200);
+const DEFAULT_MAX_TRAILING_LOGS: u64 = 250;
 
 keys! {
     /// The settings of autopilot. Once they have been set through the API, the stored ones replace
     /// those of every server's configuration.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Autopilot {
         /// How long a new server must keep up with the log before it becomes a voter.
         stabilization_time: Duration = Duration::from_secs(10)
@@ -19,17 +22,24 @@ keys! {
         /// lowers the number of votes needed for a quorum, as when five voters become three.
         cleanup_dead_servers: bool = true
             => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
-        /// The minimum number of voters that must remain after dead servers are removed. The value
-        /// must be odd, or 0. At least three always remain.
-        min_quorum: u16 => key_with("autopilot.min_quorum", parse_min_quorum).shown("AutopilotMinQuorum"),
+        /// The minimum number of voters that must remain after dead servers are removed. At least
+        /// three always remain.
+        min_quorum: u16 => key("autopilot.min_quorum").shown("AutopilotMinQuorum"),
         /// How long a server's response to a heartbeat may be overdue before the server counts as
-        /// unhealthy.
-        last_contact_threshold: Duration = Duration::from_millis(200)
-            => duration_within("autopilot.last_contact_threshold", Duration::from_millis(1)..=Duration::MAX)
+        /// unhealthy. A value of 0 stands for the default.
+        last_contact_threshold: Duration = DEFAULT_LAST_CONTACT_THRESHOLD
+            => key("autopilot.last_contact_threshold")
                 .shown_as("AutopilotLastContactThreshold", as_go_duration),
-        /// By how many log entries a server may trail the leader before it counts as unhealthy.
-        max_trailing_logs: u64 = 250
-            => integer("autopilot.max_trailing_logs", 1..=i64::MAX).shown("AutopilotMaxTrailingLogs"),
+        /// By how many log entries a server may trail the leader before it counts as unhealthy. A
+        /// value of 0 stands for the default.
+        max_trailing_logs: u64 = DEFAULT_MAX_TRAILING_LOGS
+            => key("autopilot.max_trailing_logs").shown("AutopilotMaxTrailingLogs"),
+        /// A setting of Consul Enterprise. It is stored only so that the API can return it.
+        redundancy_zone_tag: String,
+        /// A setting of Consul Enterprise. It is stored only so that the API can return it.
+        disable_upgrade_migration: bool,
+        /// A setting of Consul Enterprise. It is stored only so that the API can return it.
+        upgrade_version_tag: String,
     }
 }
 
@@ -39,23 +49,25 @@ impl Autopilot {
         usize::from(self.min_quorum).max(3)
     }
 
-    /// Checks a value for [`Autopilot::min_quorum`].
+    /// Returns how long the response of a healthy server may be overdue.
     ///
-    /// # Errors
-    /// The value is even, and not 0.
-    pub fn validate_min_quorum(count: u16) -> Result<u16, String> {
-        if count > 0 && count.is_multiple_of(2) {
-            return Err(format!(
-                "{count} is even: an even number of servers survives no more failures than one less"
-            ));
+    /// Consul's clients send zero for a limit that their caller left out. Taken literally, that
+    /// would make every follower of a busy cluster unhealthy.
+    pub fn max_overdue(&self) -> Duration {
+        if self.last_contact_threshold.is_zero() {
+            return DEFAULT_LAST_CONTACT_THRESHOLD;
         }
-        Ok(count)
+        self.last_contact_threshold
     }
-}
 
-fn parse_min_quorum(field: &mut Field<'_>) -> Option<u16> {
-    let count = field.integer(0..=63)?;
-    field.ok_or_reject(Autopilot::validate_min_quorum(count))
+    /// Returns by how many entries a healthy server may trail the leader. Zero is treated as in
+    /// [`Self::max_overdue`].
+    pub fn max_lag(&self) -> u64 {
+        if self.max_trailing_logs == 0 {
+            return DEFAULT_MAX_TRAILING_LOGS;
+        }
+        self.max_trailing_logs
+    }
 }
 
 record!(Autopilot, "bytes after the last setting of autopilot" {
@@ -64,4 +76,7 @@ record!(Autopilot, "bytes after the last setting of autopilot" {
     min_quorum: required,
     last_contact_threshold: required,
     max_trailing_logs: required,
+    redundancy_zone_tag: field,
+    disable_upgrade_migration: field,
+    upgrade_version_tag: field,
 });

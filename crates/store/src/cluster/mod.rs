@@ -140,8 +140,10 @@ impl Cluster {
     }
 
     /// Returns the stored settings of autopilot, or else `configured`.
-    pub fn autopilot_or(&self, configured: Autopilot) -> Autopilot {
-        self.autopilot().map_or(configured, |row| row.value.0)
+    pub fn autopilot_or(&self, configured: &Autopilot) -> Autopilot {
+        self.autopilot()
+            .map_or(configured, |row| &row.value.0)
+            .clone()
     }
 
     /// Returns whether chunks of a snapshot are stored.

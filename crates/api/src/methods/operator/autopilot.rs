@@ -17,7 +17,7 @@ const CONFIGURED: Index = Index(1);
 
 record! {
     /// The settings of autopilot. The tags and `DisableUpgradeMigration` belong to Consul Enterprise
-    /// and are always empty.
+    /// and have no effect.
     AutopilotConfig {
         "CleanupDeadServers" cleanup_dead_servers: bool,
         "LastContactThreshold" last_contact_threshold: i64 => duration_or_zero,
@@ -38,6 +38,9 @@ record! {
         "MaxTrailingLogs" max_trailing_logs: Option<u64>,
         "MinQuorum" min_quorum: Option<u16>,
         "ServerStabilizationTime" stabilization_time: Option<u64>,
+        "RedundancyZoneTag" redundancy_zone_tag: Option<String>,
+        "DisableUpgradeMigration" disable_upgrade_migration: Option<bool>,
+        "UpgradeVersionTag" upgrade_version_tag: Option<String>,
         "ModifyIndex" modify_index: u64,
     }
 
@@ -58,7 +61,7 @@ impl Server {
     /// Those are 0 if no settings are stored.
     pub(super) fn autopilot(&self) -> (Autopilot, Index, Index) {
         let stored = self.reader.peek(|state| state.cluster.autopilot().cloned());
-        let configured = (self.config.autopilot, Index::ZERO, Index::ZERO);
+        let configured = (self.config.autopilot.clone(), Index::ZERO, Index::ZERO);
         stored.map_or(configured, |row| {
             (row.value.0, row.value.1, row.modify_index)
         })
@@ -82,9 +85,11 @@ impl LeaderCall for GetAutopilot {
             max_trailing_logs: settings.max_trailing_logs,
             min_quorum: settings.min_quorum,
             stabilization_time: nanoseconds(settings.stabilization_time),
+            redundancy_zone_tag: settings.redundancy_zone_tag,
+            disable_upgrade_migration: settings.disable_upgrade_migration,
+            upgrade_version_tag: settings.upgrade_version_tag,
             create_index: created.max(CONFIGURED).0,
             modify_index: modified.max(CONFIGURED).0,
-            ..AutopilotConfig::default()
         })
     }
 }
@@ -103,10 +108,11 @@ impl LeaderCall for SetAutopilot {
             .max(leader.gossip_servers().0.len());
         loop {
             let (settings, _, modified) = leader.autopilot();
-            let settings = self.change.apply_to(settings, server_count)?;
+            let settings = self.change.apply_to(settings);
             if self.is_conditional && self.change.modify_index != modified.max(CONFIGURED).0 {
                 return Ok(false);
             }
+            warn_about(&settings, server_count);
             match leader
                 .commit_cluster(context, Operation::SetAutopilot(settings, modified))
                 .await
@@ -120,29 +126,48 @@ impl LeaderCall for SetAutopilot {
 }
 
 impl AutopilotChange {
-    fn apply_to(&self, old: Autopilot, server_count: usize) -> Result<Autopilot, MethodError> {
-        let invalid = |reason| MethodError::Invalid(format!("Invalid MinQuorum: {reason}"));
-        let min_quorum = self.min_quorum.unwrap_or(old.min_quorum);
-        Autopilot::validate_min_quorum(min_quorum).map_err(invalid)?;
-        if min_quorum != old.min_quorum && usize::from(min_quorum) > server_count.max(3) {
-            return Err(invalid(format!(
-                "{min_quorum} is more than the {server_count} known servers"
-            )));
-        }
-        // A Consul agent sends zero for what its caller left out, and no server could be healthy
-        // with a limit of zero.
-        let limit = |value: Option<u64>| value.filter(|it| *it > 0);
-        Ok(Autopilot {
-            cleanup_dead_servers: self
+    fn apply_to(&self, old: Autopilot) -> Autopilot {
+        let change = self.clone();
+        Autopilot {
+            cleanup_dead_servers: change
                 .cleanup_dead_servers
                 .unwrap_or(old.cleanup_dead_servers),
-            last_contact_threshold: limit(self.last_contact_threshold)
+            last_contact_threshold: change
+                .last_contact_threshold
                 .map_or(old.last_contact_threshold, Duration::from_nanos),
-            max_trailing_logs: limit(self.max_trailing_logs).unwrap_or(old.max_trailing_logs),
-            min_quorum,
-            stabilization_time: self
+            max_trailing_logs: change.max_trailing_logs.unwrap_or(old.max_trailing_logs),
+            min_quorum: change.min_quorum.unwrap_or(old.min_quorum),
+            stabilization_time: change
                 .stabilization_time
                 .map_or(old.stabilization_time, Duration::from_nanos),
-        })
+            redundancy_zone_tag: change
+                .redundancy_zone_tag
+                .unwrap_or(old.redundancy_zone_tag),
+            disable_upgrade_migration: change
+                .disable_upgrade_migration
+                .unwrap_or(old.disable_upgrade_migration),
+            upgrade_version_tag: change
+                .upgrade_version_tag
+                .unwrap_or(old.upgrade_version_tag),
+        }
+    }
+}
+
+/// Logs the settings that are harmless, but do not do what their author may expect.
+fn warn_about(settings: &Autopilot, server_count: usize) {
+    let min_quorum = settings.min_quorum;
+    if usize::from(min_quorum) > server_count {
+        tracing::warn!(
+            "autopilot's MinQuorum is {min_quorum}, more than the {server_count} known servers, so \
+             no dead server will be removed"
+        );
+    }
+    if settings.disable_upgrade_migration
+        || !settings.redundancy_zone_tag.is_empty()
+        || !settings.upgrade_version_tag.is_empty()
+    {
+        tracing::warn!(
+            "autopilot's RedundancyZoneTag, DisableUpgradeMigration and UpgradeVersionTag have no effect"
+        );
     }
 }

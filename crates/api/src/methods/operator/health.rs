@@ -173,7 +173,8 @@ fn find_problem(
     overdue: Option<Duration>,
     lag: u64,
 ) -> Option<String> {
-    let (threshold, max_lag) = (rules.last_contact_threshold, rules.max_trailing_logs);
+    let threshold = rules.max_overdue();
+    let max_lag = rules.max_lag();
     Some(match (status, overdue) {
         (MemberStatus::None, _) => "gossip does not know it".to_owned(),
         (MemberStatus::Failed, _) => "it has failed".to_owned(),
@@ -209,5 +210,20 @@ mod tests {
                 .ends_with("LastContactThreshold (200ms)")
         );
         assert!(problem(0, 251).unwrap().ends_with("MaxTrailingLogs (250)"));
+    }
+
+    #[test]
+    fn limits_of_zero_stand_for_the_defaults() {
+        let rules = Autopilot {
+            last_contact_threshold: Duration::ZERO,
+            max_trailing_logs: 0,
+            ..Autopilot::default()
+        };
+        let overdue = Some(Duration::from_millis(200));
+        assert_eq!(
+            find_problem(&rules, MemberStatus::Alive, overdue, 250),
+            None
+        );
+        assert!(find_problem(&rules, MemberStatus::Alive, overdue, 251).is_some());
     }
 }

@@ -50,7 +50,7 @@ impl Cluster {
             .find(|it| it.voter && self.is_running(it))?;
         let mut local = local_server(1, 0);
         (local.id, local.peer) = (leader.id, leader.peer.clone());
-        local.autopilot = self.autopilot;
+        local.autopilot.clone_from(&self.autopilot);
         let mut scenario = Scenario {
             servers: self.servers.clone(),
             ..Scenario::default()
