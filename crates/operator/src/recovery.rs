@@ -7,12 +7,12 @@
 //!
 //! **Invariant**: no log changes before all listed servers have been heard, so all choose the same one.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use serde::Deserialize;
+use serde_json::Value;
 
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
@@ -46,9 +46,17 @@ pub enum RecoveryError {
 #[serde(expecting = "an object with id and address")]
 struct Entry {
     id: String,
-    address: SocketAddr,
+    address: String,
     #[serde(default)]
     non_voter: bool,
+}
+
+/// A server that the file lists.
+#[derive(Debug)]
+struct Peer {
+    id: NodeId,
+    /// A host name or an IP address, which has brackets if it is IPv6.
+    host: String,
 }
 
 /// A recovery that an operator has asked for.
@@ -58,7 +66,7 @@ pub struct Recovery {
     files: Vec<PathBuf>,
     directory: PathBuf,
     own_id: NodeId,
-    peers: Vec<(NodeId, SocketAddr)>,
+    peers: Vec<Peer>,
 }
 
 impl Recovery {
@@ -166,26 +174,26 @@ impl Recovery {
             let missing = self
                 .peers
                 .iter()
-                .filter(|(id, _)| position(*id).is_none())
+                .filter(|peer| position(peer.id).is_none())
                 .collect_vec();
             if missing.is_empty() {
                 let candidates = self
                     .peers
                     .iter()
-                    .filter_map(|(id, _)| Some((position(*id)?, *id)));
+                    .filter_map(|peer| Some((position(peer.id)?, peer.id)));
                 return candidates
                     .max_by_key(|(position, id)| (*position, id.as_u128()))
                     .unwrap_or((own, self.own_id));
             }
             if polls.is_multiple_of(POLLS_PER_JOIN) {
-                let addresses = missing.iter().map(|(_, address)| address).join(", ");
+                let hosts = missing.iter().map(|peer| &peer.host).join(", ");
                 tracing::warn!(
-                    "waiting for {addresses} to start with the same {FILE}; list only the servers that survive"
+                    "waiting for {hosts} to start with the same {FILE}; list only the servers that survive"
                 );
                 // The file has no gossip ports, but servers usually share theirs.
                 let targets = missing
                     .iter()
-                    .map(|(_, it)| SocketAddr::new(it.ip(), lan.address().port()).to_string());
+                    .map(|peer| format!("{}:{}", peer.host, lan.address().port()));
                 lan.join(&targets.collect_vec(), true).await;
             }
             polls = polls.wrapping_add(1);
@@ -202,24 +210,40 @@ fn announced(members: &[Member], id: NodeId) -> Option<Position> {
     Some((term.parse().ok()?, index.parse().ok()?))
 }
 
-fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<(NodeId, SocketAddr)>, String> {
-    let entries: Vec<Entry> = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    if entries.iter().all(|it| it.non_voter) {
+/// Reads the entries of the file. As in Go, the case of their keys does not matter.
+fn parse_entries(text: &[u8]) -> serde_json::Result<Vec<Entry>> {
+    let mut entries: Vec<Value> = serde_json::from_slice(text)?;
+    for fields in entries.iter_mut().filter_map(Value::as_object_mut) {
+        *fields = std::mem::take(fields)
+            .into_iter()
+            .map(|(key, value)| (key.to_ascii_lowercase(), value))
+            .collect();
+    }
+    entries.into_iter().map(serde_json::from_value).collect()
+}
+
+/// Returns the host of `address`, or `None` unless that is a host and a port.
+fn host_of(address: &str) -> Option<&str> {
+    let (host, port) = address.rsplit_once(':')?;
+    let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');
+    (!host.is_empty() && !is_bare_ipv6 && port.parse::<u16>().is_ok()).then_some(host)
+}
+
+fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, String> {
+    let entries = parse_entries(text).map_err(|error| error.to_string())?;
+    if entries.iter().all(|entry| entry.non_voter) {
         return Err("Need at least one voter in configuration".to_owned());
     }
-    let peer = |it: &Entry| {
-        Ok((
-            it.id
-                .parse()
-                .map_err(|_| format!("{:?} is not a node ID", it.id))?,
-            it.address,
-        ))
-    };
-    let peers = entries
-        .iter()
-        .map(peer)
-        .collect::<Result<Vec<(NodeId, _)>, String>>()?;
-    if !peers.iter().any(|(id, _)| *id == own_id) {
+    let mut peers = Vec::new();
+    for Entry { id, address, .. } in entries {
+        let host =
+            host_of(&address).ok_or_else(|| format!("{address:?} is not a host and a port"))?;
+        peers.push(Peer {
+            id: id.parse().map_err(|_| format!("{id:?} is not a node ID"))?,
+            host: host.to_owned(),
+        });
+    }
+    if !peers.iter().any(|peer| peer.id == own_id) {
         return Err(format!(
             "it does not list this server, whose ID is {own_id}"
         ));
@@ -230,6 +254,21 @@ fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<(NodeId, SocketAddr)>, Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_may_have_any_case_and_addresses_may_be_names() {
+        let own = NodeId::from_u128(1);
+        let read = |address: &str| {
+            let text = format!(r#"[{{"ID": "{own}", "Address": "{address}"}}]"#);
+            parse(text.as_bytes(), own)
+        };
+        for host in ["10.0.0.1", "[fd00::1]", "server-0.example"] {
+            assert_eq!(read(&format!("{host}:8300")).unwrap()[0].host, host);
+        }
+        for address in ["server-0", "fd00::1", ":8300", "server-0:rpc"] {
+            assert!(read(address).unwrap_err().contains("not a host and a port"));
+        }
+    }
 
     #[test]
     fn unusable_file_is_rejected_with_the_reason() {
