@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat};
+use chrono::{DateTime, FixedOffset, Offset as _, SecondsFormat};
 use nix::time::ClockId;
 
 use herald_types::Timestamp;
@@ -79,16 +79,23 @@ impl Utc {
         Some(since_epoch.to_std().unwrap_or_default())
     }
 
-    /// Formats as RFC 3339, with as many decimals as the time has.
-    pub fn to_exact_string(self) -> String {
+    /// Returns the UTC offset of an RFC 3339 time, in minutes to the east.
+    pub fn parse_offset(text: &str) -> Option<i16> {
+        let time = DateTime::parse_from_rfc3339(text).ok()?;
+        (time.offset().local_minus_utc() / 60).try_into().ok()
+    }
+
+    /// Formats as RFC 3339, with as many decimals as the time has, in the zone that is
+    /// `offset_minutes` east of UTC. An offset of a day or more counts as none.
+    pub fn to_exact_string(self, offset_minutes: i16) -> String {
+        let zone = FixedOffset::east_opt(i32::from(offset_minutes) * 60);
+        let time = self.0.with_timezone(&zone.unwrap_or(chrono::Utc.fix()));
+        let text = time.to_rfc3339_opts(SecondsFormat::Nanos, false);
+        let (local, offset) = text.split_at(text.len() - "+00:00".len());
         // Like Go, leave out the fraction's trailing zeros.
-        let text = self.0.to_rfc3339_opts(SecondsFormat::Nanos, false);
-        format!(
-            "{}Z",
-            text.trim_end_matches("+00:00")
-                .trim_end_matches('0')
-                .trim_end_matches('.')
-        )
+        let local = local.trim_end_matches('0').trim_end_matches('.');
+        let offset = if offset == "+00:00" { "Z" } else { offset };
+        format!("{local}{offset}")
     }
 
     /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.

@@ -198,18 +198,23 @@ impl Token {
     /// Copies what an update cannot change from `old`.
     fn prepare_update(&mut self, old: &Self) -> Result<(), String> {
         let id = &self.accessor;
+        let old_expiry = old.expires.unwrap_or_default();
+        let moves_expiry = self
+            .expires
+            .is_some_and(|expiry| !expiry.is_same_instant(old_expiry));
         if !self.secret.is_empty() && self.secret != old.secret {
             return Err("Changing a token's SecretID is not permitted".to_owned());
         } else if self.is_local != old.is_local {
             return Err(format!("cannot toggle local mode of {id}"));
-        } else if self.ttl != 0 || self.expires.is_some_and(|it| Some(it) != old.expires) {
+        } else if self.ttl != 0 || moves_expiry {
             return Err(format!("Cannot change expiration time of {id}"));
         } else if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
             return Err(format!("Cannot change AuthMethod of {id}"));
         }
         self.secret.clone_from(&old.secret);
         self.auth_method.clone_from(&old.auth_method);
-        (self.expires, self.created) = (old.expires, old.created);
+        self.expires = self.expires.or(old.expires);
+        self.created = old.created;
         Ok(())
     }
 }

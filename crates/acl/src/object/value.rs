@@ -15,23 +15,44 @@ use herald_wire::{Decode, DecodeError, Encode, json};
 
 /// Seconds from the year 1, where Go's times start, to 1970.
 const GO_EPOCH_OFFSET: u64 = 62_135_596_800;
+/// The offset that stands for UTC in the binary form of a Go time.
+const GO_UTC: i16 = -1;
 
 /// A time: RFC 3339 in JSON, and the binary form of Go's `time.Time` in the agent RPC. Zero is
 /// Go's zero time. It retains nanoseconds, because Consul's servers require an update to repeat a
-/// token's expiry exactly.
+/// token's expiry exactly, and the UTC offset, because Terraform compares the text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Time(Duration);
+pub struct Time {
+    since_epoch: Duration,
+    /// The zone in which the time was written, in minutes east of UTC.
+    offset_minutes: i16,
+}
 
 impl Time {
     /// Returns the time in whole milliseconds.
     pub fn timestamp(self) -> Timestamp {
-        Timestamp(self.0.as_millis().try_into().unwrap_or(u64::MAX))
+        Timestamp(self.since_epoch.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+
+    /// Returns whether both are the same instant, whatever their zones.
+    pub(super) fn is_same_instant(self, other: Self) -> bool {
+        self.since_epoch == other.since_epoch
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        Some(Self {
+            since_epoch: Utc::parse(text)?,
+            offset_minutes: Utc::parse_offset(text)?,
+        })
     }
 }
 
 impl From<Timestamp> for Time {
     fn from(time: Timestamp) -> Self {
-        Self(Duration::from_millis(time.0))
+        Self {
+            since_epoch: Duration::from_millis(time.0),
+            offset_minutes: 0,
+        }
     }
 }
 
@@ -77,18 +98,21 @@ impl ContentHash {
 /// minutes (2), all big endian.
 impl Encode for Time {
     fn write(&self, writer: &mut Writer<'_>) {
-        let seconds = if self.0.is_zero() {
+        let seconds = if self.since_epoch.is_zero() {
             0
         } else {
-            self.0.as_secs() + GO_EPOCH_OFFSET
+            self.since_epoch.as_secs() + GO_EPOCH_OFFSET
         };
-        // An offset of -1 stands for UTC.
+        let offset = match self.offset_minutes {
+            0 => GO_UTC,
+            minutes => minutes,
+        };
         writer.bytes(
             &[
                 &[1][..],
                 &seconds.to_be_bytes(),
-                &self.0.subsec_nanos().to_be_bytes(),
-                &[0xff; 2],
+                &self.since_epoch.subsec_nanos().to_be_bytes(),
+                &offset.to_be_bytes(),
             ]
             .concat(),
         );
@@ -104,19 +128,26 @@ impl Decode<'_> for Time {
                 .iter()
                 .fold(0, |number, byte| number << 8 | u64::from(*byte))
         };
-        let seconds = number(1..9).checked_sub(GO_EPOCH_OFFSET);
+        let Some(seconds) = number(1..9).checked_sub(GO_EPOCH_OFFSET) else {
+            return Ok(Self::default());
+        };
         let fraction = Duration::from_nanos(number(9..13) % 1_000_000_000);
-        Ok(Self(seconds.map_or(Duration::ZERO, |it| {
-            Duration::from_secs(it) + fraction
-        })))
+        let offset = match bytes.get(13..15) {
+            Some(&[high, low]) => i16::from_be_bytes([high, low]),
+            _ => GO_UTC,
+        };
+        Ok(Self {
+            since_epoch: Duration::from_secs(seconds) + fraction,
+            offset_minutes: if offset == GO_UTC { 0 } else { offset },
+        })
     }
 }
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
+        match self.since_epoch {
             Duration::ZERO => out.serialize_str("0001-01-01T00:00:00Z"),
-            time => out.serialize_str(&Utc::new(time).to_exact_string()),
+            time => out.serialize_str(&Utc::new(time).to_exact_string(self.offset_minutes)),
         }
     }
 }
@@ -155,8 +186,8 @@ impl Decode<'_> for AnyValue {
 from_field! {
     // Go's zero time counts as absent.
     Time => |field| field.non_empty()?.parse("a string", |text| {
-        Utc::parse(text).ok_or("expected a time such as 2030-01-01T00:00:00Z")
-    }).filter(|it| !it.is_zero()).map(Self),
+        Self::parse(text).ok_or("expected a time such as 2030-01-01T00:00:00Z")
+    }).filter(|time| !time.since_epoch.is_zero()),
     AnyValue => |field| field.deserialize().map(Self),
 }
 
@@ -200,9 +231,23 @@ mod tests {
         );
         let time: Time = decode(&recorded("010000000ee294c033130c64bb0000")).unwrap();
         assert_eq!(
-            time,
-            Time(Duration::new(0xe_e294_c033 - GO_EPOCH_OFFSET, 0x130c_64bb))
+            time.since_epoch,
+            Duration::new(0xe_e294_c033 - GO_EPOCH_OFFSET, 0x130c_64bb)
         );
         assert_eq!(decode(&encode(&time)), Ok(time));
+    }
+
+    #[test]
+    fn time_keeps_its_offset_in_both_encodings() {
+        for (text, offset_bytes) in [
+            ("2040-01-01T00:00:00Z", [0xff, 0xff]),
+            ("2040-01-01T00:00:10+02:00", [0, 120]),
+            ("2040-01-01T00:00:00.25-03:30", [0xff, 0x2e]),
+        ] {
+            let encoded = encode(&Time::parse(text).unwrap());
+            assert!(encoded.ends_with(&offset_bytes), "{text}");
+            let time: Time = decode(&encoded).unwrap();
+            assert_eq!(serde_json::json!(time), text);
+        }
     }
 }
