@@ -31,6 +31,7 @@ pub(super) const TOKEN: Kind = Kind {
     lines: &[
         ("AccessorID", "AccessorID", true),
         ("SecretID", "SecretID", false),
+        ("Name", "Name", false),
         ("Description", "Description", true),
         ("Local", "Local", true),
         ("Auth Method", "AuthMethod", false),

@@ -22,6 +22,7 @@ record! {
         "Description" description: String => omit_zero,
         "MaxTokenTTL" max_token_ttl: i64 => duration,
         "TokenLocality" locality: String => omit_zero,
+        "TokenNameFormat" token_name_format: String [rpc_omit_zero] => omit_zero,
         "Config" config: AnyValue => omit_zero,
         "Hash" hash: ContentHash => hidden,
         "CreateIndex" create_index: u64,
@@ -63,6 +64,7 @@ impl Object for AuthMethod {
             description: fields.get("Description"),
             max_token_ttl: ttl.as_nanos().try_into().unwrap_or(i64::MAX),
             locality: fields.get("TokenLocality"),
+            token_name_format: fields.get("TokenNameFormat"),
             config: fields.get("Config"),
             ..Self::default()
         }
@@ -88,6 +90,9 @@ impl Object for AuthMethod {
         validate_name(&self.name, 128, 0)?;
         if let Some(old) = old.filter(|_| self.method_type.is_empty()) {
             self.method_type.clone_from(&old.method_type);
+        }
+        if !self.token_name_format.is_empty() {
+            tracing::warn!(auth_method = %self.name, "TokenNameFormat has no effect");
         }
         let ttl = Duration::from_nanos(self.max_token_ttl.try_into().unwrap_or(1));
         if self.method_type != "jwt" {

@@ -1,5 +1,7 @@
 //! What a token or a role is granted: linked policies and roles, identities and templated policies.
 
+use std::collections::HashMap;
+
 use itertools::{Itertools as _, chain};
 
 use herald_base::document::{from_field, quote_truncated};
@@ -120,12 +122,24 @@ pub(super) fn prepare_identities(
     });
     nodes.sort_by_key(|node| (node.name.clone(), node.datacenter.clone()));
     nodes.dedup();
-    let key = |it: &TemplatedPolicy| (it.id.clone(), it.variables.clone().map(|it| it.name));
-    templated.sort_by_key(key);
-    templated.dedup_by(|next, kept| {
-        key(next) == key(kept) && merge(&mut kept.datacenters, &next.datacenters)
-    });
+    merge_templated(templated);
     Ok(())
+}
+
+/// Merges duplicates, and otherwise retains the order, as Consul does for templated policies.
+fn merge_templated(templated: &mut Vec<TemplatedPolicy>) {
+    let mut positions = HashMap::new();
+    for policy in std::mem::take(templated) {
+        let name = policy.variables.clone().map(|variables| variables.name);
+        let position = *positions
+            .entry((policy.id.clone(), name))
+            .or_insert(templated.len());
+        if let Some(first) = templated.get_mut(position) {
+            merge(&mut first.datacenters, &policy.datacenters);
+        } else {
+            templated.push(policy);
+        }
+    }
 }
 
 /// Adds `more` to `datacenters`, and returns `true`. An empty list means all datacenters, so it

@@ -25,12 +25,24 @@ pub const HIDDEN_SECRET: &str = "<hidden>";
 /// The shortest lifetime of a token that expires.
 pub(super) const MIN_TTL: Duration = Duration::from_secs(60);
 
+/// What a read with `?expanded` adds to a token. A client may send it back.
+const EXPANDED_FIELDS: [&str; 7] = [
+    "ExpandedPolicies",
+    "ExpandedRoles",
+    "NamespaceDefaultPolicyIDs",
+    "NamespaceDefaultRoleIDs",
+    "AgentACLDefaultPolicy",
+    "AgentACLDownPolicy",
+    "ResolvedByAgent",
+];
+
 record! {
     /// A token. `ExpirationTTL`, in nanoseconds, occurs only in requests, and `Rules` only in those
     /// for Consul's old ACL system, which are rejected.
     Token {
         "AccessorID" accessor: String,
         "SecretID" secret: String,
+        "Name" name: String [rpc_omit_zero] => omit_zero,
         "Description" description: String,
         "Policies" policies: Vec<Link> => omit_zero,
         "Roles" roles: Vec<Link> => omit_zero,
@@ -225,10 +237,13 @@ impl Object for Token {
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
         fields.skip(&["CreateTime", "Legacy"]);
+        fields.skip(&EXPANDED_FIELDS);
+        fields.reject_unsupported(&["AuthMethodNamespace"]);
         let ttl: Duration = fields.get("ExpirationTTL");
         Self {
             accessor: fields.get("AccessorID"),
             secret: fields.get("SecretID"),
+            name: fields.get("Name"),
             description: fields.get("Description"),
             policies: fields.get("Policies"),
             roles: fields.get("Roles"),

@@ -128,6 +128,8 @@ async fn wait_for_links<T: Methods>(server: &Server, object: &T) {
 pub struct CloneToken {
     /// The accessor ID of the original.
     pub accessor: String,
+    /// The new token's name; empty for that of the original.
+    pub name: String,
     /// The new token's description; empty for that of the original.
     pub description: String,
 }
@@ -138,22 +140,19 @@ impl Write for CloneToken {
     type Reply = Token;
 
     fn new(request: SetRequest) -> Result<Self, MethodError> {
-        let Token {
-            accessor,
-            description,
-            ..
-        } = request.token.unwrap_or_default();
+        let token = request.token.unwrap_or_default();
         Ok(Self {
-            accessor,
-            description,
+            accessor: token.accessor,
+            name: token.name,
+            description: token.description,
         })
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        let (accessor, description) = (self.accessor.clone(), self.description.clone());
         let token = Some(Token {
-            accessor,
-            description,
+            accessor: self.accessor.clone(),
+            name: self.name.clone(),
+            description: self.description.clone(),
             ..Token::default()
         });
         encode(&SetRequest {
@@ -194,13 +193,16 @@ impl Write for CloneToken {
             created,
             ..
         } = Token::new(description.unwrap_or(&original.description));
-        let token = Token {
+        let mut token = Token {
             accessor,
             secret,
             description,
             created,
             ..original
         };
+        if !self.name.is_empty() {
+            token.name = self.name;
+        }
         store(server, context, (token, Mode::Create), Vec::new()).await
     }
 }

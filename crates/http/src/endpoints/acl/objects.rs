@@ -85,7 +85,19 @@ impl<T: Object> ApiBody for ObjectBody<T> {
 /// - `servicename`: Returns only tokens with the identity of this service.
 ///
 /// Answer: list of `Token`.
+///
+/// # Errors
+/// 400: more than one of these parameters is set.
 async fn tokens(get: Get) -> ApiResult<Response> {
+    let filters = ["policy", "role", "authmethod", "servicename"];
+    let is_set = |name: &&'static str| !get.query.get(name).unwrap_or_default().is_empty();
+    if filters.into_iter().filter(is_set).count() > 1 {
+        // Clients match on the start of this message.
+        return Err(ApiError::bad_request(format!(
+            "can only filter by one of {}",
+            filters.join(", ")
+        )));
+    }
     list::<Token>(&get).await
 }
 
@@ -150,11 +162,14 @@ async fn set_or_clone_token(
     let Some(accessor) = call.tail.strip_suffix("/clone").map(str::to_owned) else {
         return set(call, body).await;
     };
-    let description = body.0.0.description;
+    let Token {
+        name, description, ..
+    } = body.0.0;
     write(
         &call,
         CloneToken {
             accessor,
+            name,
             description,
         },
     )
