@@ -110,6 +110,45 @@ async fn login_grants_the_bound_identity_until_logout_or_the_end_of_its_method()
 }
 
 #[tokio::test]
+async fn binding_rule_fills_the_variable_of_a_templated_policy() {
+    let (_cluster, client) = start(1, "").await;
+    let issuer = Issuer::new();
+    // Like any list in the configuration, the keys may be a single value.
+    create_method(
+        &client,
+        ("JWTValidationPubKeys", issuer.public_key().into()),
+    )
+    .await;
+    let rule = |template: &str, name: &str| json!({"AuthMethod": "m", "BindType": "templated-policy", "BindName": template, "BindVars": {"Name": name}});
+    let line = "PUT /v1/acl/binding-rule";
+    for invalid in [
+        rule("builtin/none", "a"),
+        rule("builtin/node", ""),
+        rule("builtin/node", "${value.none}"),
+    ] {
+        let reply = call(&client, ROOT, line, &invalid.to_string()).await;
+        assert_eq!(reply.status, 400, "{invalid}");
+    }
+    manage(&client, line, rule("builtin/node", "vm-${value.team}")).await;
+
+    let token = login(&client, &issuer.sign(&json!({"team": "b"})))
+        .await
+        .json();
+    let register = async |node: &str| {
+        let body = json!({"Node": node, "Address": "10.0.0.1"}).to_string();
+        let secret = text(&token["SecretID"]);
+        call(&client, &secret, "PUT /v1/catalog/register", &body)
+            .await
+            .status
+    };
+    assert_eq!(register("vm-b").await, 200);
+    assert_eq!(register("vm-a").await, 403);
+    // A claim must not be able to add rules.
+    let injected = issuer.sign(&json!({"team": "b\" {}"}));
+    assert_ne!(login(&client, &injected).await.status, 200);
+}
+
+#[tokio::test]
 async fn bad_jwt_is_refused_with_its_reason_and_creates_nothing() {
     let (cluster, client) = start(1, "").await;
     let issuer = Issuer::new();

@@ -1,7 +1,7 @@
 //! The flags of policies, roles, auth methods and binding rules.
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::grants::{self, GrantFlags};
 use super::kind::{self, Kind};
@@ -199,13 +199,16 @@ pub(super) struct BindingRule {
     /// logins match.
     #[arg(long, value_name = "expression")]
     selector: Option<String>,
-    /// What a login is granted: a `service` identity (the default), a `node` identity, a `role` or
-    /// a `policy`.
+    /// What a login is granted: a `service` identity (the default), a `node` identity, a `role`, a
+    /// `policy` or a `templated-policy`.
     #[arg(long, value_name = "type")]
     bind_type: Option<String>,
     /// Name of what is granted. It may contain mapped claims, such as `${value.team}`.
     #[arg(long, value_name = "name")]
     bind_name: Option<String>,
+    /// Variable of a templated policy, as `name=web`. It may contain mapped claims.
+    #[arg(long, value_name = "name=value")]
+    bind_vars: Option<String>,
 }
 
 impl Fields for BindingRule {
@@ -222,6 +225,14 @@ impl Fields for BindingRule {
             ("BindName", &self.bind_name),
         ];
         set(object, &fields);
+        if let Some(variable) = &self.bind_vars {
+            let (name, value) = variable.split_once('=').unwrap_or_default();
+            ensure!(
+                name.eq_ignore_ascii_case("name"),
+                "Malformed -bind-vars {variable:?}: expected name=value, such as name=web"
+            );
+            object["BindVars"] = json!({"Name": value});
+        }
         if object["BindType"].is_null() {
             object["BindType"] = "service".into();
         }

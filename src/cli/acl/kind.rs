@@ -97,6 +97,7 @@ pub(super) const BINDING_RULE: Kind = Kind {
         ("Description", "Description", true),
         ("BindType", "BindType", true),
         ("BindName", "BindName", true),
+        ("BindVars", "BindVars", false),
         ("Selector", "Selector", true),
     ],
 };

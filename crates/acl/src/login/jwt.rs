@@ -5,11 +5,11 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation};
 use serde_json::Value;
 
 use herald_base::clock;
-use herald_base::document::{self, Dialect, Field, Fields, FromField as _};
+use herald_base::document::{self, Dialect, Field, Fields};
 use herald_types::duration::{self, SignedDuration};
 
 use super::keys::{self, KeyCache, KeySource, Keys, MAX_KEYS};
-use super::{Claims, crypto};
+use super::{Claims, crypto, weak};
 use crate::object::AnyValue;
 
 /// Maximum length of a JWT, in bytes.
@@ -128,7 +128,7 @@ impl JwtConfig {
         let discovery = source("OIDCDiscoveryURL", "OIDCDiscoveryCACert", true);
         let key = |text: &str| keys::parse_pem(text).ok_or("expected a public key in PEM format");
         let keys = fields.get_with("JWTValidationPubKeys", |all| {
-            all.list(|it| Some((None, it.parse("a string", key)?)))
+            weak::list(all, |item| Some((None, item.parse("a string", key)?)))
         });
         let algorithm = |text: &str| {
             let known = text
@@ -138,7 +138,7 @@ impl JwtConfig {
             known.ok_or("expected RS or PS with 256, 384 or 512, ES256, ES384 or EdDSA")
         };
         let algorithms = fields.get_with("JWTSupportedAlgs", |all| {
-            all.list(|it| it.parse("a string", algorithm))
+            weak::list(all, |item| item.parse("a string", algorithm))
         });
         let source_count =
             usize::from(jwks.is_some()) + usize::from(discovery.is_some()) + keys.len().min(1);
@@ -150,11 +150,10 @@ impl JwtConfig {
             } else {
                 algorithms
             },
-            issuer: fields.get("BoundIssuer"),
-            audiences: fields.get("BoundAudiences"),
-            claim_mappings: fields.get_with("ClaimMappings", |it| it.map(String::from_field)),
-            list_claim_mappings: fields
-                .get_with("ListClaimMappings", |it| it.map(String::from_field)),
+            issuer: fields.get_with("BoundIssuer", weak::string),
+            audiences: fields.get_with("BoundAudiences", |all| weak::list(all, weak::string)),
+            claim_mappings: fields.get_with("ClaimMappings", weak::map),
+            list_claim_mappings: fields.get_with("ListClaimMappings", weak::map),
             clock_skew_leeway: fields
                 .take("ClockSkewLeeway")
                 .and_then(|it| leeway(&it))
@@ -253,10 +252,12 @@ impl JwtConfig {
     }
 }
 
-/// Reads a duration or a number of nanoseconds. Zero selects the default, and a negative value
-/// means no leeway.
+/// Reads a duration or a number of nanoseconds, which may be quoted. Zero selects the default, and
+/// a negative value means no leeway.
 fn leeway(field: &Field<'_>) -> Option<f64> {
     let seconds = match field.deserialize()? {
+        Value::String(text) if text.is_empty() => 0.0,
+        Value::String(text) if text.parse::<i64>().is_ok() => text.parse::<f64>().ok()? / 1e9,
         Value::String(text) => match field.ok_or_reject(duration::parse(&text))? {
             SignedDuration::NonNegative(it) => it.as_secs_f64(),
             SignedDuration::Negative(_) => -1.0,

@@ -6,6 +6,7 @@
 mod crypto;
 mod jwt;
 mod keys;
+mod weak;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +18,10 @@ use herald_store::acl::{Acl, Kind};
 pub use self::jwt::JwtConfig;
 pub use self::keys::KeyCache;
 use crate::object::{
-    AuthMethod, BindingRule, Link, NodeIdentity, Object as _, ServiceIdentity, Token,
+    AuthMethod, BindingRule, Link, NodeIdentity, Object as _, ServiceIdentity, TemplateVariables,
+    TemplatedPolicy, Token,
 };
-use crate::template;
+use crate::template::{self, Template};
 
 /// The claims of a verified JWT, under the names that the auth method maps them to. A claim that
 /// the JWT lacks has no entry.
@@ -31,33 +33,55 @@ pub struct Claims {
 
 /// What a binding rule grants.
 #[derive(Clone, Copy, strum::EnumString)]
-#[strum(serialize_all = "lowercase")]
-pub(crate) enum BindType {
+#[strum(serialize_all = "kebab-case")]
+enum BindType {
     Service,
     Node,
     Role,
     Policy,
+    TemplatedPolicy,
 }
 
 impl BindType {
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, String> {
         let unknown = |_| {
             format!(
-                "BindType is {}, expected service, node, role or policy",
+                "BindType is {}, expected service, node, role, policy or templated-policy",
                 quote_truncated(text)
             )
         };
         text.parse().map_err(unknown)
     }
+}
 
-    pub(crate) fn validate_name(self, name: &str) -> Result<(), String> {
-        match self {
-            Self::Service => template::SERVICE.render(name).map(drop),
-            Self::Node => template::NODE.render(name).map(drop),
-            Self::Role | Self::Policy if name.is_empty() => Err("no BindName is set".to_owned()),
-            Self::Role | Self::Policy => Ok(()),
+/// Returns the valid name that `rule` binds for the claims `values`. For a templated policy, that
+/// is the template's variable.
+///
+/// The name retains its case. Lowering it would give the token an identity under which the workload
+/// cannot register.
+pub(crate) fn bound_name(
+    rule: &BindingRule,
+    values: &BTreeMap<String, String>,
+) -> Result<String, String> {
+    let bind_type = BindType::parse(&rule.bind_type)?;
+    let name = match (bind_type, &rule.bind_vars) {
+        (BindType::TemplatedPolicy, Some(variables)) => {
+            interpolate("BindVars.Name", &variables.name, values)?
         }
-    }
+        (BindType::TemplatedPolicy, None) => String::new(),
+        _ => interpolate("BindName", &rule.bind_name, values)?,
+    };
+    let template = match bind_type {
+        BindType::Service => &template::SERVICE,
+        BindType::Node => &template::NODE,
+        BindType::TemplatedPolicy => Template::find(&rule.bind_name)?,
+        BindType::Role | BindType::Policy if name.is_empty() => {
+            return Err("no BindName is set".to_owned());
+        }
+        BindType::Role | BindType::Policy => return Ok(name),
+    };
+    template.render(&name)?;
+    Ok(name)
 }
 
 /// Creates the token for a login with `claims` in `datacenter`.
@@ -84,11 +108,8 @@ pub fn bind(
             continue;
         }
         let bind_type = BindType::parse(&rule.bind_type)?;
-        // The name retains its case. Lowering it would give the token an identity under which the
-        // workload cannot register.
-        let name = interpolate(&rule.bind_name, &claims.values);
-        let name = name.and_then(|name| bind_type.validate_name(&name).map(|()| name));
-        let name = name.map_err(|reason| format!("binding rule {}: {reason}", rule.id))?;
+        let name = bound_name(&rule, &claims.values)
+            .map_err(|reason| format!("binding rule {}: {reason}", rule.id))?;
         match bind_type {
             BindType::Service => token.services.push(ServiceIdentity {
                 name,
@@ -97,6 +118,11 @@ pub fn bind(
             BindType::Node => token.nodes.push(NodeIdentity {
                 name,
                 datacenter: datacenter.to_owned(),
+            }),
+            BindType::TemplatedPolicy => token.templated.push(TemplatedPolicy {
+                template: rule.bind_name,
+                variables: (!name.is_empty()).then_some(TemplateVariables { name }),
+                ..TemplatedPolicy::default()
             }),
             BindType::Role | BindType::Policy => {
                 let (kind, links) = match bind_type {
@@ -130,21 +156,23 @@ pub fn bind(
     Ok(token)
 }
 
-/// Replaces each `${value.NAME}` in a `BindName`.
-pub(crate) fn interpolate(
-    bind_name: &str,
+/// Replaces each `${value.NAME}` in `pattern`, which is the value of `field` in a binding rule.
+fn interpolate(
+    field: &str,
+    pattern: &str,
     values: &BTreeMap<String, String>,
 ) -> Result<String, String> {
-    let (mut name, mut rest) = (String::new(), bind_name);
+    let (mut name, mut rest) = (String::new(), pattern);
     while let Some((before, after)) = rest.split_once("${") {
-        let (variable, after) = after.split_once('}').ok_or("BindName has an unclosed ${")?;
+        let unclosed = || format!("{field} has an unclosed ${{");
+        let (variable, after) = after.split_once('}').ok_or_else(unclosed)?;
         let value = variable
             .trim()
             .strip_prefix("value.")
             .and_then(|it| values.get(it));
         let unknown = || {
             format!(
-                "BindName uses {}, which is not a mapped claim",
+                "{field} uses {}, which is not a mapped claim",
                 quote_truncated(variable)
             )
         };

@@ -8,10 +8,11 @@ use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::duration;
 use herald_wire::record;
 
+use super::grants::TemplateVariables;
 use super::token::MIN_TTL;
 use super::value::{AnyValue, ContentHash};
 use super::{Object, skip_versions, validate_name};
-use crate::login::{BindType, JwtConfig, interpolate};
+use crate::login::{JwtConfig, bound_name};
 
 record! {
     /// A way to log in. `MaxTokenTTL` is in nanoseconds in the agent RPC. Lists omit `Config`.
@@ -29,7 +30,7 @@ record! {
         "ModifyIndex" modify_index: u64,
     }
 
-    /// Grants an identity, role or policy to the logins whose claims match `Selector`.
+    /// Grants an identity, role, policy or templated policy to the logins whose claims match `Selector`.
     BindingRule {
         "ID" id: String,
         "Description" description: String,
@@ -37,6 +38,7 @@ record! {
         "Selector" selector: String,
         "BindType" bind_type: String,
         "BindName" bind_name: String,
+        "BindVars" bind_vars: Option<TemplateVariables> [rpc_omit_zero] => omit_zero,
         "Hash" hash: ContentHash => hidden,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
@@ -137,7 +139,6 @@ impl Object for BindingRule {
 
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
-        fields.reject_unsupported(&["BindVars"]);
         Self {
             id: fields.get("ID"),
             description: fields.get("Description"),
@@ -145,6 +146,7 @@ impl Object for BindingRule {
             selector: fields.get("Selector"),
             bind_type: fields.get("BindType"),
             bind_name: fields.get("BindName"),
+            bind_vars: fields.get("BindVars"),
             ..Self::default()
         }
     }
@@ -186,8 +188,7 @@ impl Object for BindingRule {
         // Try the name with a valid value for each claim that the method maps.
         let mapped = JwtConfig::new(&method.config)?.claim_mappings.into_iter();
         let values = mapped.map(|(_, name)| (name, "x".to_owned())).collect();
-        let name = interpolate(&self.bind_name, &values)?;
-        BindType::parse(&self.bind_type)?.validate_name(&name)
+        bound_name(self, &values).map(drop)
     }
 
     fn keys(&self) -> store::Object {
