@@ -205,6 +205,17 @@ async fn rotated_key_of_a_jwks_is_fetched() {
     manage(&client, "PUT /v1/kv/jwks", new.jwks()).await;
     wait_until(async || status(&new).await == 200).await;
     assert_eq!(status(&old).await, 403);
+
+    // The next key has the same ID, and the one after it has none.
+    for key_id in [new.key_id.clone(), String::new()] {
+        let next = Issuer {
+            key_id,
+            ..Issuer::new()
+        };
+        manage(&client, "PUT /v1/kv/jwks", next.jwks()).await;
+        wait_until(async || status(&next).await == 200).await;
+        assert_eq!(status(&new).await, 403);
+    }
 }
 
 #[tokio::test]

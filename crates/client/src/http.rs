@@ -202,6 +202,29 @@ impl HttpClient {
         path: &'a str,
         body: Bytes,
     ) -> BoxFuture<'a, Result<HttpResponse, RequestError>> {
+        self.send_limited(method, path, body, MAX_BODY_BYTES)
+    }
+
+    /// Sends a GET for `path` and returns the response, whatever its status.
+    ///
+    /// # Errors
+    /// [`RequestError`], but not `Status`. A body of more than `max_bytes` is an error.
+    pub async fn get_limited(
+        &self,
+        path: &str,
+        max_bytes: usize,
+    ) -> Result<HttpResponse, RequestError> {
+        self.send_limited(Method::GET, path, Bytes::new(), max_bytes)
+            .await
+    }
+
+    fn send_limited<'a>(
+        &'a self,
+        method: Method,
+        path: &'a str,
+        body: Bytes,
+        max_bytes: usize,
+    ) -> BoxFuture<'a, Result<HttpResponse, RequestError>> {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
             let label = &RequestLabel(method, self.address.url(path));
@@ -209,7 +232,7 @@ impl HttpClient {
             let exchange = async {
                 let response = exchange::send(self.connect(label).await?, request, None).await;
                 let response = response.map_err(exchange_error(label))?;
-                collect(label, response, MAX_BODY_BYTES).await
+                collect(label, response, max_bytes).await
             };
             // One timeout covers connecting, sending and reading the whole body.
             self.with_timeout(label, exchange).await?

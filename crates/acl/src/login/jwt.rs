@@ -1,19 +1,29 @@
 //! The configuration of an auth method of type `jwt`, and the verification of a JWT (RFC 7519).
 
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation};
+use std::sync::Arc;
+
 use serde_json::Value;
 
 use herald_base::clock;
-use herald_base::document::{self, Dialect, Field, Fields};
+use herald_base::document::{self, Dialect, Field, Fields, quote_truncated};
 use herald_types::duration::{self, SignedDuration};
 
-use super::keys::{self, KeyCache, KeySource, Keys, MAX_KEYS};
-use super::{Claims, crypto, weak};
+use super::keys::{self, Key, KeyCache, KeySource, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL};
+use super::signature::{Algorithm, PublicKey, SignedJwt};
+use super::{Claims, weak};
 use crate::object::AnyValue;
 
 /// Maximum length of a JWT, in bytes.
 const MAX_JWT_BYTES: usize = 64 * 1024;
+
+/// Why a JWT is not meant for an auth method.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum RecipientError {
+    #[error("its issuer (iss) is not BoundIssuer")]
+    Issuer,
+    #[error("its audience (aud) is not in BoundAudiences")]
+    Audience,
+}
 
 /// The validated `Config` of an auth method. Leeways are in seconds.
 #[derive(Debug)]
@@ -70,44 +80,45 @@ impl JwtConfig {
     /// The reason why the JWT is refused. It does not quote the JWT.
     pub async fn verify(&self, jwt: &str, cache: &KeyCache) -> Result<Claims, String> {
         let unverified = |reason: &str| format!("error verifying token: {reason}");
-        let header = Some(jwt).filter(|it| it.len() <= MAX_JWT_BYTES);
-        let header = header.and_then(|it| jsonwebtoken::decode_header(it).ok());
-        let header = header.ok_or_else(|| unverified("it is not a signed JWT"))?;
-        if !self.algorithms.contains(&header.alg) {
+        if jwt.len() > MAX_JWT_BYTES {
             return Err(unverified(&format!(
-                "{:?} is not in JWTSupportedAlgs",
-                header.alg
+                "a JWT has at most {MAX_JWT_BYTES} bytes"
             )));
         }
-        let keys = match &self.source {
-            Some(source) => cache
-                .get(source, header.kid.as_deref())
-                .await
-                .map_err(|it| unverified(&it))?,
-            None => self.keys.clone(),
+        let jwt = SignedJwt::parse(jwt).ok_or_else(|| unverified("it is not a signed JWT"))?;
+        let algorithm = jwt.algorithm.parse::<Algorithm>().ok();
+        let Some(algorithm) = algorithm.filter(|algorithm| self.algorithms.contains(algorithm))
+        else {
+            let name = quote_truncated(&jwt.algorithm);
+            return Err(unverified(&format!("{name} is not in JWTSupportedAlgs")));
         };
-        crypto::install();
-        let validation = self.validation(header.alg);
-        let candidates = keys
-            .iter()
-            .filter(|(id, _)| id.is_none() || header.kid.is_none() || *id == header.kid);
-        let mut results =
-            candidates.map(|(_, key)| jsonwebtoken::decode::<Value>(jwt, key, &validation));
-        // Any other error than a bad signature means that the key was the right one.
-        let result =
-            results.find(|it| !matches!(it, Err(it) if *it.kind() == ErrorKind::InvalidSignature));
-        let result = result.ok_or_else(|| unverified("no known key has signed it"))?;
-        let claims = result.map_err(|error| match error.kind() {
-            ErrorKind::InvalidAudience => "its audience (aud) is not in BoundAudiences".to_owned(),
-            ErrorKind::InvalidIssuer => "its issuer (iss) is not BoundIssuer".to_owned(),
-            ErrorKind::MissingRequiredClaim(claim) => format!("it has no claim {claim}"),
-            _ => "it is malformed".to_owned(),
-        });
-        let claims = claims.and_then(|it| {
-            self.validate_times(&it.claims)
-                .and_then(|()| self.map_claims(&it.claims))
-        });
-        claims.map_err(|reason| format!("error validating claims: {reason}"))
+        let payload = match &self.source {
+            None => keys::verify(&self.keys, &jwt, algorithm),
+            Some(source) => {
+                let cached = cache
+                    .get(source, MAX_AGE)
+                    .await
+                    .map_err(|reason| unverified(&reason))?;
+                let mut payload = keys::verify(&cached, &jwt, algorithm);
+                // The issuer may have a new key, with a new ID, with the old one or without any.
+                if payload.is_none()
+                    && let Ok(fresh) = cache.get(source, MIN_FETCH_INTERVAL).await
+                    && !Arc::ptr_eq(&cached, &fresh)
+                {
+                    payload = keys::verify(&fresh, &jwt, algorithm);
+                }
+                payload
+            }
+        };
+        let payload = payload.ok_or_else(|| unverified("no known key has signed it"))?;
+        let invalid = |reason: String| format!("error validating claims: {reason}");
+        let Ok(claims @ Value::Object(_)) = serde_json::from_slice::<Value>(payload) else {
+            return Err(invalid("it is malformed".to_owned()));
+        };
+        self.validate_recipient(&claims)
+            .map_err(|error| invalid(error.to_string()))?;
+        self.validate_times(&claims).map_err(invalid)?;
+        self.map_claims(&claims).map_err(invalid)
     }
 
     /// Returns the configuration, and how many sources of keys it names.
@@ -126,16 +137,14 @@ impl JwtConfig {
         };
         let jwks = source("JWKSURL", "JWKSCACert", false);
         let discovery = source("OIDCDiscoveryURL", "OIDCDiscoveryCACert", true);
-        let key = |text: &str| keys::parse_pem(text).ok_or("expected a public key in PEM format");
+        let key =
+            |text: &str| PublicKey::from_pem(text).ok_or("expected a public key in PEM format");
         let keys = fields.get_with("JWTValidationPubKeys", |all| {
-            weak::list(all, |item| Some((None, item.parse("a string", key)?)))
+            weak::list(all, |item| item.parse("a string", key))
         });
         let algorithm = |text: &str| {
-            let known = text
-                .parse()
-                .ok()
-                .filter(|it: &Algorithm| it.family() != AlgorithmFamily::Hmac);
-            known.ok_or("expected RS or PS with 256, 384 or 512, ES256, ES384 or EdDSA")
+            let known = text.parse::<Algorithm>();
+            known.map_err(|_| "expected RS, PS or ES with 256, 384 or 512, or EdDSA")
         };
         let algorithms = fields.get_with("JWTSupportedAlgs", |all| {
             weak::list(all, |item| item.parse("a string", algorithm))
@@ -144,9 +153,15 @@ impl JwtConfig {
             usize::from(jwks.is_some()) + usize::from(discovery.is_some()) + keys.len().min(1);
         let config = Self {
             source: jwks.or(discovery),
-            keys: keys.into(),
+            keys: keys
+                .into_iter()
+                .map(|key| Key {
+                    id: None,
+                    public: key,
+                })
+                .collect(),
             algorithms: if algorithms.is_empty() {
-                vec![Algorithm::RS256]
+                vec![Algorithm::Rs256]
             } else {
                 algorithms
             },
@@ -170,21 +185,24 @@ impl JwtConfig {
         (config, source_count)
     }
 
-    fn validation(&self, algorithm: Algorithm) -> Validation {
-        let mut validation = Validation::new(algorithm);
-        // `validate_times` does this, because a missing time is derived from the others.
-        validation.validate_exp = false;
-        validation.required_spec_claims.clear();
-        if !self.issuer.is_empty() {
-            validation.set_issuer(&[&self.issuer]);
-            validation.required_spec_claims.insert("iss".to_owned());
+    fn validate_recipient(&self, claims: &Value) -> Result<(), RecipientError> {
+        if !self.issuer.is_empty() && claims["iss"].as_str() != Some(self.issuer.as_str()) {
+            return Err(RecipientError::Issuer);
         }
+        let audiences: &[Value] = match &claims["aud"] {
+            Value::Null => &[],
+            Value::Array(audiences) => audiences,
+            audience => std::slice::from_ref(audience),
+        };
         // Without bound audiences, a JWT that names any is refused: it is meant for someone else.
-        if !self.audiences.is_empty() {
-            validation.set_audience(&self.audiences);
-            validation.required_spec_claims.insert("aud".to_owned());
+        if self.audiences.is_empty() && audiences.is_empty() {
+            return Ok(());
         }
-        validation
+        let mut names = audiences.iter().filter_map(Value::as_str);
+        if names.any(|name| self.audiences.iter().any(|bound| bound == name)) {
+            return Ok(());
+        }
+        Err(RecipientError::Audience)
     }
 
     fn validate_times(&self, claims: &Value) -> Result<(), String> {
@@ -265,4 +283,51 @@ fn leeway(field: &Field<'_>) -> Option<f64> {
         value => field.ok_or_reject(value.as_f64().ok_or("expected a duration"))? / 1e9,
     };
     (seconds != 0.0).then_some(seconds.max(0.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn config(mut settings: Value) -> JwtConfig {
+        settings["JWKSURL"] = "https://issuer.example/keys".into();
+        JwtConfig::new(&AnyValue(settings)).unwrap()
+    }
+
+    #[test]
+    fn values_are_converted_as_in_consul() {
+        let read = config(json!({
+            "BoundAudiences": "consul.io", "JWTSupportedAlgs": "ES512", "BoundIssuer": 7,
+            "ClaimMappings": [{"a": "b"}, {"c": 1}], "ListClaimMappings": [],
+            "ClockSkewLeeway": "5000000000",
+        }));
+        assert_eq!(read.audiences, ["consul.io"]);
+        assert_eq!(read.algorithms, [Algorithm::Es512]);
+        assert_eq!(read.issuer, "7");
+        assert_eq!(json!(read.claim_mappings), json!([["a", "b"], ["c", "1"]]));
+        assert!((read.clock_skew_leeway - 5.0).abs() < 1e-9);
+    }
+
+    #[test]
+    fn issuer_and_audience_must_be_the_bound_ones() {
+        let bound = config(json!({"BoundIssuer": "i", "BoundAudiences": ["a", "b"]}));
+        let unbound = config(json!({}));
+        for (method, claims, expected) in [
+            (&bound, json!({"iss": "i", "aud": "b"}), Ok(())),
+            (&bound, json!({"iss": "i", "aud": ["c", "a"]}), Ok(())),
+            (
+                &bound,
+                json!({"iss": "i", "aud": ["c"]}),
+                Err(RecipientError::Audience),
+            ),
+            (&bound, json!({"iss": "i"}), Err(RecipientError::Audience)),
+            (&bound, json!({"aud": "a"}), Err(RecipientError::Issuer)),
+            (&unbound, json!({"iss": "any"}), Ok(())),
+            (&unbound, json!({"aud": "a"}), Err(RecipientError::Audience)),
+        ] {
+            assert_eq!(method.validate_recipient(&claims), expected, "{claims}");
+        }
+    }
 }

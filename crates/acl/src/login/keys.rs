@@ -3,42 +3,70 @@
 //! Fetched keys stay in memory, and still serve while their URL is down.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jsonwebtoken::DecodingKey;
-use jsonwebtoken::jwk::Jwk;
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use url::{Position, Url};
-use x509_parser::oid_registry::{
-    OID_KEY_TYPE_EC_PUBLIC_KEY, OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,
-};
-use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
 use herald_base::clock;
 use herald_base::tls::{TlsClient, TlsSettings};
 use herald_client::address::{HttpAddress, Target};
-use herald_client::http::HttpClient;
+use herald_client::http::{HttpClient, HttpResponse};
 
-/// Timeout for fetching one document.
+use super::signature::{Algorithm, PublicKey, SignedJwt};
+
+/// Timeout for fetching one document, with all its redirects.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of redirects for one document.
+const MAX_REDIRECTS: usize = 10;
 /// Maximum size of a fetched document, in bytes.
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 /// Maximum number of keys of an auth method. A JWT without a key ID is tried with each.
 pub(super) const MAX_KEYS: usize = 64;
-/// Minimum time between two fetches. Anyone can cause one, by logging in with an unknown key ID.
-const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two fetches. Anyone can cause one, by logging in with a bad signature.
+pub(super) const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Age at which keys are fetched again, so that a key which the issuer has withdrawn stops working.
-const MAX_AGE: Duration = Duration::from_secs(300);
+pub(super) const MAX_AGE: Duration = Duration::from_secs(300);
 /// The cache is emptied beyond this number of URLs, which drops those of deleted auth methods.
 const MAX_CACHED_SOURCES: usize = 256;
 
-/// Public keys, each with its ID if it has one.
-pub(super) type Keys = Arc<[(Option<String>, DecodingKey)]>;
+/// The keys of an auth method.
+pub(super) type Keys = Arc<[Key]>;
+
+/// A public key, with its ID if it has one.
+#[derive(Debug)]
+pub(super) struct Key {
+    pub(super) id: Option<String>,
+    pub(super) public: PublicKey,
+}
+
+/// Why a document cannot be fetched. It quotes neither a body nor the query of a URL, which may be
+/// secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum FetchError {
+    #[error("{0}")]
+    Request(String),
+    #[error("the request timed out")]
+    Timeout,
+    #[error("the response has status {0}")]
+    Status(u16),
+    #[error("the response is not JSON")]
+    NotJson,
+    #[error("a redirect does not lead to an http or https URL")]
+    InvalidRedirect,
+    #[error("a redirect leads from https to http")]
+    InsecureRedirect,
+    #[error("there are more than {MAX_REDIRECTS} redirects")]
+    TooManyRedirects,
+    #[error("the issuer's metadata has no valid jwks_uri")]
+    NoKeySet,
+    #[error("the response has no usable key")]
+    NoKey,
+}
 
 /// Where the keys of an auth method are fetched from.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -62,12 +90,8 @@ struct Fetched {
 }
 
 impl KeyCache {
-    /// Returns the keys of `source`. Fetches them if they are old, or lack the key `key_id`.
-    pub(super) async fn get(
-        &self,
-        source: &KeySource,
-        key_id: Option<&str>,
-    ) -> Result<Keys, String> {
+    /// Returns the keys of `source`. Fetches them if the last attempt was `max_age` ago or more.
+    pub(super) async fn get(&self, source: &KeySource, max_age: Duration) -> Result<Keys, String> {
         let entry = {
             let mut entries = self.0.lock();
             if entries.len() > MAX_CACHED_SOURCES {
@@ -83,10 +107,8 @@ impl KeyCache {
         };
         // The lock is held during the fetch, so that concurrent logins share it.
         let mut fetched = entry.lock().await;
-        let has_key =
-            |keys: &Keys| key_id.is_none() || keys.iter().any(|(id, _)| id.as_deref() == key_id);
-        let max_age = if fetched.keys.as_ref().is_ok_and(has_key) {
-            MAX_AGE
+        let max_age = if fetched.keys.is_ok() {
+            max_age
         } else {
             MIN_FETCH_INTERVAL
         };
@@ -118,7 +140,7 @@ impl KeySource {
         keys.map_err(|reason| format!("error checking {field}: {reason}"))
     }
 
-    async fn fetch_keys(&self) -> Result<Keys, String> {
+    async fn fetch_keys(&self) -> Result<Keys, FetchError> {
         let mut url = self.url.clone();
         if self.is_discovery {
             url.set_path(&format!(
@@ -129,7 +151,7 @@ impl KeySource {
             let jwks = metadata["jwks_uri"]
                 .as_str()
                 .and_then(|it| parse_url(it).ok());
-            url = jwks.ok_or("the issuer's metadata has no valid jwks_uri")?;
+            url = jwks.ok_or(FetchError::NoKeySet)?;
         }
         let document = self.fetch_document(&url).await?;
         // A set may also hold keys of other types, which no JWT here can use.
@@ -137,17 +159,44 @@ impl KeySource {
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(|key| {
-                let jwk: Jwk = serde_json::from_value(key.clone()).ok()?;
-                Some((jwk.common.key_id.clone(), DecodingKey::from_jwk(&jwk).ok()?))
+            .filter_map(|jwk| {
+                let id = jwk["kid"].as_str().filter(|id| !id.is_empty());
+                Some(Key {
+                    id: id.map(str::to_owned),
+                    public: PublicKey::from_jwk(jwk)?,
+                })
             });
         let keys: Keys = keys.take(MAX_KEYS).collect();
-        (!keys.is_empty())
-            .then_some(keys)
-            .ok_or_else(|| "the response has no usable key".to_owned())
+        if keys.is_empty() {
+            return Err(FetchError::NoKey);
+        }
+        Ok(keys)
     }
 
-    async fn fetch_document(&self, url: &Url) -> Result<Value, String> {
+    async fn fetch_document(&self, url: &Url) -> Result<Value, FetchError> {
+        let fetch = tokio::time::timeout(FETCH_TIMEOUT, self.follow_redirects(url.clone()));
+        fetch.await.map_err(|_| FetchError::Timeout)?
+    }
+
+    async fn follow_redirects(&self, mut url: Url) -> Result<Value, FetchError> {
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.request(&url).await?;
+            match response.status.as_u16() {
+                200 => {
+                    return serde_json::from_slice(&response.body).map_err(|_| FetchError::NotJson);
+                }
+                301..=303 | 307 | 308 => {
+                    let header = response.headers.get("location");
+                    let location = header.and_then(|value| value.to_str().ok());
+                    url = redirect_target(&url, location.ok_or(FetchError::InvalidRedirect)?)?;
+                }
+                status => return Err(FetchError::Status(status)),
+            }
+        }
+        Err(FetchError::TooManyRedirects)
+    }
+
+    async fn request(&self, url: &Url) -> Result<HttpResponse, FetchError> {
         let target = Target::new(
             url.host_str().unwrap_or_default(),
             url.port_or_known_default().unwrap_or(0),
@@ -162,34 +211,39 @@ impl KeySource {
             });
             let tls = tls
                 .await
-                .map_err(|it| it.to_string())?
-                .map_err(|it| it.to_string())?;
+                .map_err(|error| FetchError::Request(error.to_string()))?
+                .map_err(|error| FetchError::Request(error.to_string()))?;
             client = HttpClient::new(HttpAddress::Secure(target), None, FETCH_TIMEOUT);
             client.tls = Some(tls);
         }
-        let mut body = Vec::new();
-        let request = client.stream(&url[Position::BeforePath..Position::AfterQuery], |chunk| {
-            body.extend_from_slice(chunk);
-            match body.len() {
-                ..=MAX_DOCUMENT_BYTES => ControlFlow::Continue(()),
-                _ => ControlFlow::Break(()),
-            }
-        });
-        let response = tokio::time::timeout(FETCH_TIMEOUT, request).await;
-        response
-            .map_err(|_| "the request timed out")?
-            .map_err(|error| match error {
-                // The body of an arbitrary URL is not passed on to the caller.
-                herald_client::http::RequestError::Status { status, .. } => {
-                    format!("the response has status {status}")
-                }
-                // Nor is its query, which may hold a key.
-                error => error
-                    .to_string()
-                    .replace(&url[Position::AfterPath..Position::AfterQuery], ""),
-            })?;
-        let invalid = |_| format!("the response is not JSON of at most {MAX_DOCUMENT_BYTES} bytes");
-        serde_json::from_slice(&body).map_err(invalid)
+        let path = &url[Position::BeforePath..Position::AfterQuery];
+        let query = &url[Position::AfterPath..Position::AfterQuery];
+        let response = client.get_limited(path, MAX_DOCUMENT_BYTES).await;
+        response.map_err(|error| FetchError::Request(error.to_string().replace(query, "")))
+    }
+}
+
+/// Returns the payload of `jwt` if one of `keys` has signed it with `algorithm`.
+pub(super) fn verify<'a>(
+    keys: &[Key],
+    jwt: &'a SignedJwt<'_>,
+    algorithm: Algorithm,
+) -> Option<&'a [u8]> {
+    keys.iter()
+        .filter(|key| key.id.is_none() || jwt.key_id.is_none() || key.id == jwt.key_id)
+        .find_map(|key| jwt.verify(algorithm, &key.public))
+}
+
+/// Resolves the `Location` of a redirect from `url`.
+fn redirect_target(url: &Url, location: &str) -> Result<Url, FetchError> {
+    let target = url
+        .join(location)
+        .map_err(|_| FetchError::InvalidRedirect)?;
+    match (url.scheme(), target.scheme()) {
+        // Anyone on the path could then replace the keys.
+        ("https", "http") => Err(FetchError::InsecureRedirect),
+        (_, "http" | "https") => Ok(target),
+        _ => Err(FetchError::InvalidRedirect),
     }
 }
 
@@ -200,18 +254,73 @@ pub(super) fn parse_url(text: &str) -> Result<Url, &'static str> {
     url.ok_or("expected an http or https URL")
 }
 
-/// Parses a `PUBLIC KEY` or a `CERTIFICATE` in PEM format.
-pub(super) fn parse_pem(text: &str) -> Option<DecodingKey> {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(text.trim().as_bytes()).ok()?;
-    let key = match &*pem.label {
-        "CERTIFICATE" => pem.parse_x509().ok()?.tbs_certificate.subject_pki,
-        _ => SubjectPublicKeyInfo::from_der(&pem.contents).ok()?.1,
-    };
-    let (algorithm, bytes) = (&key.algorithm.algorithm, &*key.subject_public_key.data);
-    match algorithm {
-        _ if *algorithm == OID_PKCS1_RSAENCRYPTION => Some(DecodingKey::from_rsa_der(bytes)),
-        _ if *algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY => Some(DecodingKey::from_ec_der(bytes)),
-        _ if *algorithm == OID_SIG_ED25519 => Some(DecodingKey::from_ed_der(bytes)),
-        _ => None,
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Serves a key set at `/keys`, redirects `/moved` to it and any other path to `/loop`, and
+    /// counts the requests.
+    async fn serve(listener: &TcpListener, requests: &Cell<usize>) {
+        const KEYS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AAAA"}]}"#;
+        while let Ok((stream, _)) = listener.accept().await {
+            let mut stream = BufReader::new(stream);
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                assert_ne!(stream.read_line(&mut head).await.unwrap(), 0);
+            }
+            requests.set(requests.get() + 1);
+            let status = match head.split(' ').nth(1) {
+                Some("/keys") => "200 OK",
+                Some("/moved") => "302 Found\r\nLocation: keys",
+                _ => "307 Temporary Redirect\r\nLocation: /loop",
+            };
+            let length = KEYS.len();
+            let response = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{KEYS}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn redirects_and_fetches_are_limited() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let source = |path: &str| KeySource {
+            url: parse_url(&format!("http://{address}{path}")).unwrap(),
+            is_discovery: false,
+            ca: String::new(),
+        };
+        let requests = Cell::new(0);
+        let client = async {
+            let cache = KeyCache::default();
+            let moved = source("/moved");
+            for (max_age, expected) in [(MAX_AGE, 2), (MAX_AGE, 0), (Duration::ZERO, 2)] {
+                assert_eq!(cache.get(&moved, max_age).await.unwrap().len(), 1);
+                assert_eq!(requests.take(), expected);
+            }
+            let error = source("/loop").fetch_keys().await.unwrap_err();
+            assert_eq!(error, FetchError::TooManyRedirects);
+            assert_eq!(requests.get(), MAX_REDIRECTS + 1);
+        };
+        tokio::select! {
+            () = serve(&listener, &requests) => panic!("the server has stopped"),
+            () = client => {}
+        }
+    }
+
+    #[test]
+    fn redirect_never_leaves_https() {
+        let url = parse_url("https://a.example/keys").unwrap();
+        let target = |location: &str| redirect_target(&url, location).map(String::from);
+        assert_eq!(target("//b.example/k").unwrap(), "https://b.example/k");
+        assert_eq!(
+            target("http://a.example/"),
+            Err(FetchError::InsecureRedirect)
+        );
+        assert_eq!(target("file:///keys"), Err(FetchError::InvalidRedirect));
     }
 }

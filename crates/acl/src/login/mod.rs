@@ -1,11 +1,12 @@
 //! Logins: a workload exchanges a JWT for a token.
 //!
 //! `jwt` verifies the JWT and maps its claims to names, with the public keys that `keys` provides.
+//! `signature` has the algorithms, and `weak` reads the values of the configuration.
 //! [`bind`] then applies the auth method's binding rules to those claims.
 
-mod crypto;
 mod jwt;
 mod keys;
+mod signature;
 mod weak;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,274 @@
+//! The signature of a JWT: the compact form of a JWS (RFC 7515 §7.1), its algorithms (RFC 7518 §3)
+//! and their public keys. The cryptography is that of ring and, for ES512, of `p521`.
+//!
+//! **Invariant**: a key verifies only the algorithms of its own type. There is no `none`, and no
+//! HMAC, which would treat a public key as a shared secret.
+
+use data_encoding::BASE64URL_NOPAD;
+use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
+use ring::digest::{SHA512, digest};
+use ring::signature::{
+    self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
+};
+use serde_json::Value;
+use x509_parser::oid_registry::{
+    OID_KEY_TYPE_EC_PUBLIC_KEY, OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,
+};
+use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
+
+/// The first byte of a point that has both X and Y (SEC 1 §2.3.3).
+const UNCOMPRESSED_POINT: u8 = 4;
+
+/// The signature algorithms that Consul takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "UPPERCASE")]
+pub(super) enum Algorithm {
+    Rs256,
+    Rs384,
+    Rs512,
+    Ps256,
+    Ps384,
+    Ps512,
+    Es256,
+    Es384,
+    Es512,
+    #[strum(serialize = "EdDSA")]
+    EdDsa,
+}
+
+/// A key that verifies signatures.
+#[derive(Debug)]
+pub(super) enum PublicKey {
+    /// An RSA key in the format PKCS #1.
+    RsaDer(Vec<u8>),
+    /// An RSA key as two big-endian numbers without leading zeros.
+    Rsa {
+        modulus: Vec<u8>,
+        exponent: Vec<u8>,
+    },
+    /// A point in the format SEC 1. Its length tells the curve.
+    Ecdsa(Vec<u8>),
+    Ed25519(Vec<u8>),
+}
+
+/// A JWT whose signature is not verified yet.
+pub(super) struct SignedJwt<'a> {
+    /// The header's `alg`.
+    pub(super) algorithm: String,
+    /// The header's `kid`.
+    pub(super) key_id: Option<String>,
+    /// The header and the payload, as they were sent.
+    message: &'a str,
+    payload: Vec<u8>,
+    signature: Vec<u8>,
+}
+
+impl<'a> SignedJwt<'a> {
+    /// Returns `None` unless `text` is a JWS that needs no extension.
+    pub(super) fn parse(text: &'a str) -> Option<Self> {
+        let (message, signature) = text.rsplit_once('.')?;
+        let (header, payload) = message.split_once('.')?;
+        let header: Value = serde_json::from_slice(&decode(header)?).ok()?;
+        // An extension that is listed as critical must be understood (RFC 7515 §4.1.11).
+        if !header["crit"].is_null() {
+            return None;
+        }
+        let key_id = header["kid"].as_str().filter(|id| !id.is_empty());
+        Some(Self {
+            algorithm: header["alg"].as_str()?.to_owned(),
+            key_id: key_id.map(str::to_owned),
+            message,
+            payload: decode(payload)?,
+            signature: decode(signature)?,
+        })
+    }
+
+    /// Returns the payload if `key` has signed it with `algorithm`.
+    pub(super) fn verify(&self, algorithm: Algorithm, key: &PublicKey) -> Option<&[u8]> {
+        let is_valid = key.verifies(algorithm, self.message.as_bytes(), &self.signature);
+        is_valid.then_some(self.payload.as_slice())
+    }
+}
+
+impl Algorithm {
+    fn rsa_parameters(self) -> Option<&'static RsaParameters> {
+        match self {
+            Self::Rs256 => Some(&signature::RSA_PKCS1_2048_8192_SHA256),
+            Self::Rs384 => Some(&signature::RSA_PKCS1_2048_8192_SHA384),
+            Self::Rs512 => Some(&signature::RSA_PKCS1_2048_8192_SHA512),
+            Self::Ps256 => Some(&signature::RSA_PSS_2048_8192_SHA256),
+            Self::Ps384 => Some(&signature::RSA_PSS_2048_8192_SHA384),
+            Self::Ps512 => Some(&signature::RSA_PSS_2048_8192_SHA512),
+            Self::Es256 | Self::Es384 | Self::Es512 | Self::EdDsa => None,
+        }
+    }
+}
+
+impl PublicKey {
+    /// Parses a `PUBLIC KEY` or a `CERTIFICATE` in PEM format.
+    pub(super) fn from_pem(text: &str) -> Option<Self> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(text.trim().as_bytes()).ok()?;
+        let key = match &*pem.label {
+            "CERTIFICATE" => pem.parse_x509().ok()?.tbs_certificate.subject_pki,
+            _ => SubjectPublicKeyInfo::from_der(&pem.contents).ok()?.1,
+        };
+        let algorithm = &key.algorithm.algorithm;
+        let bytes = key.subject_public_key.data.to_vec();
+        match algorithm {
+            _ if *algorithm == OID_PKCS1_RSAENCRYPTION => Some(Self::RsaDer(bytes)),
+            _ if *algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY => Some(Self::Ecdsa(bytes)),
+            _ if *algorithm == OID_SIG_ED25519 => Some(Self::Ed25519(bytes)),
+            _ => None,
+        }
+    }
+
+    /// Parses a JWK (RFC 7518 §6, RFC 8037 §2). Returns `None` for a key of another type.
+    pub(super) fn from_jwk(jwk: &Value) -> Option<Self> {
+        let bytes = |name: &str| decode(jwk[name].as_str()?);
+        // Some issuers pad the numbers with zeros, which ring rejects.
+        let number = |name: &str| -> Option<Vec<u8>> {
+            Some(
+                bytes(name)?
+                    .into_iter()
+                    .skip_while(|byte| *byte == 0)
+                    .collect(),
+            )
+        };
+        match jwk["kty"].as_str()? {
+            "RSA" => Some(Self::Rsa {
+                modulus: number("n")?,
+                exponent: number("e")?,
+            }),
+            "EC" => Some(Self::Ecdsa(
+                [vec![UNCOMPRESSED_POINT], bytes("x")?, bytes("y")?].concat(),
+            )),
+            "OKP" if jwk["crv"] == "Ed25519" => Some(Self::Ed25519(bytes("x")?)),
+            _ => None,
+        }
+    }
+
+    fn verifies(&self, algorithm: Algorithm, message: &[u8], signed: &[u8]) -> bool {
+        let with_ring = |scheme: &'static dyn VerificationAlgorithm, key: &[u8]| {
+            UnparsedPublicKey::new(scheme, key)
+                .verify(message, signed)
+                .is_ok()
+        };
+        match (self, algorithm, algorithm.rsa_parameters()) {
+            (Self::RsaDer(key), _, Some(parameters)) => with_ring(parameters, key),
+            (Self::Rsa { modulus, exponent }, _, Some(parameters)) => {
+                let key = RsaPublicKeyComponents {
+                    n: modulus,
+                    e: exponent,
+                };
+                key.verify(parameters, message, signed).is_ok()
+            }
+            (Self::Ecdsa(key), Algorithm::Es256, _) => {
+                with_ring(&signature::ECDSA_P256_SHA256_FIXED, key)
+            }
+            (Self::Ecdsa(key), Algorithm::Es384, _) => {
+                with_ring(&signature::ECDSA_P384_SHA384_FIXED, key)
+            }
+            (Self::Ecdsa(key), Algorithm::Es512, _) => verify_es512(key, message, signed).is_ok(),
+            (Self::Ed25519(key), Algorithm::EdDsa, _) => with_ring(&signature::ED25519, key),
+            _ => false,
+        }
+    }
+}
+
+fn verify_es512(key: &[u8], message: &[u8], signed: &[u8]) -> Result<(), p521::ecdsa::Error> {
+    let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?;
+    let signed = p521::ecdsa::Signature::from_slice(signed)?;
+    key.verify_prehash(digest(&SHA512, message).as_ref(), &signed)
+}
+
+/// Decodes base64url. It should have no padding, but some issuers add it.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    BASE64URL_NOPAD
+        .decode(text.trim_end_matches('=').as_bytes())
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use p521::ecdsa::signature::hazmat::PrehashSigner as _;
+    use ring::rand::SystemRandom;
+    use ring::signature::{EcdsaKeyPair, KeyPair as _};
+    use serde_json::json;
+
+    use super::*;
+
+    fn encode(bytes: &[u8]) -> String {
+        BASE64URL_NOPAD.encode(bytes)
+    }
+
+    fn message(header: &Value) -> String {
+        format!(
+            "{}.{}",
+            encode(header.to_string().as_bytes()),
+            encode(b"{}")
+        )
+    }
+
+    /// Asserts that the JWK of `point` verifies a JWT from `sign`, and no variation of it.
+    fn assert_verifies(name: &str, point: &[u8], sign: impl Fn(&[u8]) -> Vec<u8>) {
+        let (x, y) = point[1..].split_at(point.len() / 2);
+        let jwk = json!({"kty": "EC", "x": encode(x), "y": encode(y)});
+        let key = PublicKey::from_jwk(&jwk).unwrap();
+        let original = message(&json!({"alg": name}));
+        let signed = encode(&sign(original.as_bytes()));
+        let is_valid = |text: &str, algorithm: Algorithm| {
+            let jwt = format!("{text}.{signed}");
+            let parsed = SignedJwt::parse(&jwt).unwrap();
+            parsed.verify(algorithm, &key).is_some()
+        };
+        let algorithm: Algorithm = name.parse().unwrap();
+        assert!(is_valid(&original, algorithm), "{name}");
+        assert!(!is_valid(
+            &message(&json!({"alg": name, "kid": "a"})),
+            algorithm
+        ));
+        assert!(!is_valid(&original, Algorithm::Rs256));
+        assert!(!is_valid(&original, Algorithm::EdDsa));
+    }
+
+    #[test]
+    fn es256_and_es384_are_verified() {
+        let random = SystemRandom::new();
+        for (name, scheme) in [
+            ("ES256", &signature::ECDSA_P256_SHA256_FIXED_SIGNING),
+            ("ES384", &signature::ECDSA_P384_SHA384_FIXED_SIGNING),
+        ] {
+            let pkcs8 = EcdsaKeyPair::generate_pkcs8(scheme, &random).unwrap();
+            let key = EcdsaKeyPair::from_pkcs8(scheme, pkcs8.as_ref(), &random).unwrap();
+            assert_verifies(name, key.public_key().as_ref(), |bytes| {
+                key.sign(&random, bytes).unwrap().as_ref().to_vec()
+            });
+        }
+    }
+
+    #[test]
+    fn es512_is_verified() {
+        let mut secret = [0; 66];
+        secret[50..].copy_from_slice(uuid::Uuid::new_v4().as_bytes());
+        let key = p521::ecdsa::SigningKey::from_slice(&secret).unwrap();
+        let point = key.verifying_key().to_sec1_point(false);
+        assert_verifies("ES512", point.as_bytes(), |bytes| {
+            let hash = digest(&SHA512, bytes);
+            let signed: p521::ecdsa::Signature = key.sign_prehash(hash.as_ref()).unwrap();
+            signed.to_bytes().to_vec()
+        });
+    }
+
+    #[test]
+    fn unsigned_symmetric_and_extended_forms_are_refused() {
+        for name in ["none", "HS256", "es256"] {
+            assert!(name.parse::<Algorithm>().is_err(), "{name}");
+        }
+        assert!(PublicKey::from_jwk(&json!({"kty": "oct", "k": "AAAA"})).is_none());
+        let parses =
+            |header: Value| SignedJwt::parse(&format!("{}.AAAA", message(&header))).is_some();
+        assert!(parses(json!({"alg": "RS256"})));
+        assert!(!parses(json!({"alg": "RS256", "crit": ["b64"]})));
+        assert!(!parses(json!([])));
+    }
+}
