@@ -9,6 +9,7 @@ mod objects;
 mod partitions;
 mod records;
 mod rollout;
+mod round_trip;
 mod shared_responses;
 mod syncing;
 mod table;
