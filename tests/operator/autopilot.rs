@@ -14,7 +14,7 @@ async fn settings_read_back_as_written() {
     let cluster = TestCluster::start(1).await;
     let server = &cluster.servers[0];
     wait_until(async || server.get(CONFIGURATION).await.is_ok()).await;
-    let written = serde_json::json!({
+    let written = json!({
         "CleanupDeadServers": false, "LastContactThreshold": "0s", "MaxTrailingLogs": 0,
         "MinQuorum": 4, "ServerStabilizationTime": "0s", "RedundancyZoneTag": "zone",
         "DisableUpgradeMigration": true, "UpgradeVersionTag": "build",
