@@ -119,11 +119,11 @@ async fn rejected_registrations_and_ttl_updates_are_logged() {
             "Unknown check ID",
         ])
         .await;
-    let body = json!({"Node": "n9", "Address": "10.0.0.9:80"});
+    let body = json!({"Node": "n9", "Address": "10.0.0.9", "Service": {"Service": "web", "Address": "10.0.0.9:80"}});
     let rejected = put(http, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!(rejected.status, 400);
     agent
-        .wait_for_line(&["WARN", "node \"n9\" by 127.0.0.1:", "field Address"])
+        .wait_for_line(&["WARN", "node \"n9\" by 127.0.0.1:", "field Service.Address"])
         .await;
     kill(agent).await;
 }

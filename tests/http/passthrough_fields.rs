@@ -142,3 +142,51 @@ async fn agent_reports_service_mesh_as_disabled() {
     );
     agent.stop().await;
 }
+
+/// Kratos registers the URL of each endpoint under its scheme, and its clients dial these URLs.
+#[tokio::test]
+async fn kratos_service_is_registered_and_found() {
+    let agent = TestAgent::start().await;
+    let endpoint = json!({"Address": "grpc://10.1.5.1:9000?isSecure=false", "Port": 9000});
+    let service = json!({
+        "ID": "k1", "Name": "greeter", "Tags": ["version="], "Address": "10.1.5.1", "Port": 9000,
+        "TaggedAddresses": {"grpc": endpoint}, "Check": null,
+        "Checks": [{"CheckID": "service:k1", "TTL": "20s", "DeregisterCriticalServiceAfter": "600s"}],
+    });
+    agent.register(service).await;
+    let heartbeat = json!({"Status": "passing", "Output": "pass"});
+    agent
+        .put("/v1/agent/check/update/service:k1", heartbeat)
+        .await;
+
+    eventually(async || {
+        let rows = get(agent.http_address(), "/v1/health/service/greeter?passing=1")
+            .await
+            .json();
+        rows[0]["Service"]["TaggedAddresses"]["grpc"] == endpoint
+    })
+    .await;
+    assert_eq!(
+        agent.query("greeter.service.consul A").await.data(),
+        ["10.1.5.1"]
+    );
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn node_address_that_is_no_host_name_is_omitted_from_dns() {
+    let agent = TestAgent::start().await;
+    for (node, address) in [("esm", "esm-consul-esm:1"), ("db", "db.example.com")] {
+        let service = json!({"Service": "web", "Port": 80});
+        agent
+            .register_in_catalog(json!({"Node": node, "Address": address, "Service": service}))
+            .await;
+    }
+
+    assert_eq!(
+        agent.query("web.service.consul SRV").await.data(),
+        ["1 1 80 db.example.com."]
+    );
+    assert!(agent.query("esm.node.consul A").await.data().is_empty());
+    agent.stop().await;
+}

@@ -9,8 +9,8 @@ const MAX_HOST_BYTES: usize = 253;
 /// Maximum length of one label of a host name, in bytes.
 const MAX_LABEL_BYTES: usize = 63;
 
-/// A registered address: empty, an IP address, or any other string, which DNS serves as a host name
-/// (CNAME).
+/// A registered address: empty, an IP address, or any other string, which DNS serves (as a CNAME)
+/// if it is a valid host name.
 ///
 /// The registered string is preserved exactly. A non-canonical IP address (`::FFFF:1.2.3.4`) stays
 /// a string, but [`Address::ip`] still parses it.
@@ -117,6 +117,11 @@ impl Address {
             Self::Text(text) if self.ip().is_none() => Some(text),
             _ => None,
         }
+    }
+
+    /// Like [`Address::host`], but `None` for a string such as `web:80`, which no client could resolve.
+    pub fn valid_host(&self) -> Option<&str> {
+        self.host().filter(|host| host_name_problem(host).is_none())
     }
 
     /// Whether no address was given.

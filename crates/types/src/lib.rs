@@ -61,4 +61,4 @@ pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
 pub use timestamp::Timestamp;
-pub use wan::{Failover, FailoverError, find_wan_address};
+pub use wan::{Failover, FailoverError, find_wan_address, is_served_label};

@@ -52,10 +52,20 @@ impl FromStr for Failover {
     }
 }
 
-/// Finds the tagged address to use from other datacenters, by calling `find` with each WAN tag in
-/// order of preference. Users set `wan`; agents add `wan_ipv4` and `wan_ipv6`.
+/// The labels of the tagged addresses to use from other datacenters, in order of preference. Users
+/// set `wan`; agents add `wan_ipv4` and `wan_ipv6`.
+const WAN_LABELS: [&str; 3] = ["wan", "wan_ipv4", "wan_ipv6"];
+
+/// Finds the tagged address to use from other datacenters, by calling `find` with each WAN label in
+/// order of preference.
 pub fn find_wan_address<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
-    ["wan", "wan_ipv4", "wan_ipv6"].into_iter().find_map(find)
+    WAN_LABELS.into_iter().find_map(find)
+}
+
+/// Returns whether herald serves the tagged address with this label in place of the main address.
+/// Any other tagged address is only stored and returned.
+pub fn is_served_label(label: &str) -> bool {
+    matches!(label, "lan_ipv4" | "lan_ipv6") || WAN_LABELS.contains(&label)
 }
 
 impl Node {

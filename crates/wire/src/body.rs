@@ -8,7 +8,7 @@ use serde_json::Value;
 use herald_base::document::headers;
 use herald_base::document::{Dialect, Field, Fields, FromField, from_field};
 use herald_base::msgpack::{Reader, Writer};
-use herald_types::Address;
+use herald_types::{Address, is_served_label};
 
 use super::value::is_zero_value;
 use super::{
@@ -63,7 +63,7 @@ impl RegisterRequest<'_> {
             datacenter: fields.get("Datacenter"),
             id: fields.get("ID"),
             node: fields.get("Node"),
-            address: fields.get_with("Address", address),
+            address: fields.get("Address"),
             tagged_addresses: Some(node_tagged_addresses(fields)),
             node_meta: fields.get("NodeMeta"),
             skip_node_update: fields.get("SkipNodeUpdate"),
@@ -141,10 +141,13 @@ from_field! {
     HealthCheck<'_> => |field| field.object(check),
     HealthCheckDefinition<'_> => |field| field.object(definition),
     Proxy<'_> => |field| field.object(proxy),
-    ServiceAddress<'_> => |field| field.object(|fields| Self {
-        address: fields.get_with("Address", address),
-        port: fields.get::<u16>("Port").into(),
-    }),
+    ServiceAddress<'_> => |field| {
+        let read_address = tagged_address_reader(field.key());
+        field.object(|fields| Self {
+            address: fields.get_with("Address", read_address),
+            port: fields.get::<u16>("Port").into(),
+        })
+    },
     Weights => |field| field.object(|fields| {
         // As in Consul, a missing weight is 1 in a file and 0 in a request body.
         let default_weight = i64::from(fields.dialect() == Dialect::File);
@@ -211,7 +214,7 @@ fn node(fields: &mut Fields<'_>) -> Node<'static> {
     Node {
         id: fields.get("ID"),
         node: fields.get("Node"),
-        address: fields.get_with("Address", address),
+        address: fields.get("Address"),
         tagged_addresses: Some(node_tagged_addresses(fields)),
         meta: fields.get("Meta"),
         modify_index,
@@ -220,7 +223,13 @@ fn node(fields: &mut Fields<'_>) -> Node<'static> {
 }
 
 fn node_tagged_addresses(fields: &mut Fields<'_>) -> Map<'static, Text<'static>> {
-    Map::from(fields.get_with("TaggedAddresses", |it| it.map(address)))
+    let pairs = fields.get_with("TaggedAddresses", |all| {
+        all.map(|field| {
+            let read_address = tagged_address_reader(field.key());
+            read_address(field)
+        })
+    });
+    Map::from(pairs)
 }
 
 fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
@@ -304,6 +313,15 @@ fn proxy(fields: &mut Fields<'_>) -> Proxy<'static> {
 /// Parses and validates an address, and returns it as text.
 fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
     Some(field.get::<Address>()?.to_string().into())
+}
+
+/// Returns the function that parses the tagged address with this label. Clients store their own
+/// strings under labels that herald does not use, such as `grpc://10.1.5.1:9000` under `grpc`.
+fn tagged_address_reader(label: &str) -> fn(&mut Field<'_>) -> Option<Text<'static>> {
+    if is_served_label(label) {
+        return address;
+    }
+    Text::from_field
 }
 
 /// Encodes `value` as msgpack, unless it is nested too deeply to be decoded again.

@@ -127,6 +127,14 @@ impl Field<'_> {
         self.report.dialect
     }
 
+    /// Returns the key under which the value is. It is empty for an item of a list.
+    pub fn key(&self) -> &str {
+        match &self.segment {
+            PathSegment::Key(key) => key,
+            PathSegment::Item(_) => "",
+        }
+    }
+
     /// Reads the value as a `T`.
     pub fn get<T: FromField>(&mut self) -> Option<T> {
         T::from_field(self)

@@ -85,7 +85,7 @@ fn invalid_address_is_rejected_with_location() {
     for address in ["http://localhost", "10.0.0.9:8080", "${HOST_IP}"] {
         for fields in [
             format!(r#""address":"{address}""#),
-            format!(r#""tagged_addresses":{{"lan":{{"address":"{address}"}}}}"#),
+            format!(r#""tagged_addresses":{{"wan":{{"address":"{address}"}}}}"#),
         ] {
             let text = format!(r#"{{"service":{{"name":"web",{fields}}}}}"#);
             let error = read(&text).unwrap_err();

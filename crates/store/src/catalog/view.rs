@@ -119,7 +119,7 @@ impl NodeView {
             v4: addresses.v4,
             v6: addresses.v6,
             any: addresses.any,
-            host: node.address.host().and_then(rdata::host),
+            host: node.address.valid_host().and_then(rdata::host),
             txt: txt.collect(),
             locality: Locality::from_meta(&node.meta).map(Arc::new),
         }
@@ -303,7 +303,10 @@ pub(super) fn instance_view(
     let target = match (service_addresses.any, host) {
         (Some(IpAddr::V4(ip)), _) => Target::V4(ip),
         (Some(IpAddr::V6(ip)), _) => Target::V6(ip),
-        (None, Some(host)) => Target::Host(rdata::host(host).ok_or(Exclusion::Unencodable)?),
+        (None, Some(_)) => {
+            let encoded = service.address.valid_host().and_then(rdata::host);
+            Target::Host(encoded.ok_or(Exclusion::Unencodable)?)
+        }
         // An SRV target must not be an alias (RFC 2782), so point directly at the node's host name.
         (None, None) => node
             .alias()

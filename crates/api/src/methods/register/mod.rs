@@ -12,7 +12,7 @@ use herald_store::catalog::{
 };
 use herald_store::{State, StoreError};
 use herald_types::{
-    Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label,
+    Address, Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label,
 };
 
 pub(super) use self::consul_agents::REGISTER;
@@ -341,7 +341,7 @@ fn name_taken(server: &Server, context: &RequestContext, node: &NodeName) -> Met
     MethodError::Rejected(error.into())
 }
 
-/// Warns about names in a registration that are hard to look up over DNS, and about invalid DNS
+/// Warns about names and addresses in a registration that DNS cannot serve well, and about invalid
 /// failover settings in the service's metadata. Only entries that are not yet in `catalog` are
 /// logged, so that each is reported once rather than on every write.
 fn warn_about_names(registration: &Registration, catalog: &Catalog) {
@@ -352,10 +352,19 @@ fn warn_about_names(registration: &Registration, catalog: &Catalog) {
             "node name is hard to look up over DNS: use a-z, 0-9, - and ."
         );
     }
+    let node_entry = catalog.node(node);
+    let address = &registration.node.address;
+    let is_new_address = node_entry
+        .is_none_or(|entry| !registration.skip_node_update && entry.node.address != *address);
+    if is_new_address
+        && let Some(host) = address.host()
+        && let Err(error) = host.parse::<Address>()
+    {
+        tracing::warn!(%node, "the node's address is left out of DNS answers: {error}");
+    }
     let Some(service) = &registration.service else {
         return;
     };
-    let node_entry = catalog.node(node);
     if let Err(error) = Failover::from_meta(&service.meta)
         && node_entry.is_none_or(|it| it.instance(&service.id).is_none())
     {

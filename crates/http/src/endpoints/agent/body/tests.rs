@@ -154,7 +154,7 @@ fn invalid_address_is_rejected_with_field_name() {
     for fields in [
         r#""Address":"http://localhost""#,
         r#""Address":"10.0.0.9:8080""#,
-        r#""TaggedAddresses":{"lan":{"Address":"${HOST_IP}","Port":1}}"#,
+        r#""TaggedAddresses":{"lan_ipv4":{"Address":"${HOST_IP}","Port":1}}"#,
     ] {
         let error = service(&format!(r#"{{"Name":"web",{fields}}}"#)).unwrap_err();
         assert!(
