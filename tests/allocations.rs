@@ -77,6 +77,7 @@ fn sources() -> Sources {
             meta: Locality::new("eu", ["a", "b"][number % 2])
                 .unwrap()
                 .add_to(&Meta::default()),
+            locality: None,
         };
         let service = Service {
             id: "web".parse().unwrap(),

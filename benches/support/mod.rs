@@ -116,6 +116,7 @@ pub(crate) fn register_node(number: usize) -> Operation {
         address: Address::V4(address(10, number)),
         tagged_addresses: BTreeMap::new(),
         meta: Meta::from_pairs([("zone".to_owned(), format!("zone-{}", number % 3))]),
+        locality: None,
     };
     registration(node, false, None, Vec::new())
 }
@@ -203,6 +204,7 @@ fn stored_node(number: usize) -> Node {
         address: Address::None,
         tagged_addresses: BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     }
 }
 

@@ -41,6 +41,7 @@ fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Ope
             address: Address::from_text(node.1),
             tagged_addresses: [("wan".into(), wan.address.clone())].into(),
             meta: meta.clone(),
+            locality: None,
         },
         skip_node_update: false,
         service: Some(Service {

@@ -233,8 +233,9 @@ impl Reloader {
         }
         self.debug_config.store(Arc::new(effective.to_debug_json()));
         let meta = effective.local.node.meta.clone();
+        let locality = effective.local.node.locality.clone();
         *running = effective;
-        self.targets.local.set_meta(meta).await;
+        self.targets.local.set_meta(meta, locality).await;
         if !changed_keys.is_empty() {
             tracing::warn!(
                 target: "herald::agent",

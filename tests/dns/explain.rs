@@ -35,6 +35,7 @@ fn node(name: &str, address: &str) -> Node {
         address: Address::from_text(address),
         tagged_addresses: [].into(),
         meta: Meta::default(),
+        locality: None,
     }
 }
 

@@ -94,6 +94,7 @@ async fn cause(agent: &TestAgent, event: &Value) {
         let registration = json!({
             "Datacenter": "dc1", "ID": node["ID"], "Node": node["Node"], "Address": node["Address"],
             "NodeMeta": node["Meta"], "TaggedAddresses": node["TaggedAddresses"], "Service": service, "Checks": checks,
+            "Locality": node["Locality"],
         });
         // Unlike the HTTP API, the agent RPC takes every field of a check.
         let mut call = vec![0];

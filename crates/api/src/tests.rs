@@ -41,6 +41,7 @@ fn register(service: &str, port: u16) -> Vec<Operation> {
         address: Address::from_text("10.0.0.1"),
         tagged_addresses: std::collections::BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     };
     let service = Service {
         id: service.parse().unwrap(),

@@ -265,11 +265,14 @@ impl Identity {
     pub(super) fn node_entry(&self) -> types::Node {
         let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
         let meta = self.node_meta();
-        local::node_entry(self.node_id, self.node.clone(), lan, wan, &meta)
+        let mut node = local::node_entry(self.node_id, self.node.clone(), lan, wan, &meta);
+        node.locality = types::Locality::new(&self.region, &self.zone).map(Box::new);
+        node
     }
 
     /// Returns the configured metadata, with the locality and the Consul version added.
     fn node_meta(&self) -> Meta {
+        // The metadata has the locality too, because Consul's older servers store only that.
         let meta = match types::Locality::new(&self.region, &self.zone) {
             Some(locality) => locality.add_to(&self.meta),
             None => self.meta.clone(),

@@ -118,13 +118,10 @@ impl Converter {
             address: request.address,
             tagged_addresses: request.tagged_addresses,
             meta: request.node_meta,
+            locality: request.locality,
             ..Node::default()
         };
-        let node = self.keep(
-            "nodes",
-            &request.node,
-            node.into_located_model(request.locality),
-        )?;
+        let node = self.keep("nodes", &request.node, node.into_model())?;
         let service = request.service.and_then(|it| self.service(it));
         let checks = request.checks.into_iter().flatten().chain(request.check);
         let checks = checks.filter_map(|it| self.check(it)).collect();

@@ -76,7 +76,7 @@ use herald_base::conn_limit::quota::Quota;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_health::{CheckRunner, RunnerConfig};
-use herald_types::{CheckId, Meta, Node, NodeName, ServiceId, TokenSecret};
+use herald_types::{CheckId, Locality, Meta, Node, NodeName, ServiceId, TokenSecret};
 
 use self::change::{Change, Rejection};
 pub use self::config::{Config, Limits, SyncConfig};
@@ -399,14 +399,15 @@ impl Local {
         self.shared.servers_wake.notify_one();
     }
 
-    /// Replaces this node's metadata and syncs it to the catalog.
-    pub async fn set_meta(&self, meta: Meta) {
+    /// Replaces this node's metadata and locality, and syncs them to the catalog.
+    pub async fn set_meta(&self, meta: Meta, locality: Option<Box<Locality>>) {
         let node = self.node();
-        if node.meta == meta {
+        if node.meta == meta && node.locality == locality {
             return;
         }
         let node = Node {
             meta,
+            locality,
             ..Node::clone(&node)
         };
         self.shared.node.store(Arc::new(node));

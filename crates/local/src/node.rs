@@ -24,6 +24,7 @@ pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &M
         address: lan.into(),
         tagged_addresses: tagged.collect(),
         meta: Meta::from_pairs(pairs.chain([segment])),
+        locality: None,
     }
 }
 

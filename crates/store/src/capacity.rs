@@ -365,6 +365,7 @@ mod tests {
             address: Address::None,
             tagged_addresses: std::collections::BTreeMap::new(),
             meta: Meta::default(),
+            locality: None,
         };
         Registration {
             node,

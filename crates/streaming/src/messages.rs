@@ -108,6 +108,8 @@ pub struct Node {
     pub meta: BTreeMap<String, String>,
     #[prost(message, optional, tag = "7")]
     pub indexes: Option<Indexes>,
+    #[prost(message, optional, tag = "10")]
+    pub locality: Option<Locality>,
 }
 
 /// An instance. `proxy` is always empty.
@@ -347,6 +349,16 @@ impl From<wire::Node<'_>> for Node {
                 create: node.create_index,
                 modify: node.modify_index,
             }),
+            locality: node.locality.map(Locality::from),
+        }
+    }
+}
+
+impl From<wire::Locality<'_>> for Locality {
+    fn from(locality: wire::Locality<'_>) -> Self {
+        Self {
+            region: locality.region.into(),
+            zone: locality.zone.into(),
         }
     }
 }
@@ -379,10 +391,7 @@ impl From<wire::NodeService<'_>> for Service {
                 port: it.port,
             }),
             socket_path: service.socket_path.into(),
-            locality: service.locality.map(|it| Locality {
-                region: it.region.into(),
-                zone: it.zone.into(),
-            }),
+            locality: service.locality.map(Locality::from),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use super::{Address, Meta, NodeName};
+use super::{Address, Locality, Meta, NodeName};
 
 /// A node's identity, which survives renaming: a UUID (RFC 9562).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
@@ -71,6 +71,8 @@ pub struct Node {
     pub tagged_addresses: BTreeMap<Box<str>, Address>,
     /// Metadata, served as TXT records.
     pub meta: Meta,
+    /// The region and zone, if the registration gave them. They take precedence over those in `meta`.
+    pub locality: Option<Box<Locality>>,
 }
 
 impl Node {
@@ -82,6 +84,7 @@ impl Node {
             address,
             tagged_addresses: BTreeMap::new(),
             meta: Meta::default(),
+            locality: None,
         }
     }
 

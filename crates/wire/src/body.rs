@@ -210,13 +210,14 @@ fn modify_index(fields: &mut Fields<'_>) -> u64 {
 fn node(fields: &mut Fields<'_>) -> Node<'static> {
     let modify_index = modify_index(fields);
     fields.skip(&IGNORED_FIELDS);
-    fields.skip(&["Datacenter", "Locality"]);
+    fields.skip(&["Datacenter"]);
     Node {
         id: fields.get("ID"),
         node: fields.get("Node"),
         address: fields.get("Address"),
         tagged_addresses: Some(node_tagged_addresses(fields)),
         meta: fields.get("Meta"),
+        locality: fields.get("Locality"),
         modify_index,
         ..Node::default()
     }

@@ -168,6 +168,7 @@ fn put_dump(row: NodeInfo<'_>, fragment: &mut Fragment) -> Result<(), DecodeErro
         address: row.address,
         tagged_addresses: row.tagged_addresses,
         meta: row.meta,
+        locality: row.locality,
         ..Node::default()
     };
     let Some(node) = put_node(node, fragment)? else {

@@ -14,7 +14,7 @@ use herald_types::{
 };
 
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _};
-use super::{HealthCheck, HealthCheckDefinition, Locality, Map, Node, Text};
+use super::{HealthCheck, HealthCheckDefinition, Map, Node, Text};
 
 /// Why a registration that decoded correctly was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,21 +63,6 @@ pub enum RegisterError {
 }
 
 impl Node<'_> {
-    /// Like [`Node::into_model`]. The `locality` of a registration becomes part of the node's metadata.
-    ///
-    /// # Errors
-    /// [`NameError`] if the node name is invalid.
-    pub fn into_located_model(
-        self,
-        locality: Option<Locality<'_>>,
-    ) -> Result<types::Node, NameError> {
-        let mut node = self.into_model()?;
-        if let Some(locality) = locality.and_then(|it| types::Locality::new(&it.region, &it.zone)) {
-            node.meta = locality.add_to(&node.meta);
-        }
-        Ok(node)
-    }
-
     /// Converts the row to a catalog node.
     ///
     /// # Errors
@@ -85,12 +70,16 @@ impl Node<'_> {
     pub fn into_model(self) -> Result<types::Node, NameError> {
         let tagged = pairs(self.tagged_addresses);
         let tagged = tagged.map(|(label, text)| (label.into(), Address::from_text(&text)));
+        let locality = self
+            .locality
+            .and_then(|locality| types::Locality::new(&locality.region, &locality.zone));
         Ok(types::Node {
             id: parse_non_empty(&self.id).unwrap_or_default(),
             name: self.node.parse()?,
             address: Address::from_text(&self.address),
             tagged_addresses: tagged.collect(),
             meta: meta(self.meta),
+            locality: locality.map(Box::new),
         })
     }
 }

@@ -6,7 +6,7 @@ use herald_store::catalog::{CheckEntry, Instance, NodeEntry};
 use herald_types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, Service, Status};
 
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
-use super::{Map, NodeService, Text, record};
+use super::{Locality, Map, NodeService, Text, record};
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
@@ -21,6 +21,7 @@ record! {
         "Datacenter" datacenter: Text<'a>,
         "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
         "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Locality" locality: Option<Locality<'a>> [rpc_omit_zero] => omit_zero,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
     }
@@ -32,6 +33,7 @@ record! {
         "Address" address: Text<'a>,
         "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
         "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Locality" locality: Option<Locality<'a>> [rpc_omit_zero] => omit_zero,
         "Services" services: Option<Vec<NodeService<'a>>> => list,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
     }
@@ -99,6 +101,7 @@ impl<'a> Node<'a> {
             create_index: entry.create_index.0,
             datacenter: datacenter.as_str().into(),
             id: text_or_empty(node.id),
+            locality: locality_to_wire(node),
             meta: meta_to_wire(&node.meta),
             modify_index: entry.modify_index.0,
             node: node.name.as_str().into(),
@@ -117,6 +120,7 @@ impl<'a> NodeInfo<'a> {
             address: node.address.to_string().into(),
             checks: non_empty(entry.checks().map(|entry| to_row(entry)).collect()),
             id: text_or_empty(node.id),
+            locality: locality_to_wire(node),
             meta: meta_to_wire(&node.meta),
             node: node.name.as_str().into(),
             services: non_empty(entry.instances().map(|it| NodeService::new(it)).collect()),
@@ -240,6 +244,15 @@ pub(super) fn tagged_addresses_to_wire(node: &Model) -> Option<Map<'_, Text<'_>>
     let pairs = node.tagged_addresses.iter();
     let pairs = pairs.map(|(name, address)| ((&**name).into(), address.to_string().into()));
     non_empty(pairs.collect()).map(Map)
+}
+
+/// Borrows a node's locality for a row.
+pub(super) fn locality_to_wire(node: &Model) -> Option<Locality<'_>> {
+    let locality = node.locality.as_deref()?;
+    Some(Locality {
+        region: (&*locality.region).into(),
+        zone: (&*locality.zone).into(),
+    })
 }
 
 /// Borrows tags for a row, in their registered order.

@@ -3,7 +3,9 @@
 use herald_store::catalog::{Deregistration, Registration};
 use herald_types::Check;
 
-use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, text_or_empty};
+use super::node::{
+    locality_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire, text_or_empty,
+};
 use super::{DeregisterRequest, HealthCheck, NodeService, RegisterRequest};
 
 impl<'a> RegisterRequest<'a> {
@@ -24,6 +26,7 @@ impl<'a> RegisterRequest<'a> {
             check: single_check,
             checks: non_empty(checks),
             id: text_or_empty(node.id),
+            locality: locality_to_wire(node),
             node: node.name.as_str().into(),
             node_meta: meta_to_wire(&node.meta),
             service: service.map(NodeService::from_model),

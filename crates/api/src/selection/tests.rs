@@ -44,6 +44,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
             address: Address::from_text("10.0.0.1"),
             tagged_addresses: std::collections::BTreeMap::new(),
             meta: Meta::from_pairs([("on".to_owned(), node.to_owned())]),
+            locality: None,
         },
         skip_node_update: false,
         service: Some(service),

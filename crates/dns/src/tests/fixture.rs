@@ -294,6 +294,7 @@ impl Fixture {
             address: Address::from_text(address),
             tagged_addresses: BTreeMap::new(),
             meta: Meta::default(),
+            locality: None,
         };
         change(&mut node);
         self.apply(vec![Operation::Register(Box::new(Registration {
@@ -359,6 +360,7 @@ impl Fixture {
             address: Address::None,
             tagged_addresses: BTreeMap::new(),
             meta: Meta::default(),
+            locality: None,
         };
         self.apply(vec![Operation::Register(Box::new(Registration {
             node,

@@ -48,6 +48,7 @@ fn catalog_with_checks(checks: Vec<Check>) -> Arc<Catalog> {
         address: Address::from_text("10.0.0.7"),
         tagged_addresses: [("lan".into(), Address::from_text("2001:db8::7"))].into(),
         meta: meta_from_pairs(&[("rack", "7"), ("a.b", "dotted")]),
+        locality: None,
     };
     let lan = TaggedAddress {
         address: Address::from_text("10.1.0.7"),

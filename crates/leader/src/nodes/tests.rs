@@ -77,6 +77,7 @@ fn config(interval: Duration) -> ReconcilerConfig {
             address: Address::from_text("10.0.0.1"),
             tagged_addresses: [].into(),
             meta: Meta::default(),
+            locality: None,
         },
         datacenter: "dc1".parse().unwrap(),
         interval,

@@ -116,6 +116,7 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
         address: Address::from_text("10.0.0.2"),
         tagged_addresses: [].into(),
         meta: Meta::default(),
+        locality: None,
     };
     let registration = Registration {
         node: node("s2"),

@@ -184,6 +184,7 @@ fn node(name: &str) -> Node {
         address: Address::from_text("127.0.0.1"),
         tagged_addresses: [].into(),
         meta: Meta::from_pairs([("rack".into(), "7".into())]),
+        locality: None,
     }
 }
 

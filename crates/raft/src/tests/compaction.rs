@@ -15,6 +15,7 @@ pub(super) fn large_command(bytes: usize) -> Command {
         address: Address::from_text("10.0.0.1"),
         tagged_addresses: BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     };
     let check = Check {
         id: "result".parse().unwrap(),

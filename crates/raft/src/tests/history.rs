@@ -51,6 +51,7 @@ fn register(key: &str, port: u16) -> Operation {
             address: Address::from_text("10.0.0.1"),
             tagged_addresses: BTreeMap::new(),
             meta: Meta::default(),
+            locality: None,
         },
         skip_node_update: false,
         service: Some(Service {

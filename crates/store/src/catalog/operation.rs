@@ -230,6 +230,7 @@ mod tests {
             address: herald_types::Address::None,
             tagged_addresses: std::collections::BTreeMap::new(),
             meta: herald_types::Meta::default(),
+            locality: None,
         };
         let check = Check {
             id: "c".parse().unwrap(),

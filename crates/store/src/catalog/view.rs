@@ -113,6 +113,8 @@ impl NodeView {
         let addresses = Addresses::new(&node.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
         let meta = node.meta.iter();
         let txt = meta.filter_map(|(key, value)| rdata::txt(key, value));
+        let registered_locality = node.locality.as_deref().cloned();
+        let locality = registered_locality.or_else(|| Locality::from_meta(&node.meta));
         Self {
             labels: rdata::labels(node.name.as_str()),
             name: node.name.clone(),
@@ -121,7 +123,7 @@ impl NodeView {
             any: addresses.any,
             host: node.address.valid_host().and_then(rdata::host),
             txt: txt.collect(),
-            locality: Locality::from_meta(&node.meta).map(Arc::new),
+            locality: locality.map(Arc::new),
         }
     }
 

@@ -12,7 +12,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use herald_types::{
-    Address, Check, CheckDefinition, CheckId, CheckType, Meta, Node, NodeId, NodeName,
+    Address, Check, CheckDefinition, CheckId, CheckType, Locality, Meta, Node, NodeId, NodeName,
     PassthroughFields, Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,
 };
 
@@ -91,6 +91,12 @@ record!(Node, "bytes after the last field of a node" {
     id: field,
     tagged_addresses: field,
     meta: field,
+    locality: field,
+});
+
+record!(Locality, "bytes after the last field of a locality" {
+    region: field,
+    zone: field,
 });
 
 record!(TaggedAddress, "bytes after the last field of an address" {

@@ -30,9 +30,10 @@ impl RegisterRequest<'_> {
             address: self.address,
             tagged_addresses: self.tagged_addresses,
             meta: self.node_meta,
+            locality: self.locality,
             ..Node::default()
         };
-        let node = node.into_located_model(self.locality)?;
+        let node = node.into_model()?;
         // As in Consul, a request may set both `Check` and `Checks`.
         let checks = self.checks.into_iter().flatten().chain(self.check);
         let checks = checks.map(|it| validate_check(it, &node.name));

@@ -248,6 +248,7 @@ mod tests {
             address: Address::None,
             tagged_addresses: BTreeMap::new(),
             meta: Meta::default(),
+            locality: None,
         };
         let registration = Registration {
             node,

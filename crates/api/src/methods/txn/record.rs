@@ -158,6 +158,7 @@ impl TxnOperation<'_> {
                 (register.id, register.node, register.address) = (node.id, node.node, node.address);
                 (register.tagged_addresses, register.node_meta) =
                     (node.tagged_addresses, node.meta);
+                register.locality = node.locality;
                 ("Node", verb, node.modify_index)
             }
             (None, None, Some(operation), None) => {

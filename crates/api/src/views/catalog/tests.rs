@@ -93,6 +93,7 @@ fn node(node: u8, address: u8) -> Node {
         address: Address::from_text(&format!("10.0.{node}.{address}")),
         tagged_addresses: BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     }
 }
 

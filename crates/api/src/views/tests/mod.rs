@@ -151,6 +151,7 @@ fn node() -> Node {
         address: Address::from_text("10.0.0.1"),
         tagged_addresses: BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     }
 }
 

@@ -70,6 +70,7 @@ fn node(name: &str, address: &str) -> Node {
         address: Address::from_text(address),
         tagged_addresses: BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     }
 }
 

@@ -55,6 +55,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         address,
         tagged_addresses,
         meta,
+        locality: None,
     })
 }
 
@@ -379,8 +380,8 @@ fn data_from_a_later_release_is_rejected() {
     let longer = body(2, &[0, 1, b'a', 7, 7]);
     let beyond = "bytes after the last field of an operation";
     assert_eq!(newer(&framed(1, 2, &longer)), (beyond, 2));
-    // A registration whose node has its name, four empty fields and two unknown bytes.
-    let node = body(1, &[8, 1, b'a', 0, 0, 0, 0, 9, 9]);
+    // A registration whose node has its name, five empty fields and two unknown bytes.
+    let node = body(1, &[9, 1, b'a', 0, 0, 0, 0, 0, 9, 9]);
     let beyond = "bytes after the last field of a node";
     assert_eq!(newer(&framed(1, 1, &node)), (beyond, 2));
 }

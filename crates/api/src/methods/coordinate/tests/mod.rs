@@ -17,6 +17,7 @@ async fn register(fixture: &Fixture, node: &str) {
         address: Address::None,
         tagged_addresses: std::collections::BTreeMap::new(),
         meta: Meta::default(),
+        locality: None,
     };
     let registration = Registration {
         node,

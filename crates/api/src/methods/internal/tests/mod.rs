@@ -65,6 +65,7 @@ fn registration(suffix: &str, id: &str) -> Registration {
                 .map(|(label, address)| (label.into(), Address::from_text(address)))
                 .collect(),
             meta: meta("rk", "rv"),
+            locality: None,
         },
         skip_node_update: false,
         service: Some(service),
