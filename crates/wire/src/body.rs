@@ -27,29 +27,11 @@ const IGNORED_FIELDS: [&str; 6] = [
     "Token",
 ];
 
-/// Check definition fields that are ignored because the catalog does not show them.
-const IGNORED_DEFINITION_FIELDS: [&str; 21] = [
-    "AliasNode",
-    "AliasService",
-    "Body",
+/// Copies of a definition's durations, which older Go clients send as well.
+const DURATION_COPIES: [&str; 3] = [
     "DeregisterCriticalServiceAfterDuration",
-    "DisableRedirects",
-    "DockerContainerID",
-    "GRPC",
-    "GRPCUseTLS",
-    "H2PING",
-    "H2PingUseTLS",
     "IntervalDuration",
-    "OSService",
-    "OutputMaxSize",
-    "ScriptArgs",
-    "SessionName",
-    "Shell",
-    "TCPUseTLS",
-    "TLSServerName",
-    "TTL",
     "TimeoutDuration",
-    "UDP",
 ];
 
 impl RegisterRequest<'_> {
@@ -248,7 +230,6 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
     fields.skip(&IGNORED_FIELDS);
     // The catalog derives these from the check's service.
     fields.skip(&["ServiceName", "ServiceTags"]);
-    fields.skip(&["ExposedPort", "Interval", "Timeout", "Type"]);
     HealthCheck {
         node: fields.get("Node"),
         id: fields.get("CheckID"),
@@ -257,6 +238,10 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
         notes: fields.get("Notes"),
         output: fields.get("Output"),
         service_id: fields.get("ServiceID"),
+        check_type: fields.get("Type"),
+        interval: fields.get("Interval"),
+        timeout: fields.get("Timeout"),
+        exposed_port: fields.get("ExposedPort"),
         definition: fields.get("Definition"),
         modify_index,
         ..HealthCheck::default()
@@ -265,7 +250,7 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
 
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
     fields.skip(&IGNORED_FIELDS);
-    fields.skip(&IGNORED_DEFINITION_FIELDS);
+    fields.skip(&DURATION_COPIES);
     let parse_duration = |it: &mut Field<'_>| {
         let duration = it.non_empty()?.get::<Duration>()?;
         duration.as_nanos().try_into().ok()
@@ -281,7 +266,24 @@ fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
         method: fields.get("Method"),
         tls_skip_verify: fields.get("TLSSkipVerify"),
         tcp: fields.get("TCP"),
-        ..HealthCheckDefinition::default()
+        alias_node: fields.get("AliasNode"),
+        alias_service: fields.get("AliasService"),
+        body: fields.get("Body"),
+        docker_container_id: fields.get("DockerContainerID"),
+        grpc: fields.get("GRPC"),
+        grpc_use_tls: fields.get("GRPCUseTLS"),
+        output_max_size: fields.get("OutputMaxSize"),
+        script_args: fields.get("ScriptArgs"),
+        shell: fields.get("Shell"),
+        ttl: fields.get_with("TTL", parse_duration),
+        disable_redirects: fields.get("DisableRedirects"),
+        h2ping: fields.get("H2PING"),
+        h2ping_use_tls: fields.get("H2PingUseTLS"),
+        os_service: fields.get("OSService"),
+        session_name: fields.get("SessionName"),
+        tcp_use_tls: fields.get("TCPUseTLS"),
+        tls_server_name: fields.get("TLSServerName"),
+        udp: fields.get("UDP"),
     }
 }
 

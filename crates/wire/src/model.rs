@@ -91,11 +91,16 @@ impl HealthCheck<'_> {
     /// [`RegisterError`] if a field is invalid.
     pub fn into_model(self) -> Result<Check, RegisterError> {
         let definition = definition(self.definition.clone());
+        let known_type = CheckType::from_name(&self.check_type);
         let passthrough = CheckPassthrough {
             definition: self.definition.into_passthrough(),
             exposed_port: self.exposed_port,
             interval: self.interval,
             timeout: self.timeout,
+            check_type: match known_type {
+                Some(_) => Text::default(),
+                None => self.check_type,
+            },
         };
         Ok(Check {
             id: self.id.parse()?,
@@ -104,7 +109,7 @@ impl HealthCheck<'_> {
             notes: self.notes.into(),
             output: self.output.into(),
             service_id: parse_non_empty(&self.service_id)?,
-            check_type: CheckType::from_name(&self.check_type).unwrap_or_default(),
+            check_type: known_type.unwrap_or_default(),
             // Most checks have no definition, so avoid the allocation.
             definition: (definition != CheckDefinition::default()).then(|| Box::new(definition)),
             passthrough: passthrough.to_stored(),

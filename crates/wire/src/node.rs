@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use herald_store::catalog::{CheckEntry, Instance, NodeEntry};
-use herald_types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, Service, Status};
+use herald_types::{
+    Check, CheckDefinition, CheckType, Datacenter, Meta, Node as Model, Service, Status,
+};
 
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _, ServicePassthrough};
 use super::{Locality, Map, NodeService, Text, record};
@@ -71,24 +73,24 @@ record! {
         "Method" method: Text<'a> => omit_zero,
         "TLSSkipVerify" tls_skip_verify: bool => omit_zero,
         "TCP" tcp: Text<'a> => omit_zero,
-        "AliasNode" alias_node: Text<'a> => hidden,
-        "AliasService" alias_service: Text<'a> => hidden,
-        "Body" body: Text<'a> => hidden,
-        "DockerContainerID" docker_container_id: Text<'a> => hidden,
-        "GRPC" grpc: Text<'a> => hidden,
-        "GRPCUseTLS" grpc_use_tls: bool => hidden,
-        "OutputMaxSize" output_max_size: u64 => hidden,
-        "ScriptArgs" script_args: Option<Vec<Text<'a>>> => hidden,
-        "Shell" shell: Text<'a> => hidden,
-        "TTL" ttl: i64 => hidden,
-        "DisableRedirects" disable_redirects: bool [rpc_omit_zero] => hidden,
-        "H2PING" h2ping: Text<'a> [rpc_omit_zero] => hidden,
-        "H2PingUseTLS" h2ping_use_tls: bool [rpc_omit_zero] => hidden,
-        "OSService" os_service: Text<'a> [rpc_omit_zero] => hidden,
-        "SessionName" session_name: Text<'a> [rpc_omit_zero] => hidden,
-        "TCPUseTLS" tcp_use_tls: bool [rpc_omit_zero] => hidden,
-        "TLSServerName" tls_server_name: Text<'a> [rpc_omit_zero] => hidden,
-        "UDP" udp: Text<'a> [rpc_omit_zero] => hidden,
+        "AliasNode" alias_node: Text<'a> => omit_zero,
+        "AliasService" alias_service: Text<'a> => omit_zero,
+        "Body" body: Text<'a> => omit_zero,
+        "DockerContainerID" docker_container_id: Text<'a> => omit_zero,
+        "GRPC" grpc: Text<'a> => omit_zero,
+        "GRPCUseTLS" grpc_use_tls: bool => omit_zero,
+        "OutputMaxSize" output_max_size: u64 => omit_zero,
+        "ScriptArgs" script_args: Option<Vec<Text<'a>>> => omit_zero,
+        "Shell" shell: Text<'a> => omit_zero,
+        "TTL" ttl: i64 => omit_zero,
+        "DisableRedirects" disable_redirects: bool [rpc_omit_zero] => omit_zero,
+        "H2PING" h2ping: Text<'a> [rpc_omit_zero] => omit_zero,
+        "H2PingUseTLS" h2ping_use_tls: bool [rpc_omit_zero] => omit_zero,
+        "OSService" os_service: Text<'a> [rpc_omit_zero] => omit_zero,
+        "SessionName" session_name: Text<'a> [rpc_omit_zero] => omit_zero,
+        "TCPUseTLS" tcp_use_tls: bool [rpc_omit_zero] => omit_zero,
+        "TLSServerName" tls_server_name: Text<'a> [rpc_omit_zero] => omit_zero,
+        "UDP" udp: Text<'a> [rpc_omit_zero] => omit_zero,
     }
 }
 
@@ -179,7 +181,10 @@ impl<'a> HealthCheck<'a> {
             service_tags: tags,
             status: check.status.as_str().into(),
             timeout: passthrough.timeout,
-            check_type: check.check_type.as_str().into(),
+            check_type: match check.check_type {
+                CheckType::Unknown => passthrough.check_type,
+                known => known.as_str().into(),
+            },
             ..Self::default()
         }
     }

@@ -34,6 +34,8 @@ record! {
         "ExposedPort" exposed_port: i64 [rpc_omit_zero],
         "Interval" interval: Text<'a> [rpc_omit_zero],
         "Timeout" timeout: Text<'a> [rpc_omit_zero],
+        // Only a type that herald does not know.
+        "Type" check_type: Text<'a> [rpc_omit_zero],
     }
 }
 

@@ -6,7 +6,10 @@ use herald_types::{
 };
 
 use super::model::{RegisterError, parse_non_empty};
-use super::{DeregisterRequest, Encode as _, HealthCheck, Node, NodeService, RegisterRequest};
+use super::{
+    DeregisterRequest, Encode as _, HealthCheck, HealthCheckDefinition, Node, NodeService,
+    RegisterRequest,
+};
 
 impl RegisterRequest<'_> {
     /// Validates the request. Returns the datacenter, if one is named, and the registration.
@@ -100,14 +103,36 @@ fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, Re
     if row.status.is_empty() {
         row.status = Status::Critical.as_str().into();
     }
-    let mut check = row.into_model()?;
-    // If no type was given, infer it from the definition.
-    check.check_type = match (check.check_type, &check.definition) {
-        (CheckType::Unknown, Some(it)) if !it.http.is_empty() => CheckType::Http,
-        (CheckType::Unknown, Some(it)) if !it.tcp.is_empty() => CheckType::Tcp,
-        (explicit, _) => explicit,
-    };
-    Ok(check)
+    if row.check_type.is_empty() {
+        row.check_type = implied_type(&row.definition).as_str().into();
+    }
+    row.into_model()
+}
+
+/// Returns the type of a check that states none. If it has several targets, the precedence is Consul's.
+fn implied_type(definition: &HealthCheckDefinition<'_>) -> CheckType {
+    let has_alias = !definition.alias_node.is_empty() || !definition.alias_service.is_empty();
+    let has_program = definition
+        .script_args
+        .as_ref()
+        .is_some_and(|args| !args.is_empty());
+    let candidates = [
+        (CheckType::Grpc, !definition.grpc.is_empty()),
+        (CheckType::Http, !definition.http.is_empty()),
+        (CheckType::Ttl, definition.ttl > 0),
+        (CheckType::Tcp, !definition.tcp.is_empty()),
+        (CheckType::Udp, !definition.udp.is_empty()),
+        (CheckType::Alias, has_alias),
+        (
+            CheckType::Docker,
+            !definition.docker_container_id.is_empty(),
+        ),
+        (CheckType::Script, has_program),
+        (CheckType::H2Ping, !definition.h2ping.is_empty()),
+        (CheckType::OsService, !definition.os_service.is_empty()),
+    ];
+    let found = candidates.into_iter().find(|(_, is_defined)| *is_defined);
+    found.map_or(CheckType::Unknown, |(check_type, _)| check_type)
 }
 
 fn parse_datacenter(name: &str) -> Result<Option<Datacenter>, RegisterError> {

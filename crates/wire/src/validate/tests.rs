@@ -1,7 +1,7 @@
 //! Tests of registration validation: defaults, check types and errors.
 
 use super::*;
-use crate::{self as wire, HealthCheckDefinition};
+use crate as wire;
 
 fn base_request() -> RegisterRequest<'static> {
     RegisterRequest {
