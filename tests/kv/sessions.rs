@@ -47,8 +47,8 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
         (json!({"ttl": "15.0s"}), "TTL", json!("15.0s")),
         (json!({"Behavior": ""}), "Behavior", json!("release")),
         (json!({"Name": null}), "NodeChecks", health.clone()),
-        (json!({"checks": []}), "NodeChecks", Value::Null),
-        (json!({"Checks": null}), "NodeChecks", Value::Null),
+        (json!({"checks": []}), "NodeChecks", json!([])),
+        (json!({"Checks": null}), "NodeChecks", json!([])),
         (
             json!({"NodeChecks": [], "Checks": health}),
             "Checks",

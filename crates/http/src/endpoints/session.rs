@@ -52,8 +52,11 @@ impl ApiBody for SessionBody {
         let checks: Option<Vec<_>> = fields.get("Checks");
         // By default a session depends on `serfHealth`. An empty list in the legacy `Checks` field
         // turns that default off.
-        let default_checks = checks.as_ref().is_none_or(|it| !it.is_empty());
-        let default_checks = default_checks.then(|| vec![SERF_HEALTH.into()]);
+        let default_checks = if checks.as_ref().is_some_and(Vec::is_empty) {
+            Vec::new()
+        } else {
+            vec![SERF_HEALTH.into()]
+        };
         let service_check = |field: &mut Field<'_>| {
             field.object(|fields| ServiceCheck {
                 id: fields.get("ID"),
@@ -67,8 +70,11 @@ impl ApiBody for SessionBody {
             lock_delay: nanoseconds(delay.or(Some(DEFAULT_LOCK_DELAY))),
             behavior: fields.get("Behavior"),
             ttl: fields.get("TTL"),
-            node_checks: fields.get::<Option<_>>("NodeChecks").or(default_checks),
-            service_checks: Some(fields.get_with("ServiceChecks", |it| it.list(service_check))),
+            node_checks: fields
+                .get::<Option<_>>("NodeChecks")
+                .or(Some(default_checks)),
+            service_checks: fields
+                .get_with("ServiceChecks", |all| all.list(service_check).map(Some)),
             checks,
             ..SessionRecord::default()
         };
@@ -92,8 +98,8 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     }
 }
 
-/// Parses a session creation body. The body may be empty, and `null` for a list of checks means an
-/// empty list.
+/// Parses a session creation body. The body may be empty, and `null` for `Checks` or `NodeChecks`
+/// means an empty list.
 fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
@@ -101,8 +107,7 @@ fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
     // `serfHealth` check.
     if let Value::Object(entries) = &mut body.value {
         for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
-            // This condition matches `Checks`, `NodeChecks` and `ServiceChecks`.
-            if entry.key.to_ascii_lowercase().ends_with("checks") {
+            if matches!(&*entry.key.to_ascii_lowercase(), "checks" | "nodechecks") {
                 entry.node.value = Value::List(Vec::new());
             }
         }

@@ -106,6 +106,8 @@ fn create(number: u8) -> session::Operation {
         checks: Vec::new(),
         node_checks: vec!["C".parse().unwrap()],
         service_checks: Vec::new(),
+        has_empty_node_checks: false,
+        has_empty_service_checks: false,
     }))
 }
 

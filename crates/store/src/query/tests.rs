@@ -158,6 +158,8 @@ fn query_requires_its_session_and_is_deleted_with_it() {
         checks: Vec::new(),
         node_checks: Vec::new(),
         service_checks: Vec::new(),
+        has_empty_node_checks: false,
+        has_empty_service_checks: false,
     };
     let registration = Registration {
         node,

@@ -60,6 +60,10 @@ pub struct Session {
     pub node_checks: Vec<CheckId>,
     /// The API's `ServiceChecks` list.
     pub service_checks: Vec<CheckId>,
+    /// Whether `NodeChecks` was an empty list rather than nil. Clients tell the two apart.
+    pub has_empty_node_checks: bool,
+    /// Likewise for `ServiceChecks`.
+    pub has_empty_service_checks: bool,
 }
 
 /// What happens to a session's keys when it is invalidated.
@@ -270,6 +274,8 @@ record!(Session, "bytes after the last field of a session" {
     checks: field,
     node_checks: field,
     service_checks: field,
+    has_empty_node_checks: field,
+    has_empty_service_checks: field,
 });
 
 numbered!(Operation, "operation on a session": 0 = Create(session), 1 = Invalidate(id));

@@ -99,8 +99,11 @@ impl<'a> SessionRecord<'a> {
             // The TTL as the client wrote it.
             ttl: (*session.ttl.1).into(),
             checks: non_empty(texts(&session.checks).collect()),
-            node_checks: non_empty(texts(&session.node_checks).collect()),
-            service_checks: non_empty(service_checks.collect()),
+            node_checks: list_or_nil(
+                texts(&session.node_checks).collect(),
+                session.has_empty_node_checks,
+            ),
+            service_checks: list_or_nil(service_checks.collect(), session.has_empty_service_checks),
             // A session never changes, so its create index equals its modify index.
             create_index: row.modify_index.0,
             modify_index: row.modify_index.0,
@@ -148,8 +151,18 @@ impl<'a> SessionRecord<'a> {
             checks: parse_check_ids(self.checks.iter().flatten())?,
             node_checks: parse_check_ids(self.node_checks.iter().flatten())?,
             service_checks: parse_check_ids(services.map(|check| &check.id))?,
+            has_empty_node_checks: self.node_checks.as_ref().is_some_and(Vec::is_empty),
+            has_empty_service_checks: self.service_checks.as_ref().is_some_and(Vec::is_empty),
         })
     }
+}
+
+/// Turns an empty list into nil, unless the client sent it as an empty list.
+fn list_or_nil<T>(list: Vec<T>, was_sent_empty: bool) -> Option<Vec<T>> {
+    if was_sent_empty {
+        return Some(list);
+    }
+    non_empty(list)
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, MethodError> {
