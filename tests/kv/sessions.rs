@@ -213,3 +213,102 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     assert!(clock::now() - invalidated_at >= Duration::from_secs(2));
     agent.stop().await;
 }
+
+/// Returns a registration of the node `node`, whose service `esm` has the session checks `first` and
+/// `second`. Each follows the sessions of its own name.
+fn node_with_session_checks(node: &str, status: &str) -> Value {
+    let checks = ["first", "second"].map(|name| {
+        json!({
+            "CheckID": name, "ServiceID": "esm", "Status": status, "Type": "session",
+            "Definition": {"SessionName": name},
+        })
+    });
+    json!({
+        "ID": "40e4a748-2192-161a-0510-9bf59fe950b5", "Node": node, "Address": "10.0.0.9",
+        "Service": {"Service": "esm"}, "Checks": checks,
+    })
+}
+
+/// Returns the statuses of the checks `first` and `second`.
+async fn session_check_statuses(agent: &TestAgent) -> [Value; 2] {
+    let checks = send(agent.http_address(), "GET health/checks/esm", "")
+        .await
+        .json();
+    [checks[0]["Status"].clone(), checks[1]["Status"].clone()]
+}
+
+#[tokio::test]
+async fn session_check_passes_while_a_session_of_its_name_exists() {
+    let agent = agent(json!({})).await;
+    let address = agent.http_address();
+    let create = async |node: &str, name: &str, checks: &[&str]| {
+        create_session(
+            address,
+            json!({"Node": node, "Name": name, "NodeChecks": checks}),
+        )
+        .await
+    };
+    let destroy = async |id: &str| send(address, &format!("PUT session/destroy/{id}"), "").await;
+    agent
+        .register_in_catalog(node_with_session_checks("x", "passing"))
+        .await;
+    create("n1", "first", &[]).await;
+    assert_eq!(session_check_statuses(&agent).await, ["critical"; 2]);
+
+    let index = send(address, "GET health/service/esm", "").await.index();
+    let blocking = format!("GET health/service/esm?index={index}");
+    let (woken, first) = tokio::join!(
+        send(address, &blocking, ""),
+        create("x", "first", &["first"])
+    );
+    assert_eq!(woken.json()[0]["Checks"][0]["Status"], "passing");
+    assert!(agent.query("esm.service.consul A").await.data().is_empty());
+    create("x", "second", &["first"]).await;
+    assert_eq!(
+        agent.query("esm.service.consul A").await.data(),
+        ["10.0.0.9"]
+    );
+
+    let twin = create("x", "first", &[]).await;
+    destroy(&first).await;
+    assert_eq!(session_check_statuses(&agent).await, ["passing"; 2]);
+    // The first check turns critical, which invalidates the session of the second.
+    destroy(&twin).await;
+    assert_eq!(session_check_statuses(&agent).await, ["critical"; 2]);
+    assert!(agent.query("esm.service.consul A").await.data().is_empty());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn session_check_follows_its_session_through_registrations() {
+    let agent = agent(json!({})).await;
+    let address = agent.http_address();
+    agent
+        .register_in_catalog(node_with_session_checks("x", ""))
+        .await;
+    create_session(
+        address,
+        json!({"Node": "x", "Name": "first", "NodeChecks": ["first"]}),
+    )
+    .await;
+    create_session(
+        address,
+        json!({"Node": "x", "Name": "second", "NodeChecks": []}),
+    )
+    .await;
+
+    // Only the first session depends on its check.
+    agent
+        .register_in_catalog(node_with_session_checks("x", "critical"))
+        .await;
+    assert_eq!(
+        session_check_statuses(&agent).await,
+        ["critical", "passing"]
+    );
+
+    let mut renamed = node_with_session_checks("y", "");
+    renamed["Checks"] = json!([]);
+    agent.register_in_catalog(renamed).await;
+    assert_eq!(session_check_statuses(&agent).await, ["critical"; 2]);
+    agent.stop().await;
+}

@@ -58,6 +58,7 @@ mod watch;
 mod writer;
 pub mod zone;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use derive_more::From;
@@ -183,6 +184,7 @@ impl Operation {
             || matches!(
                 kind,
                 txn::KIND
+                    | session::KIND
                     | history::KIND_LEAD
                     | failover::KIND
                     | history::KIND_AUTHOR
@@ -434,11 +436,13 @@ impl State {
             index: self.latest_index(),
             changed: &mut changes.names,
         };
+        let mut session_nodes = BTreeSet::new();
         match operation {
             // A follower may propose this before it has applied the announcement of the restart.
             Operation::Catalog(catalog::Operation::SetUnreachable(node, true))
                 if self.cluster.is_restarting(node.as_str()) => {}
-            Operation::Catalog(operation) => {
+            Operation::Catalog(mut operation) => {
+                self.sessions.set_check_statuses(&mut operation);
                 self.cluster
                     .admit(&operation)
                     .map_err(ApplyError::rejected)?;
@@ -459,11 +463,12 @@ impl State {
             }
             Operation::ExpireLockDelays(delays) => self.kv.expire_delays(&delays, ctx),
             Operation::Session(session::Operation::Create(session)) => {
+                session_nodes.insert(session.node.clone());
                 let created = self.sessions.create(*session, &self.catalog, ctx);
                 created.map_err(ApplyError::rejected)?;
             }
             Operation::Session(session::Operation::Invalidate(id)) => {
-                self.invalidate_session(id, ctx);
+                session_nodes.extend(self.invalidate_session(id, ctx));
             }
             Operation::Query(operation) => {
                 let applied = self.queries.apply(operation, &self.sessions, ctx);
@@ -494,13 +499,7 @@ impl State {
             }
         }
         // React within the same command, so that a change and its consequences share one log index.
-        for transition in changes.catalog.transitions.drain(..) {
-            self.history
-                .react(&transition, changes.catalog.time, &changes.author, ctx);
-        }
-        for event in changes.catalog.events.drain(..) {
-            self.react(&event, ctx);
-        }
+        self.react(session_nodes, published, changes)?;
         Ok(None)
     }
 
@@ -531,20 +530,60 @@ impl State {
         outcome
     }
 
-    /// Updates the tables that depend on a node after the node or one of its checks has changed.
-    fn react(&mut self, event: &NodeEvent, ctx: &mut ApplyContext<'_>) {
-        self.coordinates.react(event, ctx);
-        for id in self.sessions.invalidated_by(event) {
-            self.invalidate_session(id, ctx);
+    /// Lets the tables react to an operation and to each other, until nothing changes any more.
+    /// `session_nodes` are the nodes on which the operation has created or invalidated a session.
+    fn react(
+        &mut self,
+        mut session_nodes: BTreeSet<NodeName>,
+        published: &Self,
+        changes: &mut Changes,
+    ) -> Result<(), ApplyError<StoreError>> {
+        let index = self.latest_index();
+        // A session check that turns critical invalidates further sessions. This ends, because no
+        // reaction creates one.
+        loop {
+            let ctx = &mut ApplyContext {
+                index,
+                changed: &mut changes.names,
+            };
+            for transition in changes.catalog.transitions.drain(..) {
+                self.history
+                    .react(&transition, changes.catalog.time, &changes.author, ctx);
+            }
+            for event in changes.catalog.events.drain(..) {
+                self.coordinates.react(&event, ctx);
+                for id in self.sessions.invalidated_by(&event) {
+                    session_nodes.extend(self.invalidate_session(id, ctx));
+                }
+                // A renamed node keeps its checks, but not its sessions.
+                if let NodeEvent::Renamed { to, .. } = event {
+                    session_nodes.insert(to);
+                }
+            }
+            let Some(node) = session_nodes.pop_first() else {
+                return Ok(());
+            };
+            let entry = self.catalog.node(&node);
+            if let Some(update) = entry.and_then(|entry| self.sessions.check_update(entry)) {
+                let catalog = Arc::make_mut(&mut self.catalog);
+                let applied =
+                    catalog.apply(update, index, &published.catalog, &mut changes.catalog);
+                applied.map_err(ApplyError::widen)?;
+            }
         }
     }
 
-    /// Removes a session, if it exists, releases its locks and deletes its prepared queries.
-    fn invalidate_session(&mut self, id: SessionId, ctx: &mut ApplyContext<'_>) {
-        if let Some(session) = self.sessions.remove(id, ctx) {
-            self.kv.release_session(&session, ctx);
-            self.queries.remove_for_session(id, ctx);
-        }
+    /// Removes a session, releases its locks and deletes its prepared queries. Returns its node, or
+    /// `None` if there is no such session.
+    fn invalidate_session(
+        &mut self,
+        id: SessionId,
+        ctx: &mut ApplyContext<'_>,
+    ) -> Option<NodeName> {
+        let session = self.sessions.remove(id, ctx)?;
+        self.kv.release_session(&session, ctx);
+        self.queries.remove_for_session(id, ctx);
+        Some(session.node)
     }
 }
 

@@ -92,6 +92,8 @@ pub enum CheckType {
     Alias,
     /// Set while a node or service is in maintenance.
     Maintenance,
+    /// Passing while its node has a session with the name in the check's definition.
+    Session,
 }
 
 impl CheckType {

@@ -4,7 +4,10 @@
 //! TTLs are not tracked here: the leader does that, and invalidates an expired session with a
 //! command.
 //!
-//! **Invariant**: a session's node and checks exist, and none of the checks is critical.
+//! **Invariant**: a session's node and checks exist, and none of the checks is critical. The
+//! exception is a check of the type `session`, which waits for a session: see `checks`.
+
+mod checks;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -14,6 +17,7 @@ use uuid::Uuid;
 
 use herald_types::{CheckId, NodeIdError, NodeName, Status};
 
+use self::checks::is_session_check;
 use super::catalog::{Catalog, NodeEvent};
 use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record, stored_as};
@@ -203,10 +207,11 @@ impl Sessions {
         let node = catalog.node(&session.node);
         let node = node.ok_or(SessionError::MissingNode)?;
         for id in session.all_checks() {
-            match node.check(id).map(|entry| entry.check.status) {
-                None => return Err(SessionError::MissingCheck(id.to_string())),
-                Some(Status::Critical) => return Err(SessionError::CriticalCheck(id.to_string())),
-                Some(Status::Passing | Status::Warning) => {}
+            let Some(entry) = node.check(id) else {
+                return Err(SessionError::MissingCheck(id.to_string()));
+            };
+            if entry.check.status == Status::Critical && !is_session_check(&entry.check) {
+                return Err(SessionError::CriticalCheck(id.to_string()));
             }
         }
         for name in session.dependencies() {

@@ -44,7 +44,7 @@ numbered!(Status, "status of a check": 0 = Passing, 1 = Warning, 2 = Critical);
 numbered!(
     CheckType, "type of a check":
     0 = Unknown, 1 = Ttl, 2 = Http, 3 = Tcp, 4 = Udp, 5 = Script, 6 = Grpc, 7 = H2Ping,
-    8 = Docker, 9 = OsService, 10 = Alias, 11 = Maintenance
+    8 = Docker, 9 = OsService, 10 = Alias, 11 = Maintenance, 12 = Session
 );
 
 stored_as!(Ipv4Addr, [u8; 4], |ip| ip.octets(), Self::from);

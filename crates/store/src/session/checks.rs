@@ -1,0 +1,113 @@
+//! Checks of the type `session`, which give a program without an agent a health check: it only has
+//! to renew a session.
+//!
+//! **Invariant**: after every operation, such a check is passing if its node has a session named
+//! `Definition.SessionName`, and critical otherwise.
+//!
+//! Source: the Go sources of Consul 1.22. No such server was compared.
+
+use std::collections::BTreeSet;
+
+use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_types::{Check, CheckType, Node, NodeName, Status};
+
+use super::Sessions;
+use crate::catalog::{NodeEntry, Operation, Registration};
+
+impl Sessions {
+    /// Gives the session checks that `operation` registers the status that the sessions imply.
+    pub(crate) fn set_check_statuses(&self, operation: &mut Operation) {
+        let Operation::Register(registration) = operation else {
+            return;
+        };
+        let Registration { node, checks, .. } = &mut **registration;
+        if !checks.iter().any(is_session_check) {
+            return;
+        }
+        let names = self.names_on(&node.name);
+        for check in checks.iter_mut().filter(|check| is_session_check(check)) {
+            // As with any check, writing `critical` invalidates the sessions that depend on it. The
+            // check then follows the sessions that remain.
+            let invalidates = check.status == Status::Critical
+                && !self.depending_on(&node.name, check.id.as_str()).is_empty();
+            if !invalidates && let Some(corrected) = with_implied_status(check, &names) {
+                *check = corrected;
+            }
+        }
+    }
+
+    /// Returns the operation that makes a node's session checks follow its sessions, or `None` if
+    /// they already do.
+    pub(crate) fn check_update(&self, entry: &NodeEntry) -> Option<Operation> {
+        let all_checks = entry.checks().map(|stored| &stored.check);
+        let session_checks: Vec<_> = all_checks.filter(|check| is_session_check(check)).collect();
+        if session_checks.is_empty() {
+            return None;
+        }
+        let names = self.names_on(&entry.node.name);
+        let checks: Vec<_> = session_checks
+            .into_iter()
+            .filter_map(|check| with_implied_status(check, &names))
+            .collect();
+        if checks.is_empty() {
+            return None;
+        }
+        Some(Operation::from(Registration {
+            node: Node::clone(&entry.node),
+            skip_node_update: true,
+            service: None,
+            checks,
+        }))
+    }
+
+    /// Returns the names of a node's sessions.
+    fn names_on(&self, node: &NodeName) -> BTreeSet<&str> {
+        let ids = self.ids_for_node(node).into_iter();
+        let rows = ids.filter_map(|id| self.find(id));
+        rows.map(|row| &*row.value.name).collect()
+    }
+}
+
+/// Returns whether `check` has the type `session`.
+pub(super) fn is_session_check(check: &Check) -> bool {
+    check.check_type == CheckType::Session
+}
+
+/// Returns `check` with the status that sessions of these `names` imply, or `None` if it has that.
+fn with_implied_status(check: &Check, names: &BTreeSet<&str>) -> Option<Check> {
+    // The output does not have the session's ID, which a reader of the check may not be allowed to see.
+    let (status, output) = if names.contains(session_name(check)) {
+        (Status::Passing, "the session exists")
+    } else {
+        (Status::Critical, "the session does not exist")
+    };
+    if check.status == status {
+        return None;
+    }
+    Some(Check {
+        status,
+        output: output.into(),
+        ..check.clone()
+    })
+}
+
+/// Returns `Definition.SessionName`. That is a passthrough field, so that it takes no memory in other
+/// checks.
+fn session_name(check: &Check) -> &str {
+    fn definition<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
+        read_map!(reader {
+            b"SessionName" => name = reader.string()?,
+        });
+        Ok(name)
+    }
+    fn fields<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
+        read_map!(reader {
+            b"Definition" => name = definition(reader)?,
+        });
+        Ok(name)
+    }
+    let Some(passthrough) = &check.passthrough else {
+        return "";
+    };
+    fields(&mut Reader::new(passthrough.as_bytes())).unwrap_or_default()
+}
