@@ -153,8 +153,13 @@ pub(super) fn parse_context(context: &mut RequestContext, query: &Query) -> ApiR
 impl<T: ApiBody> FromRequest<SharedApp> for ApiJson<T> {
     type Rejection = ApiError;
     async fn from_request(request: Request, app: &SharedApp) -> ApiResult<Self> {
+        let uri = request.uri().clone();
+        let caller = Caller(request.extensions().get().copied());
         let RawBody(bytes) = RawBody::from_request(request, app).await?;
-        decode_body(&bytes).map(Self)
+        let (body, ignored) = decode_body_with_unknown(&bytes)?;
+        app.rejection_log
+            .log_ignored_field(uri.path(), caller, ignored);
+        Ok(Self(body))
     }
 }
 

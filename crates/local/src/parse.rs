@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use herald_api::wire::{NodeService, parse_non_empty};
+use herald_api::wire::{NO_MESH, NodeService, discard_token, parse_non_empty};
 use herald_base::document::headers;
 use herald_base::document::{Dialect, Field, Fields, MAX_LIST_LENGTH, quote_truncated};
 use herald_health::{CheckKind, CheckKindError, CheckSettings};
@@ -108,14 +108,20 @@ impl RawService {
             checks.extend(singular_checks);
             fields.reject_unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
             service.locality = fields.get("Locality");
-            // In files, this field is validated but not stored.
-            fields.get::<String>("SocketPath");
+            service.socket_path = fields.get("SocketPath");
             service.meta.take_if(|meta| meta.0.is_empty());
         } else {
             checks.extend(fields.get_with("Check", |it| Some(RawCheck::from_service_field(it))));
             fields.get_with("Namespace", require_default);
             fields.get_with("Partition", require_default);
             service = service.with_passthrough(fields);
+            // A client may send back a service as the agent returned it, with its name under `Service`.
+            if let Some(name) = fields.get::<Option<String>>("Service") {
+                fields.skip(&["ContentHash", "Datacenter"]);
+                if service.service.is_empty() {
+                    service.service = name.into();
+                }
+            }
         }
         Self {
             service,
@@ -170,10 +176,11 @@ fn ignored_field(fields: &mut Fields<'_>, name: &'static str) -> String {
 
 /// Reads the token of a definition in a file or in the journal.
 pub(super) fn read_token(fields: &mut Fields<'_>) -> Option<TokenSecret> {
-    fields.get_with("Token", |field| match field.dialect() {
-        Dialect::File | Dialect::Journal => field.get(),
-        _ => None,
-    })
+    if matches!(fields.dialect(), Dialect::File | Dialect::Journal) {
+        return fields.get("Token");
+    }
+    discard_token(fields);
+    None
 }
 
 /// Rejects any namespace or partition other than the default.
@@ -225,7 +232,8 @@ impl RawCheck {
             fields.alias("ScriptArgs", "Args");
             fields.reject_unsupported(&["proxy_grpc", "proxy_http"]);
         } else {
-            fields.skip(&["ProxyHTTP", "ProxyGRPC"]);
+            fields.discard("ProxyHTTP", NO_MESH);
+            fields.discard("ProxyGRPC", NO_MESH);
         }
         let threshold = |field: &mut Field<'_>| field.integer(0..=MAX_THRESHOLD);
         Self {

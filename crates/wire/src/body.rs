@@ -17,15 +17,8 @@ use super::{
     ServiceConnect, Text, Weights, json,
 };
 
-/// Fields that clients echo back from earlier reads, at any level. herald ignores them.
-const IGNORED_FIELDS: [&str; 6] = [
-    "CreateIndex",
-    "ModifyIndex",
-    "Namespace",
-    "Partition",
-    "PeerName",
-    "Token",
-];
+/// Why the fields of the service mesh are discarded.
+pub const NO_MESH: &str = "herald has no service mesh";
 
 /// Copies of a definition's durations, which older Go clients send as well.
 const DURATION_COPIES: [&str; 3] = [
@@ -34,10 +27,30 @@ const DURATION_COPIES: [&str; 3] = [
     "TimeoutDuration",
 ];
 
+/// Discards the fields that any object may have, but that no request can set. A value that the client
+/// must have chosen itself, such as a namespace, is noted as ignored.
+pub fn discard_common_fields(fields: &mut Fields<'_>) {
+    fields.skip(&["CreateIndex", "ModifyIndex"]);
+    fields.discard("PeerName", "herald has no cluster peering");
+    for name in ["Namespace", "Partition"] {
+        if let Some(field) = fields.remove(name)
+            && !matches!(field.node.to_json().as_str(), Some("" | "default"))
+        {
+            field.note_ignored("there is only \"default\"");
+        }
+    }
+}
+
+/// Discards the `Token` of a request body, because only the request's own token counts.
+pub fn discard_token(fields: &mut Fields<'_>) {
+    fields.discard("Token", "send it in the header X-Consul-Token");
+}
+
 impl RegisterRequest<'_> {
     /// Parses the body of `/v1/catalog/register`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
-        fields.skip(&IGNORED_FIELDS);
+        discard_common_fields(fields);
+        discard_token(fields);
         Self {
             locality: fields.get("Locality"),
             check: fields.get("Check"),
@@ -58,6 +71,10 @@ impl RegisterRequest<'_> {
 impl DeregisterRequest<'_> {
     /// Parses the body of `/v1/catalog/deregister`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        discard_common_fields(fields);
+        discard_token(fields);
+        // Go clients always send this, but the name alone identifies a node.
+        fields.skip(&["Address"]);
         Self {
             datacenter: fields.get("Datacenter"),
             node: fields.get("Node"),
@@ -89,6 +106,7 @@ impl NodeService<'_> {
     /// Adds the passthrough fields, which herald stores only to return them.
     #[must_use]
     pub fn with_passthrough(self, fields: &mut Fields<'_>) -> Self {
+        fields.discard("AI", NO_MESH);
         Self {
             connect: fields.get("Connect"),
             kind: fields.get("Kind"),
@@ -138,7 +156,8 @@ from_field! {
     }),
     ServiceConnect<'_> => |field| field.object(|fields| {
         // A sidecar would be a separate service, which herald does not register.
-        fields.skip(&["SidecarService", "PeerMeta"]);
+        fields.discard("SidecarService", NO_MESH);
+        fields.discard("PeerMeta", NO_MESH);
         Self { native: fields.get("Native"), ..Self::default() }
     }),
     Locality<'_> => |field| field.object(|fields| Self {
@@ -183,15 +202,15 @@ fn port(fields: &mut Fields<'_>) -> u16 {
     default.map_or(port, |(_, port)| *port)
 }
 
-/// Parses `ModifyIndex`, which a check-and-set in a transaction compares. Call this before skipping
-/// [`IGNORED_FIELDS`], which includes that field.
+/// Parses `ModifyIndex`, which a check-and-set in a transaction compares. Call this before
+/// [`discard_common_fields`], which includes that field.
 fn modify_index(fields: &mut Fields<'_>) -> u64 {
     fields.get("ModifyIndex")
 }
 
 fn node(fields: &mut Fields<'_>) -> Node<'static> {
     let modify_index = modify_index(fields);
-    fields.skip(&IGNORED_FIELDS);
+    discard_common_fields(fields);
     fields.skip(&["Datacenter"]);
     Node {
         id: fields.get("ID"),
@@ -217,7 +236,7 @@ fn node_tagged_addresses(fields: &mut Fields<'_>) -> Map<'static, Text<'static>>
 
 fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
     let modify_index = modify_index(fields);
-    fields.skip(&IGNORED_FIELDS);
+    discard_common_fields(fields);
     fields.skip(&["ContentHash", "Datacenter", "LocallyRegisteredAsSidecar"]);
     NodeService {
         modify_index,
@@ -227,7 +246,7 @@ fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
 
 fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
     let modify_index = modify_index(fields);
-    fields.skip(&IGNORED_FIELDS);
+    discard_common_fields(fields);
     // The catalog derives these from the check's service.
     fields.skip(&["ServiceName", "ServiceTags"]);
     HealthCheck {
@@ -249,7 +268,7 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
 }
 
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
-    fields.skip(&IGNORED_FIELDS);
+    discard_common_fields(fields);
     fields.skip(&DURATION_COPIES);
     let parse_duration = |it: &mut Field<'_>| {
         let duration = it.non_empty()?.get::<Duration>()?;

@@ -29,6 +29,7 @@ mod validate;
 mod value;
 mod write;
 
+pub use self::body::{NO_MESH, discard_common_fields, discard_token};
 pub use self::fragment::{ResponseRows, read_response};
 pub use self::header::{Header, WriteHeader, with_header};
 pub use self::internal::*;

@@ -155,6 +155,13 @@ impl Field<'_> {
         warnings.push(warning.with_parent(&self.path()));
     }
 
+    /// Notes that this value has no effect, and why. [`read`] returns the note as it does that about
+    /// an unknown field. The note does not quote the value.
+    pub fn note_ignored(&self, reason: &str) {
+        let note = format!("{} ({reason})", self.path());
+        self.report.skipped.set(Some(note));
+    }
+
     /// Returns the value of `result`, or records its error for this value.
     pub fn ok_or_reject<T>(&self, result: Result<T, impl Display>) -> Option<T> {
         result.map_or_else(|error| self.reject(error), Some)
@@ -388,6 +395,16 @@ impl Fields<'_> {
     /// Removes and returns the warnings about the whole document, in the order found.
     pub fn take_warnings(&self) -> Vec<Problem> {
         self.report.warnings.take()
+    }
+
+    /// Discards a field that herald lacks. Unless it is null or an empty string, that is noted with
+    /// `reason`: see [`Field::note_ignored`].
+    pub fn discard(&mut self, name: &'static str, reason: &str) {
+        if let Some(field) = self.remove(name)
+            && field.node.value != Value::Text(String::new())
+        {
+            field.note_ignored(reason);
+        }
     }
 
     /// Accepts the key `alias` in place of `name`.

@@ -28,7 +28,7 @@ check: Checks of the instance: one definition or a list.
 checks: Additional checks: one definition or a list.
 locality.region: Region of the instance, for [zone-aware answers](routing.md#zones). Default: that of the node.
 locality.zone: Its zone.
-socket_path: Has no effect in a file.
+socket_path: Path of the Unix socket of the instance. It is only stored and returned.
 token: ACL token to use instead of the agent's own.";
 
 /// The fields of a check, one per line.

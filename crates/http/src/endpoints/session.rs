@@ -10,7 +10,7 @@ use herald_api::methods::health::ServiceNodes;
 use herald_api::methods::session::{
     self, Apply, ApplyRequest, Renew, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
 };
-use herald_api::wire::{ServiceRequest, Text, nanoseconds};
+use herald_api::wire::{ServiceRequest, Text, discard_common_fields, nanoseconds};
 use herald_api::{HealthFilter, MethodError, RowIter, Write as _};
 use herald_base::document::{self, Dialect, Field, Fields, Value};
 use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
@@ -49,6 +49,9 @@ pub(crate) struct SessionBody {
 impl ApiBody for SessionBody {
     const DIALECT: Dialect = Dialect::LenientBody;
     const READER: fn(&mut Fields<'_>) -> Self = |fields| {
+        discard_common_fields(fields);
+        // A session that was read has these. The response has the ID of the new one.
+        fields.skip(&["ID", "ExpiresIn"]);
         let checks: Option<Vec<_>> = fields.get("Checks");
         // By default a session depends on `serfHealth`. An empty list in the legacy `Checks` field
         // turns that default off.
@@ -58,9 +61,12 @@ impl ApiBody for SessionBody {
             vec![SERF_HEALTH.into()]
         };
         let service_check = |field: &mut Field<'_>| {
-            field.object(|fields| ServiceCheck {
-                id: fields.get("ID"),
-                ..ServiceCheck::default()
+            field.object(|fields| {
+                discard_common_fields(fields);
+                ServiceCheck {
+                    id: fields.get("ID"),
+                    ..ServiceCheck::default()
+                }
             })
         };
         let name = fields.get("Name");
@@ -100,7 +106,7 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
 
 /// Parses a session creation body. The body may be empty, and `null` for `Checks` or `NodeChecks`
 /// means an empty list.
-fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
+fn read_session(call: &Call, bytes: &[u8]) -> ApiResult<SessionBody> {
     let is_empty = bytes.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { bytes })?;
     // `SessionBody::READER` treats `null` as a missing field, which would bring back the default
@@ -112,7 +118,10 @@ fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
             }
         }
     }
-    Ok(read_body(body)?.0)
+    let (session, ignored) = read_body(body)?;
+    let log = &call.app.rejection_log;
+    log.log_ignored_field(call.uri.path(), call.caller, ignored);
+    Ok(session)
 }
 
 /// `PUT /v1/session/create?dc`: Creates a session and returns its `ID`.
@@ -131,7 +140,7 @@ fn read_session(bytes: &[u8]) -> ApiResult<SessionBody> {
 /// are too many sessions. 500: the `TTL` is out of range, or there is no leader.
 async fn create(call: Call, RawBody(body): RawBody) -> ApiResult<Json<serde_json::Value>> {
     let (app, context) = (&call.app, &call.context);
-    let SessionBody { node, mut session } = read_session(&body)?;
+    let SessionBody { node, mut session } = read_session(&call, &body)?;
     session.node = match node {
         Some(node) => node,
         None if app.api.is_remote(context) => healthy_server(app, context).await?.into(),

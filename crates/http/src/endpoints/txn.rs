@@ -36,7 +36,7 @@ impl ApiBody for TxnBody {
     const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(fields.get("Ops"));
 }
 
-fn read_operations(bytes: &[u8]) -> Result<TxnBody, Problem> {
+fn read_operations(call: &Call, bytes: &[u8]) -> Result<TxnBody, Problem> {
     let node = document::json::parse_body(bytes)?;
     let value = Value::Object(vec![Entry {
         key: "Ops".to_owned(),
@@ -48,7 +48,10 @@ fn read_operations(bytes: &[u8]) -> Result<TxnBody, Problem> {
         value,
         ..Node::default()
     };
-    read_body(body).map(|(body, _)| body)
+    let (operations, ignored) = read_body(body)?;
+    let log = &call.app.rejection_log;
+    log.log_ignored_field(call.uri.path(), call.caller, ignored);
+    Ok(operations)
 }
 
 /// `PUT /v1/txn?dc&stale&consistent`: Applies up to 128 operations atomically, in order.
@@ -64,7 +67,7 @@ fn read_operations(bytes: &[u8]) -> Result<TxnBody, Problem> {
 /// 500: there is no leader.
 async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
     let (app, context) = (&call.app, &call.context);
-    let TxnBody(operations) = read_operations(&body).map_err(|problem| {
+    let TxnBody(operations) = read_operations(&call, &body).map_err(|problem| {
         let message = problem.to_http_message();
         ApiError::bad_request(format!("Failed to parse body: {message}"))
     })?;

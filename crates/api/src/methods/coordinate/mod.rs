@@ -369,6 +369,7 @@ pub enum CoordinateUpdateError {
 impl CoordinateUpdate<'_> {
     /// Parses the body of `/v1/coordinate/update`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        crate::wire::discard_common_fields(fields);
         Self {
             datacenter: fields.get("Datacenter"),
             node: fields.get("Node"),

@@ -8,7 +8,7 @@ use herald_types::Meta;
 use herald_types::duration::{self, SignedDuration};
 
 use crate::method::Row;
-use crate::wire::{Map, Text, decode, encode, parse_non_empty, record};
+use crate::wire::{Map, Text, decode, discard_common_fields, encode, parse_non_empty, record};
 use crate::{MethodError, Resource, Viewer};
 
 /// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
@@ -254,7 +254,7 @@ from_field! {
         remove_empty_tags: fields.get("RemoveEmptyTags"),
     }),
     ServiceQuery<'_> => |field| field.object(|fields| {
-        fields.skip(&["Namespace", "Partition"]);
+        discard_common_fields(fields);
         Self {
             service: fields.get("Service"),
             sameness_group: fields.get("SamenessGroup"),
@@ -275,7 +275,7 @@ from_field! {
         targets: fields.get("Targets"),
     }),
     FailoverTarget<'_> => |field| field.object(|fields| {
-        fields.skip(&["Namespace", "Partition"]);
+        discard_common_fields(fields);
         Self { peer: fields.get("Peer"), datacenter: fields.get("Datacenter") }
     }),
     QueryDns<'_> => |field| field.object(|fields| Self { ttl: fields.get("TTL") }),

@@ -106,6 +106,19 @@ impl RejectionLog {
         self.log_if_rejected(what, &id, caller, result)
     }
 
+    /// Logs the `field` that decoding has ignored in the body of a request to `path`, if any.
+    pub(crate) fn log_ignored_field(&self, path: &str, caller: Caller, field: Option<String>) {
+        let Some(field) = field else {
+            return;
+        };
+        let path = escape_truncated(path);
+        if self.should_log_unknown_field(&path, &field) {
+            tracing::warn!(
+                "in a request to {path} by {caller}, the unknown field {field} was ignored"
+            );
+        }
+    }
+
     fn should_log_rejection(&self, id: &str) -> bool {
         let elapsed = clock::now().saturating_duration_since(self.created_at);
         self.rejections.lock().should_log(elapsed, id)
