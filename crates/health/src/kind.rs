@@ -149,6 +149,8 @@ pub enum CheckKind {
         tls: bool,
         /// Whether any certificate is accepted.
         tls_skip_verify: bool,
+        /// The name to verify the certificate against. Empty means the target's host.
+        tls_server_name: Box<str>,
     },
     /// External program with its arguments.
     Script(Schedule, Vec<String>),
@@ -350,6 +352,7 @@ impl CheckKind {
                 target: settings.h2ping.into(),
                 tls: settings.h2ping_use_tls,
                 tls_skip_verify,
+                tls_server_name: settings.tls_server_name.into(),
             }
         } else if !settings.docker_container_id.is_empty() {
             Self::Docker {

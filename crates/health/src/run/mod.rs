@@ -300,8 +300,9 @@ impl CheckRunner {
                 target,
                 tls,
                 tls_skip_verify,
+                tls_server_name,
             } => {
-                let tls_options = TlsOptions::new(*tls_skip_verify, "", Alpn::Http2);
+                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
                 http2::ping(run(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,

@@ -150,6 +150,13 @@ fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
             tls_server_name,
             ..
         }
+        | CheckKind::H2Ping {
+            target,
+            tls,
+            tls_skip_verify,
+            tls_server_name,
+            ..
+        }
         | CheckKind::Grpc {
             target,
             tls,
@@ -160,16 +167,6 @@ fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
             out.optional("tls", tls);
             out.optional("tls_skip_verify", tls_skip_verify);
             out.optional("tls_server_name", tls_server_name);
-            out.required(type_name, target);
-        }
-        CheckKind::H2Ping {
-            target,
-            tls,
-            tls_skip_verify,
-            ..
-        } => {
-            out.optional("tls", tls);
-            out.optional("tls_skip_verify", tls_skip_verify);
             out.required(type_name, target);
         }
         CheckKind::Udp(_, target) | CheckKind::OsService(_, target) => {
