@@ -17,7 +17,7 @@ use super::{
     ServiceConnect, Text, Weights, json,
 };
 
-/// Why the fields of the service mesh are discarded.
+/// Why a field or an endpoint of the service mesh has no effect.
 pub const NO_MESH: &str = "herald has no service mesh";
 
 /// Copies of a definition's durations, which older Go clients send as well.
