@@ -13,3 +13,4 @@ mod prometheus;
 mod queries;
 mod recorded;
 mod replays;
+mod round_trips;
