@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use herald_api::wire::{NO_MESH, NodeService, discard_token, parse_non_empty};
+use herald_api::wire::{NO_MESH, NodeService, PortsError, discard_token, parse_non_empty};
 use herald_base::document::headers;
 use herald_base::document::{Dialect, Field, Fields, MAX_LIST_LENGTH, quote_truncated};
 use herald_health::{CheckKind, CheckKindError, CheckSettings};
@@ -83,6 +83,9 @@ pub enum DefinitionError {
     /// The metadata is not acceptable.
     #[error("Invalid Service Meta: {0}")]
     Meta(#[from] MetaError),
+    /// The named ports are invalid.
+    #[error(transparent)]
+    Ports(#[from] PortsError),
     /// The weights are out of their range.
     #[error(transparent)]
     Weights(#[from] WeightsError),
@@ -160,6 +163,7 @@ pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, Definiti
     if let Some(weights) = &row.weights {
         Weights::validated(weights.passing, weights.warning)?;
     }
+    row.validate_ports()?;
     let service = row.into_model()?;
     service.meta.validate_for_service()?;
     Ok(service)

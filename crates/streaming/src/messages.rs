@@ -145,6 +145,19 @@ pub struct Service {
     pub socket_path: String,
     #[prost(message, optional, tag = "19")]
     pub locality: Option<Locality>,
+    #[prost(message, repeated, tag = "20")]
+    pub ports: Vec<ServicePort>,
+}
+
+/// A named port of an instance.
+#[derive(Clone, PartialEq, Message)]
+pub struct ServicePort {
+    #[prost(int64, tag = "1")]
+    pub port: i64,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(bool, tag = "3")]
+    pub is_default: bool,
 }
 
 /// A check.
@@ -374,6 +387,7 @@ impl From<wire::NodeService<'_>> for Service {
             address: service.address.into(),
             meta: map(service.meta, String::from),
             port: service.port,
+            ports: service.ports.into_iter().map(ServicePort::from).collect(),
             weights: service.weights.map(|it| Pair {
                 first: it.passing,
                 second: it.warning,
@@ -392,6 +406,16 @@ impl From<wire::NodeService<'_>> for Service {
             }),
             socket_path: service.socket_path.into(),
             locality: service.locality.map(Locality::from),
+        }
+    }
+}
+
+impl From<wire::ServicePort<'_>> for ServicePort {
+    fn from(named: wire::ServicePort<'_>) -> Self {
+        Self {
+            port: named.port,
+            name: named.name.into(),
+            is_default: named.is_default,
         }
     }
 }

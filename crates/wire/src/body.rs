@@ -14,7 +14,7 @@ use super::value::is_zero_value;
 use super::{
     Blob, DeregisterRequest, Expose, HealthCheck, HealthCheckDefinition, Locality, Map,
     MeshGateway, Node, NodeService, Proxy, Raw, RawStruct, RegisterRequest, ServiceAddress,
-    ServiceConnect, Text, Weights, json,
+    ServiceConnect, ServicePort, Text, Weights, json,
 };
 
 /// Why a field or an endpoint of the service mesh has no effect.
@@ -94,7 +94,8 @@ impl NodeService<'_> {
             service: fields.get(name),
             tags: fields.get("Tags"),
             address: fields.get_with("Address", address),
-            port: port(fields).into(),
+            port: fields.get::<u16>("Port").into(),
+            ports: fields.get_with("Ports", |ports| ports.one_or_many(named_port)),
             meta: fields.get("Meta"),
             weights: fields.get("Weights"),
             enable_tag_override: fields.get("EnableTagOverride"),
@@ -184,22 +185,13 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
     }
 }
 
-/// Parses a service's `Port`. If it is unset, uses the entry of `Ports` that is marked `Default`,
-/// or else the first entry.
-fn port(fields: &mut Fields<'_>) -> u16 {
-    let port: u16 = fields.get("Port");
-    let named_ports: Vec<(bool, u16)> = fields.get_with("Ports", |ports| {
-        ports.one_or_many(|named| {
-            named.object(|fields| {
-                // Read the name only to mark the field as known; herald has no named ports.
-                fields.get::<String>("Name");
-                (fields.get("Default"), fields.get("Port"))
-            })
-        })
-    });
-    let default = named_ports.iter().find(|(is_default, _)| *is_default);
-    let default = default.or(named_ports.first()).filter(|_| port == 0);
-    default.map_or(port, |(_, port)| *port)
+/// Parses an entry of a service's `Ports`.
+fn named_port(field: &mut Field<'_>) -> Option<ServicePort<'static>> {
+    field.object(|fields| ServicePort {
+        name: fields.get("Name"),
+        port: fields.get::<u16>("Port").into(),
+        is_default: fields.get("Default"),
+    })
 }
 
 /// Parses `ModifyIndex`, which a check-and-set in a transaction compares. Call this before

@@ -18,6 +18,7 @@ pub mod json;
 mod model;
 mod node;
 mod passthrough;
+mod ports;
 mod query;
 pub mod record;
 #[cfg(any(test, feature = "test-support"))]
@@ -36,6 +37,7 @@ pub use self::internal::*;
 pub use self::model::{RegisterError, parse_non_empty};
 pub use self::node::*;
 pub use self::passthrough::{check_schedule, mesh_role};
+pub use self::ports::{PortsError, ServicePort};
 pub use self::query::*;
 #[cfg(any(test, feature = "test-support"))]
 pub use self::reply::*;

@@ -14,7 +14,7 @@ use herald_types::{
 };
 
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _};
-use super::{HealthCheck, HealthCheckDefinition, Map, Node, Text};
+use super::{HealthCheck, HealthCheckDefinition, Map, Node, PortsError, Text};
 
 /// Why a registration that decoded correctly was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +37,9 @@ pub enum RegisterError {
     /// A port is out of range.
     #[error("Invalid port {0}: it must be between 0 and 65535")]
     Port(i64),
+    /// The named ports are invalid.
+    #[error(transparent)]
+    Ports(#[from] PortsError),
     /// `Datacenter` is not a known datacenter.
     #[error("No path to datacenter")]
     NoPathToDatacenter,

@@ -1,5 +1,6 @@
 //! Passthrough fields: service and check fields that herald does not use, and stores only to return
-//! them. See [`PassthroughFields`].
+//! them. See [`PassthroughFields`]. A service's `Locality` and `Ports` are stored here too, although
+//! DNS uses them, because few services have any.
 //!
 //! **Invariant**: field names are only ever added, so later releases return whatever an earlier one
 //! stored.
@@ -9,8 +10,8 @@ use std::time::Duration;
 use herald_types::{PassthroughFields, Service, duration};
 
 use super::{
-    Decode, Encode, HealthCheckDefinition, Locality, Map, Proxy, ServiceConnect, Text, decode,
-    encode, record,
+    Decode, Encode, HealthCheckDefinition, Locality, Map, Proxy, ServiceConnect, ServicePort, Text,
+    decode, encode, record,
 };
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
@@ -23,6 +24,7 @@ record! {
         "Kind" kind: Text<'a> [rpc_omit_zero],
         "Locality" locality: Option<Locality<'a>> [rpc_omit_zero],
         "Meta" meta: Option<Map<'a, Text<'a>>> [rpc_omit_zero],
+        "Ports" ports: Vec<ServicePort<'a>> [rpc_omit_zero],
         "Proxy" proxy: Proxy<'a> [rpc_omit_zero],
         "SocketPath" socket_path: Text<'a> [rpc_omit_zero],
         "Tags" tags: Option<Vec<Text<'a>>> [rpc_omit_zero],

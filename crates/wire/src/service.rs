@@ -8,7 +8,7 @@ use herald_types::{
 use super::model::{meta, pairs, parse_non_empty, tags};
 use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire, text_or_empty};
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
-use super::{HealthCheck, Map, Node, Raw, RawStruct, Text, record};
+use super::{HealthCheck, Map, Node, Raw, RawStruct, ServicePort, Text, record};
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
@@ -27,6 +27,7 @@ record! {
         "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
         "Meta" meta: Option<Map<'a, Text<'a>>>,
         "Port" port: i64,
+        "Ports" ports: Vec<ServicePort<'a>> [rpc_omit_zero] => omit_zero,
         "SocketPath" socket_path: Text<'a> [rpc_omit_zero] => omit_zero,
         "Weights" weights: Option<Weights>,
         "EnableTagOverride" enable_tag_override: bool,
@@ -109,6 +110,7 @@ record! {
         "ServiceWeights" service_weights: Weights,
         "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
         "ServicePort" service_port: i64,
+        "ServicePorts" service_ports: Vec<ServicePort<'a>> [rpc_omit_zero] => omit_zero,
         "ServiceSocketPath" service_socket_path: Text<'a> [rpc_omit_zero],
         "ServiceEnableTagOverride" service_enable_tag_override: bool,
         "ServiceProxy" service_proxy: Proxy<'a> => proxy,
@@ -162,6 +164,7 @@ impl<'a> NodeService<'a> {
             locality: passthrough.locality,
             meta: meta_to_wire(&service.meta).or(passthrough.meta),
             port: service.port.into(),
+            ports: passthrough.ports,
             proxy: passthrough.proxy,
             service: service.name.as_str().into(),
             socket_path: passthrough.socket_path,
@@ -179,6 +182,7 @@ impl<'a> NodeService<'a> {
     /// # Errors
     /// [`NameError`] if the service name or ID is invalid.
     pub fn into_model(self) -> Result<Service, NameError> {
+        let port = self.default_port();
         // With `EnableTagOverride` the tags are always returned as a list, so there is no need to
         // record that they were empty rather than nil.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
@@ -190,6 +194,7 @@ impl<'a> NodeService<'a> {
             kind: self.kind,
             locality: self.locality,
             meta: self.meta.as_ref().filter(|it| it.0.is_empty()).cloned(),
+            ports: self.ports,
             proxy: self.proxy,
             socket_path: self.socket_path,
             tags: has_empty_tags.then(Vec::new),
@@ -206,7 +211,7 @@ impl<'a> NodeService<'a> {
             id: parse_non_empty(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
             tags: tags(self.tags).into(),
             address: Address::from_text(&self.address),
-            port: self.port.try_into().unwrap_or(0),
+            port: port.try_into().unwrap_or(0),
             meta: meta(self.meta),
             weights: types::Weights::validated(weights.passing, weights.warning)
                 .unwrap_or_default(),
@@ -250,6 +255,7 @@ impl<'a> ServiceNode<'a> {
             service_meta: Some(meta_to_wire(&service.meta).unwrap_or_default()),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),
+            service_ports: passthrough.ports,
             service_proxy: passthrough.proxy,
             service_socket_path: passthrough.socket_path,
             service_tagged_addresses: Some(addresses(service)).filter(|all| !all.0.is_empty()),
@@ -331,6 +337,7 @@ record! {
         "Tags" tags: Option<Vec<Text<'a>>> => list,
         "Meta" meta: Map<'a, Text<'a>>,
         "Port" port: i64,
+        "Ports" ports: Vec<ServicePort<'a>> => omit_zero,
         "Address" address: Text<'a>,
         "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
         "Weights" weights: Option<Weights>,
@@ -355,6 +362,7 @@ impl<'a> AgentService<'a> {
             tags: row.tags,
             meta: row.meta.unwrap_or_default(),
             port: row.port,
+            ports: row.ports,
             address: row.address,
             tagged_addresses: row.tagged_addresses,
             weights: row.weights,

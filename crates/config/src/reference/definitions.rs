@@ -18,7 +18,7 @@ id: ID of this instance on its node. Default: the name.
 tags: Tags, by which DNS and HTTP queries can select instances.
 address: Address of the instance. Default: the node's address.
 port: Port of the instance.
-ports: Named ports, each with `name`, `port` and `default`. If the service sets no `port` of its own, it uses the entry marked `default`, or else the first entry.
+ports: Named ports, each with `name`, `port` and `default`. The names must be unique, and exactly one entry must be the `default`. It is the instance's `port`. See [named ports](dns.md#named-ports).
 tagged_addresses: Additional addresses by name, each with `address` and `port`.
 meta: Metadata of the instance.
 weights.passing: Weight in SRV records while all checks pass. Default: 1.

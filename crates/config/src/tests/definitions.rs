@@ -76,7 +76,7 @@ fn service_without_port_uses_the_named_port_marked_default() {
     };
     let ports = r#""ports":[{"name":"a","port":81},{"name":"b","port":82,"default":true}]"#;
     assert_eq!(port(ports), 82);
-    assert_eq!(port(&format!(r#""port":80,{ports}"#)), 80);
+    assert_eq!(port(&format!(r#""port":82,{ports}"#)), 82);
     assert_eq!(port(r#""socket_path":"/x","locality":{"region":"r"}"#), 0);
 }
 

@@ -73,6 +73,7 @@ fn validate_service(row: NodeService<'_>) -> Result<Service, RegisterError> {
     for port in std::iter::once(row.port).chain(tagged.map(|(_, it)| it.port)) {
         u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
     }
+    row.validate_ports()?;
     if row.service.is_empty() && !row.id.is_empty() {
         return Err(RegisterError::NoServiceName);
     }

@@ -134,11 +134,15 @@ fn service_accepts_fields_of_newer_consul_versions() {
         let definition = service(&format!(r#"{{"Name":"web",{fields}}}"#))?;
         Ok::<_, String>(definition.service.port)
     };
-    // Without `Port`, the service's port is the default entry of `Ports`, or else the first entry.
+    // The service's port is the default entry of `Ports`, which `Port` may only repeat.
     let ports = r#""Ports":[{"Name":"a","Port":81},{"Name":"b","Port":82,"Default":true}]"#;
     assert_eq!(port(ports), Ok(82));
-    assert_eq!(port(r#""ports":[{"name":"a","port":81}]"#), Ok(81));
-    assert_eq!(port(&format!(r#""Port":80,{ports}"#)), Ok(80));
+    assert_eq!(port(&format!(r#""Port":82,{ports}"#)), Ok(82));
+    let without_default = r#""ports":[{"name":"a","port":81}]"#;
+    for invalid in [without_default, &format!(r#""Port":80,{ports}"#)] {
+        let error = port(invalid).unwrap_err();
+        assert!(error.contains("Invalid Ports"), "{error}");
+    }
     let rest =
         r#""Namespace":"default","Partition":"","SocketPath":"/x","Locality":{"Region":"r"}"#;
     assert_eq!(port(rest), Ok(0));

@@ -362,6 +362,7 @@ function instanceRow(visit, agent, instance, { other, report = undefined, time }
   const details = () => [
     facts([
       ["Runs as", [Service.Service === other.children[0] ? "an instance of " : "an instance on ", other]],
+      ["Ports", Service.Ports?.map((port) => `${port.Name} ${port.Port}${port.Default ? " (default)" : ""}`).join(", ")],
       ["Comes from", Service.Meta?.["external-source"]],
       ["Address", copyable(address)],
       ["DNS", report?.Reason],
