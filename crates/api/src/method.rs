@@ -212,6 +212,11 @@ pub trait Write: Sized + Send + Sync + 'static {
     /// Encodes the request that a client agent forwards.
     fn encode_request(&self) -> Vec<u8>;
 
+    /// Encodes the request in another form, if a Consul server has rejected only its form.
+    fn encode_alternative(&self, _: &MethodError) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Returns the permissions needed to perform the write.
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
 
@@ -248,6 +253,7 @@ pub(super) trait AnyWrite: Sync {
     fn enforcement(&self) -> Enforcement;
     fn changes_state(&self) -> bool;
     fn request(&self) -> Vec<u8>;
+    fn alternative_request(&self, error: &MethodError) -> Option<Vec<u8>>;
     fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>>;
     fn is_for_primary(&self, state: &State) -> bool;
     fn audit_subject(&self, state: &State) -> String;
@@ -268,6 +274,10 @@ impl<M: Write> AnyWrite for M {
 
     fn request(&self) -> Vec<u8> {
         self.encode_request()
+    }
+
+    fn alternative_request(&self, error: &MethodError) -> Option<Vec<u8>> {
+        self.encode_alternative(error)
     }
 
     fn permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {

@@ -183,8 +183,17 @@ async fn forward_write(
     context: &RequestContext,
     method: &dyn AnyWrite,
 ) -> Result<Dispatched<'static>, MethodError> {
-    let reply = forwarder
+    let result = forwarder
         .write(context, method.name(), &method.request())
-        .await?;
+        .await;
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(error) => {
+            let Some(request) = method.alternative_request(&error) else {
+                return Err(error);
+            };
+            forwarder.write(context, method.name(), &request).await?
+        }
+    };
     Ok(Dispatched::Forwarded(reply))
 }

@@ -11,7 +11,7 @@ use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls, to_msgpack}
 use crate::wire::{
     DeregisterRequest, HealthCheck, HealthChecksReply, Map, Node, NodeRequest, NodeService,
     NodeServiceListReply, NodesReply, RegisterRequest, ServiceAddress, ServiceNodesReply,
-    ServiceRequest, Text, Weights,
+    ServicePort, ServiceRequest, Text, Weights,
 };
 
 /// Builds a registration of node `n1`.
@@ -507,4 +507,32 @@ async fn overridable_tags_are_never_nil() {
         let found = all.iter().find(|service| service.id == id).unwrap();
         assert_eq!(found.tags, tags, "{id}");
     }
+}
+
+#[test]
+fn port_is_left_out_for_a_consul_server_that_refuses_it_beside_named_ports() {
+    let ports = vec![ServicePort {
+        name: "http".into(),
+        port: 80,
+        is_default: true,
+    }];
+    let mut registration = request();
+    registration.service = Some(NodeService {
+        service: "web".into(),
+        ports: ports.clone(),
+        ..NodeService::default()
+    });
+    let method = <super::Register as crate::Write>::new(registration).unwrap();
+    let alternative = |text: &str| {
+        let error = crate::RemoteError::Failed(text.to_owned());
+        crate::Write::encode_alternative(&method, &error.into())
+    };
+
+    assert_eq!(alternative("No cluster leader"), None);
+    let bytes = alternative("1 error occurred: * Cannot set both Port and Ports").unwrap();
+
+    let sent: RegisterRequest<'_> = crate::wire::decode(&bytes).unwrap();
+    let service = sent.service.unwrap();
+    assert_eq!(service.port, 0);
+    assert_eq!(service.ports, ports);
 }
