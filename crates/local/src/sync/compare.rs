@@ -1,6 +1,7 @@
 //! Anti-entropy: finds where the catalog differs from this agent's state.
 
 use herald_store::catalog::NodeEntry;
+use herald_store::catalog::index::NamedPort;
 use herald_types::{Check, Node, SERVERS_SERVICE, Service};
 
 use crate::core::Core;
@@ -94,9 +95,13 @@ fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
 }
 
 /// Returns whether the catalog's service matches the agent's. Passthrough fields, which herald
-/// stores without interpreting them, are ignored if only the catalog's service has any.
+/// stores without interpreting them, are ignored if only the catalog's service has any, unless
+/// they include named ports, which DNS serves.
 fn is_same_service(stored: &Service, local_entry: &Service) -> bool {
     if local_entry.passthrough.is_none() && stored.passthrough.is_some() {
+        if !NamedPort::list(stored).is_empty() {
+            return false;
+        }
         let mut stored = stored.clone();
         stored.passthrough = None;
         stored == *local_entry

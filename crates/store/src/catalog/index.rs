@@ -32,7 +32,7 @@ use super::slot::set_flag;
 use super::state::{AddressOwner, Catalog};
 
 pub use super::routing::{
-    Guard as GuardedInstances, GuardReason, RouteKey, RoutePolicy, Routes, Routing,
+    Guard as GuardedInstances, GuardReason, NamedPort, RouteKey, RoutePolicy, Routes, Routing,
 };
 pub use super::sequence::{Iter, Sequence};
 pub use super::service_view::ServiceView;

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 
 use herald_types::{Locality, Service, ServiceName};
 
-use super::routing::{GuardReason, RouteCache, RouteKey, RoutePolicy, Routes, Routing};
+use super::routing::{GuardReason, PortCache, RouteCache, RouteKey, RoutePolicy, Routes, Routing};
 use super::subset::Subset;
 use super::view::{Eligibility, Exclusion, InstanceView};
 
@@ -35,6 +35,7 @@ pub struct ServiceView {
     /// The instances' hints, and the excluded instances.
     pub routing: Routing,
     pub(super) routes: RouteCache,
+    port_views: PortCache<ServiceView>,
 }
 
 impl ServiceView {
@@ -46,6 +47,7 @@ impl ServiceView {
             by_tag: OrdMap::new(),
             routing: Routing::default(),
             routes: RouteCache::default(),
+            port_views: PortCache::default(),
         }
     }
 
@@ -124,9 +126,43 @@ impl ServiceView {
     /// Returns the view that the service would have with only the instances that `keep` accepts, or
     /// `None` if there are none. Instances that cannot be encoded have no view to judge, and are dropped.
     pub fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
-        let routing = self.routing.filtered(&keep);
-        let eligible = self.all.views().filter(|view| keep(view));
-        let eligible = eligible.map(|view| (&*view.tags, Ok(Arc::clone(view))));
+        let view = self.filter_map(|view| keep(view).then(|| Arc::clone(view)));
+        (view.all.registered() > 0).then_some(view)
+    }
+
+    /// Returns whether an instance has a port of this name. A view from [`Self::filtered`] also
+    /// counts the instances that it has dropped.
+    pub fn has_port(&self, lowercase: &[u8]) -> bool {
+        self.routing.ports.get(lowercase).is_some()
+    }
+
+    /// Returns the view that was built for this port, if any.
+    pub fn port_view(&self, lowercase: &[u8]) -> Option<Arc<Self>> {
+        self.port_views.get(lowercase)
+    }
+
+    /// Builds the view of the instances that have this port, with it in place of their default
+    /// port, and saves it for as long as this view is current.
+    pub fn build_port_view(&self, lowercase: &[u8]) -> Arc<Self> {
+        let numbers = self.routing.ports.get(lowercase);
+        let port_view = Arc::new(self.filter_map(|view| {
+            let key = (view.node.name.clone(), view.id.clone());
+            let port = *numbers?.get(&key)?;
+            Some(Arc::new(InstanceView {
+                port,
+                ..InstanceView::clone(view)
+            }))
+        }));
+        self.port_views.insert(lowercase, &port_view);
+        port_view
+    }
+
+    /// Returns the view with each instance replaced by the result of `map`, and without the
+    /// instances for which that is `None`.
+    fn filter_map(&self, map: impl Fn(&Arc<InstanceView>) -> Option<Arc<InstanceView>>) -> Self {
+        let routing = self.routing.filter_map(&map);
+        let views = self.all.views();
+        let eligible = views.filter_map(|view| Some((&*view.tags, Ok(map(view)?))));
         let excluded = routing.excluded.values().map(|excluded| {
             let reason = if excluded.is_in_maintenance {
                 Exclusion::Maintenance
@@ -136,7 +172,7 @@ impl ServiceView {
             (&*excluded.view.tags, Err(reason))
         });
         let view = Self::build(&self.name, 0, eligible.chain(excluded));
-        (view.all.registered() > 0).then_some(Self { routing, ..view })
+        Self { routing, ..view }
     }
 
     /// Builds the view of a service from the tags of its `count` instances, but for its routing data.
@@ -160,6 +196,7 @@ impl ServiceView {
             by_tag: by_tag.into_iter().map(build_subset).collect(),
             routing: Routing::default(),
             routes: RouteCache::default(),
+            port_views: PortCache::default(),
         }
     }
 

@@ -66,7 +66,7 @@ pub enum Family {
 }
 
 /// The DNS view of one instance that may appear in answers.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct InstanceView {
     /// Its node.
     pub node: Arc<NodeView>,

@@ -1,9 +1,10 @@
 //! What a service's view needs for a TTL of its own, for the guard and for zone-aware answers: the
-//! hints of its instances, and the instances that are excluded from answers.
+//! hints of its instances, and the instances that are excluded from answers. It also has their named ports.
 //!
 //! Unlike the rest of a view, this is never rebuilt, because it remembers when each instance failed.
 //! That time is this agent's own observation, and not part of the replicated state.
 
+mod ports;
 mod routes;
 
 use std::net::IpAddr;
@@ -16,6 +17,9 @@ use imbl::OrdMap;
 use herald_base::clock;
 use herald_types::{NodeName, RoutingHints, ServiceId, ServiceName, Status};
 
+pub use self::ports::NamedPort;
+pub(super) use self::ports::PortCache;
+use self::ports::PortIndex;
 pub(super) use self::routes::RouteCache;
 pub use self::routes::{Guard, GuardReason, RouteKey, RoutePolicy, Routes};
 use super::instance::{CheckSummary, Instance};
@@ -49,6 +53,7 @@ pub struct Routing {
     /// The hints of those instances that have any.
     stated: Multiset<RoutingHints>,
     pub(super) excluded: OrdMap<InstanceKey, Excluded>,
+    pub(super) ports: PortIndex,
     /// From when the guard may be logged again, in seconds since [`STARTED`]. Versions of a view share it.
     #[debug(skip)]
     next_log: Arc<AtomicU64>,
@@ -108,6 +113,7 @@ impl Routing {
         };
         for member in members {
             routing.restate(name, None, hints(Some(member)));
+            routing.ports.replace(None, Some(member));
             routing.exclude(member, Some(unseen));
         }
         routing
@@ -122,6 +128,7 @@ impl Routing {
         [old, new]: [Option<Member<'_>>; 2],
     ) -> bool {
         let has_new_hints = self.restate(name, hints(old), hints(new));
+        let has_new_ports = self.ports.replace(old, new);
         let before = self.excluded.remove(key);
         if let Some(member) = new {
             let status = old
@@ -136,6 +143,7 @@ impl Routing {
             self.exclude(member, before.as_ref().map_or_else(now, |it| it.failure));
         }
         has_new_hints
+            || has_new_ports
             || match (before, self.excluded.get(key)) {
                 (Some(old), Some(new)) => !old.is_same(new),
                 (old, new) => old.is_some() || new.is_some(),
@@ -166,11 +174,21 @@ impl Routing {
         }
     }
 
-    /// Returns the data without the instances that `keep` rejects.
-    pub(super) fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Self {
-        let kept = self.excluded.iter().filter(|(_, it)| keep(&it.view));
+    /// Returns the data with each instance's view replaced by the result of `map`, and without the
+    /// instances for which that is `None`.
+    pub(super) fn filter_map(
+        &self,
+        map: impl Fn(&Arc<InstanceView>) -> Option<Arc<InstanceView>>,
+    ) -> Self {
+        let kept = self.excluded.iter().filter_map(|(key, excluded)| {
+            let mapped = Excluded {
+                view: map(&excluded.view)?,
+                ..*excluded
+            };
+            Some((key.clone(), mapped))
+        });
         Self {
-            excluded: kept.map(|(key, it)| (key.clone(), it.clone())).collect(),
+            excluded: kept.collect(),
             ..self.clone()
         }
     }
