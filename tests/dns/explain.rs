@@ -12,6 +12,7 @@ use hickory_proto::rr::RecordType;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::{Value, json};
 
+use herald_api::wire::{NodeService, ServicePort};
 use herald_dns::explain::{Explanation, InstanceReport, Question};
 use herald_dns::{
     Explainer, Freshness, Handler, Options, ReceivedQuery, Responder, Settings, Sources,
@@ -173,6 +174,36 @@ mod reasons {
         let expected =
             "critical: node check serfHealth (as of index 1), check http (as of index 1)";
         assert_eq!(text, expected);
+    }
+
+    #[tokio::test]
+    async fn instance_without_the_named_port_is_excluded() {
+        let mut fixture = Fixture::new();
+        let ports = vec![ServicePort {
+            name: "grpc".into(),
+            port: 9090,
+            is_default: true,
+        }];
+        let row = NodeService {
+            service: "web".into(),
+            id: "named".into(),
+            ports,
+            ..NodeService::default()
+        };
+        fixture.register(
+            node("n1", "10.0.0.1"),
+            row.into_model().unwrap(),
+            Vec::new(),
+        );
+        fixture.register(node("n2", "10.0.0.2"), web("plain", &[], ""), Vec::new());
+        for question in [
+            "web.service.grpc.port.consul SRV",
+            "_grpc._tcp.web.service.consul SRV",
+        ] {
+            let (included, excluded) = fixture.instances(question).await;
+            assert_eq!(included, ["named"], "{question}");
+            assert_eq!(excluded, ["port: none is named grpc"], "{question}");
+        }
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ mod answers;
 mod client_agent;
 mod dig;
 mod explain;
+mod ports;
 mod rate_limit;
 mod recursor_faults;
 mod recursors;

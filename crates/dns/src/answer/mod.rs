@@ -385,8 +385,8 @@ impl Exchange<'_> {
             QueryName::Missing => zone::write_negative(message, Rcode::NxDomain, NameParts::Apex),
             QueryName::Address(ip) => zone::answer_address(&context, message, self.name, ip),
             QueryName::Node { labels } => node::answer(&context, state, message, self.name, labels),
-            QueryName::Service { labels, implied } => {
-                return service::answer(&context, state, message, self.name, labels, implied);
+            QueryName::Service(query) => {
+                return service::answer(&context, state, message, self.name, query);
             }
             QueryName::PreparedQuery { labels } => {
                 // Behind a resolver, the EDNS client subnet (RFC 7871) locates the client better

@@ -2,12 +2,15 @@
 //! consulting the catalog.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 
 use crate::config::settings::Settings;
 use crate::wire::name::Name;
 
 /// The label that may follow a datacenter's name, as in Consul since 1.11.
 const DATACENTER_LABEL: &[u8] = b"dc";
+/// The label that follows the name of a port, as in Consul since 1.22.
+const PORT_LABEL: &[u8] = b"port";
 
 /// What a query name refers to. The keyword of a name is the label that gives its kind: `service`,
 /// `node`, `query` or `addr`.
@@ -30,17 +33,36 @@ pub(crate) enum QueryName {
     },
     /// `[<tag>.]<service>.service`, `_<service>._<tag>.service` (RFC 2782), and the other forms
     /// that the module `instances::lookup` accepts.
-    Service {
-        /// Number of labels before the keyword.
-        labels: usize,
-        /// The keyword was omitted, as in `_web._tcp.consul`, so only SRV records exist.
-        implied: bool,
-    },
+    Service(ServiceQuery),
     /// `<name or id>.query` and `_<name>._<protocol>.query`: a prepared query.
     PreparedQuery {
         /// Number of labels before the keyword.
         labels: usize,
     },
+}
+
+/// The parts of a service's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ServiceQuery {
+    /// Number of labels before the keyword.
+    pub(crate) labels: usize,
+    /// The keyword was omitted, as in `_web._tcp.consul`, so only SRV records exist.
+    pub(crate) implied: bool,
+    /// The index of the label that names a port, as in `web.service.<port>.port`.
+    port: Option<u8>,
+}
+
+impl ServiceQuery {
+    /// Returns whether the name selects a port.
+    #[inline]
+    pub(crate) fn has_port(self) -> bool {
+        self.port.is_some()
+    }
+
+    /// Returns the name of the port that `name` selects.
+    pub(crate) fn port(self, name: &Name) -> Option<&[u8]> {
+        Some(name.label(self.port?.into()))
+    }
 }
 
 /// A label that determines the meaning of the labels before it.
@@ -74,7 +96,13 @@ impl QueryName {
         zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        let service = |labels, implied| Self::Service { labels, implied };
+        let service = |labels, implied| {
+            Self::Service(ServiceQuery {
+                labels,
+                implied,
+                port: None,
+            })
+        };
         let (datacenter_start, query_name) = match last_keyword(name, zone_start) {
             None => return without_keyword(name, zone_start, settings),
             Some((label @ 1.., Keyword::Address)) => {
@@ -95,7 +123,7 @@ impl QueryName {
     }
 
     /// Parses the labels from `datacenter_start` up to the zone. They may be absent, `<datacenter>`
-    /// or `<datacenter>.dc`.
+    /// or `<datacenter>.dc`, and may name a port.
     #[inline]
     fn with_datacenter(
         self,
@@ -104,17 +132,56 @@ impl QueryName {
         zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        match zone_start - datacenter_start {
-            0 => return (self, DatacenterMatch::Unspecified),
-            1 => {}
-            2 if name.label(datacenter_start + 1) == DATACENTER_LABEL => {}
-            _ => return (Self::Missing, DatacenterMatch::Unspecified),
+        match match_datacenter(name, datacenter_start..zone_start, settings) {
+            Some(datacenter) => (self, datacenter),
+            None => self
+                .with_port(name, datacenter_start..zone_start, settings)
+                .unwrap_or((Self::Missing, DatacenterMatch::Unspecified)),
         }
-        if name.label(datacenter_start) == settings.datacenter.as_str().as_bytes() {
-            (self, DatacenterMatch::Local)
+    }
+
+    /// Parses the labels in `suffix` as `<port>.port` and an optional datacenter, or as
+    /// `<datacenter>.dc.<port>.port`. Returns `None` for anything else, and unless this is a
+    /// service or the parent of one.
+    #[cold]
+    #[inline(never)]
+    fn with_port(
+        self,
+        name: &Name,
+        suffix: Range<usize>,
+        settings: &Settings,
+    ) -> Option<(Self, DatacenterMatch)> {
+        let Range { start, end } = suffix;
+        let is = |offset: usize, label: &[u8]| {
+            start + offset < end && name.label(start + offset) == label
+        };
+        let count = end - start;
+        // A suffix that starts the name may lack its first label: it is a parent of longer ones.
+        let is_whole_name = start == 0;
+        let (port, datacenter) = if is(1, PORT_LABEL) {
+            // `port.dc` would also be the datacenter `port`.
+            if count == 3 && is(2, DATACENTER_LABEL) {
+                return None;
+            }
+            (start, start + 2..end)
+        } else if count == 4 && is(1, DATACENTER_LABEL) && is(3, PORT_LABEL) {
+            (start + 2, start..start + 2)
+        } else if is_whole_name && is(0, PORT_LABEL) {
+            (start, start + 1..end)
+        } else if is_whole_name && count == 3 && is(0, DATACENTER_LABEL) && is(2, PORT_LABEL) {
+            (start + 1, end..end)
         } else {
-            (self, DatacenterMatch::Remote)
-        }
+            return None;
+        };
+        let query_name = match self {
+            Self::Service(service) => Self::Service(ServiceQuery {
+                port: Some(port.try_into().ok()?),
+                ..service
+            }),
+            Self::EmptyNonTerminal => self,
+            _ => return None,
+        };
+        Some((query_name, match_datacenter(name, datacenter, settings)?))
     }
 
     /// Returns whether the answer comes from the catalog's snapshot (view) of a node or service.
@@ -178,7 +245,34 @@ pub(crate) fn datacenter_label(name: &Name, zone_start: usize) -> &[u8] {
     match zone_start.checked_sub(2).map(|label| name.label(label)) {
         // Directly after a keyword, `dc` is the name of a datacenter.
         Some(before) if last == DATACENTER_LABEL && keyword(before).is_none() => before,
+        // `<datacenter>.dc.<port>.port`. Directly after a keyword, `port` is a datacenter too.
+        Some(before) if last == PORT_LABEL && keyword(before).is_none() => {
+            match zone_start.checked_sub(4) {
+                Some(first) if name.label(first + 1) == DATACENTER_LABEL => name.label(first),
+                _ => last,
+            }
+        }
         _ => last,
+    }
+}
+
+/// Parses `labels` as nothing, `<datacenter>` or `<datacenter>.dc`.
+#[inline]
+fn match_datacenter(
+    name: &Name,
+    labels: Range<usize>,
+    settings: &Settings,
+) -> Option<DatacenterMatch> {
+    match labels.end - labels.start {
+        0 => return Some(DatacenterMatch::Unspecified),
+        1 => {}
+        2 if name.label(labels.start + 1) == DATACENTER_LABEL => {}
+        _ => return None,
+    }
+    if name.label(labels.start) == settings.datacenter.as_str().as_bytes() {
+        Some(DatacenterMatch::Local)
+    } else {
+        Some(DatacenterMatch::Remote)
     }
 }
 
@@ -211,10 +305,10 @@ fn without_keyword(
     let query_name = match zone_start {
         0 => QueryName::Apex,
         1 if name.label(0) == b"ns" => QueryName::NameServer,
-        1 if name.label(0) == DATACENTER_LABEL => QueryName::EmptyNonTerminal,
+        1 if matches!(name.label(0), DATACENTER_LABEL | PORT_LABEL) => QueryName::EmptyNonTerminal,
         _ if settings.is_above_zone(name) => QueryName::EmptyNonTerminal,
         _ if settings.repeats_zone(name, zone_start) => QueryName::Missing,
-        // What remains can only be `<datacenter>` or `<datacenter>.dc`.
+        // What remains can only be the labels of a datacenter or a port.
         _ => return QueryName::EmptyNonTerminal.with_datacenter(name, 0, zone_start, settings),
     };
     (query_name, DatacenterMatch::Unspecified)
@@ -277,7 +371,11 @@ mod tests {
     /// Returns a service name with `labels` labels before the keyword. `implied` means that the
     /// `service` keyword is omitted.
     fn service(labels: usize, implied: bool) -> QueryName {
-        QueryName::Service { labels, implied }
+        QueryName::Service(ServiceQuery {
+            labels,
+            implied,
+            port: None,
+        })
     }
 
     #[test]
@@ -357,6 +455,38 @@ mod tests {
     }
 
     #[test]
+    fn port_may_precede_or_follow_the_datacenter() {
+        for (suffix, port, datacenter) in [
+            ("grpc.port", 2, DatacenterMatch::Unspecified),
+            ("grpc.port.dc1", 2, DatacenterMatch::Local),
+            ("grpc.port.dc2", 2, DatacenterMatch::Remote),
+            ("grpc.port.dc2.dc", 2, DatacenterMatch::Remote),
+            ("dc2.dc.grpc.port", 4, DatacenterMatch::Remote),
+        ] {
+            let text = format!("api.service.{suffix}.consul");
+            let expected = QueryName::Service(ServiceQuery {
+                labels: 1,
+                implied: false,
+                port: Some(port),
+            });
+            assert_eq!(parse_name(&text), (expected, datacenter), "{text}");
+            if datacenter == DatacenterMatch::Remote {
+                let mut name = Name::default();
+                name.parse(&wire_from_text(&text, 255).unwrap()).unwrap();
+                assert_eq!(datacenter_label(&name, name.label_count() - 1), b"dc2");
+            }
+        }
+        let in_datacenter_port = (service(1, false), DatacenterMatch::Remote);
+        assert_eq!(parse_name("api.service.port.consul"), in_datacenter_port);
+        for text in [
+            "n1.node.grpc.port.consul",
+            "api.service.a.port.b.port.consul",
+        ] {
+            assert_eq!(parse_name(text).0, QueryName::Missing, "{text}");
+        }
+    }
+
+    #[test]
     fn parents_of_answers_are_empty_non_terminals() {
         for text in [
             "service.consul",
@@ -369,6 +499,14 @@ mod tests {
             "dc.consul",
             "dc1.dc.consul",
             "service.dc1.dc.consul",
+            "port.consul",
+            "port.dc1.consul",
+            "port.dc1.dc.consul",
+            "grpc.port.consul",
+            "grpc.port.dc1.dc.consul",
+            "dc.grpc.port.consul",
+            "dc1.dc.grpc.port.consul",
+            "service.grpc.port.consul",
         ] {
             assert_eq!(parse_local(text), QueryName::EmptyNonTerminal, "{text}");
         }

@@ -9,7 +9,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use herald_base::clock::Utc;
-use herald_store::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
+use herald_store::catalog::index::{
+    Exclusion, Family, InstanceView, NamedPort, Target, eligibility,
+};
 use herald_store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
 use herald_types::{NODE_MAINTENANCE, ServiceName, Status};
 
@@ -208,7 +210,7 @@ impl ServiceQuestion<'_> {
         let added = added
             .find(|it| it.id == instance.service.id && it.node.name == instance.node)
             .cloned();
-        let view = added
+        let mut view = added
             .map_or_else(|| eligibility(node, instance), Ok)
             .map_err(|exclusion| match exclusion {
                 Exclusion::Maintenance => describe_maintenance(node, instance),
@@ -220,6 +222,13 @@ impl ServiceQuestion<'_> {
                     format!("not encodable: {}", describe_unencodable(node, instance))
                 }
             })?;
+        if let Some(name) = &self.service.port {
+            let ports = NamedPort::list(&instance.service);
+            let Some(port) = ports.iter().find(|port| port.name == *name) else {
+                return Err(format!("port: none is named {}", name.escape_ascii()));
+            };
+            Arc::make_mut(&mut view).port = port.number;
+        }
         if view.warning && self.settings.only_passing {
             let warnings = describe_checks(node, instance, Status::Warning);
             return Err(format!("only_passing: warning: {warnings}"));

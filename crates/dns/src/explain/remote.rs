@@ -9,7 +9,7 @@ use herald_types::{Datacenter, Failover};
 
 use crate::answer::Sources;
 use crate::answer::instances::lookup;
-use crate::answer::query_name::{DatacenterMatch, QueryName, datacenter_label};
+use crate::answer::query_name::{DatacenterMatch, QueryName, ServiceQuery, datacenter_label};
 use crate::config::settings::ZoneMatch;
 use crate::wire::encode::Rcode;
 use crate::wire::name::Name;
@@ -73,7 +73,7 @@ pub(super) fn failover_note(
     answering: Option<&Datacenter>,
 ) -> Option<String> {
     // A name with a datacenter label never fails over.
-    let (QueryName::Service { labels, .. }, DatacenterMatch::Unspecified, _) =
+    let (QueryName::Service(ServiceQuery { labels, .. }), DatacenterMatch::Unspecified, _) =
         parse_name(sources, name)?
     else {
         return None;

@@ -10,7 +10,7 @@ use herald_types::{NodeName, ServiceId, ServiceName};
 use super::{Explainer, dotted};
 use crate::answer::instances::{lookup, routing};
 use crate::answer::prepared::prepared_query_name;
-use crate::answer::query_name::{DatacenterMatch, QueryName};
+use crate::answer::query_name::{DatacenterMatch, QueryName, ServiceQuery};
 use crate::answer::state::{Context, WorkerState};
 use crate::config::settings::ZoneMatch;
 use crate::handler::LocalityStep;
@@ -32,9 +32,14 @@ pub(super) fn find(
     state: &mut WorkerState,
     name: &Name,
     labels: usize,
+    port: Option<&[u8]>,
 ) -> Option<Routed> {
     let routed = lookup::resolve(context, state, name, labels, |state, found| {
+        let mut port_view = None;
         let (mut routes, mut found) = (None, found);
+        found
+            .select_port(context, state, port, &mut port_view)
+            .ok()?;
         routing::apply(context, state, &mut found, &mut routes).ok()?;
         let mut effects = Routed {
             notes: found.view.routing.hints.problems().collect(),
@@ -113,7 +118,7 @@ impl Explainer {
             // Resolvers with a search list ask for such names all the time.
             _ if settings.repeats_zone(&name, zone_start) => return None,
             (_, DatacenterMatch::Remote) => Called::Service(dotted(name.wire(0, zone_start))),
-            (QueryName::Service { labels, .. }, _) if labels > 0 => Called::Service(
+            (QueryName::Service(ServiceQuery { labels, .. }), _) if labels > 0 => Called::Service(
                 lookup::split_service_name(&name, labels)
                     .0
                     .escape_ascii()

@@ -14,7 +14,9 @@ use super::routing::{self, Routed};
 use super::{Ttl, describe_ttl, truncate};
 use crate::answer::instances::lookup::{self, NoMatch};
 use crate::answer::prepared;
-use crate::answer::query_name::{DatacenterMatch, QueryName, QueryNameError, datacenter_label};
+use crate::answer::query_name::{
+    DatacenterMatch, QueryName, QueryNameError, ServiceQuery, datacenter_label,
+};
 use crate::answer::records::reverse::{self, ReverseName};
 use crate::answer::state::{Context, WorkerState};
 use crate::config::settings::{Settings, Zone, ZoneMatch};
@@ -48,6 +50,8 @@ pub(super) struct NamedService {
     pub(super) name: String,
     /// The tags that an instance must all have, in lower case.
     pub(super) tags: Vec<String>,
+    /// The port that an instance must have, in lower case.
+    pub(super) port: Option<Box<[u8]>>,
     /// Whether the name has no `service` label, so that only SRV records exist.
     pub(super) implied: bool,
 }
@@ -162,8 +166,8 @@ fn catalog_name(
         (QueryName::Node { labels }, Some(state)) => {
             node_name(settings, worker_state, state, name.wire(0, labels))
         }
-        (QueryName::Service { labels, implied }, Some(state)) => {
-            service_name(context, worker_state, state, name, labels, implied)
+        (QueryName::Service(query), Some(state)) => {
+            service_name(context, worker_state, state, name, query)
         }
         (QueryName::PreparedQuery { labels }, Some(_)) => Rule {
             query: prepared::prepared_query_name(name, labels),
@@ -270,18 +274,20 @@ fn node_name(
     rule
 }
 
-/// Finds the rule for a service name, which consists of the first `labels` labels of `name`.
-/// `implied` is true if no `service` label follows them.
+/// Finds the rule for the service `name`, which has the parts `query`.
 fn service_name(
     context: &Context<'_>,
     worker_state: &mut WorkerState,
     state: &Catalog,
     name: &Name,
-    labels: usize,
-    implied: bool,
+    query: ServiceQuery,
 ) -> Rule {
     let settings = context.settings;
-    match lookup::describe(context, worker_state, name, labels) {
+    let ServiceQuery {
+        labels, implied, ..
+    } = query;
+    let port = query.port(name);
+    match lookup::describe(context, worker_state, name, labels, port) {
         Ok(matched) => {
             let tags: Vec<String> = matched.tags.iter().map(|tag| lossy_string(tag)).collect();
             let keyword = match (matched.is_rfc2782, tags.as_slice()) {
@@ -291,14 +297,19 @@ fn service_name(
                 (false, _) => "several tags",
             };
             let service = matched.service.as_str();
-            let meaning = describe_instances(service, &tags);
+            let instances = describe_instances(service, &tags);
+            let meaning = match &matched.port {
+                Some(port) => format!("{instances} that have the port {:?}", lossy_string(port)),
+                None => instances,
+            };
             let mut rule = Rule::new(keyword, meaning);
             rule.ttl = Some(service_ttl(
                 settings,
                 &matched.service.folded(),
                 matched.ttl,
             ));
-            rule.routed = routing::find(context, worker_state, name, labels).unwrap_or_default();
+            rule.routed =
+                routing::find(context, worker_state, name, labels, port).unwrap_or_default();
             if implied {
                 let note = "without the word service in the name there are only SRV records";
                 rule.notes.push(note.to_owned());
@@ -313,6 +324,7 @@ fn service_name(
             rule.service = Some(NamedService {
                 name: service.to_owned(),
                 tags,
+                port: matched.port,
                 implied,
             });
             rule
@@ -353,6 +365,7 @@ fn missing_service(
     rule.service = Some(NamedService {
         name: entry.name.to_string(),
         tags,
+        port: None,
         implied,
     });
     rule

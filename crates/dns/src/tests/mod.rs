@@ -5,6 +5,7 @@ mod deviations;
 pub(crate) mod fixture;
 mod forms;
 mod packets;
+mod ports;
 mod properties;
 mod records;
 mod sizes;

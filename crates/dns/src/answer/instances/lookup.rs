@@ -8,6 +8,7 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
+use std::sync::Arc;
 
 use herald_store::catalog::index::{Eligible, InstanceView, ServiceView, Subset};
 use herald_types::ServiceName;
@@ -18,6 +19,9 @@ use super::unreachable;
 use crate::answer::query_name;
 use crate::answer::state::{Context, WorkerState};
 use crate::wire::name::{self, Name};
+
+/// Building the routes or the port's view for an instance takes as long as scanning this many.
+pub(super) const BUILD_COST: usize = 8;
 
 /// The labels of a service query name, split into service and tags.
 #[derive(Clone, Copy, Debug)]
@@ -249,6 +253,53 @@ impl<'v> ServiceMatch<'v> {
         }
     }
 
+    /// Keeps only the instances that have `port`, if the name has one. They then borrow from
+    /// `port_view`.
+    ///
+    /// # Errors
+    /// The reason why none of the matched instances is left.
+    pub(crate) fn select_port(
+        &mut self,
+        context: &Context<'_>,
+        state: &mut WorkerState,
+        port: Option<&[u8]>,
+        port_view: &'v mut Option<Arc<ServiceView>>,
+    ) -> Result<(), NoMatch> {
+        let Some(port) = port else {
+            return Ok(());
+        };
+        let view = view_of_port(context, self.view, port)?.ok_or(NoMatch::Missing)?;
+        let view: &'v ServiceView = port_view.insert(view);
+        *self = self.within(context, state, view)?;
+        Ok(())
+    }
+
+    /// Matches the same tags among the instances of `view`, which is a part of the service.
+    fn within(
+        self,
+        context: &Context<'_>,
+        state: &mut WorkerState,
+        view: &'v ServiceView,
+    ) -> Result<Self, NoMatch> {
+        let tag_match = match self.form.tags {
+            TagLabels::One(b"") => TagMatch::Subset(&view.all),
+            TagLabels::One(tag) => view.tagged(tag).map_or(TagMatch::Missing, TagMatch::Subset),
+            TagLabels::Dotted(wire) => match_tags(context, state, view, wire),
+        };
+        let candidates = match tag_match {
+            TagMatch::Missing => return Err(NoMatch::Missing),
+            TagMatch::EmptyNonTerminal => return Err(NoMatch::EmptyNonTerminal),
+            TagMatch::TooExpensive => return Err(NoMatch::TooExpensive),
+            TagMatch::Subset(subset) => Candidates::new(context, subset, None),
+            TagMatch::AllTags(subset, tags) => Candidates::new(context, subset, Some(tags)),
+        };
+        Ok(Self {
+            view,
+            candidates,
+            ..self
+        })
+    }
+
     /// Counts the excluded instances by reason.
     pub(crate) fn exclusions(&self, state: &WorkerState) -> Exclusions {
         match self.candidates.tags {
@@ -375,10 +426,16 @@ fn resolve_prefixed<R>(
                 found.candidates = Candidates::new(context, subset, None);
                 found.form.tags = TagLabels::One(b"udp");
             }
-            on_match(state, found)
+            // The first label selects a port only if the service has one of that name.
+            let port_view = view_of_port(context, found.view, &first[1..])?;
+            let found = match &port_view {
+                Some(view) => found.within(context, state, view)?,
+                None => found,
+            };
+            Ok(on_match(state, found))
         });
         match outcome {
-            Ok(result) => return Ok(result),
+            Ok(result) => return result,
             // Without the full scan the name might exist, so it must not be reported as missing.
             Err((NoMatch::TooExpensive, _)) => return Err(NoMatch::TooExpensive),
             Err(_) => {}
@@ -473,6 +530,30 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     Ok(on_match(state, service_match))
 }
 
+/// Returns the view of those instances of `service` that have the port `lowercase`, or `None` if
+/// there are none.
+///
+/// # Errors
+/// [`NoMatch::TooExpensive`] if the view must first be built on the slow path.
+fn view_of_port(
+    context: &Context<'_>,
+    service: &ServiceView,
+    lowercase: &[u8],
+) -> Result<Option<Arc<ServiceView>>, NoMatch> {
+    if !service.has_port(lowercase) {
+        return Ok(None);
+    }
+    let view = match service.port_view(lowercase) {
+        Some(saved) => saved,
+        None if service.all.registered() > context.max_scan / BUILD_COST => {
+            return Err(NoMatch::TooExpensive);
+        }
+        None => service.build_port_view(lowercase),
+    };
+    // It is empty if the DNS token may read none of the instances with that port.
+    Ok((view.all.registered() > 0).then_some(view))
+}
+
 /// Returns whether `label` can be the `_tag` in a `_service._tag` name (RFC 2782). That is the case
 /// for a tag that is in use, and for `_` and `_tcp`, which both mean "no tag".
 fn is_tag_label(state: &WorkerState, label: &[u8]) -> bool {
@@ -512,11 +593,14 @@ pub(crate) struct NameMeaning {
     pub(crate) tags: Vec<Box<[u8]>>,
     /// Whether the name has the form `_<service>._<tag>`, or a form like `_mongodb._tcp.<service>`.
     pub(crate) is_rfc2782: bool,
+    /// The port that an instance must have, in ASCII lower case.
+    pub(crate) port: Option<Box<[u8]>>,
     /// The service's TTL, in seconds.
     pub(crate) ttl: u32,
 }
 
-/// Returns the service and tags that an answer for `name` is selected from.
+/// Returns the service and tags that an answer for `name` is selected from. `port` is the label
+/// before `port`, if the name has one.
 ///
 /// # Errors
 /// The reason why the name matches no instances.
@@ -525,12 +609,22 @@ pub(crate) fn describe(
     state: &mut WorkerState,
     name: &Name,
     labels: usize,
+    port: Option<&[u8]>,
 ) -> Result<NameMeaning, NoMatch> {
-    resolve(context, state, name, labels, |_, found| NameMeaning {
-        service: found.view.name.clone(),
-        tags: found.tags(),
-        ttl: found.ttl,
-        is_rfc2782: found.target_parent.is_some() || matches!(found.form.tags, TagLabels::One(_)),
+    resolve(context, state, name, labels, |_, found| {
+        let prefix = name.label(0).strip_prefix(b"_");
+        let prefix_port = prefix.filter(|prefix| {
+            found.target_parent.is_some()
+                && matches!(view_of_port(context, found.view, prefix), Ok(Some(_)))
+        });
+        NameMeaning {
+            service: found.view.name.clone(),
+            tags: found.tags(),
+            port: port.or(prefix_port).map(Box::from),
+            ttl: found.ttl,
+            is_rfc2782: found.target_parent.is_some()
+                || matches!(found.form.tags, TagLabels::One(_)),
+        }
     })
 }
 

@@ -9,14 +9,11 @@ use std::sync::Arc;
 use herald_store::catalog::index::{RouteKey, Routes, Subset};
 use herald_types::LocalityMode;
 
-use super::lookup::{Candidates, NoMatch, ServiceMatch};
+use super::lookup::{BUILD_COST, Candidates, NoMatch, ServiceMatch};
 use super::select::RecordKind;
 use crate::answer::state::{Context, WorkerState};
 use crate::handler::LocalityStep;
 use crate::wire::encode::rtype;
-
-/// Building the routes of an instance takes as long as scanning this many.
-const BUILD_COST: usize = 8;
 
 /// Returns whether [`apply`] may change anything.
 #[inline]

@@ -141,7 +141,9 @@ fn resolve(
                 write_node_address(context, state, message, destination, guard.as_deref()?);
             Some((outcome, labels))
         }
-        QueryName::Service { labels, implied } if !implied => {
+        // The slow path resolves a name with a port.
+        QueryName::Service(query) if !query.implied && !query.has_port() => {
+            let labels = query.labels;
             let outcome = lookup::resolve(context, state, name, labels, |state, found| {
                 let (mut routes, mut found) = (None, found);
                 routing::apply(context, state, &mut found, &mut routes).ok()?;

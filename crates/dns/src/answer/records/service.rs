@@ -5,6 +5,7 @@ use super::{cname, srv, zone};
 use crate::answer::instances::lookup::{NoMatch, ServiceMatch};
 use crate::answer::instances::select::RecordKind;
 use crate::answer::instances::{lookup, routing};
+use crate::answer::query_name::ServiceQuery;
 use crate::answer::state::{Context, Outcome, WorkerState};
 use crate::wire::compress::NameParts;
 use crate::wire::edns::EdeCode;
@@ -12,9 +13,7 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section};
 use crate::wire::name::Name;
 
-/// Answers a query for the service named by the first `labels` labels of `name`. `implied` means
-/// that the name has no `service` label, as in `_web._tcp.consul`; such a name has only SRV
-/// records.
+/// Answers a query for the service `name`, which has the parts `query`.
 ///
 /// Returns `None`, having written nothing, if the lookup is too expensive for this thread or
 /// another datacenter should answer.
@@ -23,12 +22,14 @@ pub(crate) fn answer(
     state: &mut WorkerState,
     message: &mut Message<'_>,
     name: &Name,
-    labels: usize,
-    implied: bool,
+    query: ServiceQuery,
 ) -> Option<Outcome> {
+    let ServiceQuery {
+        labels, implied, ..
+    } = query;
     let outcome = lookup::resolve(context, state, name, labels, |state, found| {
-        if routing::applies(context, &found) {
-            return write_routed(context, state, message, &found, implied);
+        if query.has_port() || routing::applies(context, &found) {
+            return write_routed(context, state, message, &found, implied, query.port(name));
         }
         Ok(write_any(context, state, message, &found, implied))
     });
@@ -56,7 +57,7 @@ pub(crate) fn answer(
     })
 }
 
-/// Like [`write_any`], for a service with the guard or with zone-aware answers.
+/// Like [`write_any`], for a named port, or a service with the guard or with zone-aware answers.
 #[cold]
 #[inline(never)]
 fn write_routed(
@@ -65,8 +66,11 @@ fn write_routed(
     message: &mut Message<'_>,
     found: &ServiceMatch<'_>,
     implied: bool,
+    port: Option<&[u8]>,
 ) -> Result<Option<bool>, NoMatch> {
+    let mut port_view = None;
     let (mut routes, mut found) = (None, *found);
+    found.select_port(context, state, port, &mut port_view)?;
     routing::apply(context, state, &mut found, &mut routes)?;
     Ok(write_any(context, state, message, &found, implied))
 }

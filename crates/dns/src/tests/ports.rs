@@ -1,0 +1,157 @@
+//! Tests the names that select a named port.
+
+use herald_api::wire::{NodeService, ServicePort};
+use herald_types::{Service, Status};
+
+use super::fixture::{Fixture, meta, new_query, tags};
+use crate::Action;
+
+/// Gives `service` these ports, of which the first is the default.
+fn set_ports(service: &mut Service, ports: &[(&'static str, u16)]) {
+    let named = ports
+        .iter()
+        .enumerate()
+        .map(|(position, &(name, port))| ServicePort {
+            name: name.into(),
+            port: port.into(),
+            is_default: position == 0,
+        });
+    let row = NodeService {
+        service: "api".into(),
+        ports: named.collect(),
+        ..NodeService::default()
+    };
+    let stored = row.into_model().unwrap();
+    service.port = stored.port;
+    service.passthrough = stored.passthrough;
+}
+
+/// Builds three instances of `api`. The third has the tag `old` and no named ports.
+fn api() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture
+        .node("n1", "10.0.0.1")
+        .node("n2", "10.0.0.2")
+        .instance("n1", "api-1", |service| {
+            set_ports(service, &[("http", 8001), ("grpc", 9001)]);
+            service.tags = tags(&["v1", "eu"]);
+        })
+        .instance("n1", "api-2", |service| {
+            set_ports(service, &[("http", 8002), ("gRPC", 9002)]);
+        })
+        .instance("n2", "api-3", |service| service.tags = tags(&["old"]));
+    fixture
+}
+
+/// Returns the sorted ports of the SRV records of `name`.
+fn srv_ports(fixture: &mut Fixture, name: &str) -> Vec<u16> {
+    let answer = fixture.send(&new_query(name, "SRV"));
+    let records = answer.answers();
+    let ports = records
+        .iter()
+        .map(|record| record.rsplit(' ').nth(1).unwrap().parse().unwrap());
+    let mut ports: Vec<u16> = ports.collect();
+    ports.sort_unstable();
+    ports
+}
+
+#[test]
+fn name_selects_the_instances_with_its_port() {
+    let mut fixture = api();
+    for name in [
+        "api.service.grpc.port.consul",
+        "api.service.GRPC.port.dc1.dc.consul",
+        "api.service.dc1.dc.grpc.port.consul",
+        "_api._tcp.grpc.port.consul",
+        "_grpc._tcp.api.service.consul",
+    ] {
+        assert_eq!(srv_ports(&mut fixture, name), [9001, 9002], "{name}");
+    }
+    for name in [
+        "v1.api.service.grpc.port.consul",
+        "v1.eu.api.service.grpc.port.consul",
+        "_api._v1.service.grpc.port.consul",
+        "_grpc._tcp.v1.api.service.consul",
+    ] {
+        assert_eq!(srv_ports(&mut fixture, name), [9001], "{name}");
+    }
+    let answer = fixture.send(&new_query("api.service.grpc.port.consul", "A"));
+    assert_eq!(
+        answer.answers(),
+        ["api.service.grpc.port.consul. A 10.0.0.1"]
+    );
+    for name in [
+        "api.service.admin.port.consul",
+        "old.api.service.grpc.port.consul",
+    ] {
+        assert!(
+            fixture.send(&new_query(name, "SRV")).is_nxdomain(),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn other_names_keep_the_default_port() {
+    let mut fixture = api();
+    for name in ["api.service.consul", "_mongodb._tcp.api.service.consul"] {
+        assert_eq!(srv_ports(&mut fixture, name), [80, 8001, 8002], "{name}");
+    }
+}
+
+#[test]
+fn answers_follow_changes_of_ports_and_health() {
+    let name = "api.service.grpc.port.consul";
+    let mut fixture = api();
+    assert_eq!(srv_ports(&mut fixture, name), [9001, 9002]);
+
+    // Only the port that is not the default changes.
+    fixture.instance("n1", "api-2", |service| {
+        set_ports(service, &[("http", 8002), ("grpc", 9003)]);
+    });
+    assert_eq!(srv_ports(&mut fixture, name), [9001, 9003]);
+
+    fixture.check("n1", "alive", Some("api-1"), Status::Critical);
+    assert_eq!(srv_ports(&mut fixture, name), [9003]);
+
+    fixture.remove("n1", "api-2");
+    assert!(fixture.send(&new_query(name, "SRV")).is_nodata());
+
+    fixture.remove("n1", "api-1");
+    assert!(fixture.send(&new_query(name, "SRV")).is_nxdomain());
+}
+
+#[test]
+fn guard_keeps_an_instance_at_the_named_port() {
+    let mut fixture = api();
+    fixture
+        .instance("n2", "api-4", |service| {
+            set_ports(service, &[("http", 8004), ("admin", 7004)]);
+            service.meta = meta(&[("dns-min-healthy", "1")]);
+        })
+        .check("n2", "alive", Some("api-4"), Status::Passing)
+        .check("n2", "alive", Some("api-4"), Status::Critical);
+
+    assert_eq!(
+        srv_ports(&mut fixture, "api.service.admin.port.consul"),
+        [7004]
+    );
+    assert_eq!(
+        srv_ports(&mut fixture, "api.service.http.port.consul"),
+        [8001, 8002]
+    );
+}
+
+#[test]
+fn view_of_a_large_service_is_built_once_on_the_slow_path() {
+    let mut fixture = api();
+    for number in 4..100 {
+        fixture.instance("n2", &format!("api-{number}"), |_| {});
+    }
+    let query = new_query("api.service.grpc.port.consul", "SRV");
+    assert_eq!(fixture.next_step("127.0.0.1", &query), Action::SlowPath);
+
+    fixture.send_without_upstream(&query.encode());
+
+    assert_eq!(fixture.send(&query).answers().len(), 2);
+}
