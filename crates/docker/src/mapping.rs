@@ -19,6 +19,8 @@ use crate::engine::Container;
 const PREFIX: &str = "SERVICE_";
 /// Maximum number of instances of one container. An image may expose a whole range of ports.
 const MAX_INSTANCES: usize = 256;
+/// Maximum number of named ports of one instance, so that a range of ports does not repeat in each.
+const MAX_NAMED_PORTS: usize = 16;
 pub(crate) const SOURCE: &str = "docker";
 const DEFAULT_INTERVAL: &str = "10s";
 
@@ -43,6 +45,14 @@ struct Port<'a> {
     is_udp: bool,
     /// Where clients reach it, or why they cannot. Without an address, it is at the node's.
     reached: Result<(Option<IpAddr>, u16), String>,
+}
+
+impl Port<'_> {
+    /// Returns its name among an instance's named ports, such as `80` or `53-udp`.
+    fn name(&self) -> String {
+        let suffix = if self.is_udp { "-udp" } else { "" };
+        format!("{}{suffix}", self.number)
+    }
 }
 
 /// The `SERVICE_` settings of one port by their names in lower case, each with whether it is a label.
@@ -100,7 +110,7 @@ pub(crate) fn instances(
     let reachable = ports.iter().filter(|it| it.reached.is_ok()).count();
     require_named_ports(container, &ports)?;
     let mut definitions = Vec::<ServiceDefinition>::new();
-    for port in ports {
+    for port in &ports {
         let settings = Settings::of(container, port.number);
         let own_name = settings
             .get("name")
@@ -127,7 +137,8 @@ pub(crate) fn instances(
             (container, host),
             &settings,
             &name,
-            (&port, address, number),
+            (port, address, number),
+            &named_ports(container, port, &ports),
         )
         .map_err(skip)?;
         if definitions
@@ -150,12 +161,38 @@ pub(crate) fn instances(
     Ok(definitions)
 }
 
+/// Returns the `Ports` of the instance of `own`, as in a request body: that port as the default, and
+/// the container's other ports that clients reach at the same address.
+fn named_ports(container: &Container, own: &Port<'_>, all: &[Port<'_>]) -> Vec<Value> {
+    let Ok((own_address, 1..)) = own.reached else {
+        return Vec::new();
+    };
+    let others = all
+        .iter()
+        .filter(|port| port.reached.is_ok())
+        .filter(|port| !Settings::of(container, port.number).is_set("ignore"));
+    std::iter::once(own)
+        .chain(others)
+        .unique_by(|port| port.name())
+        .filter_map(|port| match port.reached {
+            Ok((address, number @ 1..)) if address == own_address => {
+                let name = port.name();
+                let is_default = name == own.name();
+                Some(json!({"Name": name, "Port": number, "Default": is_default}))
+            }
+            _ => None,
+        })
+        .take(MAX_NAMED_PORTS)
+        .collect()
+}
+
 /// Returns the instance of a port that clients reach at `address` and `number`.
 fn definition(
     (container, host): (&Container, &Host),
     settings: &Settings<'_>,
     name: &str,
     (port, address, number): (&Port<'_>, Option<IpAddr>, u16),
+    named_ports: &[Value],
 ) -> Result<ServiceDefinition, String> {
     let suffix = if port.is_udp { ":udp" } else { "" };
     let id = settings.get("id").map_or_else(
@@ -168,7 +205,7 @@ fn definition(
         settings,
         SocketAddr::new(address.unwrap_or(host.ip), number),
     )?;
-    let body = json!({"ID": id, "Name": name, "Address": address, "Port": number, "Tags": tags, "Meta": meta(settings), "Checks": checks});
+    let body = json!({"ID": id, "Name": name, "Address": address, "Port": number, "Ports": named_ports, "Tags": tags, "Meta": meta(settings), "Checks": checks});
     validate(&body)
 }
 

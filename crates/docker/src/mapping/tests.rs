@@ -87,6 +87,27 @@ fn each_port_is_an_instance() {
 }
 
 #[test]
+fn instance_names_the_ports_at_its_address() {
+    let binding = |ip: &str, port: &str| json!([{"HostIp": ip, "HostPort": port}]);
+    let ports = json!({
+        "53/udp": binding("", "5353"), "80/tcp": binding("", "8080"),
+        "81/tcp": binding("10.0.0.9", "8081"), "82/tcp": binding("", "8082"),
+    });
+    let labels = json!({"SERVICE_80_NAME": "web", "SERVICE_82_IGNORE": "true"});
+
+    let found = map(&labels, &[("/NetworkSettings/Ports", ports)]).unwrap();
+
+    let expected = json!({
+        "Name": "web",
+        "Ports": [{"Name": "80", "Port": 8080, "Default": true}, {"Name": "53-udp", "Port": 5353}],
+    });
+    let expected = validate(&expected).unwrap().service;
+    assert_eq!(found[0].service.port, 8080);
+    assert!(expected.passthrough.is_some());
+    assert_eq!(found[0].service.passthrough, expected.passthrough);
+}
+
+#[test]
 fn name_of_a_port_may_be_in_lower_case() {
     let labels = json!({"SERVICE_NAME": "web", "SERVICE_80_name": "ui"});
     assert_eq!(describe(map(&labels, &[])), ["ui n1:c:80 :8080 "]);
