@@ -12,7 +12,8 @@ use herald_client::response::or_default;
 use herald_client::responses;
 use herald_types::{SERVICE_DRAIN, Status, source};
 
-use crate::mapping::{Instance, Instances, SOURCE, TERMINATING, Template, key_of};
+use crate::annotations::{SOURCE, Template};
+use crate::mapping::{Instance, Instances, Locality, NamedPort, TERMINATING, key_of};
 use crate::objects::Key;
 
 /// The changes in one transaction. Each takes three of its 128 operations, and the lock and the node one each.
@@ -30,6 +31,8 @@ responses! {
         "Weights" weights: WeightsRow,
         "Address" address: String,
         "Port" port: u16,
+        "Ports" ports: Vec<NamedPort>,
+        "Locality" locality: Option<Locality>,
     }
     WeightsRow { "Passing" passing: u16, }
     CheckRow { "CheckID" id: String, "Status" status: String, "Output" output: String, }
@@ -94,6 +97,8 @@ impl Catalog {
                 weights,
                 address,
                 port,
+                ports,
+                locality,
             } = serde_json::from_slice(row.get().as_bytes()).unwrap_or_default();
             // Instances of one Service are adjacent, and share their template.
             let template = Template {
@@ -114,6 +119,8 @@ impl Catalog {
                     template: Arc::clone(&previous),
                     address,
                     port,
+                    ports,
+                    locality,
                     health,
                 },
             );
@@ -160,6 +167,8 @@ impl Catalog {
                 template,
                 address,
                 port,
+                ports,
+                locality,
                 health: health @ (status, output),
             }) = instance
             else {
@@ -168,9 +177,13 @@ impl Catalog {
                 );
                 continue;
             };
+            let ports = ports.iter().map(|named| json!({"Name": named.name, "Port": named.port, "Default": named.is_default}));
+            let locality = locality
+                .as_ref()
+                .map(|place| json!({"Region": place.region, "Zone": place.zone}));
             let service = json!({
                 "ID": id, "Service": template.name, "Address": address, "Port": port, "Tags": template.tags, "Meta": template.meta,
-                "Weights": {"Passing": template.weight, "Warning": 1},
+                "Weights": {"Passing": template.weight, "Warning": 1}, "Ports": ports.collect::<Vec<_>>(), "Locality": locality,
             });
             let check = json!({"Node": node, "CheckID": id, "Name": SOURCE, "ServiceID": id, "Status": status.as_str(), "Output": output});
             operations.push(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}));

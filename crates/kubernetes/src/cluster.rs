@@ -167,12 +167,20 @@ impl Kind for Node {
     }
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
+        // The endpoints of any Service take their region from their node.
+        let known_region = objects
+            .nodes
+            .get(&key)
+            .map_or("", |node| node.metadata.labels.region.as_str());
+        let has_new_region = object
+            .as_ref()
+            .is_some_and(|node| node.metadata.labels.region != known_region);
         if replace(&mut objects.nodes, key, object) {
-            let node_ports = objects
+            let affected = objects
                 .services
                 .iter()
-                .filter(|(_, it)| it.spec.kind == "NodePort");
-            objects.dirty.extend(node_ports.map(|(key, _)| key.clone()));
+                .filter(|(_, service)| has_new_region || service.spec.kind == "NodePort");
+            objects.dirty.extend(affected.map(|(key, _)| key.clone()));
         }
     }
 }

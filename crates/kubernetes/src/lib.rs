@@ -1,7 +1,7 @@
 //! Syncs the Services of a Kubernetes cluster into the catalog, for `herald sync kubernetes`.
 //!
 //! Replicas compete for a lock. Its holder keeps a copy of the `cluster`, turns each Service into instances
-//! (`mapping`), and has the `writer` send the difference to the `catalog`.
+//! (`annotations`, `mapping`), and has the `writer` send the difference to the `catalog`.
 //!
 //! # Invariants
 //!
@@ -9,6 +9,7 @@
 //! - Each write checks the lock, so a replica that has lost it changes nothing.
 //! - While Kubernetes or herald is away, nothing is removed.
 
+mod annotations;
 mod catalog;
 mod cluster;
 mod mapping;

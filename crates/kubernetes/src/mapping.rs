@@ -1,26 +1,22 @@
 //! Turns a Service and its slices into instances.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_base::document::quote_truncated;
-use herald_types::{Address, Meta, ServiceId, ServiceName, Status, Weights, source};
+use herald_client::responses;
+use herald_types::{Address, NameError, ServiceId, Status, source};
 
+use crate::annotations::{self, DefaultPort, SOURCE, Settings, Template};
 use crate::cluster::Objects;
-use crate::objects::{Conditions, Endpoint, Key, PREFIX, Port, Service};
+use crate::objects::{Conditions, Endpoint, Key, Node, Port, Service, Slice};
 
-pub(crate) const SOURCE: &str = "kubernetes";
 /// The controller that makes slices from a Service's selector.
 const SELECTOR_CONTROLLER: &str = "endpointslice-controller.k8s.io";
-
-/// What all instances of a Service have in common.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Template {
-    pub(crate) name: String,
-    pub(crate) tags: Vec<String>,
-    pub(crate) meta: BTreeMap<String, String>,
-    pub(crate) weight: u16,
-}
+/// Maximum number of named ports of an instance. More would not fit into a full transaction.
+const MAX_NAMED_PORTS: usize = 64;
+/// The name of a port that an annotation gives by its number, as in consul-k8s.
+const FIXED_PORT_NAME: &str = "default";
 
 /// An instance with its check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +24,16 @@ pub(crate) struct Instance {
     pub(crate) template: Arc<Template>,
     pub(crate) address: String,
     pub(crate) port: u16,
+    pub(crate) ports: Vec<NamedPort>,
+    pub(crate) locality: Option<Locality>,
     pub(crate) health: Health,
+}
+
+responses! {
+    /// An entry of an instance's `Ports`.
+    NamedPort { "Name" name: String, "Port" port: u16, "Default" is_default: bool, }
+    /// Where an instance runs.
+    Locality { "Region" region: String, "Zone" zone: String, }
 }
 
 /// The status and the output of a check. The best is the least.
@@ -74,21 +79,17 @@ pub(crate) fn key_of(id: &str) -> Key {
     )
 }
 
-fn name(service: &Service) -> String {
-    let metadata = &service.metadata;
-    // A dot between the two would be read as a tag.
-    metadata.annotations.0.get("name").map_or_else(
-        || format!("{}-{}", metadata.name, metadata.namespace),
-        |it| it.trim().to_owned(),
-    )
-}
-
 /// Returns the instance that tells operators why `service` is not registered.
 pub(crate) fn skipped(service: &Service, reason: &str) -> Instances {
     let (namespace, own_name) = service.metadata.key();
     let template = Template {
         name: source::SKIPPED_SERVICE.to_owned(),
-        tags: vec![name(service).chars().take(63).collect()],
+        tags: vec![
+            annotations::service_name(service)
+                .chars()
+                .take(63)
+                .collect(),
+        ],
         meta: [(source::META_KEY.to_owned(), SOURCE.to_owned())].into(),
         weight: 1,
     };
@@ -102,126 +103,45 @@ pub(crate) fn skipped(service: &Service, reason: &str) -> Instances {
             template: template.into(),
             address: String::new(),
             port: 0,
+            ports: Vec::new(),
+            locality: None,
             health,
         },
     )]
     .into()
 }
 
-/// Returns the instances of a Service, or `None` if it is not to be synced.
+/// Returns the instances of a Service.
 ///
 /// # Errors
-/// An annotation is invalid.
+/// The ID of an instance would be too long.
 pub(crate) fn instances(
     service: &Service,
+    settings: &Settings<'_>,
     objects: &Objects,
-    takes_all: bool,
-) -> Result<Option<Instances>, String> {
-    let is_synced = match service
-        .metadata
-        .annotations
-        .0
-        .get("sync")
-        .map(|it| it.to_ascii_lowercase())
-        .as_deref()
-    {
-        None => takes_all && service.metadata.namespace != "kube-system",
-        Some("true") => true,
-        Some("false") => false,
-        Some(other) => {
-            return Err(format!(
-                "{PREFIX}sync is {}, not true or false",
-                quote_truncated(other)
-            ));
-        }
+) -> Result<Instances, NameError> {
+    let (namespace, name) = service.metadata.key();
+    let mapper = Mapper {
+        service,
+        settings,
+        objects,
     };
-    if !is_synced {
-        return Ok(None);
-    }
-    let (template, (namespace, name)) = (Arc::new(template(service)?), service.metadata.key());
     let mut instances = Instances::new();
-    for (address, port, health) in targets(service, objects)? {
-        let id = format!("{namespace}:{name}:{address}:{port}");
-        id.parse::<ServiceId>().map_err(|it| it.to_string())?;
-        let instance = Instance {
-            template: Arc::clone(&template),
-            address: address.to_owned(),
-            port,
-            health,
-        };
+    for instance in mapper.instances() {
+        if Address::from_text(&instance.address).is_none() {
+            continue;
+        }
+        let id = format!("{namespace}:{name}:{}:{}", instance.address, instance.port);
+        id.parse::<ServiceId>()?;
         // While slices change, an address can be in two of them, or twice in one.
         if instances
             .get(&id)
-            .is_none_or(|it| instance.health < it.health)
+            .is_none_or(|known| instance.health < known.health)
         {
             instances.insert(id, instance);
         }
     }
-    Ok(Some(instances))
-}
-
-fn template(service: &Service) -> Result<Template, String> {
-    let (annotations, name) = (&service.metadata.annotations.0, name(service));
-    let parsed = name
-        .parse::<ServiceName>()
-        .and_then(|it| it.reject_reserved());
-    parsed.map_err(|it| format!("{it}: set {PREFIX}name"))?;
-    let weight = annotations.get("weight").map_or(Ok(1), |text| {
-        let weights = text
-            .parse()
-            .ok()
-            .and_then(|it| Weights::validated(it, 1).ok());
-        weights.map(|it| it.passing).ok_or_else(|| {
-            format!(
-                "{PREFIX}weight is {}, not a number from 1 to 65535",
-                quote_truncated(text)
-            )
-        })
-    })?;
-    let own = annotations
-        .iter()
-        .filter_map(|(key, value)| Some((key.strip_prefix("meta-")?, value.as_str())));
-    let meta = own.chain([
-        (source::META_KEY, SOURCE),
-        ("external-k8s-ns", &service.metadata.namespace),
-    ]);
-    let meta: BTreeMap<_, _> = meta
-        .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .collect();
-    Meta::from_pairs(meta.clone())
-        .validate_for_service()
-        .map_err(|it| format!("{PREFIX}meta: {it}"))?;
-    let tags = ["k8s".to_owned()].into_iter().chain(source::split_tags(
-        annotations.get("tags").map_or("", String::as_str),
-    ));
-    Ok(Template {
-        name,
-        tags: tags.collect(),
-        meta,
-        weight,
-    })
-}
-
-/// Returns the Service's port that the annotation names, or its first. A number that is none of its ports is
-/// returned as the second value, and is used as it is.
-fn chosen_port(service: &Service) -> Result<(Option<&Port>, Option<u16>), String> {
-    let ports = &service.spec.ports;
-    let Some(text) = service.metadata.annotations.0.get("port") else {
-        return Ok((ports.first(), None));
-    };
-    match (
-        ports
-            .iter()
-            .find(|it| it.name == *text || it.number.0.to_string() == *text),
-        text.parse(),
-    ) {
-        (Some(port), _) => Ok((Some(port), None)),
-        (None, Ok(number)) => Ok((None, Some(number))),
-        (None, Err(_)) => Err(format!(
-            "{PREFIX}port is {}, but the Service has no such port",
-            quote_truncated(text)
-        )),
-    }
+    Ok(instances)
 }
 
 /// Returns whether the Service has slices that no controller updates any more.
@@ -235,106 +155,185 @@ pub(crate) fn has_abandoned_slices(service: &Service, objects: &Objects) -> bool
         && slices.any(|it| it.metadata.labels.manager == SELECTOR_CONTROLLER)
 }
 
-/// Returns the Service's endpoints, each with its number for a result of [`chosen_port`].
-fn endpoints<'a>(
+/// What the instances of one Service are made from.
+struct Mapper<'a> {
     service: &'a Service,
+    settings: &'a Settings<'a>,
     objects: &'a Objects,
-    (chosen, fixed): (Option<&'a Port>, Option<u16>),
-) -> impl Iterator<Item = (&'a Endpoint, u16)> {
-    let slices = objects
-        .slices
-        .get(&service.metadata.key())
-        .into_iter()
-        .flat_map(BTreeMap::values);
-    // A Service that loses its selector keeps its slices, in which deleted pods stay ready.
-    let slices = slices.filter(|it| {
-        !service.spec.selector.is_empty() || it.metadata.labels.manager != SELECTOR_CONTROLLER
-    });
-    // A named target port differs between pods, and the ports of a slice are in no particular order.
-    let slices = slices.filter_map(move |slice| match chosen {
-        Some(chosen) => Some((
-            slice,
-            slice
-                .ports
-                .iter()
-                .find(|it| it.name == chosen.name)?
-                .number
-                .0,
-        )),
-        None => Some((
-            slice,
-            fixed
-                .or(slice.ports.first().map(|it| it.number.0))
-                .unwrap_or(0),
-        )),
-    });
-    slices.flat_map(|(slice, port)| slice.endpoints.iter().map(move |it| (it, port)))
 }
 
-/// Returns the address, the port and the health of each instance, perhaps more than once.
-fn targets<'a>(
-    service: &'a Service,
-    objects: &'a Objects,
-) -> Result<Vec<(&'a str, u16, Health)>, String> {
-    let ((chosen, fixed), spec) = (chosen_port(service)?, &service.spec);
-    let endpoints = endpoints(service, objects, (chosen, fixed));
-    let own_port = |number: fn(&Port) -> u16| fixed.or(chosen.map(number)).unwrap_or(0);
-    let targets: Vec<_> = match &*spec.kind {
-        "ExternalName" => {
-            let health = (Status::Passing, "An external name is not checked".into());
-            vec![(
-                spec.external_name.trim_end_matches('.'),
-                own_port(|it| it.number.0),
-                health,
-            )]
+impl Mapper<'_> {
+    /// Returns each instance, perhaps more than once.
+    fn instances(&self) -> Vec<Instance> {
+        let spec = &self.service.spec;
+        // As in consul-k8s, external IPs replace the addresses of any type of Service.
+        if !spec.external_ips.is_empty() {
+            return self.at_service_port(spec.external_ips.iter().map(String::as_str));
         }
-        "LoadBalancer" => {
-            let best = endpoints
-                .map(|(it, _)| health(&it.conditions))
-                .min()
-                .unwrap_or(NO_ENDPOINT);
-            let addresses = service.status.balancer.ingress.iter().map(|it| {
-                if it.ip.is_empty() {
-                    &*it.hostname
-                } else {
-                    &*it.ip
+        match &*spec.kind {
+            "ExternalName" => self.at_service_port([spec.external_name.trim_end_matches('.')]),
+            "LoadBalancer" => {
+                let ingresses = self.service.status.balancer.ingress.iter();
+                self.at_service_port(ingresses.map(|ingress| {
+                    if ingress.ip.is_empty() {
+                        &*ingress.hostname
+                    } else {
+                        &*ingress.ip
+                    }
+                }))
+            }
+            "NodePort" => self.at_nodes(),
+            _ => self.at_endpoints(),
+        }
+    }
+
+    /// Returns an instance for each of `addresses`, which stand for the whole Service.
+    fn at_service_port<'t>(&self, addresses: impl IntoIterator<Item = &'t str>) -> Vec<Instance> {
+        let best = if self.service.spec.kind == "ExternalName" {
+            (Status::Passing, "An external name is not checked".into())
+        } else {
+            let endpoints = self.slices().flat_map(|slice| &slice.endpoints);
+            let states = endpoints.map(|endpoint| health(&endpoint.conditions));
+            states.min().unwrap_or(NO_ENDPOINT)
+        };
+        let base = self.base(|port| port.number.0);
+        let instance = |address: &str| Instance {
+            address: address.to_owned(),
+            health: best.clone(),
+            ..base.clone()
+        };
+        addresses.into_iter().map(instance).collect()
+    }
+
+    fn at_nodes(&self) -> Vec<Instance> {
+        let base = self.base(|port| port.on_nodes.0);
+        let endpoints = self.slices().flat_map(|slice| &slice.endpoints);
+        let instances = endpoints.filter_map(|endpoint| {
+            let address = node_address(self.node(endpoint)?, endpoint)?;
+            Some(self.of_endpoint(&base, endpoint, address))
+        });
+        instances.collect()
+    }
+
+    fn at_endpoints(&self) -> Vec<Instance> {
+        let mut instances = Vec::new();
+        for slice in self.slices() {
+            // A named target port differs between pods, and the ports of a slice are in no particular order.
+            let mut base = self.base(|port| target_port(slice, port).unwrap_or(0));
+            if let (DefaultPort::None, Some(first)) = (self.settings.port, slice.ports.first()) {
+                base.port = first.number.0;
+            }
+            for endpoint in &slice.endpoints {
+                // All addresses of an endpoint are the same pod.
+                if let Some(address) = endpoint.addresses.first() {
+                    instances.push(self.of_endpoint(&base, endpoint, address));
                 }
+            }
+        }
+        instances
+    }
+
+    /// Returns the slices that are current and have the default port.
+    fn slices(&self) -> impl Iterator<Item = &Slice> {
+        let slices = self.objects.slices.get(&self.service.metadata.key());
+        // A Service that loses its selector keeps its slices, in which deleted pods stay ready.
+        let has_selector = !self.service.spec.selector.is_empty();
+        let default_port = self.settings.port;
+        slices
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .filter(move |slice| {
+                has_selector || slice.metadata.labels.manager != SELECTOR_CONTROLLER
+            })
+            .filter(move |slice| match default_port {
+                DefaultPort::Declared(port) => target_port(slice, port).is_some(),
+                DefaultPort::Fixed(_) | DefaultPort::None => true,
+            })
+    }
+
+    fn node(&self, endpoint: &Endpoint) -> Option<&Node> {
+        self.objects
+            .nodes
+            .get(&(String::new(), endpoint.node.clone()))
+    }
+
+    /// Returns an instance without an address. `number` returns where clients reach a port of the
+    /// Service, or 0 if they do not.
+    fn base(&self, number: impl Fn(&Port) -> u16) -> Instance {
+        let (default_name, default_number) = match self.settings.port {
+            DefaultPort::Declared(port) => (port_name(port), number(port)),
+            DefaultPort::Fixed(fixed) => (FIXED_PORT_NAME, fixed),
+            DefaultPort::None => ("", 0),
+        };
+        let mut ports = Vec::new();
+        if default_number != 0 {
+            ports.push(NamedPort {
+                name: default_name.to_owned(),
+                port: default_number,
+                is_default: true,
             });
-            addresses
-                .map(|it| (it, own_port(|it| it.number.0), best.clone()))
-                .collect()
+            let others = self.service.spec.ports.iter().map(|port| NamedPort {
+                name: port_name(port).to_owned(),
+                port: number(port),
+                is_default: false,
+            });
+            ports.extend(others.filter(|named| named.port != 0 && named.name != default_name));
+            ports.truncate(MAX_NAMED_PORTS);
         }
-        "NodePort" => {
-            let address = |node: &String| {
-                let mut addresses = objects
-                    .nodes
-                    .get(&(String::new(), node.clone()))?
-                    .status
-                    .addresses
-                    .iter();
-                addresses
-                    .find(|it| it.kind == "InternalIP")
-                    .map(|it| &*it.address)
-            };
-            endpoints
-                .filter_map(|(it, _)| {
-                    Some((
-                        address(&it.node)?,
-                        own_port(|it| it.on_nodes.0),
-                        health(&it.conditions),
-                    ))
-                })
-                .collect()
+        Instance {
+            template: Arc::clone(&self.settings.template),
+            address: String::new(),
+            port: default_number,
+            ports,
+            locality: None,
+            health: NO_ENDPOINT,
         }
-        // All addresses of an endpoint are the same pod.
-        _ => endpoints
-            .filter_map(|(it, port)| Some((&**it.addresses.first()?, port, health(&it.conditions))))
-            .collect(),
-    };
-    Ok(targets
-        .into_iter()
-        .filter(|(address, ..)| !Address::from_text(address).is_none())
-        .collect())
+    }
+
+    /// Returns `base` at `address`, with the health and the locality of `endpoint`.
+    fn of_endpoint(&self, base: &Instance, endpoint: &Endpoint, address: &str) -> Instance {
+        // Zones match only within a region, and an endpoint states just its zone.
+        let region = self
+            .node(endpoint)
+            .map(|node| node.metadata.labels.region.clone());
+        let locality = Locality {
+            region: region.unwrap_or_default(),
+            zone: endpoint.zone.clone(),
+        };
+        Instance {
+            address: address.to_owned(),
+            locality: (locality != Locality::default()).then_some(locality),
+            health: health(&endpoint.conditions),
+            ..base.clone()
+        }
+    }
+}
+
+/// Only the sole port of a Service may lack a name. It gets the one that consul-k8s gives it.
+fn port_name(port: &Port) -> &str {
+    if port.name.is_empty() {
+        "port1"
+    } else {
+        &port.name
+    }
+}
+
+/// Returns the number at which the endpoints of `slice` serve `port` of their Service.
+fn target_port(slice: &Slice, port: &Port) -> Option<u16> {
+    let target = slice.ports.iter().find(|target| target.name == port.name)?;
+    Some(target.number.0)
+}
+
+/// Returns the node's internal address in the IP family of `endpoint`, since a node port is open
+/// only in the families of its Service.
+fn node_address<'n>(node: &'n Node, endpoint: &Endpoint) -> Option<&'n str> {
+    let is_ipv6 = |address: &str| matches!(address.parse(), Ok(IpAddr::V6(_)));
+    let needs_ipv6 = is_ipv6(endpoint.addresses.first()?.as_str());
+    let mut addresses = node.status.addresses.iter();
+    let found = addresses.find(|entry| {
+        entry.kind == "InternalIP" && is_ipv6(entry.address.as_str()) == needs_ipv6
+    })?;
+    Some(&found.address)
 }
 
 #[cfg(test)]

@@ -16,7 +16,11 @@ responses! {
         "labels" labels: Labels,
         "annotations" annotations: Annotations,
     }
-    Labels { "kubernetes.io/service-name" service: String, "endpointslice.kubernetes.io/managed-by" manager: String, }
+    Labels {
+        "kubernetes.io/service-name" service: String,
+        "endpointslice.kubernetes.io/managed-by" manager: String,
+        "topology.kubernetes.io/region" region: String,
+    }
 
     Service { "metadata" metadata: Metadata, "spec" spec: ServiceSpec, "status" status: ServiceStatus, }
     ServiceSpec {
@@ -24,6 +28,7 @@ responses! {
         "ports" ports: Vec<Port>,
         "selector" selector: BTreeMap<String, String>,
         "externalName" external_name: String,
+        "externalIPs" external_ips: Vec<String>,
     }
     /// A port of a Service or of a slice.
     Port { "name" name: String, "port" number: PortNumber, "nodePort" on_nodes: PortNumber, }
@@ -33,7 +38,7 @@ responses! {
 
     /// An `EndpointSlice`.
     Slice { "metadata" metadata: Metadata, "endpoints" endpoints: Vec<Endpoint>, "ports" ports: Vec<Port>, }
-    Endpoint { "addresses" addresses: Vec<String>, "conditions" conditions: Conditions, "nodeName" node: String, }
+    Endpoint { "addresses" addresses: Vec<String>, "conditions" conditions: Conditions, "nodeName" node: String, "zone" zone: String, }
     Conditions { "ready" ready: Option<bool>, "serving" serving: Option<bool>, "terminating" terminating: bool, }
 
     Node { "metadata" metadata: Metadata, "status" status: NodeStatus, }

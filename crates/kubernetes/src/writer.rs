@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use herald_base::clock;
 
+use crate::annotations::Settings;
 use crate::catalog::{Catalog, Change, MAX_CHANGES, WriteError};
 use crate::cluster::{Cluster, Objects};
 use crate::mapping::{self, Instances, NO_ENDPOINT};
@@ -25,6 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const REJECTION_DELAY: Duration = Duration::from_secs(30);
 /// Each write makes the catalog be read again. The pause before that is this many times as long as a read.
 const READ_PAUSE_FACTOR: u32 = 50;
+const ABANDONED: &str =
+    "has lost its selector: delete its Endpoints and slices, which nothing updates";
 
 /// What the catalog is known to have, and what is waiting to be written.
 #[derive(Debug, Default)]
@@ -38,29 +41,36 @@ struct State {
     missing: BTreeMap<Key, HashMap<String, Instant>>,
     /// The Services that the servers have rejected, with the reason and the time of the next attempt.
     rejected: BTreeMap<Key, (String, Instant)>,
-    /// The last warning about each Service.
-    warnings: BTreeMap<Key, String>,
+    /// The current warnings about each Service.
+    warnings: BTreeMap<Key, Vec<String>>,
 }
 
 impl State {
-    /// Logs why a Service is not registered, or that its slices are abandoned, unless that is known.
-    fn warn(&mut self, key: &Key, reason: Option<&str>, is_abandoned: bool) {
-        let abandoned = || {
-            "has lost its selector: delete its Endpoints and slices, which nothing updates"
-                .to_owned()
-        };
-        let warning = reason
-            .map(|it| format!("is not registered: {it}"))
-            .or_else(|| is_abandoned.then(abandoned));
-        if let Some(warning) = warning
-            .as_ref()
-            .filter(|it| self.warnings.get(key) != Some(it))
-        {
+    /// Logs those of a Service's `warnings` that are new.
+    fn warn(&mut self, key: &Key, warnings: Vec<String>) {
+        let known = self.warnings.remove(key).unwrap_or_default();
+        for warning in warnings.iter().filter(|warning| !known.contains(warning)) {
             tracing::warn!("Service {}/{} {warning}", key.0, key.1);
         }
-        self.warnings.remove(key);
-        self.warnings.extend(warning.map(|it| (key.clone(), it)));
+        if !warnings.is_empty() {
+            self.warnings.insert(key.clone(), warnings);
+        }
     }
+
+    /// Returns whether the catalog has instances of a Service.
+    fn is_registered(&self, key: &Key) -> bool {
+        let instances = self.written.as_ref().and_then(|all| all.get(key));
+        instances.is_some_and(|instances| !instances.is_empty())
+    }
+}
+
+/// What the catalog should have for one Service.
+#[derive(Default)]
+struct Desired {
+    /// `None` if the Service is not synced.
+    instances: Option<Instances>,
+    /// Why the Service cannot be registered, if so.
+    reason: Option<String>,
 }
 
 /// The sync of the replica that has the lock.
@@ -264,6 +274,37 @@ impl<'a> Writer<'a> {
         (planned, deadlines.min().copied())
     }
 
+    /// Maps one Service, and logs what is wrong with it.
+    fn desired(&self, state: &mut State, objects: &Objects, key: &Key) -> Desired {
+        let Some(service) = objects.services.get(key) else {
+            state.warn(key, Vec::new());
+            return Desired::default();
+        };
+        let settings = Settings::read(service, self.takes_all, state.is_registered(key));
+        let ignored = settings.ignored.iter();
+        let mut warnings: Vec<_> = ignored
+            .map(|problem| format!("has an annotation that is ignored: {problem}"))
+            .collect();
+        let mut desired = Desired::default();
+        if settings.is_synced {
+            match mapping::instances(service, &settings, objects) {
+                Ok(instances) => {
+                    desired.instances = Some(instances);
+                    desired.reason = state.rejected.get(key).map(|(reason, _)| reason.clone());
+                }
+                Err(error) => desired.reason = Some(error.to_string()),
+            }
+            if mapping::has_abandoned_slices(service, objects) {
+                warnings.push(ABANDONED.to_owned());
+            }
+        }
+        if let Some(reason) = &desired.reason {
+            warnings.push(format!("is not registered: {reason}"));
+        }
+        state.warn(key, warnings);
+        desired
+    }
+
     /// Returns the changes of one Service, additions first.
     fn plan_service(
         &self,
@@ -273,24 +314,8 @@ impl<'a> Writer<'a> {
         now: Instant,
     ) -> Vec<Change> {
         let service = objects.services.get(key);
-        let mapped = service.map_or(Ok(None), |it| {
-            mapping::instances(it, objects, self.takes_all)
-        });
-        let is_synced = matches!(mapped, Ok(Some(_)));
-        let reason = mapped
-            .as_ref()
-            .err()
-            .or(state
-                .rejected
-                .get(key)
-                .map(|(reason, _)| reason)
-                .filter(|_| is_synced))
-            .cloned();
-        state.warn(
-            key,
-            reason.as_deref(),
-            is_synced && service.is_some_and(|it| mapping::has_abandoned_slices(it, objects)),
-        );
+        let Desired { instances, reason } = self.desired(state, objects, key);
+        let is_synced = instances.is_some();
 
         let empty = Instances::new();
         let written = state
@@ -298,7 +323,7 @@ impl<'a> Writer<'a> {
             .as_ref()
             .and_then(|it| it.get(key))
             .unwrap_or(&empty);
-        let mut wanted = mapped.ok().flatten().unwrap_or_default();
+        let mut wanted = instances.unwrap_or_default();
         if let (Some(service), Some(reason)) = (service, &reason) {
             // What the servers accepted earlier stays while it lives.
             wanted.retain(|id, it| {

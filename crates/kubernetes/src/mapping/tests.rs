@@ -1,10 +1,10 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::objects::PREFIX;
 
-/// Maps the Service `shop/web`, which has the ports `http` and `admin`. Returns each ID without its Service,
-/// with the status.
-fn map(kind: &str, annotations: &[(&str, &str)], slices: &[Value]) -> Result<Vec<String>, String> {
+/// Returns the Service `shop/web`, which has the ports `http` and `admin`.
+fn service(kind: &str, annotations: &[(&str, &str)]) -> Service {
     let annotations = [("sync", "true")]
         .iter()
         .chain(annotations)
@@ -17,33 +17,50 @@ fn map(kind: &str, annotations: &[(&str, &str)], slices: &[Value]) -> Result<Vec
         },
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"hostname": "lb.example"}]}},
     });
-    let (service, mut objects): (Service, _) =
-        (serde_json::from_value(service).unwrap(), Objects::default());
-    let slices = slices.iter().enumerate().map(|(name, it)| {
+    serde_json::from_value(service).unwrap()
+}
+
+/// Maps `service` in a cluster with the dual-stack node `k1`.
+fn map_service(service: &Service, slices: &[Value]) -> Instances {
+    let mut objects = Objects::default();
+    let slices = slices.iter().enumerate().map(|(name, slice)| {
         (
             name.to_string(),
-            serde_json::from_value(it.clone()).unwrap(),
+            serde_json::from_value(slice.clone()).unwrap(),
         )
     });
     objects
         .slices
         .insert(service.metadata.key(), slices.collect());
-    let node = json!({"status": {"addresses": [{"type": "Hostname", "address": "k1"}, {"type": "InternalIP", "address": "10.0.0.1"}]}});
+    let node = json!({
+        "metadata": {"labels": {"topology.kubernetes.io/region": "eu"}},
+        "status": {"addresses": [
+            {"type": "Hostname", "address": "k1"}, {"type": "InternalIP", "address": "10.0.0.1"},
+            {"type": "InternalIP", "address": "fd00::1"},
+        ]},
+    });
     objects.nodes.insert(
         (String::new(), "k1".to_owned()),
         serde_json::from_value(node).unwrap(),
     );
-    let instances = instances(&service, &objects, false)?.unwrap_or_default();
-    Ok(instances
-        .iter()
-        .map(|(id, it)| {
-            format!(
-                "{} {}",
-                id.trim_start_matches("shop:web:"),
-                it.health.0.as_str()
-            )
-        })
-        .collect())
+    let settings = Settings::read(service, false, false);
+    if !settings.is_synced {
+        return Instances::new();
+    }
+    instances(service, &settings, &objects).unwrap()
+}
+
+/// Returns each ID without its Service, with the status.
+fn describe(instances: &Instances) -> Vec<String> {
+    let lines = instances.iter().map(|(id, instance)| {
+        let id = id.trim_start_matches("shop:web:");
+        format!("{id} {}", instance.health.0.as_str())
+    });
+    lines.collect()
+}
+
+fn map(kind: &str, annotations: &[(&str, &str)], slices: &[Value]) -> Vec<String> {
+    describe(&map_service(&service(kind, annotations), slices))
 }
 
 fn slice(port: u16, endpoints: &[(&str, Value)]) -> Value {
@@ -70,8 +87,7 @@ fn conditions_decide_the_status() {
                 "ClusterIP",
                 &[],
                 &[slice(8080, &[("10.1.0.1", conditions)])]
-            )
-            .unwrap(),
+            ),
             [format!("10.1.0.1:8080 {status}")]
         );
     }
@@ -92,7 +108,7 @@ fn slices_are_merged_and_the_best_state_wins() {
         json!({"ports": null, "endpoints": null}),
     ];
     let expect = |kind, port: &[_], expected: &[&str]| {
-        assert_eq!(map(kind, port, &slices).unwrap(), expected);
+        assert_eq!(map(kind, port, &slices), expected);
     };
 
     expect(
@@ -106,7 +122,7 @@ fn slices_are_merged_and_the_best_state_wins() {
     );
     for port in ["admin", "81", "9"] {
         assert_eq!(
-            map("ClusterIP", &[("port", port)], &slices[1..]).unwrap(),
+            map("ClusterIP", &[("port", port)], &slices[1..]),
             ["10.1.0.3:9 passing"]
         );
     }
@@ -121,18 +137,101 @@ fn slices_are_merged_and_the_best_state_wins() {
 }
 
 #[test]
-fn bad_annotation_is_named() {
+fn bad_annotation_is_named_and_ignored() {
+    let slices = [slice(8080, &[("10.1.0.1", json!({}))])];
+    let expected = map_service(&service("ClusterIP", &[]), &slices);
     for (key, value) in [
-        ("sync", "yes"),
         ("port", "grpc"),
+        ("port", "0"),
         ("weight", "0"),
+        ("weight", "heavy"),
         ("name", ""),
         ("meta-a", &"x".repeat(600)),
+        ("meta-dns-failover", "not a datacenter!"),
     ] {
-        let reason = map("ClusterIP", &[(key, value)], &[]).unwrap_err();
+        let service = service("ClusterIP", &[(key, value)]);
+        let ignored = Settings::read(&service, false, false).ignored;
+        assert_eq!(ignored.len(), 1, "{key}");
         assert!(
-            reason.contains(&format!("{PREFIX}{}", key.trim_end_matches("-a"))),
-            "{reason}"
+            ignored[0]
+                .to_string()
+                .starts_with(&format!("{PREFIX}{key} "))
+        );
+        assert_eq!(map_service(&service, &slices), expected, "{key}");
+    }
+}
+
+#[test]
+fn sync_is_a_boolean_of_go_and_a_bad_one_changes_nothing() {
+    let is_synced = |value: &str, is_registered: bool| {
+        let service = service("ClusterIP", &[("sync", value)]);
+        Settings::read(&service, false, is_registered).is_synced
+    };
+    for value in ["1", "t", "T", "TRUE", "True"] {
+        assert!(is_synced(value, false), "{value}");
+    }
+    for value in ["0", "f", "F", "FALSE", "False"] {
+        assert!(!is_synced(value, true), "{value}");
+    }
+    assert!(is_synced("yes", true));
+    assert!(!is_synced("yes", false));
+}
+
+#[test]
+fn external_ips_replace_the_addresses_of_any_type() {
+    let slices = [slice(8080, &[("10.1.0.1", json!({}))])];
+    for kind in ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"] {
+        let mut service = service(kind, &[]);
+        service.spec.external_ips = vec!["198.51.100.7".to_owned()];
+        assert_eq!(
+            describe(&map_service(&service, &slices)),
+            ["198.51.100.7:80 passing"]
         );
     }
+}
+
+#[test]
+fn node_port_has_the_family_of_its_endpoints() {
+    let slices = [slice(8080, &[("fd01::5", json!({}))])];
+    assert_eq!(map("NodePort", &[], &slices), ["fd00::1:30080 passing"]);
+}
+
+#[test]
+fn endpoint_has_its_zone_and_the_region_of_its_node() {
+    let mut slices = [slice(8080, &[("10.1.0.1", json!({}))])];
+    slices[0]["endpoints"][0]["zone"] = "eu-1a".into();
+    let expected = Locality {
+        region: "eu".to_owned(),
+        zone: "eu-1a".to_owned(),
+    };
+    for kind in ["ClusterIP", "NodePort"] {
+        let (_, instance) = map_service(&service(kind, &[]), &slices)
+            .pop_first()
+            .unwrap();
+        assert_eq!(instance.locality.as_ref(), Some(&expected));
+    }
+}
+
+#[test]
+fn ports_of_the_service_are_named_with_the_default_first() {
+    let slices = [slice(8080, &[("10.1.0.1", json!({}))])];
+    let ports = |kind: &str, annotations: &[(&str, &str)]| -> Vec<String> {
+        let (_, instance) = map_service(&service(kind, annotations), &slices)
+            .pop_first()
+            .unwrap();
+        let ports = instance.ports.iter();
+        ports
+            .map(|named| format!("{} {} {}", named.name, named.port, named.is_default))
+            .collect()
+    };
+    assert_eq!(ports("ClusterIP", &[]), ["http 8080 true", "admin 9 false"]);
+    assert_eq!(ports("NodePort", &[]), ["http 30080 true"]);
+    assert_eq!(
+        ports("LoadBalancer", &[("port", "admin")]),
+        ["admin 81 true", "http 80 false"]
+    );
+    assert_eq!(
+        ports("LoadBalancer", &[("port", "0x63")]),
+        ["default 99 true", "http 80 false", "admin 81 false"]
+    );
 }
