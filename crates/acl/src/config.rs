@@ -7,7 +7,8 @@ use herald_base::document::{Field, FromField, from_field, keys};
 use herald_base::log::FileConfig;
 use herald_types::{Datacenter, TokenSecret};
 
-/// Earlier names of settings, each with its current name. They are accepted with a warning.
+/// Earlier names of settings, each with its current name. They are accepted, and those outside
+/// `acl.tokens` get a warning.
 pub const LEGACY_KEYS: [(&str, &str); 12] = [
     ("acl.tokens.agent_master", "acl.tokens.agent_recovery"),
     ("acl.tokens.master", "acl.tokens.initial_management"),

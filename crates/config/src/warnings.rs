@@ -156,7 +156,8 @@ fn unprotected_cluster(config: &Config) -> Option<String> {
         format!(
             "This server has neither a gossip key nor verify_incoming: any machine that can reach \
              {} can join the cluster and change it. To close the cluster, start its first server \
-             with -secure, and the other agents with the line that it prints.",
+             with -secure, and the other agents with the line that it prints. Consul has no \
+             -secure: while its agents run, or the way back to it must stay open, set encrypt.",
             lan.advertise.ip()
         )
     })
@@ -209,8 +210,17 @@ fn exposed_secret(tree: &Node, key: &str, name: &str, flag: &str) -> Option<Stri
 fn acl_warnings(tree: &Node, config: &Config) -> Vec<String> {
     let renamed = herald_acl::LEGACY_KEYS.iter().filter_map(|(old, new)| {
         let location = tree.find(old)?.location.clone();
+        // Before 1.11, Consul rejects the current names of two tokens, and the same files must
+        // still work for the way back. Every release accepts their earlier names in `acl.tokens`.
+        let portable = herald_acl::LEGACY_KEYS
+            .iter()
+            .find(|(earlier, current)| current == new && earlier.starts_with("acl.tokens."));
+        let advised = portable.map_or(*new, |(earlier, _)| *earlier);
+        if advised == *old {
+            return None;
+        }
         Some(
-            Problem::at(location, format!("is deprecated: use {new}"))
+            Problem::at(location, format!("is deprecated: use {advised}"))
                 .with_parent(old)
                 .to_string(),
         )
