@@ -92,6 +92,14 @@ impl AgentTokens {
         Ok(tokens)
     }
 
+    /// Verifies that an agent can load the file of persisted tokens at `path`. This blocks.
+    ///
+    /// # Errors
+    /// It cannot be read, or is not a JSON object of strings.
+    pub fn check_file(path: &std::path::Path) -> io::Result<()> {
+        read(path).map(drop)
+    }
+
     /// Returns the token for `kind`, which for most kinds falls back to the default token.
     pub fn get(&self, kind: TokenKind) -> Option<TokenSecret> {
         let in_use = self.in_use.borrow();

@@ -332,20 +332,8 @@ impl Registrations {
     /// [`OpenError`].
     pub fn save(self, data_dir: &Path) -> Result<(), OpenError> {
         let (mut files, _) = JournalFiles::open(data_dir)?;
-        let services = self
-            .services
-            .into_iter()
-            .map(|it| Record::Service(it.service.into(), it.token));
-        let checks = self
-            .checks
-            .into_iter()
-            .map(|(id, check)| Record::Check(id, check.into()));
-        files.registrations.append(
-            &services
-                .chain(checks)
-                .map(|it| vec![it])
-                .collect::<Vec<_>>(),
-        )?;
+        let lines: Vec<_> = self.records().map(|record| vec![record]).collect();
+        files.registrations.append(&lines)?;
         let results = self.results.into_iter().map(|(id, report, until)| {
             vec![Record::State(
                 id,
@@ -356,6 +344,18 @@ impl Registrations {
             )]
         });
         Ok(files.checks.append(&results.collect::<Vec<_>>())?)
+    }
+
+    /// Returns the journal's records for the services and checks.
+    pub(super) fn records(&self) -> impl Iterator<Item = Record> {
+        let services = self.services.iter().map(|definition| {
+            Record::Service(definition.service.clone().into(), definition.token.clone())
+        });
+        let checks = self
+            .checks
+            .iter()
+            .map(|(id, check)| Record::Check(id.clone(), check.clone().into()));
+        services.chain(checks)
     }
 }
 

@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use herald_base::clock;
 use herald_health::{CheckKind, CheckResult};
-use herald_types::{CheckId, ServiceId};
+use herald_types::{CheckId, NodeName, ServiceId};
 
+use super::super::config::Limits;
 use super::super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::super::error::{RegisterError, UnknownCheck, UnknownService};
-use super::super::journal::{JournalContent, Record, SavedHealth};
+use super::super::journal::{JournalContent, Record, Registrations, SavedHealth};
 use super::{Core, ServiceMaintenance, is_removed_by_registration};
 
 /// The check name under which the journal stores an expiring drain. A drain is a temporary service
@@ -90,6 +92,13 @@ impl UnsavedChanges {
     }
 }
 
+impl Registrations {
+    /// Describes each service and check that the agent `node` would skip when it restores them.
+    pub fn refusals(&self, limits: Limits, is_server: bool, node: NodeName) -> Vec<String> {
+        Core::new(limits, is_server, node, 0).rehearse_restore(clock::now(), self)
+    }
+}
+
 impl Core {
     /// Restores the journal's contents and starts tracking changes. `wall_time` is the current time
     /// since the Unix epoch. Entries that the current settings no longer allow, such as script
@@ -117,6 +126,35 @@ impl Core {
         }
         // Enable tracking last, so that the restored entries are not written again.
         self.unsaved.enabled = true;
+    }
+
+    /// Restores `registrations`, and describes each that [`Core::restore`] skips.
+    pub(crate) fn rehearse_restore(
+        &mut self,
+        now: Instant,
+        registrations: &Registrations,
+    ) -> Vec<String> {
+        let mut content = JournalContent::default();
+        for record in registrations.records() {
+            content.apply(record);
+        }
+        self.restore(now, Duration::ZERO, content);
+        let mut refusals = Vec::new();
+        for ServiceDefinition { service, .. } in &registrations.services {
+            if let Err(reason) = self.admit_service(service) {
+                refusals.push(format!("the service {}: {reason}", service.id));
+            }
+        }
+        for (id, check) in &registrations.checks {
+            let checks = BTreeMap::from([(id.clone(), check.clone())]);
+            if check.kind != CheckKind::Maintenance
+                && self.state.check(id).is_none()
+                && let Err(reason) = self.admit_checks(&checks)
+            {
+                refusals.push(format!("the check {id}: {reason}"));
+            }
+        }
+        refusals
     }
 
     /// Completes the restore once the files are loaded. Each check that was waiting for its service
