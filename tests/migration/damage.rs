@@ -14,7 +14,7 @@ const LOG: &str = "raft/raft.db";
 const STATE: &str = "raft/snapshots/2-34-1797823868279/state.bin";
 
 /// Returns why the takeover fails after `damage`, and asserts that it has written nothing.
-fn refusal<T>(role: &str, damage: impl FnOnce(&Path) -> T) -> String {
+pub(super) fn refusal<T>(role: &str, damage: impl FnOnce(&Path) -> T) -> String {
     let directory = Directory::new();
     unpack(role, &directory.0);
     let _held = damage(&directory.0);
@@ -26,14 +26,14 @@ fn refusal<T>(role: &str, damage: impl FnOnce(&Path) -> T) -> String {
     result.unwrap_err().to_string()
 }
 
-fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
     fs::write(path, bytes).unwrap();
 }
 
 #[track_caller]
-fn assert_says(error: &str, file: &str, reason: &str) {
+pub(super) fn assert_says(error: &str, file: &str, reason: &str) {
     assert!(error.contains(file) && error.contains(reason), "{error}");
 }
 
@@ -85,28 +85,70 @@ fn start_as_a_client_agent_by_mistake_keeps_the_state_for_the_server() {
 }
 
 #[test]
-fn log_in_the_newer_format_is_refused() {
-    let error = refusal("server", |it| {
-        fs::rename(it.join(LOG), it.join("raft/wal")).unwrap();
+fn log_that_is_no_directory_is_refused() {
+    let error = refusal("server", |data| {
+        fs::rename(data.join(LOG), data.join("raft/wal")).unwrap();
     });
-    assert_says(&error, "raft/wal", "consul snapshot save");
+    assert_says(&error, "raft/wal", "Not a directory");
 }
 
 #[test]
-fn damaged_registration_is_refused_without_quoting_its_token() {
-    for folder in ["services", "checks"] {
+fn damaged_registration_is_left_out_without_quoting_its_token() {
+    for folder in ["services", "checks", "checks/state"] {
         for content in [
             r#"{"Token": "secret", "#,
             r#"{"Token": "secret", "Service": "secret"}"#,
+            r#""secret""#,
             "{}",
+            "",
         ] {
-            let error = refusal("agent", |it| {
-                fs::write(it.join(folder).join("a"), content).unwrap();
-            });
-            assert_says(&error, &format!("{folder}/a"), "");
-            assert!(!error.contains("secret"), "{error}");
+            let directory = Directory::new();
+            unpack("agent", &directory.0);
+            let path = directory.write(&format!("{folder}/a"), content);
+            let consul = herald_import::Directory::detect(&directory.0).unwrap();
+
+            let agent = consul.rehearse(false).unwrap().agent.unwrap();
+
+            assert_eq!(agent.registrations.services.len(), 1);
+            assert_eq!(agent.registrations.checks.len(), 2);
+            assert_eq!(agent.skipped.len(), 1, "{folder}: {content}");
+            assert_eq!(agent.skipped[0].path, path);
+            assert!(!agent.skipped[0].reason.contains("secret"));
+            assert!(!consul.own().exists());
+            consul.take_over(false).unwrap();
         }
     }
+}
+
+#[test]
+fn rehearsal_fails_where_the_takeover_does() {
+    for file in ["serf/local.keyring", "raft/peers.json", LOG] {
+        let mut rehearsed = None;
+        let error = refusal("server", |data| {
+            fs::write(data.join(file), "").unwrap();
+            let consul = herald_import::Directory::detect(data).unwrap();
+            rehearsed = consul.rehearse(true).err();
+        });
+        assert_says(&error, file, "");
+        assert_eq!(rehearsed.unwrap().to_string(), error);
+    }
+}
+
+#[test]
+fn running_consul_is_found_by_its_file_and_not_by_the_path() {
+    let elsewhere = Directory::new();
+    let error = refusal("agent", |data| {
+        let link = elsewhere.0.join("local.snapshot");
+        fs::hard_link(data.join("serf/local.snapshot"), &link).unwrap();
+        File::open(link).unwrap()
+    });
+    assert_says(&error, "serf/local.snapshot", "Consul is running");
+
+    let directory = Directory::new();
+    unpack("agent", &directory.0);
+    let _other = File::open(elsewhere.0.join("local.snapshot")).unwrap();
+    let consul = herald_import::Directory::detect(&directory.0).unwrap();
+    assert!(!consul.is_in_use().unwrap());
 }
 
 #[test]

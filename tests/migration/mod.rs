@@ -4,9 +4,11 @@
 mod damage;
 mod published;
 mod recorded_streams;
+mod rehearsal;
 mod settings;
 mod state;
 mod subscriptions;
+mod wal;
 mod young;
 
 use std::collections::BTreeMap;

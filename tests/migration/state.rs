@@ -17,7 +17,7 @@ use crate::support::loopback;
 /// The management token in Consul's state.
 const TOKEN: &str = "aaaaaaaa-0000-4000-8000-00000000000a";
 
-const SERVER_FLAGS: [&str; 3] = [
+pub(super) const SERVER_FLAGS: [&str; 3] = [
     "-bootstrap",
     "-node-id=11111111-0000-4000-8000-000000000001",
     "-hcl=acl { enabled = true }",
@@ -60,7 +60,7 @@ async fn take_over() -> (Server, impl Fn()) {
 }
 
 /// Asserts that the HTTP API shows the rows of the file `name`.
-async fn assert_rows(server: &Server, name: &str) {
+pub(super) async fn assert_rows(server: &Server, name: &str) {
     let expected: Value = serde_json::from_str(&vector(&format!("consul_state/{name}"))).unwrap();
     let mut services = Vec::new();
     for node in expected["nodes"].as_array().unwrap() {
@@ -256,6 +256,7 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
     let result =
         json!({"CheckID": "shop-ttl", "Output": "hello", "Status": "passing", "Expires": u32::MAX});
     fs::write(state, result.to_string()).unwrap();
+    fs::write(data.join("services/empty"), "").unwrap();
     let arguments = format!(
         "agent -node=heron -bind={ip} -client={ip} -data-dir={}",
         data.display()
@@ -295,6 +296,32 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
     );
     let id = fs::read_to_string(data.join("node-id")).unwrap();
     assert_eq!(get(&agent, "agent/self").await["Config"]["NodeID"], id);
+    wait_until(async || agent.log().contains("services/empty: it is empty")).await;
+}
+
+#[tokio::test]
+async fn agent_starts_without_an_unusable_node_id_or_token_file() {
+    let (directory, ip) = (Directory::new(), loopback(1));
+    let data = directory.0.join("data");
+    unpack("agent", &data);
+    fs::write(data.join("node-id"), "").unwrap();
+    fs::write(data.join("acl-tokens.json"), "").unwrap();
+    let config = json!({"node_name": "heron", "bind_addr": ip, "client_addr": ip, "data_dir": data,
+        "acl": {"enable_token_persistence": true}});
+    let file = directory.write("config.json", &config.to_string());
+    let arguments = [
+        "agent".to_owned(),
+        format!("-config-file={}", file.display()),
+    ];
+
+    let agent = Server::spawn("heron", ip, directory, &arguments);
+
+    wait_until(async || agent.get("/v1/agent/self").await.is_ok()).await;
+    let id = fs::read_to_string(data.join("herald/node-id")).unwrap();
+    assert_eq!(get(&agent, "agent/self").await["Config"]["NodeID"], id);
+    for reason in ["node-id: it is not", "acl-tokens.json: it is not"] {
+        wait_until(async || agent.log().contains(reason)).await;
+    }
 }
 
 #[tokio::test]

@@ -158,7 +158,7 @@ impl HostSettings {
         // `Identity::persist_node_id` saves it later.
         let consul = self.data_dir.as_deref().and_then(Directory::detect);
         let directory = consul
-            .map(|it| it.current())
+            .map(|directory| directory.node_id_directory())
             .or_else(|| self.data_dir.clone());
         let id = match self.node_id {
             Some(id) => id,

@@ -1,47 +1,107 @@
-//! Reads what programs have registered at a Consul agent: one JSON file for each service, each check,
-//! and each result of a TTL check. The names of the files differ among releases, and mean nothing.
+//! Reads what a Consul agent keeps about itself: the files that herald has in the same format, and what
+//! programs have registered. That is one JSON file for each service, each check, and each result of a
+//! TTL check. The names of those files differ among releases, and mean nothing.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
+use herald_acl::AgentTokens;
 use herald_base::clock;
-use herald_base::document::{self, Dialect, Fields};
-use herald_local::{CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations};
-use herald_types::{CheckId, Status, TokenSecret};
+use herald_base::document::{self, Dialect, Fields, quote_truncated};
+use herald_gossip::keyring::Keyring;
+use herald_local::{
+    CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations, ServiceDefinition,
+};
+use herald_types::{CheckId, NodeId, Status, TokenSecret};
 
 use crate::error::{ImportError, InFile as _};
 use crate::server::list;
 
-/// Reads all registrations in an agent's data directory.
-pub(crate) fn read(data_dir: &Path) -> Result<Registrations, ImportError> {
+/// The members of the LAN pool. Consul keeps this file open, and appends to it at every start.
+pub(crate) const MEMBERS_FILE: &str = "serf/local.snapshot";
+const NODE_ID_FILE: &str = "node-id";
+const TOKENS_FILE: &str = "acl-tokens.json";
+const LAN_KEYRING: &str = "serf/local.keyring";
+const WAN_KEYRING: &str = "serf/remote.keyring";
+/// The files that herald has in the same format.
+const COPIED: [&str; 6] = [
+    NODE_ID_FILE,
+    TOKENS_FILE,
+    MEMBERS_FILE,
+    LAN_KEYRING,
+    "serf/remote.snapshot",
+    WAN_KEYRING,
+];
+
+/// What herald takes over from an agent, whether client or server.
+pub struct AgentFiles {
+    /// What programs have registered.
+    pub registrations: Registrations,
+    /// The files that are left out, each with the reason.
+    pub skipped: Vec<ImportError>,
+    /// The contents of the files to copy, by name.
+    pub(crate) copies: Vec<(&'static str, Vec<u8>)>,
+}
+
+/// Reads an agent's files. A file that cannot be read at all is an error: with the wrong user,
+/// everything would be left out.
+pub(crate) fn read(data_dir: &Path, is_server: bool) -> Result<AgentFiles, ImportError> {
+    let mut skipped = Vec::new();
+    let services = list(&data_dir.join("services"))?;
+    let checks = list(&data_dir.join("checks"))?;
     let mut results = list(&data_dir.join("checks/state"))?;
     results.retain(|path| is_from_this_boot(path));
-    Ok(Registrations {
-        services: read_all(&list(&data_dir.join("services"))?, |mut file| {
-            let mut service = file["Service"].take();
-            // A registration calls the same field `Name`.
-            service["Name"] = service.get("Service").cloned().ok_or("it has no service")?;
-            let mut definition = parse(&service, RawService::from_fields)?.validate()?;
-            definition.token = token(&file);
-            Ok(definition)
-        })?,
-        checks: read_all(&list(&data_dir.join("checks"))?, |file| check(&file))?,
-        results: read_all(&results, |file| {
-            let status = text(&file["Status"]).parse()?;
-            let expires = Duration::from_secs(file["Expires"].as_u64().unwrap_or(0));
-            Ok((
-                text(&file["CheckID"]).parse()?,
-                CheckResult {
-                    status,
-                    output: text(&file["Output"]).into(),
-                },
-                expires,
-            ))
-        })?,
+    let registrations = Registrations {
+        services: read_all(&services, service, &mut skipped)?,
+        checks: read_all(&checks, check, &mut skipped)?,
+        results: read_all(&results, result, &mut skipped)?,
+    };
+    let mut copies = Vec::new();
+    for name in COPIED {
+        let path = data_dir.join(name);
+        let Some(content) = read_if_present(&path)? else {
+            continue;
+        };
+        // Without its keyring, the agent would gossip unencrypted, or with a key that was retired.
+        if name == LAN_KEYRING || (name == WAN_KEYRING && is_server) {
+            Keyring::load(&path).in_file(&path)?;
+        }
+        if name == NODE_ID_FILE && !is_node_id(&content) {
+            let reason = "it is not a UUID, so the node gets a new ID unless node_id is set";
+            skipped.push(ImportError::new(path, reason));
+        } else if name == TOKENS_FILE
+            && let Err(error) = AgentTokens::check_file(&path)
+        {
+            skipped.push(ImportError::new(path, error));
+        } else {
+            copies.push((name, content));
+        }
+    }
+    Ok(AgentFiles {
+        registrations,
+        skipped,
+        copies,
     })
+}
+
+/// Returns whether the takeover leaves out the node ID in `data_dir`.
+pub(crate) fn has_unusable_node_id(data_dir: &Path) -> bool {
+    fs::read(data_dir.join(NODE_ID_FILE)).is_ok_and(|content| !is_node_id(&content))
+}
+
+fn is_node_id(content: &[u8]) -> bool {
+    str::from_utf8(content).is_ok_and(|id| id.trim().parse::<NodeId>().is_ok())
+}
+
+fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ImportError> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        content => content.map(Some).in_file(path),
+    }
 }
 
 /// Returns whether a file has been written since the machine booted.
@@ -53,31 +113,64 @@ pub(crate) fn is_from_this_boot(path: &Path) -> bool {
 
 type Reason = Box<dyn std::error::Error>;
 
+/// Converts the files at `paths`, and adds those that herald does not take to `skipped`.
 fn read_all<T>(
     paths: &[PathBuf],
-    convert: fn(Value) -> Result<T, Reason>,
+    convert: fn(&Value) -> Result<T, Reason>,
+    skipped: &mut Vec<ImportError>,
 ) -> Result<Vec<T>, ImportError> {
-    let read = |path: &Path| {
-        let bytes = fs::read(path)?;
-        // The parser's message for a wrong type could quote a token.
-        let file = serde_json::from_slice(&bytes)
-            .map_err(|it| format!("it is not valid JSON at line {}", it.line()))?;
-        match file {
-            Value::Object(ref fields) if fields.get("Service").is_none_or(Value::is_object) => {
-                convert(file)
-            }
-            _ => Err("it is not a registration".into()),
+    let mut converted = Vec::new();
+    for path in paths {
+        // Consul writes a temporary file first, which a crash can leave behind.
+        if !path.is_file() || path.as_os_str().as_encoded_bytes().ends_with(b"tmp") {
+            continue;
         }
+        let Some(bytes) = read_if_present(path)? else {
+            continue;
+        };
+        match convert_file(&bytes, convert) {
+            Ok(entry) => converted.push(entry),
+            Err(reason) => skipped.push(ImportError::new(path, reason)),
+        }
+    }
+    Ok(converted)
+}
+
+fn convert_file<T>(bytes: &[u8], convert: fn(&Value) -> Result<T, Reason>) -> Result<T, Reason> {
+    if bytes.is_empty() {
+        return Err("it is empty".into());
+    }
+    // The parser's message for a wrong type could quote a token.
+    let file: Value = serde_json::from_slice(bytes)
+        .map_err(|error| format!("it is not valid JSON at line {}", error.line()))?;
+    // The name of the file does not tell what is in it.
+    let id = ["/Service/ID", "/Check/CheckID", "/CheckID"]
+        .into_iter()
+        .find_map(|pointer| file.pointer(pointer)?.as_str());
+    convert(&file).map_err(|reason| match id {
+        Some(id) => format!("{}: {reason}", quote_truncated(id)).into(),
+        None => reason,
+    })
+}
+
+fn service(file: &Value) -> Result<ServiceDefinition, Reason> {
+    let mut service = file["Service"].clone();
+    // A registration calls the same field `Name`.
+    let name = service.get("Service").cloned().ok_or("it has no service")?;
+    service["Name"] = name;
+    let mut definition = parse(&service, RawService::from_fields)?.validate()?;
+    definition.token = token(file);
+    Ok(definition)
+}
+
+/// Converts the last result of a TTL check, which expires at a time since the Unix epoch.
+fn result(file: &Value) -> Result<(CheckId, CheckResult, Duration), Reason> {
+    let result = CheckResult {
+        status: text(&file["Status"]).parse()?,
+        output: text(&file["Output"]).into(),
     };
-    // Consul writes a temporary file first, which a crash can leave behind.
-    let is_complete =
-        |path: &&Path| path.is_file() && !path.as_os_str().as_encoded_bytes().ends_with(b"tmp");
-    paths
-        .iter()
-        .map(AsRef::as_ref)
-        .filter(is_complete)
-        .map(|path| read(path).in_file(path))
-        .collect()
+    let expires = Duration::from_secs(file["Expires"].as_u64().unwrap_or(0));
+    Ok((text(&file["CheckID"]).parse()?, result, expires))
 }
 
 /// Converts a check. `Check` is its row in the catalog, and `ChkType` says how to run it.

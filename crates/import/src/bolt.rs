@@ -6,7 +6,7 @@
 //!
 //! **Invariant**: a damaged file is an error, after at most one read of each page.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
@@ -31,6 +31,8 @@ pub(crate) struct Bolt<'a> {
     pages: u64,
     root: u64,
     visited: HashSet<u64>,
+    /// The pages that were read before their turn.
+    read_ahead: HashMap<u64, Vec<u8>>,
 }
 
 impl<'a> Bolt<'a> {
@@ -63,6 +65,7 @@ impl<'a> Bolt<'a> {
             pages,
             root,
             visited: HashSet::new(),
+            read_ahead: HashMap::new(),
         })
     }
 
@@ -79,14 +82,43 @@ impl<'a> Bolt<'a> {
         match number(&bucket, 0, 8)? {
             // A small bucket has its only page inside its value, after the root and a sequence.
             0 => self.walk_page(bucket.get(16..).unwrap_or_default(), 0, visit),
-            root => self.walk(root, 0, visit),
+            root => {
+                self.read_last_pages(root)?;
+                self.walk(root, 0, visit)
+            }
         }
+    }
+
+    /// Reads the last page of each level from `page` down. A running Consul replaces these with each
+    /// entry that it appends, and would have reused them by the end of the walk.
+    fn read_last_pages(&mut self, mut page: u64) -> Result<(), String> {
+        for _ in 0..MAX_DEPTH {
+            let bytes = self.read_page(page)?;
+            let count = to_usize(number(&bytes, 10, 2)?);
+            if number(&bytes, 8, 2)? != BRANCH || count == 0 {
+                self.read_ahead.insert(page, bytes);
+                break;
+            }
+            let child = number(&bytes, HEADER_BYTES + (count - 1) * ELEMENT_BYTES + 8, 8)?;
+            self.read_ahead.insert(page, bytes);
+            page = child;
+        }
+        Ok(())
     }
 
     fn walk(&mut self, page: u64, depth: usize, visit: &mut Visitor<'_>) -> Result<(), String> {
         if depth > MAX_DEPTH {
             return Err(format!("its tree is more than {MAX_DEPTH} pages deep"));
         }
+        let bytes = match self.read_ahead.remove(&page) {
+            Some(bytes) => bytes,
+            None => self.read_page(page)?,
+        };
+        self.walk_page(&bytes, depth, visit)
+    }
+
+    /// Reads a page together with those that it overflows into.
+    fn read_page(&mut self, page: u64) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::new();
         self.append_page(page, &mut bytes)?;
         if number(&bytes, 0, 8)? != page {
@@ -95,7 +127,7 @@ impl<'a> Bolt<'a> {
         for overflow in 1..=number(&bytes, 12, 4)? {
             self.append_page(page + overflow, &mut bytes)?;
         }
-        self.walk_page(&bytes, depth, visit)
+        Ok(bytes)
     }
 
     fn append_page(&mut self, page: u64, bytes: &mut Vec<u8>) -> Result<(), String> {

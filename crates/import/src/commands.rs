@@ -23,6 +23,9 @@ use crate::rows::unlimited;
 
 /// The bit of a type byte which says that a server may ignore the command if it does not know it.
 const MAY_IGNORE: u8 = 0x80;
+/// Begins the extension of a checkpoint, with which Consul verifies a log in the format `wal` once a
+/// minute. No [`PartHeader`] begins like this.
+const CHECKPOINT_PREFIX: [u8; 8] = 0xafd1_f9d6_0392_a503_u64.to_le_bytes();
 
 record! {
     /// An entry of the log. Type 0 is a command, and type 5 a change of the servers.
@@ -57,7 +60,7 @@ struct PartHeader {
 }
 
 /// Decodes one field of a command.
-fn field<'a, T: Decode<'a>>(body: &'a [u8], name: &str) -> Result<T, DecodeError> {
+pub(crate) fn field<'a, T: Decode<'a>>(body: &'a [u8], name: &str) -> Result<T, DecodeError> {
     T::read(&mut unlimited(response_field(body, name)?.remaining()))
 }
 
@@ -69,7 +72,7 @@ impl Converter {
                 field(&entry.data.0, "Servers").map_err(|it| it.to_string())?;
             self.voters = servers.iter().filter(|it| it.suffrage == 0).count();
         }
-        if entry.entry_type != 0 {
+        if entry.entry_type != 0 || entry.extensions.0.starts_with(&CHECKPOINT_PREFIX) {
             return Ok(());
         }
         if entry.extensions.0.is_empty() {

@@ -12,6 +12,7 @@ use herald_acl::object::{AuthMethod, Object, Token};
 use herald_api::methods::operator::AutopilotConfig;
 use herald_api::methods::query::{self, PreparedQuery};
 use herald_api::methods::session::SessionRecord;
+use herald_base::document::quote_truncated;
 use herald_store::acl::{self, Kind, Mode};
 use herald_store::catalog::Registration;
 use herald_store::cluster::{self, Autopilot};
@@ -19,6 +20,7 @@ use herald_store::{Import, Operation, State, session};
 use herald_types::{Check, Index, SERVERS_SERVICE, Service, Status};
 use herald_wire::{HealthCheck, Node, NodeService, RegisterRequest, Text, record};
 
+use crate::auth_methods::AuthMethods;
 use crate::left_out::LeftOut;
 use crate::server::LogPosition;
 
@@ -80,12 +82,23 @@ pub(crate) struct Converter {
     pub(crate) import: Import,
     pub(crate) left_out: LeftOut,
     pub(crate) voters: usize,
+    /// The auth methods in the log, for a snapshot that lacks them.
+    pub(crate) logged_methods: AuthMethods,
     /// The parts of large commands that are not complete yet: by term and command, then by position.
     pub(crate) parts: BTreeMap<(u64, u64), BTreeMap<u64, Vec<u8>>>,
 }
 
 impl Converter {
-    pub(crate) fn finish(self, position: LogPosition) -> Imported {
+    pub(crate) fn finish(mut self, position: LogPosition) -> Imported {
+        // Such a method stays with its binding rules and tokens, so that one update repairs it.
+        let table = &self.import.state().acl;
+        for row in table.all(Kind::AuthMethod) {
+            let mut method = AuthMethod::from_row(table, row);
+            if let Err(reason) = method.prepare(None, table) {
+                self.left_out
+                    .reject("logins through auth methods", &method.name, reason);
+            }
+        }
         Imported {
             state: self.import.finish(Index(position.index)),
             left_out: self.left_out,
@@ -246,8 +259,8 @@ impl Converter {
                 .find(Kind::AuthMethod, &method)
                 .is_none()
         {
-            self.left_out
-                .reject("binding rules", object.id(), "its auth method is missing");
+            let reason = format!("its auth method {} is missing", quote_truncated(&method));
+            self.left_out.reject("binding rules", object.id(), reason);
             return None;
         }
         Some(object.to_operation(Mode::Overwrite).into())

@@ -5,29 +5,18 @@
 //! name and then renamed, so a takeover happens completely or not at all.
 
 use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use herald_base::private_file;
-use herald_local::Registrations;
 
-use crate::agent;
+use crate::agent::{self, AgentFiles, MEMBERS_FILE};
 use crate::converter::Imported;
 use crate::error::{ImportError, InFile as _};
-use crate::server::{CRC, LOG_FILE, WAL_DIRECTORY, list, lock_log, read_server};
+use crate::log::{LOG_FILE, Log, WAL_DIRECTORY};
+use crate::server::{CRC, list, read_state};
 
 const OWN_DIRECTORY: &str = "herald";
-/// The members of the LAN pool. Consul keeps this file open, and appends to it at every start.
-const MEMBERS_FILE: &str = "serf/local.snapshot";
-/// The files that herald has in the same format.
-const COPIED: [&str; 6] = [
-    "node-id",
-    "acl-tokens.json",
-    MEMBERS_FILE,
-    "serf/local.keyring",
-    "serf/remote.snapshot",
-    "serf/remote.keyring",
-];
 /// Only herald has these. It creates the first before any other file.
 const HERALDS: [&str; 3] = ["local", "secure", "raft/segments"];
 /// An operator's request for a recovery, which means the same to both programs.
@@ -36,6 +25,16 @@ const PEERS_FILE: &str = "raft/peers.json";
 const STAMP_FILE: &str = "taken-over";
 /// Exists until the cluster has a state, so that a restart before that reads Consul's again.
 const PENDING_FILE: &str = "import-pending";
+/// How often a rehearsal reads files that a running Consul may change meanwhile.
+const REHEARSAL_ATTEMPTS: usize = 3;
+
+/// Everything that a takeover reads.
+pub struct Takeover {
+    /// Consul's state, if this is a server that has one and still needs it.
+    pub imported: Option<Imported>,
+    /// The agent's own files, or `None` if herald already has its directory.
+    pub agent: Option<AgentFiles>,
+}
 
 /// A data directory that Consul has used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,11 +66,12 @@ impl Directory {
         self.0.join(OWN_DIRECTORY)
     }
 
-    /// Returns the directory from which to read the files that both programs use.
-    pub fn current(&self) -> PathBuf {
-        Some(self.own())
-            .filter(|it| it.exists())
-            .unwrap_or_else(|| self.0.clone())
+    /// Returns the directory from which to read the file `node-id`, which may not exist.
+    pub fn node_id_directory(&self) -> PathBuf {
+        if self.own().exists() || agent::has_unusable_node_id(&self.0) {
+            return self.own();
+        }
+        self.0.clone()
     }
 
     /// Returns whether Consul was the last to run on this directory, and has done so in this boot of
@@ -80,22 +80,45 @@ impl Directory {
         !self.own().exists() && agent::is_from_this_boot(&self.0.join(MEMBERS_FILE))
     }
 
-    /// Reads what programs have registered at Consul's agent, which may be running.
+    /// Returns whether Consul is running on this directory, as far as this process can see.
     ///
     /// # Errors
-    /// One of its files is unusable.
-    pub fn registrations(&self) -> Result<Registrations, ImportError> {
-        agent::read(&self.0)
+    /// The log cannot be opened.
+    pub fn is_in_use(&self) -> Result<bool, ImportError> {
+        if let Some(log) = Log::open(&self.0)?
+            && !log.try_lock()?
+        {
+            return Ok(true);
+        }
+        Ok(opened_by(&self.0.join(MEMBERS_FILE)).is_some())
+    }
+
+    /// Reads what [`Directory::take_over`] would, but writes nothing. Consul may be running.
+    ///
+    /// # Errors
+    /// The takeover would fail, even once Consul has stopped.
+    pub fn rehearse(&self, is_server: bool) -> Result<Takeover, ImportError> {
+        let log = Log::open(&self.0)?;
+        for _ in 1..REHEARSAL_ATTEMPTS {
+            if let Ok(takeover) = self.read(log.as_ref(), is_server) {
+                return Ok(takeover);
+            }
+        }
+        self.read(log.as_ref(), is_server)
     }
 
     /// Creates herald's directory, unless it exists. For a server, returns Consul's state until
     /// [`Directory::finish_import`] has been called.
     ///
     /// # Errors
-    /// Consul is running or has run since the takeover, or one of its files is unusable.
+    /// Consul is running or has run since the takeover, its state or a keyring is damaged, or a file
+    /// cannot be read.
     pub fn take_over(&self, is_server: bool) -> Result<Option<Imported>, ImportError> {
-        let (own, members) = (self.own(), self.0.join(MEMBERS_FILE));
-        let _lock = lock_log(&self.0)?;
+        let log = Log::open(&self.0)?;
+        if let Some(log) = &log {
+            log.lock()?;
+        }
+        let members = self.0.join(MEMBERS_FILE);
         // A client agent takes no lock.
         if let Some(process) = opened_by(&members) {
             return Err(ImportError::new(
@@ -103,14 +126,36 @@ impl Directory {
                 format!("Consul is running on it, as process {process}: stop Consul first"),
             ));
         }
-        let stamp = fs::read(&members)
-            .ok()
-            .map(|it| format!("{:016x}\n", CRC.checksum(&it)));
+        let takeover = self.read(log.as_ref(), is_server)?;
+        if let Some(agent) = takeover.agent {
+            // A log without `is_server` may be a server that was started without `-server` by mistake.
+            self.create(agent, log.is_some())?;
+        }
+        Ok(takeover.imported)
+    }
+
+    /// Records that the cluster has a state, so that Consul's is not read again.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn finish_import(&self) -> Result<(), ImportError> {
+        let path = self.own().join(PENDING_FILE);
+        fs::remove_file(&path).in_file(&path)
+    }
+
+    /// Returns the content for `STAMP_FILE`.
+    fn stamp(&self) -> Option<String> {
+        let members = fs::read(self.0.join(MEMBERS_FILE)).ok()?;
+        Some(format!("{:016x}\n", CRC.checksum(&members)))
+    }
+
+    fn read(&self, log: Option<&Log>, is_server: bool) -> Result<Takeover, ImportError> {
+        let own = self.own();
         let is_new = !own.try_exists().in_file(&own)?;
         let recorded = fs::read_to_string(own.join(STAMP_FILE)).ok();
         if recorded
-            .zip(stamp.as_ref())
-            .is_some_and(|(recorded, stamp)| recorded != *stamp)
+            .zip(self.stamp())
+            .is_some_and(|(recorded, stamp)| recorded != stamp)
         {
             let own = own.display();
             let reason = format!(
@@ -126,40 +171,28 @@ impl Directory {
             return Err(ImportError::new(peers, reason.to_owned()));
         }
         let needs_state = is_server && (is_new || own.join(PENDING_FILE).exists());
-        let imported = if needs_state {
-            read_server(&self.0)?
+        let imported = match log {
+            Some(log) if needs_state => read_state(&self.0, log)?,
+            _ => None,
+        };
+        let agent = if is_new {
+            Some(agent::read(&self.0, is_server)?)
         } else {
             None
         };
-        if is_new {
-            // This may be a server that was started without `-server` by mistake.
-            let has_log = [LOG_FILE, WAL_DIRECTORY]
-                .iter()
-                .any(|it| self.0.join(it).exists());
-            self.create(stamp.as_deref(), has_log)?;
-        }
-        Ok(imported)
+        Ok(Takeover { imported, agent })
     }
 
-    /// Records that the cluster has a state, so that Consul's is not read again.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
-    pub fn finish_import(&self) -> Result<(), ImportError> {
-        let path = self.own().join(PENDING_FILE);
-        fs::remove_file(&path).in_file(&path)
-    }
-
-    fn create(&self, stamp: Option<&str>, is_pending: bool) -> Result<(), ImportError> {
-        let registrations = agent::read(&self.0)?;
-        let mut files = Vec::new();
-        for (name, path) in COPIED.map(|name| (name, self.0.join(name))) {
-            if path.try_exists().in_file(&path)? {
-                files.push((name, fs::read(&path).in_file(&path)?));
-            }
+    fn create(&self, agent: AgentFiles, is_pending: bool) -> Result<(), ImportError> {
+        let AgentFiles {
+            registrations,
+            skipped,
+            copies: mut files,
+        } = agent;
+        files.extend(self.stamp().map(|stamp| (STAMP_FILE, stamp.into_bytes())));
+        if is_pending {
+            files.push((PENDING_FILE, Vec::new()));
         }
-        files.extend(stamp.map(|it| (STAMP_FILE, it.into())));
-        files.extend(is_pending.then(|| (PENDING_FILE, Vec::new())));
         let (services, checks) = (registrations.services.len(), registrations.checks.len());
 
         let new = self.own().with_extension("new");
@@ -180,6 +213,9 @@ impl Directory {
             File::open(&self.0)?.sync_all()
         };
         write().in_file(&new)?;
+        for file in skipped {
+            tracing::warn!("left out {}: {}", file.path.display(), file.reason);
+        }
         tracing::info!(
             "took over {services} services and {checks} checks that were registered at Consul's agent; herald's \
              files are in {}",
@@ -192,16 +228,19 @@ impl Directory {
 /// Returns the ID of a process that has `file` open. Only Linux tells, and only about processes of
 /// the same user.
 fn opened_by(file: &Path) -> Option<u32> {
-    let file = file.canonicalize().ok()?;
-    list(Path::new("/proc"))
-        .ok()?
-        .into_iter()
-        .find_map(|process| {
-            let id = process.file_name()?.to_str()?.parse().ok()?;
-            let descriptors = list(&process.join("fd")).ok()?;
-            descriptors
-                .iter()
-                .any(|it| fs::read_link(it).is_ok_and(|it| it == file))
-                .then_some(id)
-        })
+    let wanted = fs::metadata(file).ok()?;
+    let name = file.canonicalize().ok()?.file_name()?.to_owned();
+    // In another container, the same path is another file, and this file has another path. The name
+    // only spares most open files a `stat`, which would hang on a network mount that is down.
+    let is_wanted = |descriptor: &PathBuf| {
+        fs::read_link(descriptor).is_ok_and(|target| target.ends_with(&name))
+            && fs::metadata(descriptor)
+                .is_ok_and(|open| open.dev() == wanted.dev() && open.ino() == wanted.ino())
+    };
+    let processes = list(Path::new("/proc")).ok()?;
+    processes.into_iter().find_map(|process| {
+        let id = process.file_name()?.to_str()?.parse().ok()?;
+        let descriptors = list(&process.join("fd")).ok()?;
+        descriptors.iter().any(is_wanted).then_some(id)
+    })
 }

@@ -1,6 +1,6 @@
 //! Counts what herald does not take over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 
 use itertools::Itertools as _;
@@ -11,10 +11,19 @@ use herald_base::document::quote_truncated;
 const INTERNAL: [&str; 2] = [FEDERATION_STATES, SYSTEM_METADATA];
 const FEDERATION_STATES: &str = "federation states";
 const SYSTEM_METADATA: &str = "system metadata";
+/// Maximum number of things of one kind that are named.
+const MAX_EXAMPLES: usize = 20;
 
 /// The number of records or writes that were left out, by what they are.
 #[derive(Clone, Debug, Default)]
-pub struct LeftOut(BTreeMap<String, (u64, Option<String>)>);
+pub struct LeftOut(BTreeMap<String, Tally>);
+
+#[derive(Clone, Debug, Default)]
+struct Tally {
+    count: u64,
+    /// Names, each with the reason.
+    examples: BTreeSet<String>,
+}
 
 /// Names a type of record or command that herald has no table for. Returns `None` if Consul 1.22
 /// does not have the type either.
@@ -28,7 +37,7 @@ pub(crate) fn type_name(number: u8) -> Option<&'static str> {
         31 => SYSTEM_METADATA,
         32 | 33 | 43 => "virtual IPs",
         34 => "service kinds",
-        35..=41 => "cluster peering",
+        35..=40 => "cluster peering",
         42 => "resources",
         _ => return None,
     })
@@ -44,14 +53,21 @@ impl LeftOut {
     }
 
     pub(crate) fn add(&mut self, what: &str) {
-        self.0.entry(what.to_owned()).or_default().0 += 1;
+        self.0.entry(what.to_owned()).or_default().count += 1;
     }
 
-    /// Counts one of `what` that herald cannot store. The first is remembered as an example.
+    /// Counts one of `what` that herald cannot store. The first ones are remembered as examples.
     pub(crate) fn reject(&mut self, what: &str, name: &str, reason: impl Display) {
-        let (count, example) = self.0.entry(what.to_owned()).or_default();
-        *count += 1;
-        example.get_or_insert_with(|| format!("{}: {reason}", quote_truncated(name)));
+        let tally = self.0.entry(what.to_owned()).or_default();
+        let example = format!("{}: {reason}", quote_truncated(name));
+        // The log has an object once for each time that it was written.
+        if !name.is_empty() && tally.examples.contains(&example) {
+            return;
+        }
+        tally.count += 1;
+        if tally.examples.len() < MAX_EXAMPLES {
+            tally.examples.insert(example);
+        }
     }
 
     /// Describes each kind of thing that users may miss, such as `intentions (3)`.
@@ -69,11 +85,13 @@ impl LeftOut {
     }
 }
 
-fn describe((what, (count, example)): (&String, &(u64, Option<String>))) -> String {
-    match example {
-        Some(example) => format!("{what} ({count}, such as {example})"),
-        None => format!("{what} ({count})"),
+fn describe((what, tally): (&String, &Tally)) -> String {
+    let count = tally.count;
+    if tally.examples.is_empty() {
+        return format!("{what} ({count})");
     }
+    let examples = tally.examples.iter().join("; ");
+    format!("{what} ({count}, such as {examples})")
 }
 
 impl Display for LeftOut {

@@ -1,8 +1,10 @@
 //! Reads what Consul has stored, so that herald can take over from it: the archives of
 //! `consul snapshot save`, and the data directories of servers and client agents.
 //!
-//! - `rows` loads a snapshot, and `commands` replays the Raft log after it, which `bolt` reads.
-//!   Both feed a `Converter`, which builds herald's state and counts what is [`LeftOut`].
+//! - `rows` loads a snapshot, and `commands` replays the Raft log after it. Both feed a
+//!   `Converter`, which builds herald's state and counts what is [`LeftOut`].
+//! - `log` reads that log through `bolt` or `wal`, and `auth_methods` searches it for what a
+//!   snapshot lacks.
 //! - `server` finds a server's snapshot and log, and `agent` reads an agent's own registrations.
 //! - [`Directory`] recognises Consul's data directory, and creates herald's inside it.
 //!
@@ -11,7 +13,8 @@
 //! # Invariants
 //!
 //! - Consul's files are only ever read, so Consul can be started on them again.
-//! - Nothing is written before every file has been read and found valid.
+//! - Nothing is written before every file has been read. An unusable registration, node ID or
+//!   token file is named and left out. A damaged state or keyring is an error.
 //! - Rows keep their create and modify indexes, so a check-and-set that began under Consul holds.
 //! - No error quotes a record, which may contain a secret.
 //!
@@ -19,21 +22,25 @@
 //! fields and record types.
 
 mod agent;
+mod auth_methods;
 mod bolt;
 mod commands;
 mod converter;
 mod directory;
 mod error;
 mod left_out;
+mod log;
 mod rows;
 mod server;
+mod wal;
 
 use herald_archive::{ArchiveError, Contents};
 use herald_store::State;
 
+pub use self::agent::AgentFiles;
 use self::converter::Converter;
 pub use self::converter::Imported;
-pub use self::directory::{Directory, own_directory};
+pub use self::directory::{Directory, Takeover, own_directory};
 pub use self::error::ImportError;
 pub use self::left_out::LeftOut;
 pub use self::server::{LogPosition, read_server};

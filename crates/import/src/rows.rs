@@ -12,6 +12,7 @@ use herald_store::{Operation, acl, kv};
 use herald_types::Index;
 use herald_wire::{Blob, Decode, DecodeError, Text, record, response_field};
 
+use crate::auth_methods::AuthMethods;
 use crate::converter::{CatalogRecord, Converter};
 
 record! {
@@ -30,11 +31,20 @@ record! {
     }
 }
 
-/// The records that are loaded last, because they may refer to an auth method.
+/// The records that are loaded last, because they may refer to an auth method, and those methods.
 #[derive(Default)]
 struct Deferred {
+    methods: AuthMethods,
     tokens: Vec<Token>,
     rules: Vec<BindingRule>,
+}
+
+impl Deferred {
+    /// Adds a method of the snapshot, in place of what the log says about it.
+    fn add_method(&mut self, method: AuthMethod) {
+        let name = method.name.to_ascii_lowercase();
+        self.methods.insert(name, method);
+    }
 }
 
 /// Returns a reader without the limits that protect a server from large requests.
@@ -55,7 +65,10 @@ impl Converter {
         if header.is_none_or(|mut it| it.nil()) {
             return Err("it is not a snapshot of Consul or of herald".to_owned());
         }
-        let mut deferred = Deferred::default();
+        let mut deferred = Deferred {
+            methods: std::mem::take(&mut self.logged_methods),
+            ..Deferred::default()
+        };
         while let Ok(&[record_type]) = reader.take(1) {
             let offset = bytes.len() - reader.remaining().len() - 1;
             if record_type > 127 {
@@ -67,6 +80,9 @@ impl Converter {
             loaded.map_err(|error| {
                 format!("the record of type {record_type} at offset {offset} is damaged: {error}")
             })?;
+        }
+        for method in deferred.methods.into_values() {
+            self.load_object(method, Self::auth_method);
         }
         for token in deferred.tokens {
             self.load_object(token, Self::token);
@@ -129,7 +145,7 @@ impl Converter {
             19 => self.load_object(Policy::read(reader)?, Self::acl_object),
             23 => self.load_object(Role::read(reader)?, Self::acl_object),
             25 => deferred.rules.push(Decode::read(reader)?),
-            27 => self.load_object(AuthMethod::read(reader)?, Self::auth_method),
+            27 => deferred.add_method(Decode::read(reader)?),
             29 => self.load_parts(&mut response_field(reader.raw()?, "ChunkMap")?)?,
             _ => {
                 reader.skip()?;

@@ -1,25 +1,17 @@
 //! Reads a server's state from its directory `raft`: the newest intact snapshot, and the entries of
 //! the log after it. A small cluster has no snapshot at all.
 
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use data_encoding::BASE64;
 use serde::Deserialize;
 
-use herald_wire::Decode as _;
-
-use crate::bolt::Bolt;
-use crate::commands::LogEntry;
+use crate::auth_methods;
 use crate::converter::{Converter, Imported};
 use crate::error::{ImportError, InFile as _};
-use crate::rows::unlimited;
-
-/// The log, within the data directory.
-pub(crate) const LOG_FILE: &str = "raft/raft.db";
-/// The log in the format that is the default from Consul 1.21 on.
-pub(crate) const WAL_DIRECTORY: &str = "raft/wal";
+use crate::log::Log;
 
 /// The checksum of snapshots, which Go calls ECMA.
 pub(crate) static CRC: crc::Crc<u64, crc::Table<16>> =
@@ -65,70 +57,42 @@ struct SnapshotMeta {
     configuration: serde_json::Value,
 }
 
-/// Opens the log, and keeps Consul from starting on it for as long as the file is open. Returns
-/// `None` if there is none.
-pub(crate) fn lock_log(data_dir: &Path) -> Result<Option<File>, ImportError> {
-    let path = data_dir.join(LOG_FILE);
-    if !path.try_exists().in_file(&path)? {
-        return Ok(None);
-    }
-    let file = File::open(&path).in_file(&path)?;
-    match file.try_lock_shared() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(ImportError::new(
-            path,
-            "Consul is running on it: stop Consul first",
-        )),
-        Err(TryLockError::Error(error)) => Err(ImportError::new(path, error)),
-    }
-}
-
 /// Reads the state in a stopped server's data directory. Returns `None` if the server has none,
 /// because it is a client agent or was never part of a cluster.
 ///
 /// # Errors
 /// Consul is running, or a file is damaged or has an unknown format.
 pub fn read_server(data_dir: &Path) -> Result<Option<Imported>, ImportError> {
-    let Some(log) = lock_log(data_dir)? else {
-        let wal = data_dir.join(WAL_DIRECTORY);
-        let reason = "this format of the log is not supported: start with an empty data_dir, and restore the \
-                      archive of `consul snapshot save`";
-        return if wal.exists() {
-            Err(ImportError::new(wal, reason))
-        } else {
-            Ok(None)
-        };
+    let Some(log) = Log::open(data_dir)? else {
+        return Ok(None);
     };
+    log.lock()?;
+    read_state(data_dir, &log)
+}
+
+/// Like [`read_server`], whether or not Consul is running.
+pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>, ImportError> {
     let mut converter = Converter::default();
     let (mut position, damaged) =
-        load_newest_snapshot(&data_dir.join("raft/snapshots"), &mut converter)?;
+        load_newest_snapshot(&data_dir.join("raft/snapshots"), log, &mut converter)?;
+    // The log keeps entries that the snapshot already holds.
     let snapshot_index = position.index;
-    let mut replay = |key: &[u8], value: &[u8]| {
-        let index = u64::from_be_bytes(
-            key.try_into()
-                .map_err(|_| "a key of the log is not an index")?,
-        );
-        // The log keeps entries that the snapshot already holds.
-        if index <= snapshot_index {
-            return Ok(());
-        }
-        let entry = LogEntry::read(&mut unlimited(value))
-            .map_err(|it| format!("entry {index} is damaged: {it}"))?;
-        if entry.index != index || index - 1 != position.index {
-            return Err(format!(
+    let replayed = log.read(snapshot_index, |entry| {
+        let index = entry.index;
+        if index - 1 != position.index {
+            return Err(log.error(format!(
                 "the entry after {} is missing, and no snapshot holds it",
                 position.index
-            ));
+            )));
         }
         position = LogPosition {
             term: entry.term,
             index,
         };
         converter
-            .replay(&entry)
-            .map_err(|reason| format!("entry {index}: {reason}"))
-    };
-    let replayed = Bolt::open(&log).and_then(|it| it.read_bucket("logs", &mut replay));
+            .replay(entry)
+            .map_err(|reason| log.error(format!("entry {index}: {reason}")))
+    });
     match damaged {
         // The log cannot make up for the snapshot, so the snapshot is the cause.
         Some((needed, error)) if replayed.is_err() || position.index < needed => return Err(error),
@@ -139,7 +103,7 @@ pub fn read_server(data_dir: &Path) -> Result<Option<Imported>, ImportError> {
                 error.reason
             );
         }
-        None => replayed.in_file(&data_dir.join(LOG_FILE))?,
+        None => replayed?,
     }
     Ok((position.index > 0).then(|| converter.finish(position)))
 }
@@ -150,6 +114,7 @@ type Damaged = Option<(u64, ImportError)>;
 /// Loads the newest snapshot whose checksum holds, and returns its position, which is 0 without one.
 fn load_newest_snapshot(
     directory: &Path,
+    log: &Log,
     converter: &mut Converter,
 ) -> Result<(LogPosition, Damaged), ImportError> {
     // The names are `TERM-INDEX-TIME`. Unfinished snapshots end in `.tmp`.
@@ -176,6 +141,7 @@ fn load_newest_snapshot(
                     .into_iter()
                     .flatten();
                 converter.voters = servers.filter(|it| it["Suffrage"] == 0).count();
+                converter.logged_methods = auth_methods::find(log, meta.position);
                 converter
                     .load_snapshot(&state)
                     .in_file(&path.join("state.bin"))?;

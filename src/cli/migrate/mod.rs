@@ -1,12 +1,14 @@
 //! `herald migrate check`: says what a move from a running Consul would keep and lose.
 //!
-//! It converts a snapshot with the code that a server uses, and loads the files as an agent does, so
+//! It reads the data directory with the code of the takeover, and loads the files as an agent does, so
 //! its verdict cannot differ from what happens later.
 
+mod auth_methods;
+mod directory;
 mod tls_checks;
 
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use itertools::Itertools as _;
@@ -19,6 +21,7 @@ use herald_import::Imported;
 use herald_operator::doctor::{Finding, Status};
 use herald_store::State;
 
+use self::auth_methods::ListedMethod;
 use super::connection::ConnectionFlags;
 use super::text::Format;
 use super::{Command, Exit, block_on, commands, doctor};
@@ -31,10 +34,11 @@ pub(super) const COMMANDS: [Command; 1] = commands! {
 /// Maximum number of names in one finding.
 const MAX_NAMES: usize = 5;
 
-/// Examines a running Consul before anything is stopped: its state, its members, the settings of the
-/// agent that is queried, and the given configuration files. Run it on a server, and on one client
-/// agent of each kind. It changes nothing, but makes Consul's leader take a snapshot, and runs each
-/// health check that uses TLS once. With ACLs, it needs a management token.
+/// Examines a running Consul before anything is stopped: its state, its members, the settings and the
+/// data directory of the agent that is queried, and the given configuration files. Run it as Consul's
+/// user on each server, and on one client agent of each kind. It changes nothing, but runs each health
+/// check that uses TLS once. On a client agent it makes Consul's leader take a snapshot, unless that
+/// would lose auth methods. With ACLs, it needs a management token.
 ///
 /// The exit code is 0 if everything would work, 1 if Consul cannot be queried, 2 if something would be
 /// lost or needs a look, and 3 if something must be changed first.
@@ -57,14 +61,63 @@ fn check(options: &Options) -> Result<(), Exit> {
             .with_context(|| format!("Error querying Consul for {path}"))
     };
     let (agent, members) = (get("/v1/agent/self")?, get("/v1/agent/members")?);
-    let mut findings = check_members(&agent, members.as_array().map_or(&[], Vec::as_slice));
-    findings.extend(check_agent(&agent["DebugConfig"]));
-    findings.extend(check_state(&fetch_state(&client)?));
+    let members: &[Value] = members.as_array().map_or(&[], Vec::as_slice);
+    let settings = &agent["DebugConfig"];
+    let mut findings = check_members(&agent, members);
+    findings.extend(check_agent(settings));
+    let methods = list_auth_methods(&client, settings, &mut findings)?;
+    let snapshot_warning = auth_methods::snapshot_warning(&methods, members);
+
+    let mut takeover = directory::rehearse(settings);
+    let mut imported = match &mut takeover {
+        Ok(takeover) => takeover.imported.take(),
+        Err(_) => None,
+    };
+    // The leader keeps the snapshot that it sends, and would restart from it.
+    if imported.is_none() && snapshot_warning.is_none() {
+        imported = Some(fetch_state(&client)?);
+    }
+    if let Some(imported) = &imported {
+        findings.extend(check_state(imported));
+        findings.extend(auth_methods::compare(&methods, &imported.state.acl));
+    } else {
+        let text = "it was not examined, because a snapshot would lose auth methods";
+        let fix = "run this command on a server, as Consul's user";
+        findings.push(Status::Warning.finding("state", text, fix));
+    }
+    findings.extend(snapshot_warning);
+
     let config = check_files(&options.files, &mut findings);
-    let data_dir = agent["DebugConfig"]["DataDir"].as_str().unwrap_or_default();
-    let tried = tls_checks::run(config.as_ref(), Path::new(data_dir));
-    findings.extend(block_on(tried)?);
+    let mut files = None;
+    match takeover {
+        Ok(takeover) => {
+            files = takeover.agent;
+            findings.extend(directory::check(files.as_ref(), config.as_ref(), settings));
+        }
+        Err(finding) => findings.push(finding),
+    }
+    findings.extend(block_on(tls_checks::run(config.as_ref(), files.as_ref()))?);
     doctor::report(&findings, options.format)
+}
+
+/// Returns Consul's auth methods, or adds a finding that says why it cannot.
+fn list_auth_methods(
+    client: &HttpClient,
+    settings: &Value,
+    findings: &mut Vec<Finding>,
+) -> Result<Vec<ListedMethod>> {
+    if settings["ACLsEnabled"] != true {
+        return Ok(Vec::new());
+    }
+    match block_on(client.get::<Option<Vec<ListedMethod>>>("/v1/acl/auth-methods"))? {
+        Ok(methods) => Ok(methods.unwrap_or_default()),
+        // A secondary datacenter refuses this unless it replicates tokens, and then has none.
+        Err(error) => {
+            let text = format!("cannot list them: {error}");
+            findings.push(Status::Warning.finding(auth_methods::CHECK, text, ""));
+            Ok(Vec::new())
+        }
+    }
 }
 
 fn fetch_state(client: &HttpClient) -> Result<Imported> {
@@ -157,17 +210,6 @@ fn check_agent(config: &Value) -> Vec<Finding> {
         add(
             Status::Failure,
             "herald's servers would not form a cluster, because they do not take over Consul's votes",
-            fix,
-        );
-    }
-    let log = Path::new(config["DataDir"].as_str().unwrap_or_default()).join("raft/wal");
-    if config["ServerMode"] == true
-        && (config["RaftLogStoreConfig"]["Backend"] == "wal" || log.exists())
-    {
-        let fix = "start herald with an empty data_dir, and restore the archive of `consul snapshot save`";
-        add(
-            Status::Warning,
-            "herald cannot read this server's Raft log, which has the format wal",
             fix,
         );
     }

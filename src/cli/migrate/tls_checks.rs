@@ -1,14 +1,12 @@
 //! Runs each of the agent's health checks that uses TLS once. Consul accepts old cipher suites and
 //! keys that herald does not, so a check that passes now could turn critical at the swap.
 
-use std::path::Path;
-
 use futures_util::{StreamExt as _, stream};
 
 use herald_health::{
     AliasResolver, AliasTarget, CheckKind, CheckOrigin, CheckRunner, RunnerConfig,
 };
-use herald_import::Directory;
+use herald_import::AgentFiles;
 use herald_operator::doctor::{Finding, Status};
 
 use crate::config::Config;
@@ -25,8 +23,8 @@ struct Candidate {
     origin: CheckOrigin<'static>,
 }
 
-/// Runs the checks in `config`, and those that programs have registered in Consul's `data_dir`.
-pub(super) async fn run(config: Option<&Config>, data_dir: &Path) -> Vec<Finding> {
+/// Runs the checks in `config`, and those that programs have registered in Consul's `files`.
+pub(super) async fn run(config: Option<&Config>, files: Option<&AgentFiles>) -> Vec<Finding> {
     let runner = CheckRunner::new(RunnerConfig::default());
     let mut findings = Vec::new();
     let mut candidates = Vec::new();
@@ -34,13 +32,8 @@ pub(super) async fn run(config: Option<&Config>, data_dir: &Path) -> Vec<Finding
         config.local.limits.apply_to(&runner);
         candidates = in_files(config);
     }
-    match registered(data_dir) {
-        Ok(registered) => candidates.extend(registered),
-        Err(error) => findings.push(Status::Warning.finding(
-            CHECK,
-            format!("the checks that programs have registered were not tried: {error}"),
-            "run this command on the agent's machine, as its user",
-        )),
+    if let Some(files) = files {
+        candidates.extend(registered(files));
     }
     candidates.retain(|candidate| candidate.kind.uses_tls());
     let runs = stream::iter(&candidates).map(|candidate| try_once(&runner, candidate));
@@ -77,20 +70,17 @@ fn in_files(config: &Config) -> Vec<Candidate> {
     candidates
 }
 
-/// Reads the registered checks from their files, because Consul's API omits their definitions.
-fn registered(data_dir: &Path) -> anyhow::Result<Vec<Candidate>> {
-    let Some(directory) = Directory::detect(data_dir) else {
-        anyhow::bail!("cannot read Consul's data directory {}", data_dir.display());
-    };
-    let checks = directory.registrations()?.checks.into_iter();
+/// The registered checks come from their files, because Consul's API omits their definitions.
+fn registered(files: &AgentFiles) -> Vec<Candidate> {
+    let checks = files.registrations.checks.iter();
     let candidates = checks.map(|(id, check)| Candidate {
         name: format!("the check {id}"),
-        kind: check.kind,
+        kind: check.kind.clone(),
         origin: CheckOrigin::Api {
             service_address: None,
         },
     });
-    Ok(candidates.collect())
+    candidates.collect()
 }
 
 /// Returns a warning if the check is critical.

@@ -1,0 +1,150 @@
+//! Finds in the log the auth methods that a snapshot lacks. Before 1.8.10 and 1.9.5, Consul writes only
+//! the first one into a snapshot, but the binding rules and tokens of all.
+//!
+//! **Invariant**: a method that was deleted or changed never returns in an earlier form. So entries
+//! that precede the snapshot count only if they lead up to it without a gap. After a restore, or on a
+//! server that was sent the snapshot, they do not.
+
+use std::collections::BTreeMap;
+
+use herald_acl::object::AuthMethod;
+
+use crate::commands::{LogEntry, field};
+use crate::log::Log;
+use crate::server::LogPosition;
+
+/// The type bytes of the commands that write and delete auth methods.
+const SET: u8 = 27;
+const DELETE: u8 = 28;
+
+/// Auth methods by their names in lower case.
+pub(crate) type AuthMethods = BTreeMap<String, AuthMethod>;
+
+/// Returns the methods to load with the snapshot at `snapshot`, unless that has them itself.
+pub(crate) fn find(log: &Log, snapshot: LogPosition) -> AuthMethods {
+    let mut search = Search::new(snapshot);
+    // The replay reports any damage that matters. What was found up to the damage is still valid.
+    drop(log.read(0, |entry| {
+        search.visit(entry);
+        Ok(())
+    }));
+    search.found
+}
+
+struct Search {
+    snapshot: LogPosition,
+    previous_index: u64,
+    /// The result of the entries since the last gap, until they have reached the snapshot.
+    unconfirmed: AuthMethods,
+    found: AuthMethods,
+}
+
+impl Search {
+    fn new(snapshot: LogPosition) -> Self {
+        Self {
+            snapshot,
+            previous_index: 0,
+            unconfirmed: AuthMethods::new(),
+            found: AuthMethods::new(),
+        }
+    }
+
+    fn visit(&mut self, entry: &LogEntry<'_>) {
+        if entry.index > self.snapshot.index {
+            // This may be an update. The binding rules in the snapshot then need the method earlier.
+            for method in written(entry) {
+                let name = method.name.to_ascii_lowercase();
+                self.found.entry(name).or_insert(method);
+            }
+            return;
+        }
+        if entry.index.checked_sub(1) != Some(self.previous_index) {
+            self.unconfirmed.clear();
+        }
+        self.previous_index = entry.index;
+        for mut method in written(entry) {
+            let name = method.name.to_ascii_lowercase();
+            if let Some(earlier) = self.unconfirmed.get(&name) {
+                method.create_index = earlier.create_index;
+            }
+            self.unconfirmed.insert(name, method);
+        }
+        if let Some(body) = command(entry, DELETE) {
+            match field::<Vec<String>>(body, "AuthMethodNames") {
+                Ok(names) => {
+                    for name in names {
+                        self.unconfirmed.remove(&name.to_ascii_lowercase());
+                    }
+                }
+                Err(_) => self.unconfirmed.clear(),
+            }
+        }
+        if entry.index == self.snapshot.index && entry.term == self.snapshot.term {
+            self.found = std::mem::take(&mut self.unconfirmed);
+        }
+    }
+}
+
+/// Returns the body of `entry` if it is a whole command with this type byte.
+fn command<'a>(entry: &'a LogEntry<'_>, type_byte: u8) -> Option<&'a [u8]> {
+    if entry.entry_type != 0 || !entry.extensions.0.is_empty() {
+        return None;
+    }
+    entry.data.0.strip_prefix(&[type_byte])
+}
+
+/// Returns the methods that `entry` writes, with its index.
+fn written(entry: &LogEntry<'_>) -> Vec<AuthMethod> {
+    let Some(body) = command(entry, SET) else {
+        return Vec::new();
+    };
+    let mut methods: Vec<AuthMethod> = field(body, "AuthMethods").unwrap_or_default();
+    for method in &mut methods {
+        method.create_index = entry.index;
+        method.modify_index = entry.index;
+    }
+    methods
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_wire::Blob;
+
+    use super::*;
+
+    const SET_A: &[u8] = b"\x1b\x81\xabAuthMethods\x91\x81\xa4Name\xa1A";
+    const SET_B: &[u8] = b"\x1b\x81\xabAuthMethods\x91\x81\xa4Name\xa1B";
+    const DELETE_A: &[u8] = b"\x1c\x81\xafAuthMethodNames\x91\xa1a";
+    const OTHER: &[u8] = b"\x02\x80";
+
+    /// Returns the names found in commands of `term`, by index, for a snapshot at term 2 and index 3.
+    fn names(term: u64, commands: &[(u64, &[u8])]) -> Vec<String> {
+        let mut search = Search::new(LogPosition { term: 2, index: 3 });
+        for &(index, data) in commands {
+            search.visit(&LogEntry {
+                index,
+                term,
+                data: Blob(data.into()),
+                ..LogEntry::default()
+            });
+        }
+        search.found.into_keys().collect()
+    }
+
+    #[test]
+    fn methods_are_found_before_and_after_the_snapshot() {
+        assert_eq!(names(2, &[(2, SET_A), (3, OTHER), (4, SET_B)]), ["a", "b"]);
+    }
+
+    #[test]
+    fn deleted_method_does_not_return() {
+        assert_eq!(names(2, &[(1, SET_A), (2, SET_B), (3, DELETE_A)]), ["b"]);
+    }
+
+    #[test]
+    fn entries_that_do_not_lead_to_the_snapshot_are_ignored() {
+        assert_eq!(names(2, &[(1, SET_A), (3, SET_B)]), ["b"]);
+        assert_eq!(names(2, &[(2, SET_A), (4, SET_B)]), ["b"]);
+        assert!(names(1, &[(2, SET_A), (3, OTHER)]).is_empty());
+    }
+}

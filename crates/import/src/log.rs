@@ -1,0 +1,101 @@
+//! Finds a server's Raft log, and reads it in either of Consul's two formats.
+
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
+
+use herald_wire::Decode as _;
+
+use crate::bolt::Bolt;
+use crate::commands::LogEntry;
+use crate::error::{ImportError, InFile as _};
+use crate::rows::unlimited;
+use crate::wal;
+
+/// The log in the format `boltdb`, within the data directory.
+pub(crate) const LOG_FILE: &str = "raft/raft.db";
+/// The log in the format `wal`, which is the default from Consul 1.21 on.
+pub(crate) const WAL_DIRECTORY: &str = "raft/wal";
+
+enum Format {
+    Bolt,
+    Wal,
+}
+
+/// An open log.
+pub(crate) struct Log {
+    format: Format,
+    /// The `BoltDB` file, which Consul locks in both formats.
+    file: File,
+    path: PathBuf,
+}
+
+impl Log {
+    /// Opens the log that Consul uses. Returns `None` if there is none.
+    pub(crate) fn open(data_dir: &Path) -> Result<Option<Self>, ImportError> {
+        let bolt = data_dir.join(LOG_FILE);
+        let segments = data_dir.join(WAL_DIRECTORY);
+        // Consul prefers an existing raft.db, whatever its configuration says.
+        let (format, path) = if bolt.try_exists().in_file(&bolt)? {
+            (Format::Bolt, bolt)
+        } else if segments.try_exists().in_file(&segments)? {
+            (Format::Wal, segments.join("wal-meta.db"))
+        } else {
+            return Ok(None);
+        };
+        let file = File::open(&path).in_file(&path)?;
+        Ok(Some(Self { format, file, path }))
+    }
+
+    /// Keeps Consul from starting on the log until this is dropped. Returns false if it is running.
+    pub(crate) fn try_lock(&self) -> Result<bool, ImportError> {
+        match self.file.try_lock_shared() {
+            Ok(()) => Ok(true),
+            Err(TryLockError::WouldBlock) => Ok(false),
+            Err(TryLockError::Error(error)) => Err(self.error(error)),
+        }
+    }
+
+    /// Like [`Log::try_lock`], but a running Consul is an error.
+    pub(crate) fn lock(&self) -> Result<(), ImportError> {
+        if self.try_lock()? {
+            return Ok(());
+        }
+        Err(self.error("Consul is running on it: stop Consul first"))
+    }
+
+    /// Returns an error that names the log.
+    pub(crate) fn error(&self, reason: impl std::fmt::Display) -> ImportError {
+        ImportError::new(&self.path, reason)
+    }
+
+    /// Passes the entries with an index above `after` to `visit`, in order. They may have gaps.
+    pub(crate) fn read(
+        &self,
+        after: u64,
+        mut visit: impl FnMut(&LogEntry<'_>) -> Result<(), ImportError>,
+    ) -> Result<(), ImportError> {
+        if matches!(self.format, Format::Wal) {
+            return wal::read(&self.file, &self.path, |entry| {
+                if entry.index <= after {
+                    return Ok(());
+                }
+                visit(entry)
+            });
+        }
+        let bolt = Bolt::open(&self.file).in_file(&self.path)?;
+        let read = bolt.read_bucket("logs", &mut |key, value| {
+            let key = <[u8; 8]>::try_from(key).map_err(|_| "a key of the log is not an index")?;
+            let index = u64::from_be_bytes(key);
+            if index <= after {
+                return Ok(());
+            }
+            let entry = LogEntry::read(&mut unlimited(value))
+                .map_err(|error| format!("entry {index} is damaged: {error}"))?;
+            if entry.index != index {
+                return Err(format!("entry {index} has the index {}", entry.index));
+            }
+            visit(&entry).map_err(|error| error.reason)
+        });
+        read.in_file(&self.path)
+    }
+}

@@ -1,0 +1,108 @@
+//! Compares the auth methods that Consul has with those that herald would have. Some releases of
+//! Consul write only the first one into a snapshot, so the files alone do not tell what is missing.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use herald_acl::object::{AuthMethod, Object as _};
+use herald_operator::doctor::{Finding, Status};
+use herald_store::acl::Acl;
+
+pub(super) const CHECK: &str = "auth methods";
+
+/// An item of `/v1/acl/auth-methods`.
+#[derive(Deserialize)]
+pub(super) struct ListedMethod {
+    #[serde(rename = "Name")]
+    name: String,
+    #[serde(rename = "Type")]
+    method_type: String,
+}
+
+/// Returns a warning if a snapshot of one of the servers among `members` would lack some of `listed`.
+pub(super) fn snapshot_warning(listed: &[ListedMethod], members: &[Value]) -> Option<Finding> {
+    let is_affected = |member: &Value| {
+        let tags = &member["Tags"];
+        tags["role"] == "consul" && tags["build"].as_str().is_some_and(saves_only_the_first)
+    };
+    if listed.len() < 2 || !members.iter().any(is_affected) {
+        return None;
+    }
+    let text = format!(
+        "this Consul writes only the first of its {} auth methods into a snapshot, so a backup lacks the \
+         others, and Consul itself loses them when it restarts from one",
+        listed.len()
+    );
+    let fix =
+        "before the backup, save each with `consul acl auth-method read -format=json -name NAME`";
+    Some(Status::Warning.finding(CHECK, text, fix))
+}
+
+/// `build` is a version and a revision, such as `1.8.7:a1b2c3d4`.
+fn saves_only_the_first(build: &str) -> bool {
+    let numbers = build.split(|character: char| !character.is_ascii_digit());
+    let version: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
+    matches!(
+        version[..],
+        [1, 0..=7, ..] | [1, 8, 0..=9, ..] | [1, 9, 0..=4, ..]
+    )
+}
+
+/// Names each method that only one of `listed` and `imported` has.
+pub(super) fn compare(listed: &[ListedMethod], imported: &Acl) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for ListedMethod { name, method_type } in listed {
+        if AuthMethod::find(imported, name).is_some() {
+            continue;
+        }
+        let fix = if method_type == "jwt" {
+            format!(
+                "this server's files lack it: run `consul acl auth-method update -name {name}`, which writes \
+                 it to the log again, and repeat this check"
+            )
+        } else {
+            format!("herald has no type {method_type}: replace it with a method of the type jwt")
+        };
+        let text = format!("would be lost, with its binding rules: {name}");
+        findings.push(Status::Warning.finding(CHECK, text, fix));
+    }
+    for row in imported.all(AuthMethod::KIND) {
+        let name = AuthMethod::from_row(imported, row).name;
+        let is_listed = listed
+            .iter()
+            .any(|method| method.name.eq_ignore_ascii_case(&name));
+        if !is_listed {
+            let text =
+                format!("Consul has lost {name} at a restart, and herald would bring it back");
+            let fix = "if it should stay away, delete it after the swap";
+            findings.push(Status::Warning.finding(CHECK, text, fix));
+        }
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_before_the_correction_save_only_the_first_method() {
+        for build in ["1.7.14:ab", "1.8.7:", "1.8.9+ent:12", "1.9.4:10bb6cb3"] {
+            assert!(saves_only_the_first(build), "{build}");
+        }
+        for build in ["1.8.10:ab", "1.9.5:3c1c2267", "1.22.0:", "2.0.0:1", ""] {
+            assert!(!saves_only_the_first(build), "{build}");
+        }
+    }
+
+    #[test]
+    fn method_that_no_file_has_is_named_with_the_cure() {
+        let listed = [ListedMethod {
+            name: "second".to_owned(),
+            method_type: "jwt".to_owned(),
+        }];
+        let findings = compare(&listed, &Acl::default());
+        assert_eq!(findings.len(), 1);
+        assert!(findings[0].fix.contains("auth-method update -name second"));
+    }
+}

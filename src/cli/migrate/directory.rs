@@ -1,0 +1,67 @@
+//! Rehearses the takeover of the agent's data directory, while Consul runs on it.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use herald_import::{AgentFiles, Directory, ImportError, Takeover};
+use herald_operator::doctor::{Finding, Status};
+
+use crate::config::Config;
+
+const CHECK: &str = "data directory";
+const RUN_THERE: &str = "run this command on the agent's machine, as its user";
+
+/// Reads what the takeover would, for the agent with these `settings` (its `DebugConfig`).
+///
+/// # Errors
+/// The finding that says why the directory was not read, or why the takeover would fail.
+pub(super) fn rehearse(settings: &Value) -> Result<Takeover, Finding> {
+    let path = settings["DataDir"].as_str().unwrap_or_default();
+    let not_examined = |reason: &str| {
+        let text = format!("{path:?} was not examined: {reason}");
+        Status::Warning.finding(CHECK, text, RUN_THERE)
+    };
+    let Some(directory) = Directory::detect(Path::new(path)) else {
+        return Err(not_examined("it has no files of Consul here"));
+    };
+    // An agent on another machine may have the same path as one on this machine.
+    match directory.is_in_use() {
+        Ok(true) => {}
+        Ok(false) => return Err(not_examined("Consul is not running on it here")),
+        Err(error) => return Err(not_examined(&describe(&error))),
+    }
+    let is_server = settings["ServerMode"] == true;
+    directory.rehearse(is_server).map_err(|error| {
+        let text = format!("herald would not start: {}", describe(&error));
+        Status::Failure.finding(CHECK, text, "")
+    })
+}
+
+/// Names what herald would leave out of `files`, with the agent's `config` if that is known.
+pub(super) fn check(
+    files: Option<&AgentFiles>,
+    config: Option<&Config>,
+    settings: &Value,
+) -> Vec<Finding> {
+    let Some(files) = files else {
+        let text = "herald would go on with its own files from an earlier takeover";
+        let fix = "to take over Consul's, remove the subdirectory herald of data_dir";
+        return vec![Status::Warning.finding(CHECK, text, fix)];
+    };
+    let mut losses: Vec<String> = files.skipped.iter().map(describe).collect();
+    if let Some(config) = config {
+        let mut limits = config.local.limits.clone();
+        // A flag may set this, and the files do not show it.
+        limits.enable_script_checks |= settings["EnableRemoteScriptChecks"] == true;
+        let is_server = settings["ServerMode"] == true;
+        let node = config.identity.node.clone();
+        losses.extend(files.registrations.refusals(limits, is_server, node));
+    }
+    let warn = |loss| Status::Warning.finding(CHECK, format!("would be left out: {loss}"), "");
+    losses.iter().map(warn).collect()
+}
+
+fn describe(error: &ImportError) -> String {
+    format!("{}: {}", error.path.display(), error.reason)
+}

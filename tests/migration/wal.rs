@@ -1,0 +1,117 @@
+//! A server's log has the format `wal`. `tests/peers/wal` has written these logs.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use herald_import::LogPosition;
+use herald_testkit::Directory;
+
+use super::damage::{assert_says, edit, refusal};
+use super::state::{SERVER_FLAGS, assert_rows};
+use super::{consul_file, files, unpack};
+use crate::support::cluster::{TestCluster, wait_until};
+
+const SEALED: &str = "raft/wal/00000000000000000036-0000000000000002.wal";
+const LIST: &str = "raft/wal/wal-meta.db";
+
+/// Adds the log `name` to the server's directory `data`.
+fn add_log(name: &str, data: &Path) {
+    let logs = Directory::new_in(data);
+    let compressed = consul_file("wal_logs.tar.gz");
+    tar::Archive::new(flate2::read::GzDecoder::new(&*compressed))
+        .unpack(&logs.0)
+        .unwrap();
+    fs::rename(logs.0.join(name), data.join("raft/wal")).unwrap();
+}
+
+fn replace_log(name: &str, data: &Path) {
+    add_log(name, data);
+    fs::remove_file(data.join("raft/raft.db")).unwrap();
+}
+
+/// The entries that must not count would delete all keys.
+async fn assert_swap(name: &str) {
+    let mut server = TestCluster::empty().prepare("otter", 1, &SERVER_FLAGS);
+    let data = server.directory.0.join("data");
+    unpack("server", &data);
+    replace_log(name, &data);
+    let before = files(&data.join("raft"));
+
+    server.start();
+
+    wait_until(async || !server.leader().await.is_empty()).await;
+    assert_rows(&server, "server_data.json").await;
+    let log = server.log();
+    assert!(log.contains("3 tokens at index 48"), "{log}");
+    assert!(files(&data.join("raft")) == before);
+}
+
+#[tokio::test]
+async fn server_takes_over_a_whole_log() {
+    assert_swap("whole").await;
+}
+
+#[tokio::test]
+async fn server_drops_a_torn_write() {
+    assert_swap("torn_tail").await;
+}
+
+#[tokio::test]
+async fn server_ignores_entries_that_raft_has_discarded() {
+    assert_swap("truncated_tail").await;
+}
+
+#[tokio::test]
+async fn server_continues_a_compacted_log_from_the_snapshot() {
+    assert_swap("truncated_head").await;
+}
+
+#[test]
+fn raft_db_is_preferred_as_in_consul() {
+    let directory = Directory::new();
+    unpack("server", &directory.0);
+    add_log("whole", &directory.0);
+    let position = || {
+        let imported = herald_import::read_server(&directory.0).unwrap();
+        imported.unwrap().position
+    };
+    assert_eq!(position(), LogPosition { term: 2, index: 47 });
+    fs::remove_file(directory.0.join("raft/raft.db")).unwrap();
+    assert_eq!(position(), LogPosition { term: 2, index: 48 });
+}
+
+#[test]
+fn compacted_entries_do_not_replace_a_lost_snapshot() {
+    let error = refusal("server", |data| {
+        replace_log("truncated_head", data);
+        fs::remove_dir_all(data.join("raft/snapshots")).unwrap();
+    });
+    assert_says(&error, LIST, "the entry after 0 is missing");
+}
+
+#[test]
+fn damaged_or_missing_file_is_refused() {
+    let error = refusal("server", |data| {
+        replace_log("whole", data);
+        edit(&data.join(SEALED), |bytes| bytes[100] ^= 1);
+    });
+    assert_says(&error, SEALED, "entry 36 is missing");
+    for file in [SEALED, LIST] {
+        let error = refusal("server", |data| {
+            replace_log("whole", data);
+            fs::remove_file(data.join(file)).unwrap();
+        });
+        assert_says(&error, file, "No such file");
+    }
+}
+
+#[test]
+fn log_of_a_running_consul_is_refused() {
+    let error = refusal("server", |data| {
+        replace_log("whole", data);
+        let list = File::open(data.join(LIST)).unwrap();
+        list.lock().unwrap();
+        list
+    });
+    assert_says(&error, LIST, "Consul is running");
+}
