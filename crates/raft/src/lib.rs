@@ -249,7 +249,8 @@ pub async fn start_single_node_at(
     let storage = Storage::open(config, tasks).await;
     let storage = storage.expect("an in-memory log always opens");
     // `()` provides no address hints.
-    let raft = start(storage, writer, Arc::new(()), metrics, tasks).await;
+    // The future is boxed because it holds the whole state, which every caller's would otherwise too.
+    let raft = Box::pin(start(storage, writer, Arc::new(()), metrics, tasks)).await;
     let raft = raft.expect("threads can be spawned");
     let bootstrapped = raft.bootstrap(servers).await;
     bootstrapped.expect("a new log can be bootstrapped");

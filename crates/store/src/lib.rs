@@ -88,7 +88,7 @@ pub use self::writer::{CorruptState, Recovery, Writer};
 ///
 /// Kinds increase and are never reused. The kinds 32, 39 and 41 are retired. After an
 /// upgrade, a new kind is written only once the cluster's [`cluster::Format`] allows it.
-pub const LATEST_KIND: u16 = 42;
+pub const LATEST_KIND: u16 = 43;
 
 /// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
@@ -112,7 +112,7 @@ pub struct State {
     pub zone: zone::Zone,
     /// Tokens, policies and the other objects of access control.
     pub acl: acl::Acl,
-    /// The format, the settings of autopilot, restores, and the planned restarts of agents.
+    /// The format, the settings of autopilot, restores, planned restarts, and the CA of client agents.
     pub cluster: cluster::Cluster,
 }
 
@@ -231,9 +231,10 @@ impl Operation {
             zone::KIND => fields.required().map(Self::Zone),
             acl::KIND => fields.required().map(Self::Acl),
             history::KIND_AUTHOR => fields.required().map(Self::Author),
-            cluster::KIND | cluster::KIND_IMPORT | cluster::KIND_RESTART => {
-                fields.required().map(Self::Cluster)
-            }
+            cluster::KIND
+            | cluster::KIND_IMPORT
+            | cluster::KIND_RESTART
+            | cluster::KIND_AGENT_CA => fields.required().map(Self::Cluster),
             // Any other kind is either the catalog's or unknown, which its decoder reports.
             _ => catalog::Operation::decode_fields(kind, fields).map(Self::Catalog),
         }

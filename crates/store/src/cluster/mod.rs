@@ -1,11 +1,13 @@
 //! What operators have decided about the cluster itself: its data format, the settings of
-//! autopilot, the instances that must stay away, restores, and the planned restarts of agents.
+//! autopilot, the instances that must stay away, restores, the planned restarts of agents, and the CA
+//! of client agents.
 //!
 //! **Invariant**: these tables stay empty until the format has been raised to [`KIND`], so a release
 //! that predates them can read the log and the snapshots.
 //!
 //! **Invariant**: the format never decreases.
 
+mod agent_ca;
 mod autopilot;
 mod restart;
 mod restore;
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use herald_types::{Index, NodeName, Service, ServiceId};
 
+pub use self::agent_ca::{AgentCa, AgentRoot};
 pub use self::autopilot::Autopilot;
 pub use self::restart::{RESTART_GRACE, Restart};
 use self::restore::Source;
@@ -31,6 +34,8 @@ pub const KIND: u16 = 34;
 pub const KIND_IMPORT: u16 = 40;
 /// The kind of the operations on a [`Restart`], and the number of their table.
 pub const KIND_RESTART: u16 = 42;
+/// The kind of the operations of the [`AgentCa`], and the number of its table.
+pub const KIND_AGENT_CA: u16 = 43;
 
 /// The row of `restored` that exists if the last restore was an import.
 const IMPORT_MARKER: &str = "import";
@@ -58,6 +63,8 @@ pub struct Cluster {
     restored: Table<38, u64>,
     /// The agents that are restarting, by node name in lower case.
     restarts: Table<KIND_RESTART, Restart>,
+    /// The CA of client agents with `auto_encrypt`.
+    agent_ca: Table<KIND_AGENT_CA, AgentCa>,
 }
 
 /// The data format: the highest operation kind that servers may write.
@@ -92,6 +99,11 @@ pub enum Operation {
     BeginRestart(Restart),
     /// Ends the grace period of a restart, unless another has replaced it.
     EndRestart(Restart),
+    /// Stores the CA of client agents. It is ignored unless the stored one was last changed at the
+    /// given index, which is 0 if there is none.
+    SetAgentCa(Box<AgentCa>, Index),
+    /// Changes nothing, but gives a new certificate of that CA an index of its own.
+    IssueCertificate,
 }
 
 impl Operation {
@@ -99,6 +111,7 @@ impl Operation {
         match self {
             Self::Import(..) => KIND_IMPORT,
             Self::BeginRestart(_) | Self::EndRestart(_) => KIND_RESTART,
+            Self::SetAgentCa(..) | Self::IssueCertificate => KIND_AGENT_CA,
             _ => KIND,
         }
     }
@@ -176,7 +189,7 @@ impl Cluster {
         self.restored.get("").map_or(0, |row| row.value)
     }
 
-    pub(super) fn tables(&self) -> [&dyn AnyTable; 6] {
+    pub(super) fn tables(&self) -> [&dyn AnyTable; 7] {
         [
             &self.format,
             &self.autopilot,
@@ -184,10 +197,11 @@ impl Cluster {
             &self.staged,
             &self.restored,
             &self.restarts,
+            &self.agent_ca,
         ]
     }
 
-    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 6] {
+    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 7] {
         [
             &mut self.format,
             &mut self.autopilot,
@@ -195,6 +209,7 @@ impl Cluster {
             &mut self.staged,
             &mut self.restored,
             &mut self.restarts,
+            &mut self.agent_ca,
         ]
     }
 
@@ -228,6 +243,15 @@ impl Cluster {
 
     pub(super) fn readmit(&mut self, key: &str, ctx: &mut ApplyContext<'_>) {
         self.removed.remove(key, ctx);
+    }
+
+    fn stage(&mut self, upload: u128, number: u32, chunk: Arc<[u8]>, ctx: &mut ApplyContext<'_>) {
+        if number == 0 {
+            self.staged = Table::default();
+        }
+        // The fixed width makes the rows sort by number.
+        self.staged
+            .put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
     }
 
     fn keep_out(&mut self, node: &NodeName, removed: (Service, u128), ctx: &mut ApplyContext<'_>) {
@@ -305,15 +329,7 @@ pub(super) fn apply(
                 state.cluster.keep_out(&node, service, ctx);
             }
         }
-        Operation::Stage(upload, number, chunk) => {
-            if number == 0 {
-                cluster.staged = Table::default();
-            }
-            // The fixed width makes the rows sort by number.
-            cluster
-                .staged
-                .put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
-        }
+        Operation::Stage(upload, number, chunk) => cluster.stage(upload, number, chunk, ctx),
         Operation::Restore(upload, count) => {
             *state = restore::restored(state, (upload, count), Source::Backup, published)?;
             changes.is_restore = true;
@@ -329,6 +345,8 @@ pub(super) fn apply(
         Operation::Discard => cluster.staged = Table::default(),
         Operation::BeginRestart(restart) => cluster.begin_restart(restart, ctx),
         Operation::EndRestart(restart) => cluster.end_restart(&restart, ctx),
+        Operation::SetAgentCa(new, seen) => cluster.set_agent_ca(*new, seen, ctx),
+        Operation::IssueCertificate => {}
     }
     Ok(())
 }
@@ -347,7 +365,8 @@ numbered!(
     Operation, "change of the cluster":
     0 = SetFormat(format), 1 = SetAutopilot(settings, expected), 2 = Remove(node, id),
     3 = Stage(upload, number, chunk), 4 = Restore(upload, count), 5 = Discard,
-    6 = Import(upload, count, needs_empty), 7 = BeginRestart(restart), 8 = EndRestart(restart)
+    6 = Import(upload, count, needs_empty), 7 = BeginRestart(restart), 8 = EndRestart(restart),
+    9 = SetAgentCa(new, seen), 10 = IssueCertificate
 );
 
 #[cfg(test)]

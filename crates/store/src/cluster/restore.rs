@@ -81,8 +81,10 @@ pub(super) fn restored(
     state.cluster = Cluster {
         format: current.cluster.format.clone(),
         autopilot: state.cluster.autopilot,
+        agent_ca: state.cluster.agent_ca,
         ..Cluster::default()
     };
+    state.cluster.adopt_agent_ca(&current.cluster, ctx);
     state
         .cluster
         .restored

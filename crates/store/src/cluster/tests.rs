@@ -425,3 +425,36 @@ fn node_is_not_marked_unreachable_until_its_latest_restart_has_ended() {
     store.apply(Operation::EndRestart(restart(2))).unwrap();
     assert!(can_be_marked(&mut store));
 }
+
+#[test]
+fn restore_keeps_trusting_the_running_agent_ca_but_drops_its_key() {
+    let root = |name: &str, key: &str| AgentRoot {
+        certificate: name.to_owned(),
+        key: key.to_owned(),
+        ..AgentRoot::default()
+    };
+    let create = |name: &str| {
+        let authority = AgentCa {
+            trust_domain: name.to_owned(),
+            roots: vec![root(name, "secret")],
+        };
+        Operation::SetAgentCa(Box::new(authority), Index::ZERO)
+    };
+    let roots = |store: &Store| {
+        let state = store.1.state();
+        state.cluster.agent_ca().unwrap().value.roots.clone()
+    };
+    let mut saved = Store::new();
+    let without_ca = saved.save();
+    saved.apply(create("saved")).unwrap();
+    let mut running = Store::new();
+    running.apply(create("running")).unwrap();
+    running.apply(create("late")).unwrap();
+
+    running.restore(&without_ca).unwrap();
+    assert_eq!(roots(&running), [root("running", "secret")]);
+    running.restore(&saved.save()).unwrap();
+    let expected = [root("saved", "secret"), root("running", "")];
+    assert_eq!(roots(&running), expected);
+    assert!(!format!("{expected:?}").contains("secret"));
+}

@@ -1,0 +1,99 @@
+//! The certificate authority (CA) that signs for client agents with `auto_encrypt`. Consul calls it
+//! the Connect CA.
+//!
+//! **Invariant**: a restore forgets no root, because running agents may have certificates from it.
+
+use herald_types::{Index, Timestamp};
+
+use super::{Cluster, KIND_AGENT_CA};
+use crate::change::{ApplyContext, NameScope};
+use crate::stored::{Decoder, Encoder, Stored, StoredError, record};
+use crate::table::{Row, Table, Value};
+
+/// The CA of client agents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentCa {
+    /// The host in the SPIFFE IDs of agents: a UUID, followed by `.consul`.
+    pub trust_domain: String,
+    /// The trusted roots. The first is the active one, and only it has a key.
+    pub roots: Vec<AgentRoot>,
+}
+
+/// One root of the [`AgentCa`].
+#[derive(Clone, derive_more::Debug, Default, PartialEq, Eq)]
+pub struct AgentRoot {
+    /// The root's certificate, in PEM.
+    pub certificate: String,
+    /// The certificates that follow an agent's own in its chain, each in PEM.
+    pub intermediates: Vec<String>,
+    /// The private key of the root or of an intermediate, in PEM. Empty if the cluster lacks it.
+    #[debug(skip)]
+    pub key: String,
+    /// When a root that has been replaced stops being trusted. `None` until a server has set it.
+    pub trusted_until: Option<Timestamp>,
+}
+
+impl AgentCa {
+    /// Adds those of `roots` that are missing, as replaced roots.
+    pub fn keep_trusting(&mut self, roots: &[AgentRoot]) {
+        for root in roots {
+            let mut known = self.roots.iter();
+            if !known.any(|known| known.certificate == root.certificate) {
+                self.roots.push(AgentRoot {
+                    key: String::new(),
+                    ..root.clone()
+                });
+            }
+        }
+    }
+}
+
+impl AgentRoot {
+    /// Returns whether certificates from this root are accepted at the time `now`.
+    pub fn is_trusted(&self, now: Timestamp) -> bool {
+        self.trusted_until.is_none_or(|end| now < end)
+    }
+}
+
+impl Cluster {
+    /// Returns the CA of client agents, if the cluster has one.
+    pub fn agent_ca(&self) -> Option<&Row<AgentCa>> {
+        self.agent_ca.get("")
+    }
+
+    /// Returns what to watch to see a change of the CA of client agents.
+    pub fn agent_ca_scope() -> NameScope {
+        Table::<KIND_AGENT_CA, AgentCa>::name_scope("")
+    }
+
+    pub(super) fn set_agent_ca(&mut self, new: AgentCa, seen: Index, ctx: &mut ApplyContext<'_>) {
+        // Two servers may each create a root. The first wins, and both then sign with it.
+        if self.agent_ca().map_or(Index::ZERO, |row| row.modify_index) == seen {
+            self.agent_ca.put("", new, ctx);
+        }
+    }
+
+    /// Adds the roots of the `running` cluster to these tables, which come from a snapshot.
+    pub(super) fn adopt_agent_ca(&mut self, running: &Self, ctx: &mut ApplyContext<'_>) {
+        let Some(running) = running.agent_ca() else {
+            return;
+        };
+        let mut merged = self.agent_ca().unwrap_or(running).value.clone();
+        merged.keep_trusting(&running.value.roots);
+        self.agent_ca.put("", merged, ctx);
+    }
+}
+
+impl Value for AgentCa {}
+
+record!(AgentCa, "bytes after the last field of a CA" {
+    trust_domain: required,
+    roots: required,
+});
+
+record!(AgentRoot, "bytes after the last field of a CA's root" {
+    certificate: required,
+    intermediates: required,
+    key: required,
+    trusted_until: required,
+});
