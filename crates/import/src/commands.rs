@@ -17,6 +17,7 @@ use herald_store::{Operation, query, session};
 use herald_types::{Index, Node};
 use herald_wire::{Blob, Decode, DecodeError, DeregisterRequest, Text, record, response_field};
 
+use crate::connect_ca;
 use crate::converter::{CatalogRecord, Converter};
 use crate::left_out::type_name;
 use crate::rows::unlimited;
@@ -95,7 +96,12 @@ impl Converter {
     fn replay_command(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
         let (&type_byte, body) = data.split_first().ok_or("the command is empty")?;
         let command_type = type_byte & !MAY_IGNORE;
-        let operations = self.convert(command_type, body);
+        let operations = if command_type == connect_ca::COMMAND_TYPE {
+            let replayed = self.connect_ca.replay(index, body);
+            replayed.map(|()| Some(Vec::new()))
+        } else {
+            self.convert(command_type, body)
+        };
         match operations
             .map_err(|error| format!("the command of type {command_type} is damaged: {error}"))?
         {
@@ -151,8 +157,8 @@ impl Converter {
                 let id = field::<SessionRecord<'_>>(body, "Session")?.id.parse().ok();
                 id.map(|id| session::Operation::Invalidate(id).into())
             }
-            // As in a snapshot: deleted keys, and round-trip estimates.
-            5 | 6 => None,
+            // As in a snapshot: deleted keys, and round-trip estimates. 21 only gives a certificate an index.
+            5 | 6 | 21 => None,
             7 if verb()? == "delete" => {
                 let id = field::<PreparedQuery<'_>>(body, "Query")?
                     .id

@@ -21,6 +21,7 @@ use herald_types::{Check, Index, SERVERS_SERVICE, Service, Status};
 use herald_wire::{HealthCheck, Node, NodeService, RegisterRequest, Text, record};
 
 use crate::auth_methods::AuthMethods;
+use crate::connect_ca::ConnectCa;
 use crate::left_out::LeftOut;
 use crate::server::LogPosition;
 
@@ -84,6 +85,7 @@ pub(crate) struct Converter {
     pub(crate) voters: usize,
     /// The auth methods in the log, for a snapshot that lacks them.
     pub(crate) logged_methods: AuthMethods,
+    pub(crate) connect_ca: ConnectCa,
     /// The parts of large commands that are not complete yet: by term and command, then by position.
     pub(crate) parts: BTreeMap<(u64, u64), BTreeMap<u64, Vec<u8>>>,
 }
@@ -99,6 +101,7 @@ impl Converter {
                     .reject("logins through auth methods", &method.name, reason);
             }
         }
+        self.import_connect_ca(Index(position.index));
         Imported {
             state: self.import.finish(Index(position.index)),
             left_out: self.left_out,

@@ -31,7 +31,6 @@ pub(crate) fn type_name(number: u8) -> Option<&'static str> {
     Some(match number {
         4 | 10 => "legacy ACL tokens",
         12 => "intentions",
-        13..=15 | 21 => "mesh certificate authority",
         22 => "config entries",
         30 => FEDERATION_STATES,
         31 => SYSTEM_METADATA,

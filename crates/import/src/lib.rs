@@ -25,6 +25,7 @@ mod agent;
 mod auth_methods;
 mod bolt;
 mod commands;
+mod connect_ca;
 mod converter;
 mod directory;
 mod error;

@@ -114,7 +114,8 @@ impl Converter {
             }
             // Deleted keys only raise indexes, as the import does anyway. Agents send their
             // round-trip estimates again within a minute.
-            5 | 6 => reader.skip()?,
+            // The settings of the Connect CA (15) are for its providers, which herald lacks.
+            5 | 6 | 15 => reader.skip()?,
             7 => {
                 let record = PreparedQuery::read(reader)?;
                 let (name, indexes) = (
@@ -134,6 +135,8 @@ impl Converter {
                     operation,
                 );
             }
+            13 => self.connect_ca.roots.push(Decode::read(reader)?),
+            14 => self.connect_ca.providers.push(Decode::read(reader)?),
             16 => {
                 let TableIndex { table, index } = Decode::read(reader)?;
                 // Without this, anyone could bootstrap a second management token.
