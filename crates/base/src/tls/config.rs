@@ -41,7 +41,8 @@ pub struct TlsConfig {
     /// Whether the agent gets its files from the cluster, so that they may not exist yet. Until they
     /// do, it accepts no connections, and opens only those of [`super::Tls::for_enrolment`].
     pub is_issued: bool,
-    /// Whether a client's certificate may also be signed by a server's own key (`auto_encrypt`).
+    /// Whether a client's certificate may also be signed by a server's own key, or by the CA of
+    /// client agents (`auto_encrypt`).
     pub accepts_delegated: bool,
     /// To whom the certificate is presented.
     pub audience: Audience,

@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
+use super::agent_roots::AgentRoots;
 use super::authorities::Authorities;
 use super::leaf::{self, verify_name};
 use super::provider::signature_algorithms;
@@ -26,17 +27,21 @@ pub(super) struct ClientVerifier {
     subjects: Vec<DistinguishedName>,
     /// If set, certificates are accepted too that a server of this name has signed.
     delegating_server: Option<ServerName<'static>>,
+    /// With `delegating_server`, the certificates of agents from these roots are accepted too.
+    agent_roots: Arc<AgentRoots>,
 }
 
 impl ClientVerifier {
     pub(super) fn new(
         authorities: Arc<Authorities>,
         delegating_server: Option<ServerName<'static>>,
+        agent_roots: Arc<AgentRoots>,
     ) -> Self {
         Self {
             subjects: authorities.subjects(),
             authorities,
             delegating_server,
+            agent_roots,
         }
     }
 }
@@ -66,6 +71,11 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if self.delegating_server.is_some()
+            && self.agent_roots.admits(certificate, intermediates, now)
+        {
+            return Ok(ClientCertVerified::assertion());
+        }
         if let Some(name) = &self.delegating_server
             && is_delegated(intermediates, name)
             && let Some((server, above_server)) = intermediates.split_first()

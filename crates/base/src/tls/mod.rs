@@ -1,10 +1,11 @@
 //! Certificates, and TLS for clients and servers.
 //!
 //! The submodule `credentials` reads PEM files. `trust` decides which servers a client accepts, and
-//! `delegation` which clients a server accepts. Both verify through `authorities` and `leaf`, with
+//! `delegation` and `agent_roots` which clients a server accepts. They verify through `authorities` and `leaf`, with
 //! the algorithms of `provider`. `endpoint` is TLS on one of an agent's ports, `settings` reads its
 //! `config`, and `flaw` tries its certificate. `client` is TLS for the command line.
 
+mod agent_roots;
 mod algorithms;
 mod authorities;
 mod client;
@@ -25,6 +26,7 @@ mod version;
 
 pub use tokio_rustls::server::TlsStream as ServerStream;
 
+pub use self::agent_roots::node_of_spiffe_id;
 pub use self::algorithms::{CipherSuites, Curves};
 pub use self::authorities::Authorities;
 pub use self::client::{TlsClient, TlsSettings};

@@ -95,14 +95,22 @@ keys! {
         /// `verify_outgoing`.
         verify_server_hostname: bool
             => outgoing_setting("verify_server_hostname").shown("VerifyServerHostname"),
-        /// Makes a client agent create a key and ask a server for a certificate for RPC. Requires
-        /// `ca_file` or `ca_path`, and implies `verify_server_hostname`.
+        /// Makes a client agent create a key and ask a server for a certificate for RPC, and for HTTPS
+        /// if that has no `cert_file`. Requires `ca_file` or `ca_path`, and implies
+        /// `verify_server_hostname`.
         requests_certificate: bool => key("auto_encrypt.tls").shown("AutoEncryptTLS"),
-        /// Makes a server sign certificates for herald's client agents that ask for one, and accept
-        /// those that the other servers of its datacenter have signed.
+        /// DNS names in the certificate that `auto_encrypt.tls` gets for HTTPS, besides `localhost`.
+        /// Servers leave out wildcards and their own names. Default: none.
+        dns_san: Vec<String> => key("auto_encrypt.dns_san").shown("AutoEncryptDNSSAN"),
+        /// IP addresses in that certificate, besides `127.0.0.1` and `::1`. Default: none.
+        ip_san: Vec<String> => key("auto_encrypt.ip_san").shown("AutoEncryptIPSAN"),
+        /// Makes a server sign certificates for the client agents of herald and Consul that ask for
+        /// one, and accept those that the other servers of its datacenter have signed.
         signs_certificates: bool => key("auto_encrypt.allow_tls").shown("AutoEncryptAllowTLS"),
         /// Whether the cluster issues the files for RPC. See [`AgentTlsConfig::use_issued`].
         is_issued: bool,
+        /// Whether it issues those for HTTPS. See [`AgentTlsConfig::use_issued_for_https`].
+        is_https_issued: bool,
     }
 }
 
@@ -121,7 +129,11 @@ impl AgentTlsConfig {
             verify_incoming: self.verify_incoming.get(protocol),
             verify_outgoing: is_rpc && self.verify_outgoing,
             verify_server_hostname: is_rpc && self.verify_server_hostname,
-            is_issued: is_rpc && self.is_issued,
+            is_issued: match protocol {
+                Protocol::Rpc => self.is_issued,
+                Protocol::Https => self.is_https_issued,
+                Protocol::Dns => false,
+            },
             accepts_delegated: is_rpc && self.signs_certificates,
             audience: match protocol {
                 Protocol::Rpc => Audience::Agents,
@@ -147,6 +159,17 @@ impl AgentTlsConfig {
         self.min_version.0[RPC] = Some(TlsVersion::Tls13);
         self.verify_incoming.0[RPC] = true;
         (self.verify_server_hostname, self.is_issued) = (true, true);
+    }
+
+    /// Makes HTTPS use the certificate and key that the cluster will issue into `identity`, unless
+    /// others are configured.
+    pub fn use_issued_for_https(&mut self, identity: PathBuf) {
+        const HTTPS: usize = Protocol::Https as usize;
+        if self.cert_file.0[HTTPS].is_none() && self.key_file.0[HTTPS].is_none() {
+            self.cert_file.0[HTTPS] = Some(identity.clone());
+            self.key_file.0[HTTPS] = Some(identity);
+            self.is_https_issued = true;
+        }
     }
 
     /// Returns the settings of the server port.

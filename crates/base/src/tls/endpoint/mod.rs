@@ -1,8 +1,8 @@
 //! TLS on one of an agent's ports, as server and, for RPC, as client: the agent's certificate and
 //! the peers it trusts.
 //!
-//! **Invariant**: a peer's certificate is verified only against the configured CAs, never against
-//! the system's.
+//! **Invariant**: a peer's certificate is verified only against the configured CAs and, for a
+//! client agent, those of [`Tls::trust_agent_roots`], never against the system's.
 //! **Invariant**: renewed files replace the old ones all at once or not at all. Connections that
 //! are already open are not affected.
 //! **Invariant**: a renewal never makes the certificate less acceptable to peers than it is.
@@ -23,6 +23,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 use herald_types::Datacenter;
 
 pub use self::stream::ClientStream;
+use super::agent_roots::{AgentRoots, is_of_agent};
 use super::authorities::Authorities;
 use super::config::{Audience, FileVersions, TlsConfig};
 use super::credentials::{self, CredentialsError};
@@ -44,6 +45,8 @@ pub struct Tls {
     loaded: watch::Sender<Loaded>,
     server_name: ServerName<'static>,
     is_for_enrolment: bool,
+    #[debug(skip)]
+    agent_roots: Arc<AgentRoots>,
 }
 
 /// What has been built from the files of a [`TlsConfig`].
@@ -63,7 +66,11 @@ struct Loaded {
 }
 
 impl Loaded {
-    fn read(config: &TlsConfig, server_name: &ServerName<'static>) -> Result<Self, TlsError> {
+    fn read(
+        config: &TlsConfig,
+        server_name: &ServerName<'static>,
+        agent_roots: &Arc<AgentRoots>,
+    ) -> Result<Self, TlsError> {
         // Take the versions first, so that a write during the reads below counts as a change.
         let versions = config.file_versions();
         let file = config.available(config.ca_file.as_deref());
@@ -74,7 +81,7 @@ impl Loaded {
         let mut expiry = None;
         if let Some(identity) = &identity {
             check_delegation(config, identity, &authorities)?;
-            let verifier = client_verifier(config, &authorities, server_name);
+            let verifier = client_verifier(config, &authorities, server_name, agent_roots);
             acceptor = Some(build_acceptor(config, identity, verifier)?);
             enrolment_acceptor = Some(build_acceptor(config, identity, None)?);
             expiry = ChainExpiry::of(&identity.cert, &authorities);
@@ -145,11 +152,13 @@ impl Tls {
         }
         let name = server_name.trim_end_matches('.').to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
+        let agent_roots = Arc::new(AgentRoots::default());
         Ok(Self {
-            loaded: watch::Sender::new(Loaded::read(config, &name)?),
+            loaded: watch::Sender::new(Loaded::read(config, &name, &agent_roots)?),
             config: Arc::new(config.clone()),
             server_name: name,
             is_for_enrolment: false,
+            agent_roots,
         })
     }
 
@@ -173,7 +182,7 @@ impl Tls {
     /// [`TlsError`], also if the certificate has a more serious [`Flaw`] with these files than with
     /// those in use. The files that were read before stay in use.
     pub fn read_again(&self) -> Result<Renewal, TlsError> {
-        let loaded = Loaded::read(&self.config, &self.server_name)?;
+        let loaded = Loaded::read(&self.config, &self.server_name, &self.agent_roots)?;
         if let Some(flaw) = self.flaw_of(&loaded) {
             let is_worse = self.flaw().is_none_or(|old| flaw.severity > old.severity);
             // Peers with CAs of their own do not notice a change of only this agent's CAs.
@@ -228,6 +237,17 @@ impl Tls {
     /// [`TlsError`] if rustls rejects the protocol versions.
     pub fn client_config(&self, trust: Trust) -> Result<ClientConfig, TlsError> {
         trust.client_config_from(&self.config, self.identity())
+    }
+
+    /// Returns the certificates of the configured CAs.
+    pub fn authority_certificates(&self) -> Vec<CertificateDer<'static>> {
+        self.loaded.borrow().authorities.certificates().to_vec()
+    }
+
+    /// Makes a port with `accepts_delegated` accept client agents whose certificates lead to one of
+    /// the roots in `pem`, instead of the roots of the previous call.
+    pub fn trust_agent_roots(&self, pem: &str) {
+        self.agent_roots.replace(pem);
     }
 
     /// Returns a copy for calls to another datacenter, whose server certificates name that
@@ -303,23 +323,25 @@ impl Tls {
         accepted.map_err(|error| explain_handshake_error(&error))
     }
 
-    /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are
-    /// set. Without this check, the certificate of any client agent would grant access to
-    /// server-only protocols.
+    /// Verifies that the peer is a server, if `verify_incoming` is set. Without this check, the
+    /// certificate of any client agent would grant access to server-only protocols. Without
+    /// `verify_server_hostname`, only a certificate from `auto_encrypt` is known to be a client's.
     ///
     /// # Errors
     /// The peer presented no certificate, or one without the server name.
     pub fn verify_peer_is_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
-        if !(self.config.verify_incoming && self.config.verify_server_hostname) {
+        if !self.config.verify_incoming {
             return Ok(());
         }
         let presented = stream.get_ref().1.peer_certificates();
         let Some(certificate) = presented.and_then(<[_]>::first) else {
             return Err(io::Error::other("the peer presented no certificate"));
         };
-        verify_name(certificate, &self.server_name).map_err(|rejection| {
-            io::Error::other(format!("invalid peer certificate: {rejection}"))
-        })?;
+        if self.config.verify_server_hostname {
+            verify_name(certificate, &self.server_name).map_err(|rejection| {
+                io::Error::other(format!("invalid peer certificate: {rejection}"))
+            })?;
+        }
         if !self.is_verified(stream) {
             return Err(io::Error::other("its certificate is not signed by the CA"));
         }
@@ -331,10 +353,13 @@ impl Tls {
     /// `auto_encrypt` does not count, because it may have been given to any caller.
     pub fn is_verified<C>(&self, stream: &server::TlsStream<C>) -> bool {
         let chain = stream.get_ref().1.peer_certificates();
-        let Some((_, intermediates)) = chain.and_then(<[_]>::split_first) else {
+        let Some((certificate, intermediates)) = chain.and_then(<[_]>::split_first) else {
             return false;
         };
-        !(self.config.accepts_delegated && is_delegated(intermediates, &self.server_name))
+        if !self.config.accepts_delegated {
+            return true;
+        }
+        !is_delegated(intermediates, &self.server_name) && !is_of_agent(certificate)
     }
 
     /// Performs the client side of the TLS handshake with a server.
@@ -395,6 +420,7 @@ fn client_verifier(
     config: &TlsConfig,
     authorities: &Arc<Authorities>,
     server_name: &ServerName<'static>,
+    agent_roots: &Arc<AgentRoots>,
 ) -> Option<ClientVerifier> {
     // Request a client certificate only when it is verified; `is_verified` relies on that.
     if !config.verify_incoming {
@@ -404,6 +430,7 @@ fn client_verifier(
     Some(ClientVerifier::new(
         Arc::clone(authorities),
         delegating_server,
+        Arc::clone(agent_roots),
     ))
 }
 

@@ -445,6 +445,47 @@ async fn only_a_valid_server_can_sign_for_a_client() {
 }
 
 #[tokio::test]
+async fn agent_roots_admit_only_client_agents_and_never_as_servers() {
+    let [own, connect] = ["own", "connect"].map(Authority::new);
+    // Consul signs any name that an agent asks for, even that of the servers.
+    let client = |uri: &str| {
+        let key = KeyPair::generate().unwrap();
+        let mut parameters = CertificateParams::new([NAME.to_owned()]).unwrap();
+        let id = rcgen::SanType::URI(uri.try_into().unwrap());
+        parameters.subject_alt_names.push(id);
+        let certificate = parameters.signed_by(&key, &connect.issuer).unwrap();
+        load(&TlsConfig {
+            cert_file: Some(connect.directory.write("c.pem", &certificate.pem())),
+            key_file: Some(connect.directory.write("c.key", &key.serialize_pem())),
+            ..TlsConfig::default()
+        })
+    };
+    let accept = async |server: &Tls, client: &Tls| {
+        let (server_io, client_io) = tokio::io::duplex(65_536);
+        tokio::join!(server.accept(server_io), client.connect(client_io)).0
+    };
+    let agent = client("spiffe://a.consul/agent/client/dc/dc1/id/c");
+    let service = client("spiffe://a.consul/ns/default/dc/dc1/svc/web");
+    for verify_server_hostname in [true, false] {
+        let server = load(&TlsConfig {
+            ca_file: Some(own.file()),
+            verify_incoming: true,
+            verify_server_hostname,
+            accepts_delegated: true,
+            ..own.sign(NAME)
+        });
+        assert!(accept(&server, &agent).await.is_err());
+        server.trust_agent_roots(&connect.issuer.pem());
+        // The roots outlast a renewal of the files.
+        server.read_again().unwrap().apply();
+        let accepted = accept(&server, &agent).await.unwrap();
+        assert!(!server.is_verified(&accepted));
+        assert!(server.verify_peer_is_server(&accepted).is_err());
+        assert!(accept(&server, &service).await.is_err());
+    }
+}
+
+#[tokio::test]
 async fn all_files_in_ca_path_are_trusted() {
     let (first, second) = (Authority::new("first"), Authority::new("second"));
     let directory = Directory::new();
