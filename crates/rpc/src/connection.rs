@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::broadcast;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use herald_base::clock;
@@ -28,7 +28,12 @@ use super::codec::MemoryBudget;
 use super::drain::Drain;
 use super::metrics::{RejectReason, RpcMetrics};
 use super::serve::{CallServer, CallTransport, PeerContext, StreamPermit};
-use super::{ConnectionHandler, IoStream, protocol, snapshot, yamux};
+use super::{AUTO_ENCRYPT_SIGN, ConnectionHandler, IoStream, protocol, snapshot, yamux};
+
+/// Maximum size of a Consul agent's request for a certificate, in bytes.
+const MAX_AUTO_ENCRYPT_BYTES: usize = 32_768;
+/// Maximum time to read and answer that request.
+const AUTO_ENCRYPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An accepted connection.
 pub(super) trait Transport: IoStream + 'static {
@@ -131,6 +136,10 @@ impl Server {
             protocol::TLS => self.serve_tls(connection, peer, deadline, admission).await,
             // Its caller has proven nothing, so this counts as a handshake until it ends.
             protocol::ENROLMENT => self.serve_enrolment(connection, peer, deadline).await,
+            protocol::AUTO_ENCRYPT => {
+                // Boxed, so that it does not enlarge the future of every other connection.
+                Box::pin(self.serve_auto_encrypt(connection, peer, deadline)).await
+            }
             _ if self.tls_only => {
                 let reason = "it does not use TLS, which verify_incoming requires; that agent \
                               needs the join secret, or verify_outgoing, cert_file and key_file";
@@ -196,10 +205,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), RejectReason> {
         let (Some(tls), Some(handler)) = (&self.tls, &self.enrolment) else {
-            let reason = "it asks for a certificate, but this server has neither a join secret nor \
-                          auto_encrypt.allow_tls";
-            self.warn_rejected(peer, reason);
-            return Err(RejectReason::ProtocolByte);
+            return Err(self.reject_enrolment(peer));
         };
         let tls = tls.for_enrolment();
         // The future is boxed, so that it does not enlarge that of every other connection.
@@ -212,6 +218,40 @@ impl Server {
         Ok(())
     }
 
+    /// Serves a Consul agent's request for a certificate. The caller has none yet, so this connection
+    /// reaches no other method.
+    async fn serve_auto_encrypt(
+        &self,
+        connection: impl IoStream,
+        peer: SocketAddr,
+        deadline: Instant,
+    ) -> Result<(), RejectReason> {
+        let (Some(tls), Some(_)) = (&self.tls, &self.enrolment) else {
+            return Err(self.reject_enrolment(peer));
+        };
+        let tls = tls.for_enrolment();
+        let stream = self.accept_tls(&tls, connection, peer, deadline).await?;
+        self.metrics.accepted.with(["enrolment"]).inc();
+        let calls = CallServer {
+            max_request_bytes: MAX_AUTO_ENCRYPT_BYTES,
+            ..self.calls.clone()
+        };
+        let context = self.peer_context(peer, false);
+        let serving = calls.serve_only(AUTO_ENCRYPT_SIGN, stream, &context);
+        let result = timeout(AUTO_ENCRYPT_TIMEOUT, serving).await;
+        if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            tracing::debug!("enrolment of {peer} failed: {error}");
+        }
+        Ok(())
+    }
+
+    fn reject_enrolment(&self, peer: SocketAddr) -> RejectReason {
+        let reason = "it asks for a certificate, but this server has neither a join secret nor \
+                      auto_encrypt.allow_tls";
+        self.warn_rejected(peer, reason);
+        RejectReason::ProtocolByte
+    }
+
     /// Completes a TLS handshake, and reads the protocol byte inside the session.
     async fn handshake<C: IoStream>(
         &self,
@@ -220,14 +260,24 @@ impl Server {
         peer: SocketAddr,
         deadline: Instant,
     ) -> Result<(u8, ServerStream<C>), RejectReason> {
+        let mut stream = self.accept_tls(tls, connection, peer, deadline).await?;
+        Ok((read_protocol_byte(&mut stream, deadline).await?, stream))
+    }
+
+    async fn accept_tls<C: IoStream>(
+        &self,
+        tls: &Tls,
+        connection: C,
+        peer: SocketAddr,
+        deadline: Instant,
+    ) -> Result<ServerStream<C>, RejectReason> {
         let accepted = timeout_at(deadline, tls.accept(connection)).await;
-        let mut stream = accepted
+        accepted
             .map_err(|_| RejectReason::Silent)?
             .map_err(|error| {
                 self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
                 RejectReason::Tls
-            })?;
-        Ok((read_protocol_byte(&mut stream, deadline).await?, stream))
+            })
     }
 
     /// Returns the identity and quotas of a caller. `verified` says whether the caller

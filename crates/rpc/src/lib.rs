@@ -78,6 +78,9 @@ pub mod protocol {
     pub const MUX: u8 = 0x04;
     /// A single snapshot request.
     pub const SNAPSHOT: u8 = 0x05;
+    /// A Consul agent's request for a certificate. TLS without a client certificate follows, and
+    /// inside it one call of [`AUTO_ENCRYPT_SIGN`](super::AUTO_ENCRYPT_SIGN).
+    pub const AUTO_ENCRYPT: u8 = 0x07;
     /// HTTP/2, for the streaming subscriptions of newer Consul agents.
     pub const SUBSCRIBE: u8 = 0x08;
     /// A herald agent's request for a certificate. TLS without a client certificate follows, and
@@ -86,6 +89,9 @@ pub mod protocol {
     /// Raft between herald servers.
     pub const RAFT: u8 = 0x48;
 }
+
+/// The only method that a caller without a certificate can reach on a port that requires one.
+pub const AUTO_ENCRYPT_SIGN: &str = "AutoEncrypt.Sign";
 
 /// The start of the error for a call that exceeds a rate limit. Consul's agents respond with HTTP
 /// status 429 to an error that contains these words.

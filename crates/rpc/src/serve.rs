@@ -161,6 +161,35 @@ impl CallServer {
         }
     }
 
+    /// Serves a single call on `stream`, and rejects it unless it is one of `method`.
+    pub(super) async fn serve_only(
+        &self,
+        method: &str,
+        stream: impl IoStream,
+        context: &PeerContext,
+    ) -> Result<(), ServeError> {
+        let mut reader = ValueReader::new(stream, context.request_memory.clone());
+        let (header, body) = self.receive(&mut reader).await?;
+        let outcome = match body {
+            Ok(body) if header.method == method => {
+                let call = Call {
+                    method,
+                    body: &body,
+                    peer: context.peer,
+                    verified: context.verified,
+                };
+                self.call(call).await
+            }
+            Ok(_) => Err(ServiceError::BadRequest(format!(
+                "rpc: this connection serves only {method}"
+            ))),
+            Err(error) => Err(ServiceError::BadRequest(error.to_string())),
+        };
+        self.send(reader.stream(), header, outcome, &context.response_memory)
+            .await?;
+        Ok(reader.stream().shutdown().await?)
+    }
+
     async fn serve_calls(
         &self,
         reader: &mut ValueReader<impl IoStream>,
