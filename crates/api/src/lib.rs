@@ -45,6 +45,7 @@
 //!   them in full, so none expires early.
 
 mod authorize;
+mod auto_encrypt;
 mod cache;
 mod call;
 mod config;
@@ -66,6 +67,7 @@ mod server;
 pub mod views;
 
 pub use self::authorize::{DRY_RUN_REVIEW_INTERVAL, DnsPermissions};
+pub use self::auto_encrypt::AutoEncrypt;
 pub use self::call::{Api, PreparedRead};
 pub use self::config::{Config, Limits};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};

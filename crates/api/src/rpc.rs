@@ -11,6 +11,7 @@ use herald_response::ResponseCache;
 use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
 use herald_types::{RequestContext, TokenSecret};
 
+use super::auto_encrypt::AutoEncrypt;
 use super::call::{Api, PreparedRead};
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::{MethodError, UNREACHABLE_PREFIX};
@@ -34,6 +35,8 @@ pub struct RpcService {
     pub(super) responses: Arc<ResponseCache<SharedBytes>>,
     /// The methods that other crates define.
     pub extensions: &'static [MethodEntry],
+    /// Set if this server signs certificates for client agents.
+    pub auto_encrypt: Option<Arc<AutoEncrypt>>,
 }
 
 impl RpcService {
@@ -42,6 +45,7 @@ impl RpcService {
         Self {
             api,
             extensions: &[],
+            auto_encrypt: None,
             membership,
             limiter: EncodeLimiter::default(),
             responses: Arc::new(ResponseCache::new("rpc", metrics)),

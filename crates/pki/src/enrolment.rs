@@ -35,7 +35,7 @@ const MAX_REQUEST_BYTES: u64 = 4_096;
 const MAX_RESPONSE_BYTES: u64 = 65_536;
 /// Lifetime of a certificate from `auto_encrypt`. It exceeds the 14 days before expiry at which the
 /// alert rules warn.
-const DELEGATED_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+pub(crate) const AUTO_ENCRYPT_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
 /// Why an agent should get a certificate.
 #[derive(Clone, derive_more::Debug, Serialize, Deserialize)]
@@ -201,7 +201,7 @@ impl Issuer {
                     return Ok(failed("the server has no certificate yet"));
                 };
                 let authority = Authority::new(&own.cert[0], &*own.key)?;
-                let mut chain = sign(authority, Some(DELEGATED_LIFETIME))?;
+                let mut chain = sign(authority, Some(AUTO_ENCRYPT_LIFETIME))?;
                 chain.extend(own.cert.iter().map(certificate_pem));
                 Response::Certificate(chain)
             }

@@ -14,15 +14,17 @@
 //! key, so agents that have joined are not affected.
 //!
 //! With `auto_encrypt`, a client agent sends its ACL token instead of a proof, and the server signs
-//! with the key of its own certificate.
+//! with the key of its own certificate. Consul's agents, and HTTPS on herald's, need certificates
+//! that any program can verify. Those come from `agent_ca`.
 //!
 //! # Invariants
 //!
 //! - A proof or token is sent only to a peer with a server's certificate.
-//! - The server chooses the names in a certificate. The CA's key goes only to the holder of a
+//! - No client agent gets a server's name. A closed cluster's CA key goes only to the holder of a
 //!   current proof for servers.
 //! - Only its owner can read a file of the store, and no error or `Debug` output contains a secret.
 
+pub mod agent_ca;
 mod authority;
 pub mod enrolment;
 mod error;

@@ -55,6 +55,20 @@ impl Store {
         self.directory.join("agent.pem")
     }
 
+    /// Returns the path of the certificate for HTTPS that `auto_encrypt` gets, with its key.
+    pub fn https_file(&self) -> PathBuf {
+        self.directory.join("https.pem")
+    }
+
+    /// Saves the certificate for HTTPS, and in `https-ca.pem` the roots that its clients need.
+    ///
+    /// # Errors
+    /// [`PkiError`].
+    pub fn save_https(&self, chain: &str, key: &KeyPair, roots: &str) -> Result<(), PkiError> {
+        self.write(&self.directory.join("https-ca.pem"), roots)?;
+        self.write(&self.https_file(), &format!("{chain}{}", key_pem(key)?))
+    }
+
     /// Returns the path of a join secret.
     pub fn secret_file(&self, role: Role) -> PathBuf {
         self.directory.join(format!("{role}.secret"))

@@ -4,6 +4,7 @@
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
 pub mod acl;
+pub mod agent_ca;
 pub mod catalog;
 pub mod console;
 pub mod coordinate;
@@ -133,9 +134,15 @@ impl Service for RpcService {
         } else {
             &[]
         };
+        let ca_methods = if self.auto_encrypt.is_some() {
+            agent_ca::METHODS
+        } else {
+            &[]
+        };
         match METHODS
             .iter()
             .chain(acl_methods)
+            .chain(ca_methods)
             .chain(self.extensions)
             .find(|(name, _)| *name == call.method)
         {

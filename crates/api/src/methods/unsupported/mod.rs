@@ -10,6 +10,8 @@
 //! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
 //! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and any other group | `rpc: can't find service X.Y` |
 //!
+//! With `auto_encrypt.allow_tls`, the module `agent_ca` serves `Roots` and both `Sign` methods instead.
+//!
 //! A disabled feature returns the same error as in Consul and leaves the stream open; agents then
 //! work without it. An unknown method closes its stream, as agents expect.
 //!

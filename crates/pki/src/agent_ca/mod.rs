@@ -1,0 +1,219 @@
+//! The certificates of the CA that signs for Consul's `auto_encrypt` protocol. The servers keep this
+//! CA in the replicated state, so everything here takes and returns PEM.
+//!
+//! **Invariant**: a certificate has an agent's SPIFFE ID, is no CA, and has no name of a server.
+//!
+//! Source: certificates and calls of Consul 1.8.7.
+
+mod request;
+
+use std::time::Duration;
+
+use herald_base::clock;
+use herald_base::tls::{Tls, load_key};
+use herald_types::{NodeName, Timestamp};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use rcgen::ExtendedKeyUsagePurpose;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::time::ASN1Time;
+
+use self::request::alternative_names;
+pub use self::request::{RequestError, SigningRequest, create_request};
+use crate::authority::{
+    Authority, ca_params, certificate_pem, common_params, generate_key, key_pem,
+};
+use crate::enrolment::AUTO_ENCRYPT_LIFETIME;
+use crate::error::PkiError;
+
+/// Lifetime of a new root: ten years, as in Consul.
+const ROOT_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
+/// The characters of a node name that are escaped in a SPIFFE ID.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// What Consul's agents are told about a certificate. Binary values are written as `0a:1b:…`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The SHA-1 hash of the certificate, by which Consul identifies a root.
+    pub fingerprint: String,
+    /// The serial number.
+    pub serial_number: String,
+    /// The subject key identifier, or empty if there is none.
+    pub key_id: String,
+    /// The start of the validity.
+    pub not_before: Timestamp,
+    /// The end of the validity.
+    pub not_after: Timestamp,
+}
+
+/// A new, self-signed root.
+pub struct NewRoot {
+    /// Its certificate, in PEM.
+    pub certificate: String,
+    /// Its private key, in PEM.
+    pub key: String,
+}
+
+/// Where an agent is.
+#[derive(Clone, Copy, Debug)]
+pub struct Realm<'a> {
+    /// The host in SPIFFE IDs.
+    pub trust_domain: &'a str,
+    /// The datacenter.
+    pub datacenter: &'a str,
+    /// The cluster's DNS domain, such as `consul.`.
+    pub dns_domain: &'a str,
+}
+
+/// A certificate that a [`Signer`] has issued.
+#[derive(Clone, Debug)]
+pub struct Issued {
+    /// The certificate and the intermediates, in PEM.
+    pub chain: String,
+    /// The agent's SPIFFE ID.
+    pub spiffe_id: String,
+    /// The requested DNS names that the certificate lacks, because they are reserved or invalid.
+    pub omitted_names: Vec<String>,
+}
+
+/// A root or an intermediate, with its key.
+pub struct Signer {
+    authority: Authority,
+    key_id: String,
+    intermediates: String,
+}
+
+impl Summary {
+    /// Describes the first certificate in `pem`. Returns `None` if it cannot be parsed.
+    pub fn of(pem: &str) -> Option<Self> {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+        let mut key_id = String::new();
+        for extension in certificate.extensions() {
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+                key_id = colon_hex(id.0);
+            }
+        }
+        Some(Self {
+            fingerprint: colon_hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &der).as_ref()),
+            serial_number: colon_hex(certificate.raw_serial()),
+            key_id,
+            not_before: timestamp(certificate.validity().not_before),
+            not_after: timestamp(certificate.validity().not_after),
+        })
+    }
+}
+
+impl NewRoot {
+    /// Creates a key and its certificate.
+    ///
+    /// # Errors
+    /// [`PkiError::Create`].
+    pub fn create() -> Result<Self, PkiError> {
+        let key = generate_key()?;
+        let certificate = ca_params(None, Some(ROOT_LIFETIME)).self_signed(&key)?;
+        Ok(Self {
+            certificate: certificate.pem(),
+            key: key_pem(&key)?,
+        })
+    }
+}
+
+impl Signer {
+    /// Finds the certificate of `key` among `intermediates` and `root`. Returns `None` if there is
+    /// none that can sign, or if it would expire before a certificate that it signs now.
+    pub fn load(root: &str, intermediates: &[String], key: &str) -> Option<Self> {
+        let key = load_key(&PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?)?;
+        let public_key = key.public_key()?;
+        let needed_until = (clock::since_epoch() + AUTO_ENCRYPT_LIFETIME).as_secs();
+        let load_candidate = |pem: &str| {
+            let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+            let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+            if certificate.public_key().raw != &*public_key {
+                return None;
+            }
+            let authority = Authority::new(&der, &*key).ok()?;
+            let key_id = Summary::of(pem)?.key_id;
+            // Without a key identifier, agents would take each certificate to be outdated.
+            if key_id.is_empty() || authority.expiry() < needed_until.cast_signed() {
+                return None;
+            }
+            Some(Self {
+                authority,
+                key_id,
+                intermediates: join_pem(intermediates.iter().map(String::as_str)),
+            })
+        };
+        let candidates = intermediates.iter().map(String::as_str);
+        std::iter::once(root)
+            .chain(candidates)
+            .find_map(load_candidate)
+    }
+
+    /// Returns the authority key identifier of the certificates that this signs. Consul's agents
+    /// renew a certificate that has another one.
+    pub fn key_id(&self) -> &str {
+        &self.key_id
+    }
+
+    /// Issues a certificate for RPC as a client, and for HTTPS. The caller has authorized the node.
+    ///
+    /// # Errors
+    /// [`PkiError::Create`].
+    pub fn sign(&self, mut request: SigningRequest, realm: Realm<'_>) -> Result<Issued, PkiError> {
+        let omitted_names = request.remove_reserved_names(realm.dns_domain);
+        let spiffe_id = spiffe_id(realm.trust_domain, realm.datacenter, &request.node);
+        // The space keeps the common name from passing as a host name.
+        let common_name = format!("node {}", request.node);
+        let mut params = common_params(&common_name, Some(AUTO_ENCRYPT_LIFETIME));
+        params.subject_alt_names =
+            alternative_names(&spiffe_id, &request.dns_names, &request.addresses)?;
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ClientAuth,
+            ExtendedKeyUsagePurpose::ServerAuth,
+        ];
+        params.use_authority_key_identifier_extension = true;
+        let certificate = self.authority.sign(&params, &request.key)?;
+        Ok(Issued {
+            chain: certificate.pem() + &self.intermediates,
+            spiffe_id,
+            omitted_names,
+        })
+    }
+}
+
+/// Returns the configured CAs of `tls`, each in PEM.
+pub fn configured_roots(tls: &Tls) -> Vec<String> {
+    let certificates = tls.authority_certificates();
+    certificates.iter().map(certificate_pem).collect()
+}
+
+/// Concatenates PEM texts, each of which may lack its final newline.
+pub fn join_pem<'a>(texts: impl IntoIterator<Item = &'a str>) -> String {
+    let mut joined = String::new();
+    for text in texts {
+        joined.push_str(text.trim_end());
+        joined.push('\n');
+    }
+    joined
+}
+
+fn spiffe_id(trust_domain: &str, datacenter: &str, node: &NodeName) -> String {
+    let node = utf8_percent_encode(node.as_str(), ESCAPED);
+    format!("spiffe://{trust_domain}/agent/client/dc/{datacenter}/id/{node}")
+}
+
+fn colon_hex(bytes: &[u8]) -> String {
+    let pairs: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    pairs.join(":")
+}
+
+fn timestamp(time: ASN1Time) -> Timestamp {
+    let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
+    Timestamp(seconds.saturating_mul(1_000))
+}
+
+#[cfg(test)]
+mod tests;

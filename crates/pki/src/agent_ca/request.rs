@@ -1,0 +1,156 @@
+//! The certificate signing request (CSR) of a client agent.
+
+use std::net::IpAddr;
+
+use herald_base::tls::node_of_spiffe_id;
+use herald_types::NodeName;
+use percent_encoding::percent_decode_str;
+use rcgen::{CertificateParams, KeyPair, SanType, SubjectPublicKeyInfo};
+use rustls::pki_types::CertificateSigningRequestDer;
+use rustls::pki_types::pem::PemObject as _;
+use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::prelude::FromDer as _;
+
+use super::spiffe_id;
+use crate::error::PkiError;
+
+/// Maximum size of a request in PEM, in bytes.
+const MAX_REQUEST_BYTES: usize = 16_384;
+
+/// What is taken from a request. Its subject and its other extensions are ignored.
+pub struct SigningRequest {
+    /// The node in the request's SPIFFE ID.
+    pub node: NodeName,
+    pub(super) key: SubjectPublicKeyInfo,
+    pub(super) dns_names: Vec<String>,
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+/// A request is invalid. A retry fails in the same way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// It exceeds the size limit.
+    #[error("the CSR has {0} bytes, but may have at most {MAX_REQUEST_BYTES}")]
+    TooLarge(usize),
+    /// It cannot be parsed.
+    #[error("the CSR is not a certificate request in PEM format")]
+    Malformed,
+    /// Its key is not supported, or has not signed it.
+    #[error("the CSR must be signed by its own key: RSA, Ed25519, or ECDSA on P-256 or P-384")]
+    Key,
+    /// It does not name exactly one agent.
+    #[error("the CSR must have one URI, the SPIFFE ID of an agent: herald has no service mesh")]
+    Identity,
+}
+
+impl SigningRequest {
+    /// Parses a request in PEM, and verifies its signature.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub fn parse(pem: &str) -> Result<Self, RequestError> {
+        if pem.len() > MAX_REQUEST_BYTES {
+            return Err(RequestError::TooLarge(pem.len()));
+        }
+        let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
+            .map_err(|_| RequestError::Malformed)?;
+        let (_, request) =
+            X509CertificationRequest::from_der(&der).map_err(|_| RequestError::Malformed)?;
+        request.verify_signature().map_err(|_| RequestError::Key)?;
+        let key =
+            SubjectPublicKeyInfo::from_der(request.certification_request_info.subject_pki.raw)
+                .map_err(|_| RequestError::Key)?;
+
+        let mut uris = Vec::new();
+        let mut dns_names = Vec::new();
+        let mut addresses = Vec::new();
+        for extension in request.requested_extensions().into_iter().flatten() {
+            let ParsedExtension::SubjectAlternativeName(names) = extension else {
+                continue;
+            };
+            for name in &names.general_names {
+                match *name {
+                    GeneralName::URI(uri) => uris.push(uri),
+                    GeneralName::DNSName(name) => dns_names.push(name.to_owned()),
+                    GeneralName::IPAddress(bytes) => addresses.push(parse_address(bytes)?),
+                    _ => {}
+                }
+            }
+        }
+        let [uri] = uris[..] else {
+            return Err(RequestError::Identity);
+        };
+        Ok(Self {
+            node: parse_node(uri).ok_or(RequestError::Identity)?,
+            key,
+            dns_names,
+            addresses,
+        })
+    }
+
+    /// Removes the DNS names that could pass as a server's, and returns them. Consul's agents accept
+    /// a server whose certificate is from this CA, so only its name keeps a client from posing as
+    /// one. `domain` is the cluster's DNS domain, such as `consul.`.
+    pub(super) fn remove_reserved_names(&mut self, domain: &str) -> Vec<String> {
+        let removed = self
+            .dns_names
+            .extract_if(.., |name| is_reserved(name, domain));
+        removed.collect()
+    }
+}
+
+/// Creates the request of the agent `node`, in PEM. The server fills in the trust domain and the
+/// datacenter.
+///
+/// # Errors
+/// [`PkiError::Create`], if a DNS name is not ASCII.
+pub fn create_request(
+    node: &NodeName,
+    dns_names: &[String],
+    addresses: &[IpAddr],
+    key: &KeyPair,
+) -> Result<String, PkiError> {
+    let mut params = CertificateParams::default();
+    let id = spiffe_id("unknown", "unknown", node);
+    params.subject_alt_names = alternative_names(&id, dns_names, addresses)?;
+    Ok(params.serialize_request(key)?.pem()?)
+}
+
+pub(super) fn alternative_names(
+    spiffe_id: &str,
+    dns_names: &[String],
+    addresses: &[IpAddr],
+) -> Result<Vec<SanType>, rcgen::Error> {
+    let mut names = vec![SanType::URI(spiffe_id.try_into()?)];
+    for name in dns_names {
+        names.push(SanType::DnsName(name.as_str().try_into()?));
+    }
+    names.extend(addresses.iter().copied().map(SanType::IpAddress));
+    Ok(names)
+}
+
+fn parse_node(uri: &str) -> Option<NodeName> {
+    let name = percent_decode_str(node_of_spiffe_id(uri)?);
+    name.decode_utf8().ok()?.parse().ok()
+}
+
+fn parse_address(bytes: &[u8]) -> Result<IpAddr, RequestError> {
+    if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        return Ok(v4.into());
+    }
+    let v6 = <[u8; 16]>::try_from(bytes).map_err(|_| RequestError::Malformed)?;
+    Ok(v6.into())
+}
+
+/// Returns whether `name` is a wildcard, is no host name, or has the label `server` within `domain`.
+/// The latter covers `server.DATACENTER.DOMAIN` for all datacenters, and the names below those.
+fn is_reserved(name: &str, domain: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    if name.is_empty() || !name.bytes().all(is_allowed) {
+        return true;
+    }
+    let domain = domain.trim_matches('.').to_ascii_lowercase();
+    name.ends_with(&domain) && name.split('.').any(|label| label == "server")
+}
