@@ -90,7 +90,7 @@ use herald_rpc as rpc;
 use herald_types::MemberStatus;
 use herald_watch as watch;
 
-use self::security::enrolment;
+use self::security::{agent_ca, enrolment};
 use crate::config::{Config, NodeIdFileError};
 
 pub use banner::{GREETING, banner};
@@ -489,6 +489,8 @@ async fn start_components(
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
     let mut service = RpcService::new(api.clone(), membership.clone(), &metrics);
     service.extensions = herald_tap::callers::METHODS;
+    service.auto_encrypt = agent_ca::start_signing(config, &opened.reader, middle);
+    agent_ca::start_requesting(config, &api, middle);
     let handlers = rpc::Handlers {
         service: Arc::new(request_limits::LimitedService {
             service,

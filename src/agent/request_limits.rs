@@ -18,7 +18,7 @@ use herald_types::MemberStatus;
 use super::readiness::Readiness;
 
 /// The endings of the names of Consul's methods that write, as in `KVS.Apply` or `ACL.TokenSet`.
-const WRITE_VERBS: [&str; 16] = [
+const WRITE_VERBS: [&str; 17] = [
     "Apply",
     "Bootstrap",
     "BootstrapTokens",
@@ -34,6 +34,7 @@ const WRITE_VERBS: [&str; 16] = [
     "Report",
     "Reset",
     "Set",
+    "Sign",
     "Update",
 ];
 

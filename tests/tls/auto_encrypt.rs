@@ -1,5 +1,9 @@
 //! `auto_encrypt`: client agents that get their certificates from the servers.
 
+use herald_base::msgpack::Writer;
+use herald_rpc::protocol;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
 use super::closed::{create, join_secret};
 use super::*;
 use crate::acl;
@@ -49,6 +53,38 @@ async fn start_signing_server(pki: &Pki) -> TestCluster {
     let mut settings = pki.settings(SERVER, mutual());
     settings["auto_encrypt"] = json!({"allow_tls": true});
     TestCluster::start_with(1, &[&pki.config_flag(SERVER, &settings)]).await
+}
+
+#[tokio::test]
+async fn connection_for_consul_agents_without_a_certificate_serves_only_their_enrolment() {
+    let pki = Pki::new().await;
+    let cluster = start_signing_server(&pki).await;
+    let respond = async |method: &str| {
+        let address = (cluster.servers[0].ip, 8300);
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        connection.write_u8(protocol::AUTO_ENCRYPT).await.unwrap();
+        let mut connection = caller(None).connect(connection).await.unwrap();
+        let mut request = Vec::new();
+        let mut writer = Writer::old_dialect(&mut request);
+        writer.map(1);
+        writer.string("ServiceMethod");
+        writer.string(method);
+        writer.map(1);
+        writer.string("Datacenter");
+        writer.string("dc1");
+        connection.write_all(&request).await.unwrap();
+        connection.flush().await.unwrap();
+        // The server closes the connection after one call.
+        let mut response = Vec::new();
+        connection.read_to_end(&mut response).await.unwrap();
+        String::from_utf8_lossy(&response).into_owned()
+    };
+    for method in ["Status.Ping", "ConnectCA.Roots", "ConnectCA.Sign"] {
+        let response = respond(method).await;
+        assert!(response.contains("serves only"), "{response}");
+    }
+    let response = respond("AutoEncrypt.Sign").await;
+    assert!(response.contains("not a certificate request"), "{response}");
 }
 
 async fn wait_for_certificates(client: &Server, count: usize) {

@@ -94,6 +94,9 @@ pub(super) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
             "auto-encrypt",
         );
         config.tls.use_issued(store.identity_file(), None);
+        if !config.http.listen_tls.is_empty() {
+            config.tls.use_issued_for_https(store.https_file());
+        }
         config.security.source = CertificateSource::AutoEncrypt(store);
     }
     if config.tls.signs_certificates

@@ -15,7 +15,6 @@ const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
     // Anyone could bootstrap ACLs, and RPCs would be missing from the audit log.
     ("acl", &["msp_disable_bootstrap"]),
     ("audit", &["rpc_enabled"]),
-    ("auto_encrypt", &["dns_san", "ip_san"]),
     // Datacenters that reach each other only through mesh gateways would be cut off.
     ("connect", &["enable_mesh_gateway_wan_federation"]),
     // The API would be open to more callers than intended.

@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep_until, timeout};
 
 use herald_acl::TokenKind;
-use herald_api::{Api, Resource};
+use herald_api::{Api, MethodError, Resource};
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_base::tls::{Tls, TlsError};
@@ -29,7 +29,7 @@ use crate::agent::leave::{ExitReason, ExitSignal};
 use crate::config::{CertificateSource, Config};
 
 /// The first and the longest delay before the servers are asked again.
-const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
+pub(super) const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
 /// The shortest and the longest time after which `auto_encrypt` renews a certificate that works. The
 /// longest is far below the lifetime, so that a server's new certificate soon reaches its clients.
 const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
@@ -46,6 +46,9 @@ pub enum CredentialsError {
     /// No server issued a certificate.
     #[error(transparent)]
     Enrol(#[from] EnrolError),
+    /// No server signed the certificate for HTTPS.
+    #[error(transparent)]
+    Sign(#[from] MethodError),
     /// The files cannot be used for TLS.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -262,7 +265,7 @@ impl Applicant {
 
 /// Returns how long to keep a certificate that expires at `expiry`, in seconds since the Unix epoch.
 /// It ends with that of the server which has signed it, and thus at the same time for many agents.
-fn renewal_delay(expiry: i64) -> Duration {
+pub(super) fn renewal_delay(expiry: i64) -> Duration {
     let expiry = Duration::from_secs(expiry.try_into().unwrap_or(0));
     let remaining = expiry.saturating_sub(clock::since_epoch());
     let delay = remaining.mul_f64(rand::random_range(0.25..0.5));

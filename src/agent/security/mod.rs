@@ -1,6 +1,8 @@
 //! Who may join the cluster. `enrolment` gets and issues certificates, and `rotation` spreads new
-//! join secrets. This file tells operators whether the cluster is open, and how to join a closed one.
+//! join secrets. `agent_ca` is for Consul's `auto_encrypt` protocol.
+//! This file tells operators whether the cluster is open, and how to join a closed one.
 
+pub(super) mod agent_ca;
 pub(super) mod enrolment;
 mod rotation;
 

@@ -196,14 +196,6 @@ fn check_agent(config: &Value) -> Vec<Finding> {
     let mut add = |status: Status, text: &str, fix| {
         findings.push(status.finding("agent", text.to_owned(), fix));
     };
-    if config["AutoEncryptAllowTLS"] == true || config["AutoEncryptTLS"] == true {
-        let fix = "give Consul's client agents cert_file and key_file, or replace them together with the servers";
-        add(
-            Status::Failure,
-            "Consul's client agents cannot get or renew certificates from herald (auto_encrypt)",
-            fix,
-        );
-    }
     if config["ServerMode"] == true && config["Bootstrap"] != true && config["BootstrapExpect"] == 0
     {
         let fix = "set bootstrap_expect to the number of servers";

@@ -59,8 +59,8 @@ fn conflicting_settings_are_rejected_and_create_no_file() {
             "is for servers that have",
         ),
         (
-            json!({"auto_encrypt": {"dns_san": ["a"]}}),
-            "is not supported",
+            json!({"auto_encrypt": {"dns_san": [{}]}}),
+            "auto_encrypt.dns_san",
         ),
     ] {
         settings

@@ -1,0 +1,153 @@
+//! Connects the agent to the CA of client agents, which is in the replicated state. A server trusts
+//! its roots and signs with it. A client agent gets its certificate for HTTPS from it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use herald_api::{Api, AutoEncrypt};
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_base::tls::{Protocol, Tls};
+use herald_pki::agent_ca::{create_request, join_pem};
+use herald_pki::{PkiError, Store};
+use herald_store::cluster::Cluster;
+use herald_store::{Reader, Scope};
+use herald_types::NodeName;
+
+use super::enrolment::{BACKOFF, CredentialsError, renewal_delay};
+use crate::config::Config;
+
+/// Interval at which a server checks whether the time of a replaced root is over.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// On a server with `auto_encrypt.allow_tls`, starts to trust the CA, and returns the signer.
+pub(in crate::agent) fn start_signing(
+    config: &Config,
+    reader: &Reader,
+    tasks: &Tasks,
+) -> Option<Arc<AutoEncrypt>> {
+    if !config.tls.signs_certificates {
+        return None;
+    }
+    let tls = config.rpc.as_ref()?.tls.clone()?;
+    tasks.spawn(follow_roots(reader.clone(), tls.clone()));
+    let domain = config.dns_options.domain.clone();
+    let signer = AutoEncrypt::new(tls, domain, config.tls.verify_server_hostname);
+    Some(Arc::new(signer))
+}
+
+/// Keeps the roots that the server port trusts equal to those in the state.
+async fn follow_roots(reader: Reader, tls: Tls) {
+    let mut watcher = reader.watch(&Scope::from(Cluster::agent_ca_scope()));
+    loop {
+        tls.trust_agent_roots(&trusted_roots(&reader));
+        // After a timeout, the roots are read again too.
+        let _ = timeout(EXPIRY_CHECK_INTERVAL, watcher.changed()).await;
+    }
+}
+
+/// Returns the roots that are trusted now, in PEM.
+fn trusted_roots(reader: &Reader) -> String {
+    let state = reader.state();
+    let Some(row) = state.cluster.agent_ca() else {
+        return String::new();
+    };
+    let now = clock::timestamp();
+    let trusted = row.value.roots.iter().filter(|root| root.is_trusted(now));
+    join_pem(trusted.map(|root| root.certificate.as_str()))
+}
+
+/// On a client agent whose certificate for HTTPS comes from `auto_encrypt`, starts to get and renew it.
+pub(in crate::agent) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
+    if !config.tls.select(Protocol::Https).is_issued {
+        return;
+    }
+    let (Some(store), Some(https), Some(rpc)) = (
+        config.security.source.store(),
+        &config.http.tls,
+        &config.rpc_pool.tls,
+    ) else {
+        return;
+    };
+    let mut dns_names = vec!["localhost".to_owned()];
+    for name in &config.tls.dns_san {
+        if name.is_ascii() {
+            dns_names.push(name.clone());
+        } else {
+            tracing::warn!(target: "herald::agent", "ignored {name:?} in auto_encrypt.dns_san: it is not ASCII");
+        }
+    }
+    let mut addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    for text in &config.tls.ip_san {
+        if let Ok(address) = text.parse() {
+            addresses.push(address);
+        } else {
+            tracing::warn!(target: "herald::agent", "ignored {text:?} in auto_encrypt.ip_san: it is not an IP address");
+        }
+    }
+    let applicant = HttpsApplicant {
+        api: api.clone(),
+        node: config.identity.node.clone(),
+        dns_names,
+        addresses,
+        store: store.clone(),
+        https: https.clone(),
+    };
+    let rpc = rpc.clone();
+    tasks.spawn(async move {
+        // The request is an ordinary call, which needs the certificate for RPC.
+        rpc.wait_until_issued().await;
+        applicant.keep_renewing().await;
+    });
+}
+
+/// A client agent that gets its certificate for HTTPS from the servers.
+struct HttpsApplicant {
+    api: Api,
+    node: NodeName,
+    dns_names: Vec<String>,
+    addresses: Vec<IpAddr>,
+    store: Store,
+    https: Tls,
+}
+
+impl HttpsApplicant {
+    async fn keep_renewing(&self) {
+        let [first_delay, max_delay] = BACKOFF;
+        let mut delay = first_delay;
+        let mut is_logged = false;
+        loop {
+            if let Err(error) = self.renew().await {
+                // The first attempts fail as a matter of course, while no server is known.
+                if delay == max_delay && !is_logged {
+                    tracing::warn!(target: "herald::agent", "cannot get a certificate for HTTPS, will retry: {error}");
+                    is_logged = true;
+                }
+                sleep(delay).await;
+                delay = (delay * 2).min(max_delay);
+            } else {
+                delay = first_delay;
+                is_logged = false;
+                sleep(renewal_delay(self.https.expiry().unwrap_or(0))).await;
+            }
+        }
+    }
+
+    async fn renew(&self) -> Result<(), CredentialsError> {
+        let key = herald_pki::generate_key().map_err(PkiError::from)?;
+        let request = create_request(&self.node, &self.dns_names, &self.addresses, &key)?;
+        let certificate = self.api.request_certificate(request).await?;
+        let store = self.store.clone();
+        let https = self.https.clone();
+        let saving = spawn_blocking(move || -> Result<(), CredentialsError> {
+            store.save_https(&certificate.chain, &key, &certificate.roots)?;
+            https.read_again()?.apply();
+            Ok(())
+        });
+        saving.await?
+    }
+}
