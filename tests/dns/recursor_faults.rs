@@ -313,7 +313,7 @@ async fn identical_queries_share_one_lookup() {
 #[tokio::test]
 async fn a_recursor_may_be_a_host_name_or_a_template() {
     let port = internal_recursor().await.port();
-    let template = r#"{{ GetAllInterfaces | include "network" "127.0.0.1/32" | attr "address" }}"#;
+    let template = r#"{{ GetAllInterfaces | include "network" "127.0.0.0/8" | attr "address" }}"#;
     for host in ["localhost", template] {
         let config = json!({"recursors": [format!("{host}:{port}")]});
         let agent = TestAgent::with_config(&config.to_string()).await;

@@ -1,14 +1,15 @@
 //! This machine's interface addresses, and the filters and sort orders that address templates (such
-//! as `{{ GetPrivateIP }}`) apply to them. Each table of networks follows the RFC named next to it.
+//! as `{{ GetPrivateIP }}`) apply to them. Each table of networks has the entries that go-sockaddr
+//! has for that RFC, even where the RFC differs.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use itertools::Itertools as _;
-use nix::net::if_::InterfaceFlags;
+use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use procfs_core::FromRead as _;
-use procfs_core::net::RouteEntries;
+use procfs_core::net::{RouteEntries, RouteEntry};
 
 use herald_types as types;
 
@@ -27,7 +28,8 @@ pub(super) struct Interface {
     pub(super) has_default_route: bool,
 }
 
-/// Returns all addresses of this machine in the system's order, or none if they cannot be listed.
+/// Returns all addresses of this machine, or none if they cannot be listed. As in Go, they are
+/// ordered by the index of their interface.
 pub(super) fn all() -> Vec<Interface> {
     let Ok(entries) = nix::ifaddrs::getifaddrs() else {
         return Vec::new();
@@ -39,15 +41,18 @@ pub(super) fn all() -> Vec<Interface> {
     };
     entries
         .filter_map(|entry| {
+            // An address with a label, such as `eth0:1`, belongs to the interface `eth0`.
+            let name = entry.interface_name.split(':').next()?;
             Some(Interface {
                 // Skip link-layer entries, which have no IP address.
                 address: address_of(entry.address?)?,
                 prefix: entry.netmask.and_then(address_of).map_or(0, prefix_length),
                 flags: entry.flags,
-                has_default_route: default_route_name.as_deref() == Some(&*entry.interface_name),
-                name: entry.interface_name,
+                has_default_route: default_route_name.as_deref() == Some(name),
+                name: name.to_owned(),
             })
         })
+        .sorted_by_cached_key(|interface| if_nametoindex(interface.name.as_str()).ok())
         .collect()
 }
 
@@ -71,14 +76,14 @@ fn prefix_length(mask: IpAddr) -> u8 {
     u8::try_from(ones).expect("an address has at most 128 bits")
 }
 
-/// Returns the interface of the IPv4 default route, from the Linux routing table.
+/// Returns the interface of the first IPv4 default route that has a gateway, from the Linux routing
+/// table.
 fn default_interface() -> Option<String> {
-    let mut routes = RouteEntries::from_file("/proc/net/route")
-        .ok()?
-        .0
-        .into_iter();
-    let default = routes.find(|route| route.destination.is_unspecified())?;
-    Some(default.iface)
+    let routes = RouteEntries::from_file("/proc/net/route").ok()?.0;
+    // The mask matters, because VPNs add a route to 0.0.0.0/1.
+    let is_default =
+        |route: &RouteEntry| route.mask.is_unspecified() && !route.gateway.is_unspecified();
+    Some(routes.into_iter().find(is_default)?.iface)
 }
 
 impl Interface {
@@ -97,12 +102,12 @@ impl Interface {
         !self.is_in(&NOT_FORWARDABLE)
     }
 
-    /// Returns whether the address is in one of `networks`, which must be one of this module's
-    /// tables.
+    /// Returns whether the address's whole network is in one of `networks`, which must be one of
+    /// this module's tables.
     pub(super) fn is_in(&self, networks: &[&str]) -> bool {
         networks.iter().any(|text| {
             let network: IpNet = text.parse().expect("the tables contain valid networks");
-            network.contains(&self.address)
+            network.contains(&self.network())
         })
     }
 
@@ -111,9 +116,26 @@ impl Interface {
         self.address.is_ipv6().cmp(&other.address.is_ipv6())
     }
 
-    /// Orders larger networks (shorter prefixes) first.
+    /// Orders larger networks (shorter prefixes) first, within a family.
     pub(super) fn compare_size(&self, other: &Self) -> Ordering {
+        if self.compare_type(other).is_ne() {
+            return Ordering::Equal;
+        }
         self.prefix.cmp(&other.prefix)
+    }
+
+    /// Orders lower addresses first, within a family.
+    pub(super) fn compare_address(&self, other: &Self) -> Ordering {
+        if self.compare_type(other).is_ne() {
+            return Ordering::Equal;
+        }
+        self.address.cmp(&other.address)
+    }
+
+    /// Orders private addresses first. Across families, go-sockaddr looks only at `self`.
+    pub(super) fn compare_private(&self, other: &Self) -> Ordering {
+        let other_is_private = self.compare_type(other).is_eq() && other.is_private();
+        other_is_private.cmp(&self.is_private())
     }
 
     /// Orders the interface of the default route first.
@@ -138,26 +160,59 @@ pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
 pub(super) fn rfc_networks(number: u32) -> Option<&'static [&'static str]> {
     Some(match number {
         919 => &["255.255.255.255/32"],
-        1112 => &["224.0.0.0/4"],
+        1112 | 3171 => &["224.0.0.0/4"],
         1122 => &["0.0.0.0/8", "127.0.0.0/8"],
         1918 => &["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"],
+        2544 => &["198.18.0.0/15"],
+        2765 | 4038 => &["::ffff:0:0/96"],
+        2928 => &["2001::/16"],
+        3056 => &["2002::/16"],
+        3068 => &["192.88.99.0/24", "2002:c058:6301::/120"],
+        3330 => &[
+            "0.0.0.0/8",
+            "10.0.0.0/8",
+            "127.0.0.0/8",
+            "169.254.0.0/16",
+            "172.16.0.0/12",
+            "192.0.2.0/24",
+            "192.88.99.0/24",
+            "192.168.0.0/16",
+            "198.18.0.0/15",
+            "224.0.0.0/4",
+            "240.0.0.0/4",
+        ],
+        3849 => &["2001:db8::/32"],
         3927 => &["169.254.0.0/16"],
         4193 => &["fc00::/7"],
-        4291 => &["::/128", "::1/128", "fe80::/10", "ff00::/8"],
+        4291 => &[
+            "::/96",
+            "::ffff:0:0/96",
+            "fe80::/10",
+            "fec0::/10",
+            "ff00::/8",
+        ],
+        4380 => &["2001::/32"],
+        4773 => &["2001::/23"],
+        4843 => &["2001:10::/28"],
+        5180 => &["2001:200::/48"],
         5735 => &[
             "192.0.2.0/24",
             "198.51.100.0/24",
             "203.0.113.0/24",
             "198.18.0.0/15",
         ],
+        5737 => &["192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24"],
+        6052 => &["64:ff9b::/96"],
+        6333 | 7335 => &["192.0.0.0/29"],
         6598 => &["100.64.0.0/10"],
+        6666 => &["100::/64"],
         6890 => &SPECIAL_PURPOSE,
         _ => return None,
     })
 }
 
 /// Special-purpose networks (RFC 6890 §2.2.2 and §2.2.3).
-const SPECIAL_PURPOSE: [&str; 27] = [
+const SPECIAL_PURPOSE: [&str; 24] = [
     "0.0.0.0/8",
     "10.0.0.0/8",
     "100.64.0.0/10",
@@ -178,10 +233,8 @@ const SPECIAL_PURPOSE: [&str; 27] = [
     "64:ff9b::/96",
     "::ffff:0:0/96",
     "100::/64",
-    "2001::/23",
-    "2001:2::/48",
-    "2001:db8::/32",
-    "2001:10::/28",
+    // The RFC has 2001::/23, so go-sockaddr takes many public addresses for private ones.
+    "2001::/16",
     "2002::/16",
     "fc00::/7",
     "fe80::/10",
@@ -229,8 +282,7 @@ mod tests {
 
     #[test]
     fn tables_contain_valid_networks() {
-        let known = [919, 1112, 1122, 1918, 3927, 4193, 4291, 5735, 6598, 6890];
-        let tables = known.iter().filter_map(|number| rfc_networks(*number));
+        let tables = (0..10_000).filter_map(rfc_networks);
         for text in tables.flatten().chain(&NOT_FORWARDABLE) {
             assert!(parse_network(text).is_ok(), "{text}");
         }

@@ -1,8 +1,14 @@
 //! Address templates such as `{{ GetInterfaceIP "eth0" }}`, evaluated against this machine's
-//! interfaces when the configuration is read. Supports the commonly used subset of go-sockaddr;
-//! errors name any unsupported construct.
+//! interfaces when the configuration is read. Supports the functions of go-sockaddr in a pipeline;
+//! errors name any other construct of Go's template language.
+//!
+//! **Invariant**: a template selects what it selects in Consul, even where that is surprising, so
+//! that an agent keeps its address when herald replaces Consul.
+
+mod attributes;
 
 use std::cmp::Ordering;
+use std::net::IpAddr;
 
 use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
@@ -13,6 +19,9 @@ use super::interfaces::{Interface, parse_network, rfc_networks};
 
 /// Maximum length of a template, in bytes.
 const MAX_TEMPLATE_BYTES: usize = 4_096;
+
+/// Maximum length of a selection. Each filter with alternatives can multiply the length.
+const MAX_SELECTED: usize = 100_000;
 
 /// Replaces every `{{ … }}` in `text` with what it selects from `interfaces`, which may be nothing.
 ///
@@ -95,7 +104,7 @@ fn parse_stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
                 continue;
             }
             '"' | '`' => Word::Text(quoted(&mut chars, ch)?),
-            first if first.is_alphanumeric() => {
+            first if first.is_alphanumeric() || first == '-' || first == '.' => {
                 let rest = chars.peeking_take_while(|ch| ch.is_alphanumeric());
                 Word::Name(std::iter::once(first).chain(rest).collect())
             }
@@ -132,7 +141,7 @@ fn quoted(chars: &mut impl Iterator<Item = char>, quote: char) -> Result<String,
 fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue, String> {
     let interfaces = |selection| Ok(PipeValue::Interfaces(selection));
     match (name, arguments) {
-        ("GetAllInterfaces", []) => interfaces(all.to_vec()),
+        ("GetAllInterfaces" | ".", []) => interfaces(all.to_vec()),
         ("GetDefaultInterfaces", []) => {
             let default = all.iter().filter(|iface| iface.has_default_route);
             interfaces(default.cloned().collect())
@@ -140,9 +149,18 @@ fn evaluate_source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<
         ("GetPrivateInterfaces", []) => interfaces(usable(all, true)),
         ("GetPublicInterfaces", []) => interfaces(usable(all, false)),
         ("GetPrivateIP", []) => Ok(first_address(&usable(all, true))),
-        ("GetPrivateIPs", []) => join(&usable(all, true), "address", " "),
+        ("GetPrivateIPs", []) => {
+            // Unlike `GetPrivateIP`, this includes interfaces that are down, and ignores routes.
+            let mut selection = sorted(all, by_type_and_size);
+            selection.retain(|iface| iface.is_private() && iface.is_forwardable());
+            join(&selection, "address", " ")
+        }
         ("GetPublicIP", []) => Ok(first_address(&usable(all, false))),
-        ("GetPublicIPs", []) => join(&usable(all, false), "address", " "),
+        ("GetPublicIPs", []) => {
+            let mut selection = sorted(all, by_type_and_size);
+            selection.retain(|iface| !iface.is_private());
+            join(&selection, "address", " ")
+        }
         ("GetInterfaceIP", [Word::Text(pattern)]) => {
             let mut selection = matching_interfaces(all, pattern)?;
             // Skip loopback and link-local addresses, which other machines cannot reach.
@@ -164,13 +182,33 @@ fn evaluate_stage(
 ) -> Result<PipeValue, String> {
     match (name, arguments) {
         ("include" | "exclude", [Word::Text(by), Word::Text(value)]) => {
-            let (matches, include) = (filter(by, value)?, name == "include");
-            selection.retain(|iface| matches(iface) == include);
+            selection = select(&selection, by, value, name == "include")?;
         }
-        ("sort", [Word::Text(keys)]) => sort(&mut selection, keys)?,
+        ("sort", [Word::Text(keys)]) => selection = sort(&selection, keys)?,
+        ("unique", [Word::Text(by)]) => match by.to_ascii_lowercase().as_str() {
+            "name" => selection.dedup_by_key(|iface| iface.name.clone()),
+            "address" => selection.dedup_by_key(|iface| attributes::with_prefix(iface)),
+            _ => return Err(unsupported(name, arguments)),
+        },
+        ("math", [Word::Text(operation), Word::Text(operand)]) => {
+            for iface in &mut selection {
+                *iface = attributes::calculate(iface, operation, operand)
+                    .ok_or_else(|| unsupported(name, arguments))?;
+            }
+        }
         ("limit", [Word::Name(count)]) => selection.truncate(number(count)?),
         ("offset", [Word::Name(count)]) => {
-            drop(selection.drain(..number(count)?.min(selection.len())));
+            let from_end = count.strip_prefix('-');
+            let distance = number(from_end.unwrap_or(count))?;
+            let length = selection.len();
+            if distance > length {
+                return Err(format!("offset {count} exceeds the {length} addresses"));
+            }
+            let start = match from_end {
+                Some(_) if distance > 0 => length - distance,
+                _ => distance,
+            };
+            selection = selection.split_off(start);
         }
         ("attr", [Word::Text(name)]) => {
             // An empty selection yields an empty string. The caller decides whether that is an
@@ -240,54 +278,84 @@ fn join(selection: &[Interface], name: &str, separator: &str) -> Result<PipeValu
 }
 
 fn attribute(iface: &Interface, name: &str) -> Result<String, String> {
-    Ok(match name.to_ascii_lowercase().as_str() {
-        "address" | "host" => iface.address.to_string(),
-        "name" => iface.name.clone(),
-        "network" => iface.network().to_string(),
-        "type" if iface.address.is_ipv4() => "IPv4".to_owned(),
-        "type" => "IPv6".to_owned(),
-        _ => return Err(format!("attribute {name:?} is not supported")),
-    })
+    attributes::get(iface, name).ok_or_else(|| format!("attribute {name:?} is not supported"))
 }
 
 type Filter = Box<dyn Fn(&Interface) -> bool>;
 
-/// Builds the predicate of an `include` or `exclude` stage. `by` names the property that is
-/// compared with `value`.
+/// Evaluates an `include` or `exclude` stage. `by` names the property that is compared with `value`.
+///
+/// Alternatives such as `a|b` are applied one by one, and their results are concatenated. So
+/// `exclude` keeps an address unless it matches all of them.
+fn select(
+    all: &[Interface],
+    by: &str,
+    value: &str,
+    include: bool,
+) -> Result<Vec<Interface>, String> {
+    let by = by.to_ascii_lowercase();
+    let filters: Vec<Filter> = match by.as_str() {
+        "network" | "rfc" | "rfcs" | "type" => value
+            .split('|')
+            .map(|part| filter(&by, part))
+            .collect::<Result<_, _>>()?,
+        _ => vec![filter(&by, value)?],
+    };
+    if all.len() * filters.len() > MAX_SELECTED {
+        return Err(format!("it selects more than {MAX_SELECTED} addresses"));
+    }
+    let mut selection = Vec::new();
+    if by == "type" {
+        // Only this filter keeps the order of the addresses.
+        for iface in all {
+            let hits = filters.iter().filter(|matches| matches(iface) == include);
+            selection.extend(hits.map(|_| iface.clone()));
+        }
+    } else {
+        for matches in &filters {
+            selection.extend(
+                all.iter()
+                    .filter(|iface| matches(iface) == include)
+                    .cloned(),
+            );
+        }
+    }
+    Ok(selection)
+}
+
+/// Builds the predicate for one alternative. `by` is in lower case.
 fn filter(by: &str, value: &str) -> Result<Filter, String> {
-    Ok(match by.to_ascii_lowercase().as_str() {
+    Ok(match by {
         "name" => {
             let pattern = compile_regex(value)?;
             Box::new(move |iface| pattern.is_match(&iface.name))
         }
         "address" => {
             let pattern = compile_regex(value)?;
-            Box::new(move |iface| pattern.is_match(&iface.address.to_string()))
+            Box::new(move |iface| pattern.is_match(&attributes::with_prefix(iface)))
+        }
+        "port" => {
+            // The address of an interface has port 0.
+            let is_match = compile_regex(value)?.is_match("0");
+            Box::new(move |_| is_match)
         }
         "network" => {
-            let networks: Vec<_> = value
-                .split('|')
-                .map(parse_network)
-                .collect::<Result<_, _>>()?;
-            Box::new(move |iface| networks.iter().any(|it| it.contains(&iface.address)))
+            let network = parse_network(value)?;
+            Box::new(move |iface| network.contains(&iface.network()))
         }
-        "flag" | "flags" => {
-            let flags: Vec<_> = value.split('|').map(flag).collect::<Result<_, _>>()?;
-            // An interface must have all the listed flags. For networks and RFCs, one match is
-            // enough.
-            Box::new(move |iface| flags.iter().all(|flag| flag(iface)))
-        }
+        "flag" | "flags" => flags(value)?,
         "size" => {
             let prefix = value.parse::<u8>();
             let prefix = prefix.map_err(|_| format!("size {value:?} is not a prefix length"))?;
             Box::new(move |iface| iface.prefix == prefix)
         }
         "rfc" | "rfcs" => {
-            let tables: Vec<_> = value.split('|').map(rfc).collect::<Result<_, _>>()?;
-            Box::new(move |iface| tables.iter().any(|networks| iface.is_in(networks)))
+            let networks = rfc(value)?;
+            Box::new(move |iface| iface.is_in(networks))
         }
         "type" => match value.to_ascii_lowercase().as_str() {
             "ip" => Box::new(|_| true),
+            "unix" => Box::new(|_| false),
             "ipv4" => Box::new(|iface| iface.address.is_ipv4()),
             "ipv6" => Box::new(|iface| iface.address.is_ipv6()),
             _ => return Err(format!("type {value:?} is not supported")),
@@ -301,21 +369,55 @@ fn rfc(text: &str) -> Result<&'static [&'static str], String> {
     networks.ok_or_else(|| format!("RFC {text:?} is not supported"))
 }
 
-fn flag(name: &str) -> Result<fn(&Interface) -> bool, String> {
-    Ok(match name.to_ascii_lowercase().as_str() {
-        "up" => |iface| iface.has_flag(InterfaceFlags::IFF_UP),
-        "down" => |iface| !iface.has_flag(InterfaceFlags::IFF_UP),
-        "broadcast" => |iface| iface.has_flag(InterfaceFlags::IFF_BROADCAST),
-        "loopback" => |iface| iface.has_flag(InterfaceFlags::IFF_LOOPBACK),
-        "multicast" => |iface| iface.has_flag(InterfaceFlags::IFF_MULTICAST),
-        "point-to-point" => |iface| iface.has_flag(InterfaceFlags::IFF_POINTOPOINT),
+/// Builds the predicate for `names`, which are separated by `|`. An address matches if its interface
+/// has all the named flags of interfaces, or if it has any of the named properties of addresses.
+fn flags(names: &str) -> Result<Filter, String> {
+    let mut required: Option<InterfaceFlags> = None;
+    let mut properties: Vec<fn(&Interface) -> bool> = Vec::new();
+    for name in names.to_ascii_lowercase().split('|') {
+        let property = address_property(name);
+        properties.extend(property);
+        let before = required.unwrap_or(InterfaceFlags::empty());
+        required = Some(match name {
+            "up" => before | InterfaceFlags::IFF_UP,
+            // This only cancels `up`. Alone, it matches every interface.
+            "down" => before.difference(InterfaceFlags::IFF_UP),
+            "broadcast" => before | InterfaceFlags::IFF_BROADCAST,
+            "loopback" => before | InterfaceFlags::IFF_LOOPBACK,
+            "multicast" => before | InterfaceFlags::IFF_MULTICAST,
+            "point-to-point" => before | InterfaceFlags::IFF_POINTOPOINT,
+            _ if property.is_some() => continue,
+            _ => return Err(format!("flag {name:?} is not supported")),
+        });
+    }
+    Ok(Box::new(move |iface| {
+        required.is_some_and(|all| iface.has_flag(all)) || properties.iter().any(|has| has(iface))
+    }))
+}
+
+/// Returns the test for a flag that describes an address, or `None` for any other name.
+fn address_property(name: &str) -> Option<fn(&Interface) -> bool> {
+    Some(match name {
         "forwardable" => Interface::is_forwardable,
+        "loopback" => |iface| iface.address.is_loopback(),
+        "multicast" => |iface| iface.address.is_multicast(),
+        "unspecified" => |iface| iface.address.is_unspecified(),
+        "link-local unicast" => |iface| is_link_local(iface.address),
+        "link-local multicast" => |iface| iface.is_in(&["224.0.0.0/24", "ff02::/16"]),
+        "interface-local multicast" => |iface| iface.is_in(&["ff01::/16"]),
         "global unicast" => |iface| {
-            let address = iface.address;
-            !(address.is_loopback() || address.is_multicast() || address.is_unspecified())
+            let ip = iface.address;
+            !(ip.is_loopback() || ip.is_multicast() || ip.is_unspecified() || is_link_local(ip))
         },
-        _ => return Err(format!("flag {name:?} is not supported")),
+        _ => return None,
     })
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
 }
 
 fn compile_regex(pattern: &str) -> Result<Pattern, String> {
@@ -323,31 +425,51 @@ fn compile_regex(pattern: &str) -> Result<Pattern, String> {
 }
 
 /// Sorts by several keys, most significant first. A leading `-` reverses a key.
-fn sort(selection: &mut [Interface], keys: &str) -> Result<(), String> {
+fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, String> {
     type Compare = fn(&Interface, &Interface) -> Ordering;
     let mut order: Vec<(bool, Compare)> = Vec::new();
     for key in keys.split(',').map(str::trim) {
         let descending = key.starts_with('-');
         let name = key.trim_start_matches(['+', '-']).to_ascii_lowercase();
         let compare: Compare = match name.as_str() {
-            "address" => |left, right| left.address.cmp(&right.address),
+            "address" => Interface::compare_address,
             "name" => |left, right| left.name.cmp(&right.name),
             "default" => Interface::compare_default,
-            "private" => |left, right| right.is_private().cmp(&left.is_private()),
+            "private" => Interface::compare_private,
+            "port" => |_, _| Ordering::Equal,
             "type" => Interface::compare_type,
             "size" => Interface::compare_size,
             _ => return Err(format!("sort key {key:?} is not supported")),
         };
         order.push((descending, compare));
     }
-    selection.sort_by(|left, right| {
-        let parts = order.iter().map(|(descending, compare)| match descending {
-            false => compare(left, right),
-            true => compare(right, left),
+    Ok(sorted(selection, |left, right| {
+        let parts = order.iter().map(|(descending, compare)| {
+            let ordering = compare(left, right);
+            if *descending {
+                ordering.reverse()
+            } else {
+                ordering
+            }
         });
         parts.fold(Ordering::Equal, Ordering::then)
-    });
-    Ok(())
+    }))
+}
+
+/// Sorts by insertion, as Go does with up to 12 items. Some keys do not order addresses of different
+/// families, so the result depends on the algorithm, and `sort_by` may panic.
+fn sorted(
+    all: &[Interface],
+    compare: impl Fn(&Interface, &Interface) -> Ordering,
+) -> Vec<Interface> {
+    let mut result: Vec<Interface> = Vec::with_capacity(all.len());
+    for iface in all {
+        let predecessor = result
+            .iter()
+            .rposition(|earlier| compare(iface, earlier).is_ge());
+        result.insert(predecessor.map_or(0, |index| index + 1), iface.clone());
+    }
+    result
 }
 
 #[cfg(test)]

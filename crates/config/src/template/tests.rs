@@ -29,8 +29,8 @@ fn machine() -> Vec<Interface> {
         interface("lo", "127.0.0.1", 8),
         interface("lo", "::1", 128),
         interface("eth0", "8.8.4.4", 24),
-        interface("eth0", "fe80::1", 64),
         interface("eth0", "2a00::7", 64),
+        interface("eth0", "fe80::1", 64),
         interface("eth1", "10.1.2.3", 8),
         interface("eth1", "fd00::3", 64),
         interface("docker0", "172.17.0.1", 16),
@@ -83,11 +83,11 @@ fn common_templates_select_an_address() {
         ),
         (
             "{{ GetAllInterfaces | include \"rfc\" \"6598\" | attr \"network\" }}",
-            "100.64.0.5/32",
+            "100.64.0.5",
         ),
         (
             "{{ GetInterfaceIPs \"eth\" }}",
-            "10.1.2.3 8.8.4.4 fe80::1 2a00::7 fd00::3",
+            "10.1.2.3 8.8.4.4 2a00::7 fe80::1 fd00::3",
         ),
         ("{{ GetPublicIPs }}", "8.8.4.4 2a00::7"),
         ("{{- GetPublicIP -}}", "8.8.4.4"),
@@ -105,6 +105,21 @@ fn common_templates_select_an_address() {
     }
 }
 
+/// Each line of the file is a pipeline and what go-sockaddr 1.0.7 made of it, in a network namespace
+/// with the interfaces of [`machine`].
+#[test]
+fn templates_select_what_go_sockaddr_selects() {
+    for line in include_str!("go-sockaddr.txt").lines() {
+        let (pipeline, expected) = line.split_once(" =>").unwrap();
+        let selected = expand_on_test_machine(&format!("{{{{ {pipeline} }}}}"));
+        assert_eq!(
+            selected.as_deref().unwrap_or("ERROR"),
+            expected.trim(),
+            "{pipeline}"
+        );
+    }
+}
+
 /// Invalid templates, each with part of its error message.
 const INVALID_TEMPLATES: &[(&str, &str)] = &[
     ("{{ GetNothing }}", "GetNothing is not supported here"),
@@ -117,12 +132,12 @@ const INVALID_TEMPLATES: &[(&str, &str)] = &[
         "GetPrivateIP \"x\" is not supported here",
     ),
     (
-        "{{ GetAllInterfaces | math \"address\" \"+1\" }}",
-        "math \"address\" \"+1\" is not supported",
+        "{{ GetAllInterfaces | math \"address\" \"1\" }}",
+        "math \"address\" \"1\" is not supported",
     ),
     (
-        "{{ GetAllInterfaces | include \"port\" \"1\" }}",
-        "filter \"port\" is not supported",
+        "{{ GetAllInterfaces | include \"odd\" \"1\" }}",
+        "filter \"odd\" is not supported",
     ),
     (
         "{{ GetAllInterfaces | include \"flags\" \"up|odd\" }}",
@@ -133,8 +148,8 @@ const INVALID_TEMPLATES: &[(&str, &str)] = &[
         "RFC \"1\" is not supported",
     ),
     (
-        "{{ GetAllInterfaces | include \"type\" \"unix\" }}",
-        "type \"unix\" is not supported",
+        "{{ GetAllInterfaces | include \"type\" \"odd\" }}",
+        "type \"odd\" is not supported",
     ),
     (
         "{{ GetAllInterfaces | include \"network\" \"x\" }}",
@@ -145,12 +160,12 @@ const INVALID_TEMPLATES: &[(&str, &str)] = &[
         "\"(\" is not a regular expression",
     ),
     (
-        "{{ GetAllInterfaces | sort \"port\" }}",
-        "sort key \"port\" is not supported",
+        "{{ GetAllInterfaces | sort \"odd\" }}",
+        "sort key \"odd\" is not supported",
     ),
     (
-        "{{ GetAllInterfaces | attr \"port\" }}",
-        "attribute \"port\" is not supported",
+        "{{ GetAllInterfaces | attr \"odd\" }}",
+        "attribute \"odd\" is not supported",
     ),
     (
         "{{ GetAllInterfaces | limit \"1\" }}",
