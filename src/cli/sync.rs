@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpListener;
 
+use herald_base::listen::Endpoint;
 use herald_base::tls::{TlsClient, TlsSettings};
 use herald_client::address::Target;
 use herald_client::http::{HttpAddress, HttpClient};
@@ -87,8 +88,9 @@ fn kubernetes(options: &KubernetesOptions) -> Result<()> {
             let Some(address) = options.metrics_addr else {
                 return std::future::pending().await;
             };
-            let listener = TcpListener::bind(address)
-                .await
+            let listener = Endpoint::new(address)
+                .listen()
+                .and_then(TcpListener::from_std)
                 .with_context(|| format!("Cannot listen on {address}"))?;
             anyhow::Ok(replica.serve_metrics(listener).await)
         };

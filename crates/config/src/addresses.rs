@@ -2,11 +2,14 @@
 //! `{{ GetInterfaceIP "eth0" }}`, that selects among this machine's addresses.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+
+use itertools::Itertools as _;
 
 use herald_base::document::Field;
 use herald_base::document::keys::{Key, key_with};
+use herald_base::listen::has_ipv6;
 use herald_gossip::pool::JoinTarget;
 
 use super::{interfaces, template};
@@ -34,7 +37,15 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
         )),
         None => expand(text)?.split_whitespace().map(read_ip).collect(),
     });
-    list.filter(|list: &Vec<_>| !list.is_empty())
+    list.map(bindable).filter(|list| !list.is_empty())
+}
+
+/// Removes repeated addresses and, on a host without IPv6, a `::` next to `0.0.0.0`.
+fn bindable(mut ips: Vec<IpAddr>) -> Vec<IpAddr> {
+    if ips.contains(&Ipv4Addr::UNSPECIFIED.into()) && !has_ipv6() {
+        ips.retain(|ip| *ip != IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+    }
+    ips.into_iter().unique().collect()
 }
 
 /// Reads space-separated IP addresses and `unix://` paths. An empty list counts as unset.
@@ -50,7 +61,7 @@ pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<(Vec<IpAddr>, Vec
                     None => ips.push(read_ip(word)?),
                 }
             }
-            Ok((ips, sockets))
+            Ok((bindable(ips), sockets))
         },
     );
     lists.filter(|(ips, sockets)| ips.len() + sockets.len() > 0)
@@ -101,7 +112,10 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
     let text = &expand(text)?;
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
     let address = bare.unwrap_or(text).parse::<IpAddr>();
-    address.map_err(|_| format!("{text:?} is not an IP address"))
+    // As in Go, `::ffff:10.0.0.1` is an IPv4 address.
+    address
+        .map(|ip| ip.to_canonical())
+        .map_err(|_| format!("{text:?} is not an IP address"))
 }
 
 const NO_ADDRESS: &str = "no address of this machine matches";

@@ -109,9 +109,11 @@ fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     let listeners = config.dns_addresses();
     let is_self = |recursor: &&SocketAddr| {
         listeners.iter().any(|address| {
-            // A wildcard listener also receives queries sent to any local address of its family.
-            let is_wildcard =
-                address.ip().is_unspecified() && address.is_ipv4() == recursor.is_ipv4();
+            // A wildcard listener also receives queries sent to any local address of its family,
+            // and of the other family unless that has a listener.
+            let is_same_family = |other: &SocketAddr| other.is_ipv4() == recursor.is_ipv4();
+            let is_wildcard = address.ip().is_unspecified()
+                && (is_same_family(address) || !listeners.iter().any(is_same_family));
             let is_local =
                 recursor.ip().is_loopback() || recursor.ip() == config.identity.server_address.ip();
             address == *recursor || (is_wildcard && is_local && address.port() == recursor.port())

@@ -285,9 +285,9 @@ pub async fn start(
 ) -> Result<Handle, StartError> {
     let http_metrics = HttpMetrics::new(metrics);
     // Bind before spawning anything, so that a failure leaves no task running.
-    let listeners = server::listen(&config.listen, &config.sockets).await?;
+    let listeners = server::listen(&config.listen, &config.sockets)?;
     let listen_tls = config.tls.as_ref().map_or(&[][..], |_| &config.listen_tls);
-    let tls_listeners = server::listen(listen_tls, &config.sockets).await?;
+    let tls_listeners = server::listen(listen_tls, &config.sockets)?;
     let mut unix_listeners = Vec::new();
     for path in &config.listen_unix {
         let listener = server::unix::listen(path, &config.unix_sockets).await;

@@ -127,7 +127,7 @@ impl AgentSelf {
             address.with_context(|| format!("The agent reports an invalid DNS address: {url:?}"))
         });
         let listeners: Vec<_> = listeners.try_collect()?;
-        let listener = choose_listener(&listeners, remote)?.with_context(|| {
+        let listener = choose_listener(&listeners, remote).with_context(|| {
             format!("{protocol} is disabled on this agent: set {setting}, or select another agent with -dns-addr")
         })?;
         ensure!(
@@ -158,20 +158,18 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
 /// Picks one of the agent's DNS listen addresses, and replaces a wildcard with a concrete address.
 /// `remote` is the agent's address as seen from this machine, or `None` if the agent runs on this
 /// machine. Returns `None` if there is no listener.
-fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<Option<SocketAddr>> {
+fn choose_listener(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Option<SocketAddr> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     // Fall back to a loopback listener; the caller warns about that.
-    let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {
-        return Ok(None);
-    };
+    let listener = listeners.iter().find(reachable).or(listeners.first())?;
     let ip = match (listener.ip(), remote) {
         (ip, _) if !ip.is_unspecified() => ip,
         (IpAddr::V4(_), None) => Ipv4Addr::LOCALHOST.into(),
         (IpAddr::V6(_), None) => Ipv6Addr::LOCALHOST.into(),
-        (_, Some(ip)) if ip.is_ipv4() || listeners.iter().any(SocketAddr::is_ipv6) => ip,
-        (_, Some(ip)) => bail!("The agent serves DNS only over IPv4, not on {ip}: use -dns-addr"),
+        // Either wildcard covers both families.
+        (_, Some(ip)) => ip,
     };
-    Ok(Some(SocketAddr::new(ip, listener.port())))
+    Some(SocketAddr::new(ip, listener.port()))
 }
 
 #[cfg(test)]
@@ -180,10 +178,10 @@ mod tests {
 
     /// Returns the DNS address chosen for an agent that has the space-separated `listeners`, is
     /// queried at the HTTP address `http`, and advertises 10.0.0.9.
-    fn chosen(listeners: &str, http: &str) -> Result<String> {
+    fn chosen(listeners: &str, http: &str) -> String {
         let listeners: Vec<_> = listeners.split(' ').map(|it| it.parse().unwrap()).collect();
         let remote = remote_address(&http.parse().unwrap(), [10, 0, 0, 9].into());
-        Ok(choose_listener(&listeners, remote)?.unwrap().to_string())
+        choose_listener(&listeners, remote).unwrap().to_string()
     }
 
     #[test]
@@ -194,12 +192,12 @@ mod tests {
             ("[::]:53", "localhost:8500", "[::1]:53"),
             ("0.0.0.0:53", "10.0.0.1:8500", "10.0.0.1:53"),
             ("0.0.0.0:53", "agent.example:8500", "10.0.0.9:53"),
+            ("0.0.0.0:53", "[fd00::1]:8500", "[fd00::1]:53"),
             ("0.0.0.0:53 [::]:53", "[fd00::1]:8500", "[fd00::1]:53"),
             ("127.0.0.1:53 10.0.0.2:53", "10.0.0.1:8500", "10.0.0.2:53"),
             ("127.0.0.1:53", "10.0.0.1:8500", "127.0.0.1:53"),
         ] {
-            assert_eq!(chosen(listeners, http).unwrap(), expected, "{http}");
+            assert_eq!(chosen(listeners, http), expected, "{http}");
         }
-        assert!(chosen("0.0.0.0:53", "[fd00::1]:8500").is_err());
     }
 }

@@ -11,12 +11,15 @@ pub mod notify;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use listenfd::ListenFd;
 use parking_lot::Mutex;
+
+use crate::listen::Endpoint;
 
 /// Prefix of the name under which an agent puts its sockets into systemd's file descriptor store.
 const STORE_NAME_PREFIX: &str = "herald-stored-";
@@ -86,8 +89,8 @@ impl InheritedSockets {
 
         self.inherited.lock().retain(|inherited| {
             let is_wanted = match &inherited.socket {
-                Socket::Udp(address, _) => udp_addresses.contains(address),
-                Socket::Tcp(address, _) => tcp_addresses.contains(address),
+                Socket::Udp(address, _) => is_covered(*address, udp_addresses),
+                Socket::Tcp(address, _) => is_covered(*address, tcp_addresses),
                 Socket::Other => false,
             };
             if !is_wanted {
@@ -115,6 +118,28 @@ impl InheritedSockets {
             _ => None,
         };
         std::iter::from_fn(take_next_socket).collect()
+    }
+
+    /// Takes the inherited TCP listener for `address`, or else binds a new one and hands it to the
+    /// service manager. `listed` are all addresses of the port. The listener is non-blocking.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub fn listen(
+        &self,
+        address: SocketAddr,
+        listed: impl IntoIterator<Item = IpAddr>,
+    ) -> io::Result<TcpListener> {
+        let endpoint = Endpoint::among(address, listed);
+        // An inherited listener has kept its accept queue while the agent restarted, so no
+        // connection is refused.
+        match self
+            .take_tcp(address)
+            .or_else(|| self.take_tcp(endpoint.address()))
+        {
+            Some(listener) => listener.set_nonblocking(true).map(|()| listener),
+            None => endpoint.listen().inspect(|listener| self.store(listener)),
+        }
     }
 
     /// Takes the inherited TCP listener bound to `address`, if any.
@@ -152,6 +177,14 @@ impl InheritedSockets {
         tracing::info!(target: "herald::agent", "listening on an inherited socket: {inherited}");
         Some(inherited.socket)
     }
+}
+
+/// Returns whether a socket bound to `bound` serves one of the `configured` addresses. `0.0.0.0`
+/// covers IPv6 through a socket that is bound to `::`.
+fn is_covered(bound: SocketAddr, configured: &[SocketAddr]) -> bool {
+    let ipv4_wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, bound.port()));
+    configured.contains(&bound)
+        || (bound.ip().is_unspecified() && configured.contains(&ipv4_wildcard))
 }
 
 /// Takes the descriptor at `index`. Closes it unless it is a bound UDP or TCP socket.

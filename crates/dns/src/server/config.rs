@@ -22,7 +22,7 @@ keys! {
         /// The certificate for `listen_tls`. Without one, those addresses are not bound.
         tls: Option<Tls>,
         /// Number of threads that answer UDP queries; 0 selects the default. Default: one for each
-        /// core that the process may use.
+        /// core that the process may use. On `0.0.0.0`, as many again answer over IPv6.
         workers: Option<NonZeroUsize>
             => key_with("dns_config.workers", |it| it.integer(0..=1_024).map(NonZeroUsize::new)),
         /// Raises the priority of the UDP threads by this many `nice` levels, relative to the rest

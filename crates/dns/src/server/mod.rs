@@ -63,7 +63,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Returns the UDP and TCP listen addresses, in configuration order.
+    /// Returns the UDP and TCP listen addresses, in configuration order, and then `::` if `0.0.0.0`
+    /// implies it.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
@@ -73,7 +74,7 @@ impl Handle {
         &self.tls_addresses
     }
 
-    /// Returns the number of UDP worker threads.
+    /// Returns the number of UDP worker threads that serve each address.
     pub fn workers(&self) -> usize {
         self.workers
     }
@@ -130,7 +131,8 @@ pub fn start<H: Handler>(
     let addresses = bound.iter().map(|bound| bound.address).collect();
     let (tls_addresses, tls_listeners): (_, Vec<_>) = socket::bind_tls(config)?.into_iter().unzip();
     let udp_sockets = bound.iter().flat_map(|bound| &bound.udp_sockets);
-    let dns_metrics = DnsMetrics::new(workers, udp_sockets.cloned().collect(), metrics);
+    let assignments = assign_sockets(&bound, workers);
+    let dns_metrics = DnsMetrics::new(assignments.len(), udp_sockets.cloned().collect(), metrics);
     let handlers: HandlerFactory<H> = Arc::new(handlers);
     let handler_pool = Arc::new(HandlerPool::new(Arc::clone(&handlers)));
     let memory_source = Arc::clone(&handler_pool);
@@ -149,11 +151,11 @@ pub fn start<H: Handler>(
     // the cancellation token of `tasks`.
     let stop = stop_flag(tasks);
     let runtime = tokio::runtime::Handle::current();
-    for index in 0..workers {
+    for (index, sockets) in assignments.into_iter().enumerate() {
         let worker = Worker {
             index,
             handler_factory: Arc::clone(&handlers),
-            sockets: worker_sockets(&bound, index),
+            sockets,
             slow_path: slow_path.clone(),
             limiter: Arc::clone(&limiter),
             metrics: Arc::clone(&dns_metrics),
@@ -189,10 +191,26 @@ async fn wait_for_initial_state(freshness: Arc<Freshness>, stopping: Cancellatio
     stopping.run_until_cancelled(loaded).await;
 }
 
-/// Returns the sockets of the worker with this index, one per address.
-fn worker_sockets(bound: &[BoundSockets], worker: usize) -> Vec<Arc<DnsSocket>> {
-    let sockets = bound.iter().filter_map(|it| it.udp_sockets.get(worker));
-    sockets.cloned().collect()
+/// Returns the sockets of each worker thread.
+///
+/// A worker with one socket blocks in the receive call. With two, it must poll, and a query that
+/// arrives alone takes 29% more instructions. So the wildcards of the two families each get
+/// `workers` threads.
+fn assign_sockets(bound: &[BoundSockets], workers: usize) -> Vec<Vec<Arc<DnsSocket>>> {
+    let are_wildcards = bound
+        .iter()
+        .all(|sockets| sockets.address.ip().is_unspecified());
+    let addresses_per_worker = if are_wildcards { 1 } else { bound.len() };
+    let mut assignments = Vec::new();
+    for group in bound.chunks(addresses_per_worker) {
+        for worker in 0..workers {
+            let sockets = group
+                .iter()
+                .filter_map(|address| address.udp_sockets.get(worker));
+            assignments.push(sockets.cloned().collect());
+        }
+    }
+    assignments
 }
 
 /// Returns a flag that is set when the tasks are stopped or their runtime is dropped. Workers check

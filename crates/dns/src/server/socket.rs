@@ -8,6 +8,9 @@
 //! would also let a second agent share it unnoticed. Binding the TCP listener first makes the
 //! second agent fail.
 //!
+//! For `0.0.0.0`, IPv6 gets sockets of its own. On a socket of both families, an IPv4 query would
+//! take about 4% more instructions.
+//!
 //! Sockets may be inherited from the service manager, which keeps them open while the agent
 //! restarts. An inherited UDP socket is read by all workers. Queries still queued in it when the
 //! agent stops are not lost, because the next agent inherits them.
@@ -17,8 +20,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Socket, Type};
 
+use herald_base::listen::{Endpoint, has_ipv6};
 use herald_base::log::warn_if_unsupported;
 
 use super::config::Config;
@@ -28,9 +32,6 @@ pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Number of retries if the system picks a port that turns out to be in use.
 const MAX_RETRIES: usize = 15;
-
-/// Number of connections that the kernel queues before they are accepted.
-const BACKLOG: i32 = 1_024;
 
 /// A socket that could not be bound.
 #[derive(Debug, thiserror::Error)]
@@ -94,28 +95,49 @@ pub(crate) fn bind(config: &Config, workers: usize) -> Result<Vec<BoundSockets>,
 }
 
 fn bind_all(config: &Config, workers: usize) -> Result<Vec<BoundSockets>, BindError> {
+    let mut listed = config.addresses.clone();
+    if listed.iter().all(IpAddr::is_ipv4) && listed.iter().any(IpAddr::is_unspecified) && has_ipv6()
+    {
+        listed.push(Ipv6Addr::UNSPECIFIED.into());
+    }
     let mut port = config.port;
-    let mut all_sockets = Vec::with_capacity(config.addresses.len());
-    for ip in &config.addresses {
-        let bound = bind_one(SocketAddr::new(*ip, port), config, workers)?;
-        // All addresses share the port that the first one got.
-        port = bound.address.port();
-        all_sockets.push(bound);
+    let mut all_sockets = Vec::with_capacity(listed.len());
+    for ip in &listed {
+        match bind_one(SocketAddr::new(*ip, port), &listed, config, workers) {
+            Ok(bound) => {
+                // All addresses share the port that the first one got.
+                port = bound.address.port();
+                all_sockets.push(bound);
+            }
+            // A socket unit may provide `0.0.0.0:53` to an agent that may not bind that port itself.
+            Err(error)
+                if error.source.kind() == io::ErrorKind::PermissionDenied
+                    && !config.addresses.contains(ip) =>
+            {
+                tracing::warn!("DNS is served over IPv4 only: {error}");
+            }
+            Err(error) => return Err(error),
+        }
     }
     Ok(all_sockets)
 }
 
+/// Binds `address`, which is one of the `listed` addresses.
 fn bind_one(
     address: SocketAddr,
+    listed: &[IpAddr],
     config: &Config,
     workers: usize,
 ) -> Result<BoundSockets, BindError> {
-    let only_v6 = address.is_ipv6() && !is_dual_stack(address, config.addresses.iter().copied());
     // With port 0, this is where the port for the UDP sockets becomes known.
-    let (address, listener) = bind_tcp(address, only_v6, config)?;
+    let (address, listener) = bind_tcp(address, listed, config)?;
     let inherited = config.sockets.take_udp(address);
     let udp_sockets = if inherited.is_empty() {
-        share_port(address, only_v6, config, workers)
+        share_port(
+            Endpoint::among(address, listed.iter().copied()),
+            config,
+            workers,
+        )
     } else {
         adopt_all(inherited, address, config, workers)
     };
@@ -134,25 +156,21 @@ fn bind_one(
 /// Binds the addresses for DNS over TLS, if there is a certificate. Returns each listener with its
 /// actual address.
 pub(crate) fn bind_tls(config: &Config) -> Result<Vec<(SocketAddr, TcpListener)>, BindError> {
-    let addresses = config.listen_tls.iter().filter(|_| config.tls.is_some());
-    let bind = |address: &SocketAddr| {
-        let is_dual_stack = is_dual_stack(*address, addresses.clone().map(SocketAddr::ip));
-        bind_tcp(*address, address.is_ipv6() && !is_dual_stack, config)
-    };
-    addresses.clone().map(bind).collect()
+    if config.tls.is_none() {
+        return Ok(Vec::new());
+    }
+    let listed: Vec<IpAddr> = config.listen_tls.iter().map(SocketAddr::ip).collect();
+    let bind = |address: &SocketAddr| bind_tcp(*address, &listed, config);
+    config.listen_tls.iter().map(bind).collect()
 }
 
 /// Inherits or binds a TCP listener, and returns it with its actual address.
 fn bind_tcp(
     address: SocketAddr,
-    only_v6: bool,
+    listed: &[IpAddr],
     config: &Config,
 ) -> Result<(SocketAddr, TcpListener), BindError> {
-    let listener = match config.sockets.take_tcp(address) {
-        Some(listener) => listener.set_nonblocking(true).map(|()| listener),
-        // Hand a new listener to the service manager, so that the next agent can inherit it.
-        None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
-    };
+    let listener = config.sockets.listen(address, listed.iter().copied());
     let bound = listener.and_then(|listener| {
         // Answers are written whole, so Nagle's algorithm would only add delay. Connections inherit
         // this option, which saves each a system call.
@@ -180,48 +198,24 @@ fn adopt_all(
 
 /// Binds one UDP socket per worker to the same port. The kernel spreads clients across them.
 fn share_port(
-    address: SocketAddr,
-    only_v6: bool,
+    endpoint: Endpoint,
     config: &Config,
     workers: usize,
 ) -> io::Result<Vec<Arc<DnsSocket>>> {
     // If another program had bound only the UDP port, also with `SO_REUSEPORT`, the two would share
     // it unnoticed. This exclusive bind, which is closed again at once, detects such a program.
-    open(address, Type::DGRAM, only_v6)?.bind(&address.into())?;
+    endpoint
+        .socket(Type::DGRAM)?
+        .bind(&endpoint.address().into())?;
     (0..workers)
-        .map(|_| DnsSocket::bind(address, only_v6, config).map(Arc::new))
+        .map(|_| DnsSocket::bind(endpoint, config).map(Arc::new))
         .collect()
 }
 
-/// Returns whether `address` is `::` with no IPv4 address configured, in which case it covers IPv4
-/// too. Alongside an IPv4 address it covers only IPv6, since two sockets cannot bind the same
-/// address.
-fn is_dual_stack(address: SocketAddr, mut configured: impl Iterator<Item = IpAddr>) -> bool {
-    address.ip().is_unspecified() && configured.all(|ip| ip.is_ipv6())
-}
-
-fn listen(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {
-    let socket = open(address, Type::STREAM, only_v6)?;
-    // This option lets a restarted agent bind while old connections linger in TIME_WAIT. It does
-    // not let two listeners share the port.
-    socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket.into())
-}
-
-fn open(address: SocketAddr, kind: Type, only_v6: bool) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), kind, None)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(only_v6)?;
-    }
-    Ok(socket)
-}
-
 impl DnsSocket {
-    fn bind(address: SocketAddr, only_v6: bool, config: &Config) -> io::Result<Self> {
-        let socket = open(address, Type::DGRAM, only_v6)?;
+    fn bind(endpoint: Endpoint, config: &Config) -> io::Result<Self> {
+        let address = endpoint.address();
+        let socket = endpoint.socket(Type::DGRAM)?;
         socket.set_reuse_port(true)?;
         // Set all options before binding, so that no datagram arrives without its control messages.
         system::prepare(&socket, address)?;

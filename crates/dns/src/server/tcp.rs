@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
 use herald_base::conn_limit::ConnectionLimiter;
+use herald_base::listen::canonical;
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::GaugeGuard;
 use herald_base::task::Tasks;
@@ -166,7 +167,7 @@ impl<H: Handler> Server<H> {
     ) {
         loop {
             match listener.accept().await {
-                Ok((stream, peer)) => self.admit(stream, peer, tls.as_ref(), &tasks),
+                Ok((stream, peer)) => self.admit(stream, canonical(peer), tls.as_ref(), &tasks),
                 Err(error) => {
                     self.metrics.engine.accept_errors.inc();
                     tracing::warn!(%error, "cannot accept DNS connections");

@@ -334,15 +334,20 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
     }
     engine.stop().await;
 
-    let engine = start_echo(&Config {
-        addresses: ["0.0.0.0", "::"].map(|text| text.parse().unwrap()).into(),
-        ..config()
-    });
-    let port = engine.address().port();
-    for host in ["127.0.0.5", "::1"] {
-        assert_answers(SocketAddr::new(host.parse().unwrap(), port), 5);
+    for listed in ["0.0.0.0 ::", "0.0.0.0", "0.0.0.0 ::1"] {
+        let engine = start_echo(&Config {
+            addresses: listed
+                .split(' ')
+                .map(|text| text.parse().unwrap())
+                .collect(),
+            ..config()
+        });
+        let port = engine.address().port();
+        for host in ["127.0.0.5", "::1"] {
+            assert_answers(SocketAddr::new(host.parse().unwrap(), port), 5);
+        }
+        engine.stop().await;
     }
-    engine.stop().await;
 }
 
 #[cfg(target_os = "linux")]

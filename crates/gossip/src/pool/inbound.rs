@@ -10,12 +10,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use herald_base::conn_limit::ConnectionLimiter;
+use herald_base::listen::canonical;
 
 use super::config::is_allowed;
 use super::liveness::unresponsive_blockers;
 use super::metrics::StreamOutcome;
 use super::shared::{Command, RemoteState, Shared};
-use crate::transport::{StreamError, canonical};
+use crate::transport::StreamError;
 use crate::wire::{Ack, StreamMessage};
 
 /// Maximum concurrent streams from one address.

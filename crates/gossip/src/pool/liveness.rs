@@ -5,7 +5,7 @@
 //! because of it. So is a Consul server that herald has just replaced under the same name. That answers
 //! the ping, so it is asked what it runs.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -137,8 +137,14 @@ pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: S
         .streams
         .packet_codec()
         .seal(&payload, false, &mut datagram);
+    // A wildcard covers both families, so the member's family decides.
+    let source: IpAddr = match (shared.address.ip(), address) {
+        (bound, _) if !bound.is_unspecified() => bound,
+        (_, SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
+        (_, SocketAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+    };
     let exchange = async || {
-        let socket = UdpSocket::bind((shared.address.ip(), 0)).await?;
+        let socket = UdpSocket::bind((source, 0)).await?;
         socket.send_to(&datagram, address).await?;
         // Only a member that has understood the ping responds at all.
         socket.recv(&mut [0; 1]).await

@@ -1,10 +1,12 @@
 //! Binds the two sockets of a pool.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{SocketAddr, SocketAddrV6};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
+
+use herald_base::listen::{Endpoint, canonical};
 
 /// Number of ephemeral ports to try. The port that the kernel picks for TCP may already be in use
 /// for UDP.
@@ -19,7 +21,7 @@ const RECEIVE_BUFFER_BYTES: usize = 2 * 1_024 * 1_024;
 /// The sockets of a pool.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    /// The address that both are bound to.
+    /// The configured address, with the port that both are bound to.
     pub(crate) address: SocketAddr,
     /// The UDP socket.
     pub(crate) datagrams: PacketSocket,
@@ -79,24 +81,20 @@ impl PacketSocket {
     }
 }
 
-/// Converts an IPv4-mapped IPv6 address to IPv4, the form that members use.
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
 /// Binds TCP to `address`, then UDP to the same port.
 fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
-    let listener = socket(address, Type::STREAM, Protocol::TCP)?;
+    let endpoint = Endpoint::new(address);
+    let listener = socket(endpoint, Type::STREAM)?;
     // `SO_REUSEADDR` lets a restarted agent bind while old streams linger in TIME_WAIT. It does not
     // let two listeners share the port. The UDP socket allows no reuse at all.
     listener.set_reuse_address(true)?;
-    listener.bind(&address.into())?;
+    listener.bind(&endpoint.address().into())?;
     listener.listen(BACKLOG)?;
     let listener = TcpListener::from_std(listener.into())?;
     // Read the address back, so that UDP binds the port that the kernel picked for TCP.
-    let address = listener.local_addr()?;
-    let datagrams = socket(address, Type::DGRAM, Protocol::UDP)?;
-    datagrams.bind(&address.into())?;
+    let bound = listener.local_addr()?;
+    let datagrams = socket(endpoint, Type::DGRAM)?;
+    datagrams.bind(&bound.into())?;
     // The result is ignored: an unprivileged process gets the largest buffer that the system
     // allows.
     let _ = datagrams.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
@@ -104,22 +102,18 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let datagrams = PacketSocket {
         receiver: UdpSocket::from_std(sender.try_clone()?)?,
         sender,
-        is_ipv6: address.is_ipv6(),
+        is_ipv6: bound.is_ipv6(),
     };
     Ok(Sockets {
-        address,
+        address: SocketAddr::new(address.ip(), bound.port()),
         datagrams,
         listener,
     })
 }
 
-/// Creates an unbound, non-blocking socket for the address family of `address`.
-fn socket(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
-    if address.is_ipv6() {
-        // Binding `::` covers all addresses of the machine, including IPv4.
-        socket.set_only_v6(address.ip() != IpAddr::V6(Ipv6Addr::UNSPECIFIED))?;
-    }
+/// Creates an unbound, non-blocking socket for `endpoint`.
+fn socket(endpoint: Endpoint, kind: Type) -> io::Result<Socket> {
+    let socket = endpoint.socket(kind)?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }

@@ -7,6 +7,6 @@ mod bind;
 mod dial;
 mod stream;
 
-pub(crate) use bind::{PacketSocket, bind, canonical};
+pub(crate) use bind::{PacketSocket, bind};
 pub(crate) use dial::{dial, resolve};
 pub(crate) use stream::{StreamCodec, StreamContent, StreamError};

@@ -35,6 +35,7 @@ use tower::ServiceExt;
 
 use herald_base::activation::InheritedSockets;
 use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
+use herald_base::listen::canonical;
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::GaugeGuard;
 use herald_base::rate_limit::{RequestKind, RequestPort};
@@ -69,28 +70,20 @@ const HYPER_MAX_HEADER_FIELDS: usize = 100;
 ///
 /// # Errors
 /// Fails at the first address that cannot be bound, and releases the others.
-pub(crate) async fn listen(
+pub(crate) fn listen(
     addresses: &[SocketAddr],
     sockets: &InheritedSockets,
 ) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
     let mut listeners = Vec::with_capacity(addresses.len());
     for &address in addresses {
         let listen_error = |source| StartError::Listen { address, source };
-        // A socket inherited from systemd has kept its accept queue while the agent restarted, so
-        // no connection is refused.
-        let listener = match sockets.take_tcp(address) {
-            Some(listener) => listener
-                .set_nonblocking(true)
-                .and_then(|()| TcpListener::from_std(listener)),
-            // Hand a newly bound socket to systemd, for the next restart.
-            None => TcpListener::bind(address)
-                .await
-                .inspect(|listener| sockets.store(listener)),
-        };
-        let listener = listener.map_err(listen_error)?;
-        // The bound address differs from `address` if `address` has port 0.
-        let bound = listener.local_addr().map_err(listen_error)?;
-        listeners.push((bound, listener));
+        let listener = sockets.listen(address, addresses.iter().map(SocketAddr::ip));
+        let listener = listener
+            .and_then(TcpListener::from_std)
+            .map_err(listen_error)?;
+        // The bound port differs from that of `address` if that is 0.
+        let port = listener.local_addr().map_err(listen_error)?.port();
+        listeners.push((SocketAddr::new(address.ip(), port), listener));
     }
     Ok(listeners)
 }
@@ -161,7 +154,7 @@ impl Server {
     async fn accept(self: &Arc<Self>, listener: &TcpListener, tls: Option<&Tls>) {
         loop {
             match listener.accept().await {
-                Ok((stream, client)) => self.admit(stream, client, tls),
+                Ok((stream, client)) => self.admit(stream, canonical(client), tls),
                 Err(error) => {
                     tracing::warn!("http cannot accept a connection: {error}");
                     // The error is likely to persist, and retrying immediately would spin.
@@ -218,7 +211,7 @@ impl Server {
         // the previous one.
         drop(stream.set_nodelay(true));
         let guards = (GaugeGuard::new(&self.metrics.open_connections), permit);
-        let (server, local) = (Arc::clone(self), local.ip());
+        let (server, local) = (Arc::clone(self), local.ip().to_canonical());
         // The connection handles shutdown itself, so that a response in flight is still sent. There
         // are two kinds of task, so that a plain connection does not pay for the size of TLS state.
         match tls.cloned() {
@@ -485,10 +478,9 @@ mod tests {
     #[tokio::test]
     async fn listen_error_includes_the_address_that_is_in_use() {
         let free = SocketAddr::from(([127, 0, 0, 1], 0));
-        let taken = listen(&[free], &InheritedSockets::default()).await.unwrap();
+        let taken = listen(&[free], &InheritedSockets::default()).unwrap();
         let address = taken.first().unwrap().0;
         let error = listen(&[address], &InheritedSockets::default())
-            .await
             .unwrap_err()
             .to_string();
         assert!(error.contains(&address.to_string()), "{error}");

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
+use socket2::Type;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 
 use herald_base::conn_limit::quota::QuotaPool;
 use herald_base::document::keys;
+use herald_base::listen::{Endpoint, canonical};
 use herald_base::log::OncePerAddress;
 use herald_base::metrics::{GaugeGuard, Metrics};
 use herald_base::task::Tasks;
@@ -136,8 +137,9 @@ impl Listener {
     /// [`StartError`].
     pub fn bind(config: Config) -> Result<Self, StartError> {
         let address = config.bind;
-        let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
-        let (address, socket) = bound.map_err(|source| StartError::Listen { address, source })?;
+        let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?.port(), socket)));
+        let (port, socket) = bound.map_err(|source| StartError::Listen { address, source })?;
+        let address = SocketAddr::new(address.ip(), port);
         Ok(Self {
             max_conns_per_client: Arc::new(AtomicUsize::new(config.max_conns_per_client)),
             config,
@@ -222,13 +224,14 @@ fn build_server(
 
 /// Creates a listening socket whose connections have TCP keepalive enabled.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    let endpoint = Endpoint::new(address);
+    let socket = endpoint.socket(Type::STREAM)?;
     socket.set_nonblocking(true)?;
     // This option lets a restarted server bind while its old connections are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
     // Accepted connections inherit `TCP_NODELAY` and the keepalive settings from this socket.
     set_socket_options(&socket);
-    socket.bind(&address.into())?;
+    socket.bind(&endpoint.address().into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
@@ -239,7 +242,7 @@ async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limit
         match socket.accept().await {
             Ok((connection, peer)) => {
                 failure_logged = false;
-                admit(connection, peer, &server, &limits);
+                admit(connection, canonical(peer), &server, &limits);
             }
             Err(error) => {
                 server.metrics.accept_failures.inc();
