@@ -183,6 +183,16 @@ fn count_allocations<H: Handler>(
     client
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();
+    // A wildcard has another worker for IPv6, which allocates while it starts.
+    if handle.addresses().iter().any(std::net::SocketAddr::is_ipv6)
+        && let Ok(ipv6_client) = UdpSocket::bind("[::1]:0")
+    {
+        ipv6_client.connect(("::1", target.port())).unwrap();
+        ipv6_client
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
+        send_queries(&ipv6_client, queries, answers, WARM_UP);
+    }
     send_queries(&client, queries, answers, WARM_UP);
     let region = Region::new(ALLOCATOR);
     send_queries(&client, queries, answers, COUNTED);
