@@ -14,6 +14,7 @@ use crate::support::eventually;
 use crate::support::http::{Reply, get, put, request};
 use crate::support::in_process::InProcessApi;
 
+mod addresses;
 mod bootstrap;
 mod clients;
 pub(crate) mod clock;

@@ -109,7 +109,7 @@ impl Network {
         setns(hub_namespace, CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string())
     }
 
-    fn namespace(&self, number: u8) -> String {
+    pub(crate) fn namespace(&self, number: u8) -> String {
         format!("{}-{number}", self.name)
     }
 

@@ -20,6 +20,32 @@ pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
     field.non_empty()?.parse(expected, read_ip)
 }
 
+/// Declares a setting for an IPv4 address, or a template that yields one.
+pub(super) fn ipv4(name: &'static str) -> Key<Option<IpAddr>> {
+    key_with(name, |field| {
+        Some(ip_of_family(field, "IPv4", IpAddr::is_ipv4))
+    })
+}
+
+/// Declares a setting for an IPv6 address, or a template that yields one.
+pub(super) fn ipv6(name: &'static str) -> Key<Option<IpAddr>> {
+    key_with(name, |field| {
+        Some(ip_of_family(field, "IPv6", IpAddr::is_ipv6))
+    })
+}
+
+fn ip_of_family(
+    field: &mut Field<'_>,
+    family: &str,
+    is_of_family: fn(&IpAddr) -> bool,
+) -> Option<IpAddr> {
+    let address = ip(field)?;
+    if !is_of_family(&address) || address.is_unspecified() {
+        return field.reject(format!("{address} is not a single {family} address"));
+    }
+    Some(address)
+}
+
 /// Declares a port setting, where -1 means disabled.
 pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
     key_with(name, |it| {

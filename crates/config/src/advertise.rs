@@ -3,25 +3,28 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use itertools::Itertools as _;
+use nix::net::if_::InterfaceFlags;
 
 use super::error::ConfigError;
 use super::interfaces;
 
 /// Returns the address to advertise, chosen as in Consul: `advertise` if set, else `bind` if it is
-/// a specific address, else the machine's only private IPv4 address (RFC 1918, RFC 6598).
+/// a specific address, else for `0.0.0.0` the machine's only private IPv4 address (RFC 1918,
+/// RFC 6598), and for `::` its only IPv6 address.
 ///
 /// # Errors
-/// Fails if there is no private address or more than one. The message lists the candidates.
+/// Fails if there is no such address or more than one. The message lists the candidates.
 pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, ConfigError> {
     match reject_wildcard("advertise_addr", advertise)? {
         Some(address) => Ok(address),
         None if !bind.is_unspecified() => Ok(bind),
-        None => only_private(&candidates()),
+        None if bind.is_ipv6() => only_ipv6(&candidates(bind)),
+        None => only_private(&candidates(bind)),
     }
 }
 
-/// An IPv4 address and the name of its interface.
-type Candidate = (Ipv4Addr, String);
+/// An address and the name of its interface.
+type Candidate = (IpAddr, String);
 
 /// Returns the address to advertise to remote datacenters: `advertise` if set, else the LAN
 /// address.
@@ -43,26 +46,61 @@ fn reject_wildcard(key: &str, address: Option<IpAddr>) -> Result<Option<IpAddr>,
 
 /// Returns the only private address among `candidates`. Fails if there is none or more than one.
 fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
-    let mut private: Vec<&Candidate> = candidates
+    let is_private =
+        |address: IpAddr| matches!(address, IpAddr::V4(ip) if ip.is_private() || is_shared(ip));
+    only("private IPv4", candidates, is_private)
+}
+
+/// Returns the only public IPv6 address among `candidates`. Where Consul would fail for lack of one,
+/// returns the only unique local address (RFC 4193).
+fn only_ipv6(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
+    // Global unicast is 2000::/3, of which 2001:db8::/32 is for documentation.
+    let is_public = |address: IpAddr| match address {
+        IpAddr::V4(_) => false,
+        IpAddr::V6(ip) => {
+            matches!(ip.segments(), [0x2000..=0x3fff, ..])
+                && !matches!(ip.segments(), [0x2001, 0xdb8, ..])
+        }
+    };
+    if candidates.iter().any(|(address, _)| is_public(*address)) {
+        return only("public IPv6", candidates, is_public);
+    }
+    let is_unique_local =
+        |address: IpAddr| matches!(address, IpAddr::V6(ip) if ip.is_unique_local());
+    only("IPv6", candidates, is_unique_local)
+}
+
+/// Returns the only suitable address among `candidates`. `kind` describes those in the error.
+fn only(
+    kind: &str,
+    candidates: &[Candidate],
+    is_suitable: impl Fn(IpAddr) -> bool,
+) -> Result<IpAddr, ConfigError> {
+    let mut suitable: Vec<&Candidate> = candidates
         .iter()
-        .filter(|(address, _)| address.is_private() || is_shared(*address))
+        .filter(|(address, _)| is_suitable(*address))
         .collect();
     // Sort, because `dedup_by_key` needs that, and so that the message is deterministic.
-    private.sort();
+    suitable.sort();
     // One address on several interfaces is still a single candidate.
-    private.dedup_by_key(|(address, _)| *address);
+    suitable.dedup_by_key(|(address, _)| *address);
     let advice = "Please configure one with 'bind' and/or 'advertise'";
-    let reason = match private.as_slice() {
-        [(only, _)] => return Ok(IpAddr::V4(*only)),
-        [] if candidates.is_empty() => format!("No private IPv4 address found. {advice}."),
+    let reason = match suitable.as_slice() {
+        [(address, _)] => return Ok(*address),
+        [] if candidates.is_empty() => format!("No {kind} address found. {advice}."),
         [] => format!(
-            "No private IPv4 address found among {}. {advice}.",
+            "No {kind} address found among {}. {advice}.",
             list(candidates.iter())
         ),
+        // `GetInterfaceIP` prefers IPv4, so it is no cure here.
+        [(first @ IpAddr::V6(_), _), ..] => format!(
+            "Multiple {kind} addresses found: {}. {advice}, as in -advertise {first}.",
+            list(suitable.iter().copied())
+        ),
         [(first, name), ..] => format!(
-            "Multiple private IPv4 addresses found: {}. {advice}, as in -bind {first} or \
+            "Multiple {kind} addresses found: {}. {advice}, as in -bind {first} or \
              -bind '{{{{ GetInterfaceIP \"{name}\" }}}}'.",
-            list(private.iter().copied())
+            list(suitable.iter().copied())
         ),
     };
     Err(ConfigError::Advertise { reason })
@@ -80,14 +118,17 @@ fn is_shared(address: Ipv4Addr) -> bool {
     first == 100 && (64..128).contains(&second)
 }
 
-/// Returns this machine's non-loopback IPv4 addresses.
-fn candidates() -> Vec<Candidate> {
-    let candidate = |interface: interfaces::Interface| match interface.address {
-        IpAddr::V4(address) if !address.is_loopback() => Some((address, interface.name)),
-        _ => None,
-    };
-    let all = interfaces::all().into_iter();
-    all.filter_map(candidate).collect()
+/// Returns the addresses in the family of `wildcard` on the interfaces that are up, except loopback.
+fn candidates(wildcard: IpAddr) -> Vec<Candidate> {
+    let mut all = interfaces::all();
+    all.retain(|interface| {
+        interface.has_flag(InterfaceFlags::IFF_UP)
+            && interface.address.is_ipv4() == wildcard.is_ipv4()
+            && !interface.address.is_loopback()
+    });
+    all.into_iter()
+        .map(|interface| (interface.address, interface.name))
+        .collect()
 }
 
 #[cfg(test)]
@@ -120,6 +161,19 @@ mod tests {
         );
         let error = only_private(&[candidate([203, 0, 113, 1], "eth0")]).unwrap_err();
         assert!(error.to_string().contains("203.0.113.1 (eth0)"));
+    }
+
+    #[test]
+    fn public_ipv6_address_is_preferred_to_a_unique_local_one() {
+        let chosen = |addresses: &str| {
+            let on_eth0 = |text: &str| -> Candidate { (text.parse().unwrap(), "eth0".to_owned()) };
+            let candidates: Vec<Candidate> = addresses.split(' ').map(on_eth0).collect();
+            only_ipv6(&candidates).map_or_else(|error| error.to_string(), |ip| ip.to_string())
+        };
+        assert_eq!(chosen("fe80::1 fd00::1 2001:db8::1 2a00::1"), "2a00::1");
+        assert_eq!(chosen("fe80::1 fd00::1"), "fd00::1");
+        assert!(chosen("fe80::1").starts_with("No IPv6 address found among fe80::1 (eth0)."));
+        assert!(chosen("2a00::2 2a00::1").ends_with("as in -advertise 2a00::1."));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use herald_raft as raft;
 use herald_rpc as rpc;
 use herald_types::{self as types, Datacenter, Meta, NodeId, NodeName};
 
-use super::addresses::{ip, ip_list, ips_and_sockets, port};
+use super::addresses::{ip, ip_list, ips_and_sockets, ipv4, ipv6, port};
 use super::error::ConfigError;
 use super::{advertise, node_id};
 
@@ -40,14 +40,16 @@ keys! {
         data_dir: Option<PathBuf> => key("data_dir"),
         /// Keeps gossip encryption keys in memory only, instead of saving them in `data_dir`.
         disable_keyring_file: bool => key("disable_keyring_file"),
-        /// Address or address template on which the agent listens for other agents.
+        /// Address or address template on which the agent listens for other agents. `0.0.0.0` and
+        /// `::` cover [both families](operating.md#addresses-and-ipv6).
         bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key_with("bind_addr", ip),
         /// Address or address template on which LAN gossip listens. Default: `bind_addr`.
         lan_bind: Option<IpAddr> => key_with("serf_lan", |it| Some(ip(it))),
         /// Address or address template on which WAN gossip listens. Default: `bind_addr`.
         wan_bind: Option<IpAddr> => key_with("serf_wan", |it| Some(ip(it))),
         /// Address or address template at which other agents reach this agent. Default:
-        /// `bind_addr`; if that is a wildcard address, the machine's only private IPv4 address.
+        /// `bind_addr`; for `0.0.0.0`, the machine's only private IPv4 address, and for `::`, its
+        /// only IPv6 address.
         advertise: Option<IpAddr> => key_with("advertise_addr", |it| Some(ip(it))),
         /// Address or address template at which other datacenters reach this agent. Default:
         /// `advertise_addr`.
@@ -132,6 +134,18 @@ keys! {
         /// The address that agents in remote datacenters use (`advertise_addr_wan`). Default: the
         /// LAN address.
         wan_address: IpAddr = wan => derived().shown("AdvertiseAddrWAN"),
+        /// Address or address template for this node's tagged address `lan_ipv4`. Default:
+        /// `advertise_addr`, if that is an IPv4 address.
+        lan_ipv4: Option<IpAddr> => ipv4("advertise_addr_ipv4"),
+        /// Address or address template for this node's tagged address `lan_ipv6`. Default:
+        /// `advertise_addr`, if that is an IPv6 address.
+        lan_ipv6: Option<IpAddr> => ipv6("advertise_addr_ipv6"),
+        /// Address or address template for this node's tagged address `wan_ipv4`. Default:
+        /// `advertise_addr_wan`, if that is an IPv4 address.
+        wan_ipv4: Option<IpAddr> => ipv4("advertise_addr_wan_ipv4"),
+        /// Address or address template for this node's tagged address `wan_ipv6`. Default:
+        /// `advertise_addr_wan`, if that is an IPv6 address.
+        wan_ipv6: Option<IpAddr> => ipv6("advertise_addr_wan_ipv6"),
         /// Directory for persistent state (`data_dir`).
         data_dir: Option<PathBuf> = host.own_directory(),
         /// The configured `data_dir` if Consul has used it. herald's own is then a subdirectory.
@@ -267,6 +281,16 @@ impl Identity {
         let meta = self.node_meta();
         let mut node = local::node_entry(self.node_id, self.node.clone(), lan, wan, &meta);
         node.locality = types::Locality::new(&self.region, &self.zone).map(Box::new);
+        for (label, configured) in [
+            ("lan_ipv4", self.lan_ipv4),
+            ("lan_ipv6", self.lan_ipv6),
+            ("wan_ipv4", self.wan_ipv4),
+            ("wan_ipv6", self.wan_ipv6),
+        ] {
+            if let Some(ip) = configured {
+                node.tagged_addresses.insert(label.into(), ip.into());
+            }
+        }
         node
     }
 

@@ -197,10 +197,6 @@ const TELEMETRY: [&str; 14] = [
 ];
 
 const TOP_LEVEL: &[&str] = &[
-    "advertise_addr_ipv4",
-    "advertise_addr_ipv6",
-    "advertise_addr_wan_ipv4",
-    "advertise_addr_wan_ipv6",
     "auto_config",
     "non_voting_server",
     "partition",

@@ -4,7 +4,7 @@
 //! none.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use herald_base::tls::{Protocol, Severity};
 use herald_local::FileDefinitions;
 use herald_types::is_dns_label;
 
-use super::{Config, Identity, unsupported};
+use super::{Config, Identity, interfaces, unsupported};
 
 /// Returns all warnings about `config`, which was read from `tree`, starting with `load_warnings`.
 pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) -> Vec<String> {
@@ -25,6 +25,7 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(invalid_check_urls(&config.definitions));
     warnings.extend(even_server_count(config.identity.bootstrap_expect));
     warnings.extend(invalid_server_name(&config.identity));
+    warnings.extend(unreachable_addresses(config));
     warnings.extend(exposed_script_checks(config));
     warnings.extend(remote_exec_enabled(config));
     warnings.extend(unprotected_cluster(config));
@@ -116,6 +117,43 @@ fn invalid_server_name(identity: &Identity) -> Option<String> {
             identity.node
         )
     })
+}
+
+/// Warns about each advertised address on which gossip or RPC does not listen.
+fn unreachable_addresses(config: &Config) -> Vec<String> {
+    let lan = &config.gossip.lan;
+    let mut warnings = Vec::new();
+    warnings.extend(unreachable_address(lan.bind.ip(), lan.advertise.ip()));
+    if let Some(rpc) = &config.rpc {
+        warnings.extend(unreachable_address(rpc.bind.ip(), lan.advertise.ip()));
+    }
+    // A single datacenter needs no WAN pool, so an address that it merely inherits is no fault.
+    if let Some(wan) = &config.gossip.wan
+        && wan.advertise.ip() != lan.advertise.ip()
+    {
+        warnings.extend(unreachable_address(wan.bind.ip(), wan.advertise.ip()));
+    }
+    warnings.into_iter().unique().collect()
+}
+
+/// Warns if what is sent to `advertised` cannot arrive at `bind`. Another machine's address gets no
+/// warning if NAT can forward it, as to a container; gossip then notices if that does not work.
+fn unreachable_address(bind: IpAddr, advertised: IpAddr) -> Option<String> {
+    if bind == advertised || bind.is_unspecified() {
+        return None;
+    }
+    let is_own = advertised.is_loopback()
+        || interfaces::all()
+            .iter()
+            .any(|interface| interface.address == advertised);
+    let could_be_nat = !is_own && !bind.is_loopback() && bind.is_ipv4() == advertised.is_ipv4();
+    if could_be_nat {
+        return None;
+    }
+    Some(format!(
+        "This agent advertises {advertised}, but listens only on {bind}: other agents cannot reach it, \
+         unless something forwards their traffic. Advertise {bind}, or set bind_addr to 0.0.0.0."
+    ))
 }
 
 /// Warns if other machines can register script checks.

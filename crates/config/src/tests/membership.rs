@@ -25,6 +25,42 @@ fn a_server_is_in_both_pools_and_a_client_agent_in_one() {
 }
 
 #[test]
+fn addresses_of_each_family_become_tagged_addresses() {
+    let text = r#"{"advertise_addr_ipv6": "fd00::1", "advertise_addr_wan_ipv4": "192.0.2.1"}"#;
+    let node = read(text).unwrap().local.node;
+    let tagged = node.tagged_addresses.iter();
+    let tagged: Vec<_> = tagged.map(|(label, ip)| format!("{label}={ip}")).collect();
+    assert_eq!(
+        tagged.join(" "),
+        "lan=127.0.0.1 lan_ipv4=127.0.0.1 lan_ipv6=fd00::1 wan=127.0.0.1 wan_ipv4=192.0.2.1"
+    );
+    let error = load_error(r#"{"advertise_addr_ipv4": "fd00::1"}"#);
+    assert!(
+        error.ends_with("fd00::1 is not a single IPv4 address"),
+        "{error}"
+    );
+}
+
+#[test]
+fn advertised_address_that_nothing_listens_on_gets_a_warning() {
+    for (bind, advertised, expected) in [
+        ("0.0.0.0", "fd00::1", 0),
+        // NAT may forward this one.
+        ("198.51.100.1", "203.0.113.1", 0),
+        ("198.51.100.1", "fd00::1", 1),
+        ("127.0.0.1", "203.0.113.1", 1),
+        ("198.51.100.1", "127.0.0.1", 1),
+    ] {
+        let text = format!(r#"{{"bind_addr": "{bind}", "advertise_addr": "{advertised}"}}"#);
+        let warnings = read(&text).unwrap().warnings;
+        let found = warnings
+            .iter()
+            .filter(|warning| warning.contains("listens only on"));
+        assert_eq!(found.count(), expected, "{text}");
+    }
+}
+
+#[test]
 fn every_gossip_setting_reaches_its_pool() {
     let config = read(&format!(
         r#"{{

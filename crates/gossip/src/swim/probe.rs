@@ -22,6 +22,11 @@ const MAX_RELAYED_PINGS: usize = 1_024;
 /// lost, or delayed by a busy machine.
 const TCP_ONLY_WARN_THRESHOLD: u8 = 3;
 
+/// Number of successful probes without a ping from any member, after which this node warns that it
+/// cannot be reached. On average a member is probed as often as it probes, so chance does not
+/// explain this many.
+const UNREACHED_WARN_THRESHOLD: u32 = 30;
+
 /// The first protocol version that supports TCP pings.
 pub(super) const STREAM_PING_SINCE: u8 = 3;
 /// The first protocol version that supports nacks.
@@ -61,6 +66,8 @@ pub(super) struct Probes {
     running: Option<Probe>,
     /// The node and sequence number of the last probe that was acked over TCP.
     last_tcp_ack: Option<(Name, u32)>,
+    /// Number of probes that were acked since a ping last arrived.
+    acked_since_pinged: u32,
     /// When the current probe ends and the next one starts.
     pub(super) next: Time,
     /// The pings relayed for other nodes, oldest first. All have the same timeout, and their
@@ -76,6 +83,7 @@ impl Probes {
         Self {
             running: None,
             last_tcp_ack: None,
+            acked_since_pinged: 0,
             next: first,
             relayed: VecDeque::new(),
             sequence,
@@ -262,6 +270,21 @@ impl Swim {
         }
     }
 
+    /// Handles a probe that was acked, over UDP or TCP.
+    fn probe_succeeded(&mut self) {
+        // Lifeguard: a successful probe is evidence that this node is healthy.
+        self.health_score = self.health_score.saturating_sub(1);
+        self.probes.acked_since_pinged = self.probes.acked_since_pinged.saturating_add(1);
+        // Test for equality, so that the warning is logged only once until a ping arrives.
+        if self.probes.acked_since_pinged == UNREACHED_WARN_THRESHOLD {
+            tracing::warn!(
+                "this agent reaches other members, but none reaches it over UDP at {}, the address \
+                 that it advertises: check the advertised address, the firewall and port mappings",
+                self.own().address
+            );
+        }
+    }
+
     /// Handles a probe that got neither a direct nor an indirect ack.
     fn probe_failed(&mut self, step: &mut StepContext<'_>, probe: &Probe) {
         self.failures.probes_failed += 1;
@@ -299,8 +322,7 @@ impl Swim {
             self.update_tcp_only_acks(name, |_| 0);
         }
         if let Some(probe) = running {
-            // Lifeguard: a successful probe is evidence that this node is healthy.
-            self.health_score = self.health_score.saturating_sub(1);
+            self.probe_succeeded();
             // Once indirect pings are out, the ack may have been relayed, so it is not a round-trip
             // sample.
             if probe.indirect_at.is_some()
@@ -326,7 +348,7 @@ impl Swim {
     /// Handles the ack of a TCP ping.
     pub(super) fn on_stream_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         if let Some(probe) = self.probes.finish(sequence) {
-            self.health_score = self.health_score.saturating_sub(1);
+            self.probe_succeeded();
             let count = self.update_tcp_only_acks(&probe.name, |count| count.saturating_add(1));
             // Test for equality, so that the warning is logged only once until a UDP ack resets the
             // count.
@@ -378,6 +400,7 @@ impl Swim {
         if !ping.node.is_empty() && *ping.node != *self.own().name {
             return;
         }
+        self.probes.acked_since_pinged = 0;
         let reply_to = self.reply_recipient(from, ping.source);
         // Take the buffer out, because `send` borrows all of `self`.
         let mut payload = std::mem::take(&mut self.buffers.payload);
