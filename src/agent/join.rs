@@ -2,13 +2,11 @@
 //! the other servers of its datacenter in the WAN pool.
 
 use std::net::SocketAddr;
-use std::process::Stdio;
 use std::time::Duration;
-
-use tokio::io::AsyncReadExt as _;
 
 use herald_base::clock;
 use herald_base::task::Tasks;
+use herald_discover::Source;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::{
     JoinFailure, JoinOutcome, JoinTarget, Pool, format_join_failures, retry_join,
@@ -19,7 +17,7 @@ use herald_types::{Datacenter, Member, MemberStatus};
 
 use super::leave::{ExitReason, ExitSignal};
 use super::security::enrolment;
-use crate::config::{Config, EXEC_PREFIX, Join};
+use crate::config::{Config, Join};
 
 /// Interval between searches for servers that are missing from the WAN pool (see
 /// `spawn_flood_join`). A member change also triggers a search.
@@ -27,12 +25,6 @@ const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Minimum interval between two searches.
 const MIN_FLOOD_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long a program may take to print the addresses to join.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Maximum size of that output, which is room for some thousand addresses.
-const MAX_DISCOVERY_BYTES: u64 = 64 << 10;
 
 /// None of the agents listed in `start_join` was reached. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,57 +48,27 @@ fn pools<'a>(
         .filter_map(|(name, pool)| pool.map(|(config, pool)| (name, &config.join, pool)))
 }
 
-/// Replaces each configured program with the addresses that it prints. This is not part of
-/// `Pool::join`, whose targets may come from an HTTP request.
+/// Replaces each configured program or provider with the addresses that it finds. This is not part
+/// of `Pool::join`, whose targets may come from an HTTP request.
 async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
     let mut targets = Vec::new();
     for target in configured {
-        let Some(line) = target.strip_prefix(EXEC_PREFIX) else {
+        // The configuration has rejected the entries that do not parse.
+        let Ok(Some(source)) = Source::parse(target) else {
             targets.push(target.clone());
             continue;
         };
-        let mut words = line.split_whitespace();
-        let program = words.next().unwrap_or_default();
-        let printed = tokio::time::timeout(DISCOVERY_TIMEOUT, run_discovery(program, words)).await;
-        match printed.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
-            Ok(text) => targets.extend(text.split_whitespace().map(str::to_owned)),
+        match source.addresses().await {
+            Ok(addresses) => {
+                tracing::debug!(target: "herald::agent", "{source} finds {addresses:?}");
+                targets.extend(addresses);
+            }
             Err(error) => {
-                tracing::warn!(target: "herald::agent", "cannot get addresses to join from {program}: {error}");
+                tracing::warn!(target: "herald::agent", "cannot get addresses to join from {source}: {error}");
             }
         }
     }
     targets
-}
-
-/// Returns the output of a program. Its error messages go to the agent's standard error.
-async fn run_discovery(
-    program: &str,
-    arguments: std::str::SplitWhitespace<'_>,
-) -> std::io::Result<String> {
-    let mut command = tokio::process::Command::new(program);
-    let mut child = command
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
-    let mut text = String::new();
-    if let Some(output) = child.stdout.take() {
-        output
-            .take(MAX_DISCOVERY_BYTES + 1)
-            .read_to_string(&mut text)
-            .await?;
-    }
-    if text.len() as u64 > MAX_DISCOVERY_BYTES {
-        return Err(std::io::Error::other(format!(
-            "it printed more than {MAX_DISCOVERY_BYTES} bytes"
-        )));
-    }
-    let status = child.wait().await?;
-    status
-        .success()
-        .then_some(text)
-        .ok_or_else(|| std::io::Error::other(status.to_string()))
 }
 
 /// Joins the agents listed in `start_join`. At least one of them must be reached.

@@ -25,8 +25,7 @@ fn ipv6(number: u8) -> Ipv6Addr {
 fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
     let namespace = network.namespace(number);
     let setup = format!(
-        "ip -4 address flush up && ip address add {}/64 dev servers nodad \
-         && echo 1 >/proc/sys/net/ipv6/bindv6only",
+        "ip -4 address flush up && ip address add {}/64 dev servers nodad",
         ipv6(number)
     );
     run(&["ip", "netns", "exec", &namespace, "sh", "-c", &setup]).unwrap();

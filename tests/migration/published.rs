@@ -102,10 +102,6 @@ async fn what_needs_a_missing_feature_is_refused_with_the_alternative() {
             "connect { enable_mesh_gateway_wan_federation = true }",
             "enable_mesh_gateway_wan_federation",
         ),
-        (
-            r#"retry_join = ["provider=aws tag_key=role tag_value=server"]"#,
-            "exec=",
-        ),
     ] {
         let directory = Directory::new();
         let file = directory.write(

@@ -25,7 +25,7 @@ pub use super::address::{HttpAddress, HttpAddressError};
 use super::exchange::{self, Body, IoStream, RequestLabel, format_io_error};
 use herald_base::tls::TlsClient;
 
-/// Maximum size of a response body.
+/// Default for the maximum size of a response body.
 const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum size of the error body of a streaming request.
 const MAX_ERROR_BODY_BYTES: usize = 64 * 1024;
@@ -91,6 +91,11 @@ pub struct HttpClient {
     /// A bearer token for another API than herald's (RFC 6750).
     #[debug(skip)]
     pub bearer: Option<String>,
+    /// Headers for another API than herald's. They replace the client's own of the same name.
+    #[debug(skip)]
+    pub headers: HeaderMap,
+    /// Maximum size of a response body that is not streamed. Default: 256 MiB.
+    pub max_body_bytes: usize,
     /// Required if the address uses TLS.
     pub tls: Option<TlsClient>,
     /// Timeout of a single request.
@@ -107,6 +112,8 @@ impl HttpClient {
             token,
             credentials: None,
             bearer: None,
+            headers: HeaderMap::new(),
+            max_body_bytes: MAX_BODY_BYTES,
             tls: None,
             timeout,
             pipes: None,
@@ -202,29 +209,6 @@ impl HttpClient {
         path: &'a str,
         body: Bytes,
     ) -> BoxFuture<'a, Result<HttpResponse, RequestError>> {
-        self.send_limited(method, path, body, MAX_BODY_BYTES)
-    }
-
-    /// Sends a GET for `path` and returns the response, whatever its status.
-    ///
-    /// # Errors
-    /// [`RequestError`], but not `Status`. A body of more than `max_bytes` is an error.
-    pub async fn get_limited(
-        &self,
-        path: &str,
-        max_bytes: usize,
-    ) -> Result<HttpResponse, RequestError> {
-        self.send_limited(Method::GET, path, Bytes::new(), max_bytes)
-            .await
-    }
-
-    fn send_limited<'a>(
-        &'a self,
-        method: Method,
-        path: &'a str,
-        body: Bytes,
-        max_bytes: usize,
-    ) -> BoxFuture<'a, Result<HttpResponse, RequestError>> {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
             let label = &RequestLabel(method, self.address.url(path));
@@ -232,7 +216,7 @@ impl HttpClient {
             let exchange = async {
                 let response = exchange::send(self.connect(label).await?, request, None).await;
                 let response = response.map_err(exchange_error(label))?;
-                collect(label, response, max_bytes).await
+                collect(label, response, self.max_body_bytes).await
             };
             // One timeout covers connecting, sending and reading the whole body.
             self.with_timeout(label, exchange).await?
@@ -382,6 +366,9 @@ impl HttpClient {
             let reason = "the token contains characters that are not valid in a header";
             let value = HeaderValue::from_str(token).map_err(|_| invalid(reason.to_owned()))?;
             request = request.header("x-consul-token", value);
+        }
+        if let Some(headers) = request.headers_mut() {
+            headers.extend(self.headers.clone());
         }
         let request = request.body(Full::new(body));
         request.map_err(|error| invalid(error.to_string()))

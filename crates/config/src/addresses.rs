@@ -10,6 +10,7 @@ use itertools::Itertools as _;
 use herald_base::document::Field;
 use herald_base::document::keys::{Key, key_with};
 use herald_base::listen::has_ipv6;
+use herald_discover::Source;
 use herald_gossip::pool::JoinTarget;
 
 use super::{interfaces, template};
@@ -93,9 +94,6 @@ pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<(Vec<IpAddr>, Vec
     lists.filter(|(ips, sockets)| ips.len() + sockets.len() > 0)
 }
 
-/// The start of a join target that is a program with its arguments. The program prints the addresses.
-pub const EXEC_PREFIX: &str = "exec=";
-
 /// Reads a list of join targets.
 pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
     let expected = "a name or address with an optional port as a string";
@@ -108,22 +106,11 @@ pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
 }
 
 fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
-    match text.strip_prefix(EXEC_PREFIX).map(str::trim) {
-        Some("") => {
-            return Err(format!(
-                "{EXEC_PREFIX} needs a program that prints addresses"
-            ));
-        }
-        Some(_) => return Ok(vec![text.to_owned()]),
-        None => {}
-    }
-    let mut words = text.split_whitespace();
-    if words.any(|word| word.starts_with("provider=")) {
-        return Err(format!(
-            "cloud auto-join (provider=…) is not built in: list host names or addresses, or write \
-             \"{EXEC_PREFIX}PROGRAM ARGUMENT…\" for a program that prints them, such as go-discover or your cloud's CLI; \
-             in Kubernetes, write the name of the servers' headless Service"
-        ));
+    if Source::parse(text)
+        .map_err(|error| error.to_string())?
+        .is_some()
+    {
+        return Ok(vec![text.to_owned()]);
     }
     let validated = |target: &str| validate_target(target).map(|()| target.to_owned());
     match expand_or_empty(text)? {

@@ -92,7 +92,6 @@ use herald_rpc::Config as RpcConfig;
 use herald_types::Network;
 use herald_watch as watch;
 
-pub use addresses::EXEC_PREFIX;
 pub use error::ConfigError;
 pub use herald_base::document::Problem;
 use identity::HostSettings;

@@ -89,7 +89,7 @@ keys! {
             => key_with("start_join|start_join_wan", targets).shown_as("StartJoinAddrs*", |it| without_arguments(it)),
         /// Agents to join in the background. The agent retries until one responds. An entry
         /// `exec=PROGRAM ARGUMENT…` runs that program for each attempt, without a shell, and joins the
-        /// addresses that it prints.
+        /// addresses that it prints. An entry `provider=…` asks [a cloud](migrating.md#cloud-auto-join).
         retry: Vec<JoinTarget> => key_with("retry_join|retry_join_wan", targets).shown_as("RetryJoin*", |it| without_arguments(it)),
         /// Time between join attempts, at least 100 ms.
         interval: Duration = Duration::from_secs(30)
@@ -102,12 +102,14 @@ keys! {
     }
 }
 
-/// Presents join targets without the arguments of programs, which may be a cloud's credentials.
+/// Presents join targets without the arguments of programs and providers, which may be a cloud's
+/// credentials.
 fn without_arguments(targets: &[JoinTarget]) -> keys::Json {
-    targets
-        .iter()
-        .filter_map(|it| it.split_whitespace().next())
-        .collect()
+    let present = |target: &JoinTarget| match herald_discover::Source::parse(target) {
+        Ok(Some(source)) => source.to_string(),
+        _ => target.clone(),
+    };
+    targets.iter().map(present).collect()
 }
 
 impl Pool {

@@ -12,6 +12,7 @@ use itertools::Itertools as _;
 
 use herald_base::document::{Node, Problem, Value};
 use herald_base::tls::{Protocol, Severity};
+use herald_discover::Source;
 use herald_local::FileDefinitions;
 use herald_types::is_dns_label;
 
@@ -26,6 +27,7 @@ pub(super) fn warnings(load_warnings: &[Problem], tree: &Node, config: &Config) 
     warnings.extend(even_server_count(config.identity.bootstrap_expect));
     warnings.extend(invalid_server_name(&config.identity));
     warnings.extend(unreachable_addresses(config));
+    warnings.extend(flawed_join_sources(config));
     warnings.extend(exposed_script_checks(config));
     warnings.extend(remote_exec_enabled(config));
     warnings.extend(unprotected_cluster(config));
@@ -122,7 +124,7 @@ fn invalid_server_name(identity: &Identity) -> Option<String> {
 /// Warns about each advertised address on which gossip or RPC does not listen.
 fn unreachable_addresses(config: &Config) -> Vec<String> {
     let lan = &config.gossip.lan;
-    let mut warnings = Vec::new();
+    let mut warnings: Vec<String> = Vec::new();
     warnings.extend(unreachable_address(lan.bind.ip(), lan.advertise.ip()));
     if let Some(rpc) = &config.rpc {
         warnings.extend(unreachable_address(rpc.bind.ip(), lan.advertise.ip()));
@@ -154,6 +156,20 @@ fn unreachable_address(bind: IpAddr, advertised: IpAddr) -> Option<String> {
         "This agent advertises {advertised}, but listens only on {bind}: other agents cannot reach it, \
          unless something forwards their traffic. Advertise {bind}, or set bind_addr to 0.0.0.0."
     ))
+}
+
+/// Warns about entries such as `provider=…` that will fail, or not do what they say.
+fn flawed_join_sources(config: &Config) -> Vec<String> {
+    let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
+    let mut warnings = Vec::new();
+    for entry in pools.flat_map(|pool| pool.join.start.iter().chain(&pool.join.retry)) {
+        if let Ok(Some(source)) = Source::parse(entry) {
+            for flaw in source.warnings() {
+                warnings.push(format!("Joining through {source}: {flaw}."));
+            }
+        }
+    }
+    warnings
 }
 
 /// Warns if other machines can register script checks.

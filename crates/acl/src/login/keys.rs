@@ -15,7 +15,7 @@ use url::{Position, Url};
 use herald_base::clock;
 use herald_base::tls::{TlsClient, TlsSettings};
 use herald_client::address::{HttpAddress, Target};
-use herald_client::http::{HttpClient, HttpResponse};
+use herald_client::http::{HttpClient, HttpResponse, Method};
 
 use super::signature::{Algorithm, PublicKey, SignedJwt};
 
@@ -218,7 +218,8 @@ impl KeySource {
         }
         let path = &url[Position::BeforePath..Position::AfterQuery];
         let query = &url[Position::AfterPath..Position::AfterQuery];
-        let response = client.get_limited(path, MAX_DOCUMENT_BYTES).await;
+        client.max_body_bytes = MAX_DOCUMENT_BYTES;
+        let response = client.send(Method::GET, path, Vec::new().into()).await;
         response.map_err(|error| FetchError::Request(error.to_string().replace(query, "")))
     }
 }

@@ -177,11 +177,9 @@ fn invalid_gossip_keys_and_join_addresses_are_rejected_with_location() {
             "encrypt: expected a base64-encoded key as a string, found 7",
         ),
         (
-            r#""retry_join": ["a", "provider=aws tag_key=x"]"#,
-            "retry_join.item 2: cloud auto-join (provider=…) is not built in: list host names or \
-             addresses, or write \"exec=PROGRAM ARGUMENT…\" for a program that prints them, such as \
-             go-discover or your cloud's CLI; in Kubernetes, write the name of the servers' \
-             headless Service",
+            r#""retry_join": ["a", "provider=aws secret_access_key=x="]"#,
+            "retry_join.item 2: argument 3 is not of the form key=value: write a value that has a \
+             space or '=' in double quotes",
         ),
         (
             r#""retry_join": ["a b"]"#,
@@ -249,14 +247,21 @@ fn repeated_flags_extend_a_list_from_a_file() {
     let config = load(&[&file], vec![item("b"), item("c:1")]).unwrap();
     assert_eq!(config.gossip.lan.join.retry, ["a", "b", "c:1"]);
     assert_eq!(config.gossip.lan.join.max_attempts, 3);
-    let error = load(&[&file], vec![item("b"), item("provider=x")]).unwrap_err();
+    let error = load(&[&file], vec![item("b"), item("provider=x provider=y")]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "flag -retry-join: retry_join.item 3: cloud auto-join (provider=…) is not built in: list host names or \
-             addresses, or write \"exec=PROGRAM ARGUMENT…\" for a program that prints them, such as \
-             go-discover or your cloud's CLI; in Kubernetes, write the name of the servers' \
-             headless Service"
+        "flag -retry-join: retry_join.item 3: argument 2 repeats an earlier key"
     );
+}
+
+#[test]
+fn provider_is_shown_without_its_arguments() {
+    let entry = "secret_access_key=hunter2 access_key_id=a provider=aws tag_key=k addr_type=v9";
+    let config = read(&format!(r#"{{"retry_join_wan": ["{entry}"]}}"#)).unwrap();
+    let shown = config.to_debug_json();
+    assert_eq!(shown["RetryJoinWAN"], serde_json::json!(["provider=aws"]));
+    assert!(!format!("{shown} {:?}", config.warnings).contains("hunter2"));
+    assert!(config.warnings[0].starts_with("Joining through provider=aws: addr_type is not"));
 }
 
 #[test]
