@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::mem;
 
+use super::case::snake_case;
 use super::problem::{
     Problem, ProblemKind, closest_match, escape_truncated, join_path, quote_truncated,
 };
@@ -484,20 +485,4 @@ fn key_matches(key: &str, name: &str, dialect: Dialect) -> bool {
     let lower = |byte: u8| byte.to_ascii_lowercase();
     let letters = key.bytes().filter(|byte| *byte != b'_');
     ignores_underscores && letters.map(lower).eq(name.bytes().map(lower))
-}
-
-/// Converts an HTTP API name to its spelling in files: `TLSSkipVerify` becomes `tls_skip_verify`.
-pub fn snake_case(name: &str) -> String {
-    let mut key = String::new();
-    for (index, ch) in name.char_indices() {
-        let (before, after) = (&name[..index], &name[index + 1..]);
-        // In `TLSSkip`, the second `S` starts a new word because a lowercase letter follows it.
-        let ends_acronym =
-            before.ends_with(char::is_uppercase) && after.starts_with(char::is_lowercase);
-        if ch.is_uppercase() && (before.ends_with(char::is_lowercase) || ends_acronym) {
-            key.push('_');
-        }
-        key.push(ch.to_ascii_lowercase());
-    }
-    key
 }

@@ -11,6 +11,7 @@
 //!
 //! **Invariant**: [`read`] returns a value only if the document has no errors.
 
+mod case;
 mod fields;
 pub mod hcl;
 pub mod json;
@@ -20,7 +21,8 @@ mod problem;
 mod tree;
 mod values;
 
-pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read, snake_case};
+pub use case::snake_case;
+pub use fields::{Dialect, Field, Fields, FromField, MAX_LIST_LENGTH, read};
 pub use keys::declare as keys;
 pub use problem::{Problem, closest_match, escape_truncated, quote_truncated};
 pub use tree::{Entry, MAX_DEPTH, Node, SourceLocation, Value};
