@@ -50,6 +50,8 @@ pub(super) struct Offer {
     /// The size of a majority of Consul's servers.
     quorum: usize,
     encoded: Vec<u8>,
+    /// The format that the cluster needs for that state.
+    needed_format: u16,
     /// This server's node in that state.
     own_node: Option<Arc<NodeEntry>>,
     summary: String,
@@ -70,6 +72,7 @@ pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
         position: imported.position,
         quorum: imported.voters / 2 + 1,
         encoded,
+        needed_format: imported.state.cluster.format_for_import(),
         own_node: imported.state.catalog.node(&identity.node).cloned(),
         summary: imported.to_string(),
         directory,
@@ -142,7 +145,7 @@ async fn import(offer: &Offer, (api, reader, raft): &(Api, Reader, Raft), lan: &
                 continue;
             }
         }
-        match api.import(&offer.encoded).await {
+        match api.import(&offer.encoded, offer.needed_format).await {
             Ok(()) => {
                 tracing::info!(target: "herald::agent", "the cluster has taken over Consul's state from this server");
             }

@@ -142,6 +142,15 @@ impl Cluster {
         self.format().map_or(BASE_FORMAT, |it| it.kind)
     }
 
+    /// Returns the format that a cluster needs to import this state, which was converted from Consul's.
+    pub fn format_for_import(&self) -> u16 {
+        if self.agent_ca().is_some() {
+            KIND_AGENT_CA
+        } else {
+            KIND_IMPORT
+        }
+    }
+
     /// Returns what to watch to see a change of the format.
     pub fn format_scope() -> NameScope {
         Table::<KIND, Format>::name_scope("")

@@ -134,13 +134,14 @@ impl Api {
     }
 
     /// Makes an encoded state that comes from Consul the first state of this cluster.
+    /// `needed_format` is what [`cluster::Cluster::format_for_import`] returns for it.
     ///
     /// # Errors
-    /// The catalog is not empty, or the commands cannot be committed. Safe to retry.
-    pub async fn import(&self, state: &[u8]) -> Result<(), MethodError> {
+    /// The catalog is not empty, the cluster's format is too old, or the commands cannot be committed.
+    /// Safe to retry.
+    pub async fn import(&self, state: &[u8], needed_format: u16) -> Result<(), MethodError> {
         let (server, context) = (self.server()?, RequestContext::default());
-        // The leader may not have got to this yet.
-        server.initialize_format().await?;
+        server.require_format(needed_format).await?;
         let (id, count) = server.stage(&context, state).await?;
         server
             .commit(&context, vec![Operation::Import(id, count, true)])
@@ -196,14 +197,8 @@ impl Server {
             .min(archive::MAX_STATE_BYTES);
         let (contents, needed_format, is_converted) =
             receive(upload, max_bytes, self.config.convert_archive).await?;
-        // A restore is often the first thing that a new cluster is asked for.
-        self.initialize_format().await?;
-        let (format, before) = self
-            .reader
-            .peek(|it| (it.cluster.format_kind(), it.cluster.restored_at()));
-        if format < needed_format.max(cluster::KIND) {
-            return Err(MethodError::FormatPending(format));
-        }
+        self.require_format(needed_format).await?;
+        let before = self.reader.peek(|state| state.cluster.restored_at());
         let (id, count) = self
             .stage(
                 &RequestContext {
@@ -240,6 +235,18 @@ impl Server {
         result.inspect(|()| {
             tracing::warn!("restored snapshot {:?}, which replaces the state", meta.id);
         })
+    }
+
+    /// Fails unless every server can read a state of the format `needed`. The chunks of a state are
+    /// opaque, so `commit` cannot tell.
+    async fn require_format(&self, needed: u16) -> Result<(), MethodError> {
+        // A restore or an import is often the first thing that a new cluster is asked for.
+        self.initialize_format().await?;
+        let format = self.reader.peek(|state| state.cluster.format_kind());
+        if format < needed.max(cluster::KIND) {
+            return Err(MethodError::FormatPending(format));
+        }
+        Ok(())
     }
 
     /// Commits an encoded state in chunks. Returns the ID of the upload and the number of chunks.
@@ -316,7 +323,7 @@ async fn receive(
         };
         contents.state.clear();
         snapshot::write(&state, &mut contents.state)?;
-        Ok((contents, cluster::KIND_IMPORT, true))
+        Ok((contents, state.cluster.format_for_import(), true))
     });
     let mut verified = pin!(verified.map_err(internal)?);
     // If the upload fails, the pipe closes, and the thread reports an archive that ends early.

@@ -1,3 +1,5 @@
+use herald_store::Command;
+
 use super::*;
 use crate::methods::fixture::{Fixture, from_msgpack, recorded_snapshots, to_msgpack};
 
@@ -74,6 +76,40 @@ async fn malformed_snapshot_request_gets_an_error_response() {
         let reply: SnapshotReply<'_> = from_msgpack(&response);
         assert!(reply.error.starts_with("codec.decoder: "), "{reply:?}");
     }
+}
+
+#[tokio::test]
+async fn state_with_an_agent_ca_is_not_imported_into_an_older_format() {
+    let with_operation = async |operation: Operation| {
+        let fixture = Fixture::new().await;
+        let context = RequestContext::default();
+        let raft = &fixture.service.api.server().unwrap().raft;
+        let command = Command::new(1, [operation]);
+        raft.propose(&context, command).await.unwrap();
+        fixture
+    };
+    let source = with_operation(Operation::SetAgentCa(Box::default(), Index::ZERO)).await;
+    let state = source.service.api.server().unwrap().reader.state();
+    let mut encoded = Vec::new();
+    snapshot::write(&state, &mut encoded).unwrap();
+    let older = cluster::Format {
+        kind: cluster::KIND_RESTART,
+        release: "test".into(),
+    };
+    let target = with_operation(Operation::SetFormat(older)).await;
+
+    let needed = state.cluster.format_for_import();
+    let result = target.service.api.import(&encoded, needed).await;
+
+    assert!(
+        matches!(
+            result,
+            Err(MethodError::FormatPending(cluster::KIND_RESTART))
+        ),
+        "{result:?}"
+    );
+    let without_ca = State::default().cluster.format_for_import();
+    assert_eq!(without_ca, cluster::KIND_IMPORT);
 }
 
 #[test]
