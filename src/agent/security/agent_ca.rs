@@ -12,11 +12,11 @@ use herald_api::{Api, AutoEncrypt};
 use herald_base::clock;
 use herald_base::task::Tasks;
 use herald_base::tls::{Protocol, Tls};
-use herald_pki::agent_ca::{create_request, join_pem};
+use herald_pki::agent_ca::{Summary, create_request, join_pem};
 use herald_pki::{PkiError, Store};
 use herald_store::cluster::Cluster;
 use herald_store::{Reader, Scope};
-use herald_types::NodeName;
+use herald_types::{NodeName, Timestamp};
 
 use super::enrolment::{BACKOFF, CredentialsError, renewal_delay};
 use crate::config::Config;
@@ -121,26 +121,32 @@ impl HttpsApplicant {
         let mut delay = first_delay;
         let mut is_logged = false;
         loop {
-            if let Err(error) = self.renew().await {
-                // The first attempts fail as a matter of course, while no server is known.
-                if delay == max_delay && !is_logged {
-                    tracing::warn!(target: "herald::agent", "cannot get a certificate for HTTPS, will retry: {error}");
-                    is_logged = true;
+            match self.renew().await {
+                Ok(not_after) => {
+                    delay = first_delay;
+                    is_logged = false;
+                    sleep(renewal_delay((not_after.0 / 1_000).cast_signed())).await;
                 }
-                sleep(delay).await;
-                delay = (delay * 2).min(max_delay);
-            } else {
-                delay = first_delay;
-                is_logged = false;
-                sleep(renewal_delay(self.https.expiry().unwrap_or(0))).await;
+                Err(error) => {
+                    // The first attempts fail as a matter of course, while no server is known.
+                    if delay == max_delay && !is_logged {
+                        tracing::warn!(target: "herald::agent", "cannot get a certificate for HTTPS, will retry: {error}");
+                        is_logged = true;
+                    }
+                    sleep(delay).await;
+                    delay = (delay * 2).min(max_delay);
+                }
             }
         }
     }
 
-    async fn renew(&self) -> Result<(), CredentialsError> {
+    /// Returns when the new certificate itself expires. Its intermediates do not count, because
+    /// another renewal would bring the same ones.
+    async fn renew(&self) -> Result<Timestamp, CredentialsError> {
         let key = herald_pki::generate_key().map_err(PkiError::from)?;
         let request = create_request(&self.node, &self.dns_names, &self.addresses, &key)?;
         let certificate = self.api.request_certificate(request).await?;
+        let summary = Summary::of(&certificate.chain).unwrap_or_default();
         let store = self.store.clone();
         let https = self.https.clone();
         let saving = spawn_blocking(move || -> Result<(), CredentialsError> {
@@ -148,6 +154,7 @@ impl HttpsApplicant {
             https.read_again()?.apply();
             Ok(())
         });
-        saving.await?
+        saving.await??;
+        Ok(summary.not_after)
     }
 }

@@ -123,11 +123,16 @@ impl NewRoot {
 
 impl Signer {
     /// Finds the certificate of `key` among `intermediates` and `root`. Returns `None` if there is
-    /// none that can sign, or if it would expire before a certificate that it signs now.
+    /// none that can sign, or if it would expire before a certificate that it signs now. Other
+    /// intermediates that would do so are left out of the chains.
     pub fn load(root: &str, intermediates: &[String], key: &str) -> Option<Self> {
         let key = load_key(&PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?)?;
         let public_key = key.public_key()?;
         let needed_until = (clock::since_epoch() + AUTO_ENCRYPT_LIFETIME).as_secs();
+        // After a rotation, Consul keeps a cross-signed certificate that is valid for a few days.
+        let is_lasting = |pem: &&str| {
+            Summary::of(pem).is_some_and(|summary| summary.not_after.0 / 1_000 >= needed_until)
+        };
         let load_candidate = |pem: &str| {
             let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
             let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
@@ -143,7 +148,9 @@ impl Signer {
             Some(Self {
                 authority,
                 key_id,
-                intermediates: join_pem(intermediates.iter().map(String::as_str)),
+                intermediates: join_pem(
+                    intermediates.iter().map(String::as_str).filter(is_lasting),
+                ),
             })
         };
         let candidates = intermediates.iter().map(String::as_str);

@@ -88,3 +88,21 @@ fn signer_needs_a_lasting_certificate_for_its_key() {
     let expiring = params.self_signed(&key).unwrap().pem();
     assert!(Signer::load(&expiring, &[], &key_pem(&key).unwrap()).is_none());
 }
+
+#[test]
+fn chain_has_no_intermediate_that_expires_before_the_certificate() {
+    let root = NewRoot::create().unwrap();
+    let key = generate_key().unwrap();
+    let params = ca_params(None, Some(Duration::from_secs(86_400)));
+    let expiring = params.self_signed(&key).unwrap().pem();
+    let lasting = NewRoot::create().unwrap().certificate;
+    let intermediates = [expiring, lasting];
+    let signer = Signer::load(&root.certificate, &intermediates, &root.key).unwrap();
+    let pem = create_request(&"a".parse().unwrap(), &[], &[], &key).unwrap();
+    let request = SigningRequest::parse(&pem).unwrap();
+
+    let chain = signer.sign(request, REALM).unwrap().chain;
+
+    assert!(!chain.contains(intermediates[0].trim_end()));
+    assert!(chain.contains(intermediates[1].trim_end()));
+}
