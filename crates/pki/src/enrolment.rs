@@ -35,7 +35,7 @@ const MAX_REQUEST_BYTES: u64 = 4_096;
 const MAX_RESPONSE_BYTES: u64 = 65_536;
 /// Lifetime of a certificate from `auto_encrypt`. It exceeds the 14 days before expiry at which the
 /// alert rules warn.
-pub(crate) const AUTO_ENCRYPT_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+pub const AUTO_ENCRYPT_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
 /// Why an agent should get a certificate.
 #[derive(Clone, derive_more::Debug, Serialize, Deserialize)]

@@ -19,6 +19,7 @@ use herald_pki::PkiError;
 use herald_pki::agent_ca::{
     Issued, NewRoot, Realm, Signer, SigningRequest, Summary, configured_roots, join_pem,
 };
+use herald_pki::enrolment::AUTO_ENCRYPT_LIFETIME;
 use herald_rpc::{AUTO_ENCRYPT_SIGN, Call, CallResult, ServiceError};
 use herald_store::cluster::{AgentCa, AgentRoot, Cluster, Operation};
 use herald_store::{Scope, State};
@@ -34,8 +35,8 @@ const ROOTS: &str = "ConnectCA.Roots";
 const SIGN: &str = "ConnectCA.Sign";
 
 /// How long a root is trusted after it has been replaced, in milliseconds. Agents renew within minutes
-/// of seeing the new root, so this is for those that are cut off meanwhile.
-const REPLACED_ROOT_GRACE_MS: u64 = 7 * 86_400_000;
+/// of seeing the new root, but one that is cut off meanwhile needs its old certificate to renew.
+const REPLACED_ROOT_GRACE_MS: u64 = AUTO_ENCRYPT_LIFETIME.as_secs() * 1_000;
 
 /// The methods of a server that signs for client agents.
 pub(super) const METHODS: &[MethodEntry] = &[

@@ -93,3 +93,24 @@ fn root_without_a_key_is_replaced_and_stays_trusted_for_a_time() {
     let pruned = update(&replaced, Timestamp(end)).unwrap();
     assert_eq!(pruned.roots, replaced.roots[..1]);
 }
+
+#[test]
+fn replaced_root_is_trusted_until_its_last_certificate_expires() {
+    let mut authority = update(&AgentCa::default(), clock::timestamp()).unwrap();
+    let key = herald_pki::generate_key().unwrap();
+    let csr = create_request(&"a".parse().unwrap(), &[], &[], &key).unwrap();
+    let request = SigningRequest::parse(&csr).unwrap();
+    let realm = Realm {
+        trust_domain: "trust.consul",
+        datacenter: "dc1",
+        dns_domain: "consul.",
+    };
+    let signer = active_signer(&authority).unwrap();
+    let chain = signer.sign(request, realm).unwrap().chain;
+    let not_after = Summary::of(&chain).unwrap().not_after;
+
+    authority.roots[0].key.clear();
+    let replaced = update(&authority, clock::timestamp()).unwrap();
+
+    assert!(replaced.roots[1].is_trusted(Timestamp(not_after.0 - 1)));
+}
