@@ -2,6 +2,8 @@
 //! the Connect CA.
 //!
 //! **Invariant**: a restore forgets no root, because running agents may have certificates from it.
+//! **Invariant**: a restore never replaces the active root, and no backup has a key. Unless ACLs deny
+//! by default, any client agent can save and restore.
 
 use herald_types::{Index, Timestamp};
 
@@ -34,15 +36,20 @@ pub struct AgentRoot {
 }
 
 impl AgentCa {
-    /// Adds those of `roots` that are missing, as replaced roots.
+    /// Adds those of `roots` that are missing, as replaced roots. If one of `roots` has no end of
+    /// trust yet, it may have signed lately, so a known copy loses its end too.
     pub fn keep_trusting(&mut self, roots: &[AgentRoot]) {
         for root in roots {
-            let mut known = self.roots.iter();
-            if !known.any(|known| known.certificate == root.certificate) {
+            let is_same = |known: &AgentRoot| known.certificate == root.certificate;
+            let Some(position) = self.roots.iter().position(is_same) else {
                 self.roots.push(AgentRoot {
                     key: String::new(),
                     ..root.clone()
                 });
+                continue;
+            };
+            if root.trusted_until.is_none() {
+                self.roots[position].trusted_until = None;
             }
         }
     }
@@ -73,13 +80,25 @@ impl Cluster {
         }
     }
 
-    /// Adds the roots of the `running` cluster to these tables, which come from a snapshot.
+    /// Removes the CA's key, without recording a change.
+    pub(super) fn remove_agent_ca_key(&mut self) {
+        self.agent_ca.amend("", |authority| {
+            for root in &mut authority.roots {
+                root.key.clear();
+            }
+        });
+    }
+
+    /// Gives these tables, which come from a snapshot, the CA of the `running` cluster if it has one.
+    /// The snapshot's roots then become replaced roots.
     pub(super) fn adopt_agent_ca(&mut self, running: &Self, ctx: &mut ApplyContext<'_>) {
         let Some(running) = running.agent_ca() else {
             return;
         };
-        let mut merged = self.agent_ca().unwrap_or(running).value.clone();
-        merged.keep_trusting(&running.value.roots);
+        let mut merged = running.value.clone();
+        if let Some(saved) = self.agent_ca() {
+            merged.keep_trusting(&saved.value.roots);
+        }
         self.agent_ca.put("", merged, ctx);
     }
 }

@@ -1,8 +1,9 @@
 //! Builds the state that a restore leads to.
 //!
 //! Everything comes from the snapshot, except what describes the running cluster: its format, its
-//! history, its removed instances, its zone, and the nodes that have an agent, with their services,
-//! checks and restarts. An agent owns those entries and would bring them back anyway, but DNS would be wrong
+//! history, its removed instances, its zone, its CA of client agents, and the nodes that have an agent,
+//! with their services, checks and restarts.
+//! An agent owns those entries and would bring them back anyway, but DNS would be wrong
 //! until then. The snapshot's own entries of an agent stay too if the agent may not have synced with
 //! this cluster: after an import from Consul, if it has not registered its node, or if this cluster
 //! lacks the snapshot's tokens and so has refused its services.
@@ -34,11 +35,13 @@ pub(super) enum Source {
 }
 
 impl State {
-    /// Returns this state without the chunks of an unfinished restore, for a backup.
+    /// Returns this state for a backup: without the chunks of an unfinished restore, and without the
+    /// key of the CA of client agents, whose holder could pose as a server to Consul's agents.
     #[must_use]
     pub fn for_backup(&self) -> Self {
         let mut state = self.clone();
         state.cluster.staged = Table::default();
+        state.cluster.remove_agent_ca_key();
         state
     }
 }

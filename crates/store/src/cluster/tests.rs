@@ -426,35 +426,85 @@ fn node_is_not_marked_unreachable_until_its_latest_restart_has_ended() {
     assert!(can_be_marked(&mut store));
 }
 
-#[test]
-fn restore_keeps_trusting_the_running_agent_ca_but_drops_its_key() {
-    let root = |name: &str, key: &str| AgentRoot {
-        certificate: name.to_owned(),
+fn agent_root(certificate: &str, key: &str) -> AgentRoot {
+    AgentRoot {
+        certificate: certificate.to_owned(),
         key: key.to_owned(),
         ..AgentRoot::default()
+    }
+}
+
+/// Returns the operation that creates a CA with one root, whose key is `secret`.
+fn create_agent_ca(name: &str) -> Operation {
+    let authority = AgentCa {
+        trust_domain: name.to_owned(),
+        roots: vec![agent_root(name, "secret")],
     };
-    let create = |name: &str| {
-        let authority = AgentCa {
-            trust_domain: name.to_owned(),
-            roots: vec![root(name, "secret")],
-        };
-        Operation::SetAgentCa(Box::new(authority), Index::ZERO)
-    };
-    let roots = |store: &Store| {
-        let state = store.1.state();
-        state.cluster.agent_ca().unwrap().value.roots.clone()
-    };
+    Operation::SetAgentCa(Box::new(authority), Index::ZERO)
+}
+
+fn agent_roots(store: &Store) -> Vec<AgentRoot> {
+    let state = store.1.state();
+    state.cluster.agent_ca().unwrap().value.roots.clone()
+}
+
+#[test]
+fn restore_keeps_the_running_agent_ca_and_trusts_the_saved_roots() {
     let mut saved = Store::new();
     let without_ca = saved.save();
-    saved.apply(create("saved")).unwrap();
+    saved.apply(create_agent_ca("saved")).unwrap();
     let mut running = Store::new();
-    running.apply(create("running")).unwrap();
-    running.apply(create("late")).unwrap();
+    running.apply(create_agent_ca("running")).unwrap();
+    running.apply(create_agent_ca("late")).unwrap();
 
     running.restore(&without_ca).unwrap();
-    assert_eq!(roots(&running), [root("running", "secret")]);
+    assert_eq!(agent_roots(&running), [agent_root("running", "secret")]);
     running.restore(&saved.save()).unwrap();
-    let expected = [root("saved", "secret"), root("running", "")];
-    assert_eq!(roots(&running), expected);
+    let expected = [agent_root("running", "secret"), agent_root("saved", "")];
+    assert_eq!(agent_roots(&running), expected);
     assert!(!format!("{expected:?}").contains("secret"));
+}
+
+#[test]
+fn import_into_a_cluster_without_an_agent_ca_takes_the_key() {
+    let mut consul = Store::new();
+    consul.apply(create_agent_ca("consul")).unwrap();
+    let mut new = Store::new();
+
+    new.apply(Operation::Stage(7, 0, consul.save().into()))
+        .unwrap();
+    new.apply(Operation::Import(7, 1, false)).unwrap();
+
+    assert_eq!(agent_roots(&new), [agent_root("consul", "secret")]);
+}
+
+#[test]
+fn backup_has_the_roots_of_the_agent_ca_but_no_key() {
+    let mut running = Store::new();
+    running.apply(create_agent_ca("running")).unwrap();
+    let mut backup = Vec::new();
+    snapshot::write(&running.1.state().for_backup(), &mut backup).unwrap();
+    assert!(!String::from_utf8_lossy(&backup).contains("secret"));
+
+    let mut new = Store::new();
+    new.restore(&backup).unwrap();
+    assert_eq!(agent_roots(&new), [agent_root("running", "")]);
+    running.restore(&backup).unwrap();
+    assert_eq!(agent_roots(&running), [agent_root("running", "secret")]);
+}
+
+#[test]
+fn root_that_has_signed_elsewhere_is_trusted_again() {
+    let expired = AgentRoot {
+        trusted_until: Some(herald_types::Timestamp(1)),
+        ..agent_root("consul", "")
+    };
+    let mut authority = AgentCa {
+        roots: vec![agent_root("running", "secret"), expired],
+        ..AgentCa::default()
+    };
+
+    authority.keep_trusting(&[agent_root("consul", "secret")]);
+
+    assert_eq!(authority.roots[1..], [agent_root("consul", "")]);
 }

@@ -208,7 +208,10 @@ fn update(stored: &AgentCa, now: Timestamp) -> Result<AgentCa, PkiError> {
     }
     for replaced in updated.roots.iter_mut().skip(1) {
         let end = Timestamp(now.0.saturating_add(REPLACED_ROOT_GRACE_MS));
-        replaced.trusted_until = replaced.trusted_until.or(Some(end));
+        // A later end can come from a snapshot, which must not make a root trusted for good.
+        if replaced.is_trusted(end) {
+            replaced.trusted_until = Some(end);
+        }
     }
     updated.roots.retain(|root| root.is_trusted(now));
     Ok(updated)

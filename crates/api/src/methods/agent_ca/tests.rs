@@ -92,6 +92,10 @@ fn root_without_a_key_is_replaced_and_stays_trusted_for_a_time() {
     assert_eq!(update(&replaced, Timestamp(end - 1)).unwrap(), replaced);
     let pruned = update(&replaced, Timestamp(end)).unwrap();
     assert_eq!(pruned.roots, replaced.roots[..1]);
+
+    let mut restored = replaced.clone();
+    restored.roots[1].trusted_until = Some(Timestamp(u64::MAX));
+    assert_eq!(update(&restored, Timestamp(1)).unwrap(), replaced);
 }
 
 #[test]
