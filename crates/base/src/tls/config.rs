@@ -38,9 +38,11 @@ pub struct TlsConfig {
     pub verify_outgoing: bool,
     /// Whether a server's certificate must also have the name that servers have.
     pub verify_server_hostname: bool,
-    /// Whether the agent gets its files from the cluster, so that they may not exist yet. Until they
-    /// do, it accepts no connections, and opens only those of [`super::Tls::for_enrolment`].
+    /// Whether the agent gets its certificate from the cluster, so that it may not exist yet. Until it
+    /// does, the agent accepts no connections, and opens only those of [`super::Tls::for_enrolment`].
     pub is_issued: bool,
+    /// Whether the agent also gets `ca_file` from the cluster, so that it may not exist yet.
+    pub is_ca_issued: bool,
     /// Whether a client's certificate may also be signed by a server's own key, or by the CA of
     /// client agents (`auto_encrypt`).
     pub accepts_delegated: bool,
@@ -105,9 +107,16 @@ impl TlsConfig {
         Arc::new(provider)
     }
 
-    /// Returns `path`, unless it is a file that the cluster has not issued yet.
-    pub(super) fn available<'a>(&self, path: Option<&'a Path>) -> Option<&'a Path> {
+    /// Returns `cert_file`, unless the cluster has yet to issue it.
+    pub(super) fn available_cert_file(&self) -> Option<&Path> {
+        let path = self.cert_file.as_deref();
         path.filter(|path| !self.is_issued || path.exists())
+    }
+
+    /// Returns `ca_file`, unless the cluster has yet to issue it.
+    pub(super) fn available_ca_file(&self) -> Option<&Path> {
+        let path = self.ca_file.as_deref();
+        path.filter(|path| !self.is_ca_issued || path.exists())
     }
 
     /// Returns the current versions of the files, with blocking I/O.

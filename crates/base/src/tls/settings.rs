@@ -111,6 +111,8 @@ keys! {
         is_issued: bool,
         /// Whether it issues those for HTTPS. See [`AgentTlsConfig::use_issued_for_https`].
         is_https_issued: bool,
+        /// Whether it also issues the `ca_file` for RPC, as a closed cluster does.
+        is_ca_issued: bool,
     }
 }
 
@@ -134,6 +136,7 @@ impl AgentTlsConfig {
                 Protocol::Https => self.is_https_issued,
                 Protocol::Dns => false,
             },
+            is_ca_issued: is_rpc && self.is_ca_issued,
             accepts_delegated: is_rpc && self.signs_certificates,
             audience: match protocol {
                 Protocol::Rpc => Audience::Agents,
@@ -155,6 +158,7 @@ impl AgentTlsConfig {
         self.key_file.0[RPC] = Some(identity);
         if ca_file.is_some() {
             self.ca_file.0[RPC] = ca_file;
+            self.is_ca_issued = true;
         }
         self.min_version.0[RPC] = Some(TlsVersion::Tls13);
         self.verify_incoming.0[RPC] = true;

@@ -110,3 +110,26 @@ fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
             .all(|field| !shown.contains(field))
     );
 }
+
+/// Returns the settings of a client agent that gets its certificates for RPC and HTTPS from a server.
+fn auto_encrypt_client(store: &Store, data_dir: &TempDirectory) -> Value {
+    json!({
+        "server": false, "data_dir": data_dir.0, "ca_file": store.ca_file(),
+        "auto_encrypt": {"tls": true}, "ports": {"https": 8501},
+    })
+}
+
+#[test]
+fn missing_ca_file_is_an_error_with_auto_encrypt() {
+    let (_server, store) = cluster();
+    let empty = TempDirectory::new();
+    let missing = json!(empty.0.join("missing.pem"));
+    let mut for_https = auto_encrypt_client(&store, &empty);
+    for_https["tls"]["https"]["ca_file"] = missing.clone();
+    let mut for_rpc = auto_encrypt_client(&store, &empty);
+    for_rpc["ca_file"] = missing;
+    for settings in [for_https, for_rpc] {
+        let error = read_json(&settings).unwrap_err();
+        assert!(error.contains("missing.pem"), "{settings}: {error}");
+    }
+}

@@ -73,7 +73,7 @@ impl Loaded {
     ) -> Result<Self, TlsError> {
         // Take the versions first, so that a write during the reads below counts as a change.
         let versions = config.file_versions();
-        let file = config.available(config.ca_file.as_deref());
+        let file = config.available_ca_file();
         let authorities = Arc::new(credentials::load_roots(file, config.ca_path.as_deref())?);
         let identity = load_identity(config)?;
         let mut acceptor = None;
@@ -388,10 +388,7 @@ impl Tls {
 
 /// Loads the certificate and key, if configured.
 fn load_identity(config: &TlsConfig) -> Result<Option<Arc<CertifiedKey>>, CredentialsError> {
-    match (
-        config.available(config.cert_file.as_deref()),
-        &config.key_file,
-    ) {
+    match (config.available_cert_file(), &config.key_file) {
         (Some(certificate), Some(key)) => credentials::read_identity(certificate, key).map(Some),
         _ => Ok(None),
     }
