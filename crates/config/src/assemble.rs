@@ -85,6 +85,7 @@ pub(super) fn assemble(
     // Build the DNS settings only to validate them, so that a conflict is a configuration error.
     dns::Settings::new(config.dns_options.clone())?;
 
+    // This comes first, because `certificates::load` closes an HTTPS port that has no certificate.
     security::resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
     // Connect from the bind address, so that servers see the same address for this agent as in

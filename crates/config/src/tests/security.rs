@@ -133,3 +133,13 @@ fn missing_ca_file_is_an_error_with_auto_encrypt() {
         assert!(error.contains("missing.pem"), "{settings}: {error}");
     }
 }
+
+#[test]
+fn https_port_needs_no_cert_file_with_auto_encrypt() {
+    let (_server, store) = cluster();
+    let empty = TempDirectory::new();
+    let config = read_json(&auto_encrypt_client(&store, &empty)).unwrap();
+    assert!(config.http.tls.is_some() && !config.http.listen_tls.is_empty());
+    let warnings = config.warnings.join("\n");
+    assert!(!warnings.contains("ports.https"), "{warnings}");
+}
