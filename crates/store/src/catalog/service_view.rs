@@ -133,7 +133,7 @@ impl ServiceView {
     /// Returns whether an instance has a port of this name. A view from [`Self::filtered`] also
     /// counts the instances that it has dropped.
     pub fn has_port(&self, lowercase: &[u8]) -> bool {
-        self.routing.ports.get(lowercase).is_some()
+        self.routing.ports.contains(lowercase)
     }
 
     /// Returns the view that was built for this port, if any.
@@ -144,10 +144,9 @@ impl ServiceView {
     /// Builds the view of the instances that have this port, with it in place of their default
     /// port, and saves it for as long as this view is current.
     pub fn build_port_view(&self, lowercase: &[u8]) -> Arc<Self> {
-        let numbers = self.routing.ports.get(lowercase);
         let port_view = Arc::new(self.filter_map(|view| {
             let key = (view.node.name.clone(), view.id.clone());
-            let port = *numbers?.get(&key)?;
+            let port = self.routing.ports.number(&key, lowercase)?;
             Some(Arc::new(InstanceView {
                 port,
                 ..InstanceView::clone(view)

@@ -9,6 +9,7 @@ use herald_types::{
 };
 
 use super::operation::Registration;
+use super::routing::NamedPort;
 
 /// Bytes of a node, excluding its strings.
 const NODE: u64 = 1_100;
@@ -24,6 +25,11 @@ const TAG: u64 = 500;
 const PAIR: u64 = 64;
 /// Bytes of an instance's entry in the list of one of its tags.
 const TAG_MEMBERSHIP: u64 = 32;
+/// Bytes of a named port in its service's index, excluding its name. Calculated, not measured.
+const PORT: u64 = 128;
+/// Bytes of the first leaves of that index. They count for each instance with named ports, since it
+/// may be the only one. Calculated, not measured.
+const PORT_INDEX: u64 = 1_200;
 
 impl Registration {
     /// Returns the most bytes that this registration can add to
@@ -70,6 +76,7 @@ pub(super) fn of_instance(service: &Service) -> u64 {
         + of_address(&service.address)
         + of_meta(&service.meta)
         + of_passthrough(service.passthrough.as_ref())
+        + of_ports(service)
         + TAG_MEMBERSHIP * count(service.tags.len())
         + tagged.sum::<u64>()
 }
@@ -89,6 +96,16 @@ pub(super) fn of_check(check: &Check) -> u64 {
 pub(super) fn of_tag(tag: &str) -> u64 {
     // The service, the catalog and DNS each store a copy.
     TAG + 3 * len(tag)
+}
+
+fn of_ports(service: &Service) -> u64 {
+    let ports = NamedPort::list(service);
+    if ports.is_empty() {
+        return 0;
+    }
+    // The index stores a name for the instance and for the service.
+    let bytes = ports.iter().map(|port| PORT + 2 * count(port.name.len()));
+    PORT_INDEX + bytes.sum::<u64>()
 }
 
 fn of_definition(definition: &CheckDefinition) -> u64 {

@@ -57,14 +57,28 @@ impl NamedPort {
     }
 }
 
-/// For each name of a port, the instances that have it, healthy or not, with their numbers.
+/// The named ports of all instances, healthy or not.
+///
+/// It has no map per name, because even a map of one entry allocates a whole leaf.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PortIndex(OrdMap<Box<[u8]>, OrdMap<InstanceKey, u16>>);
+pub(crate) struct PortIndex {
+    /// Has only the instances with named ports.
+    by_instance: OrdMap<InstanceKey, Arc<[NamedPort]>>,
+    /// How many ports have each name. No count is 0.
+    counts: OrdMap<Box<[u8]>, usize>,
+}
 
 impl PortIndex {
-    /// Returns the instances that have the port `lowercase`, or `None` if there are none.
-    pub(crate) fn get(&self, lowercase: &[u8]) -> Option<&OrdMap<InstanceKey, u16>> {
-        self.0.get(lowercase)
+    /// Returns whether an instance has the port `lowercase`.
+    pub(crate) fn contains(&self, lowercase: &[u8]) -> bool {
+        self.counts.get(lowercase).is_some()
+    }
+
+    /// Returns the number of an instance's port `lowercase`, if it has that port.
+    pub(crate) fn number(&self, instance: &InstanceKey, lowercase: &[u8]) -> Option<u16> {
+        let ports = self.by_instance.get(instance)?;
+        let port = ports.iter().find(|port| *port.name == *lowercase)?;
+        Some(port.number)
     }
 
     /// Replaces the ports of one instance. Returns whether they differ.
@@ -79,16 +93,19 @@ impl PortIndex {
         };
         let key = (instance.node.clone(), instance.service.id.clone());
         for port in old_ports {
-            if let Some(mut numbers) = self.0.remove(&port.name) {
-                numbers.remove(&key);
-                if !numbers.is_empty() {
-                    self.0.insert(port.name, numbers);
-                }
+            if let Some(count) = self.counts.remove(&port.name)
+                && count > 1
+            {
+                self.counts.insert(port.name, count - 1);
             }
         }
-        for port in new_ports {
-            let numbers = self.0.entry(port.name).or_default();
-            numbers.insert(key.clone(), port.number);
+        for port in &new_ports {
+            *self.counts.entry(port.name.clone()).or_default() += 1;
+        }
+        if new_ports.is_empty() {
+            self.by_instance.remove(&key);
+        } else {
+            self.by_instance.insert(key, new_ports.into());
         }
         true
     }

@@ -329,3 +329,25 @@ fn stable_name_is_found_while_others_churn() {
     stop.store(true, Ordering::Relaxed);
     assert!(lookups.join().unwrap() > 0);
 }
+
+#[test]
+fn named_ports_count_as_memory_until_they_are_removed() {
+    let mut catalog = TestStore::new();
+    let plain = service("a", "web", &[], "");
+    let register = |service| registration(node("n1", "10.0.0.1"), Some(service), vec![]);
+    catalog.apply_ok([register(plain.clone())]);
+    let plain_bytes = catalog.reader.catalog().bytes();
+    // This is the msgpack of `{"Ports": [{"Name": "x", "Port": 1}]}`.
+    let fields = b"\x81\xa5Ports\x91\x82\xa4Name\xa1x\xa4Port\x01";
+
+    catalog.apply_ok([register(Service {
+        passthrough: herald_types::PassthroughFields::new(fields.to_vec()),
+        ..plain.clone()
+    })]);
+    assert!(view(&catalog, "web").has_port(b"x"));
+    assert!(catalog.reader.catalog().bytes() > plain_bytes + 1_000);
+
+    catalog.apply_ok([register(plain)]);
+    assert!(!view(&catalog, "web").has_port(b"x"));
+    assert_eq!(catalog.reader.catalog().bytes(), plain_bytes);
+}
