@@ -34,7 +34,8 @@ pub(super) fn find(
     labels: usize,
     port: Option<&[u8]>,
 ) -> Option<Routed> {
-    let routed = lookup::resolve(context, state, name, labels, |state, found| {
+    let has_port = port.is_some();
+    let routed = lookup::resolve(context, state, name, labels, has_port, |state, found| {
         let mut port_view = None;
         let (mut routes, mut found) = (None, found);
         found

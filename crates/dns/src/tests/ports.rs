@@ -92,6 +92,18 @@ fn name_selects_the_instances_with_its_port() {
 }
 
 #[test]
+fn first_label_is_ignored_in_a_name_with_a_port() {
+    let mut fixture = api();
+    fixture.instance("n2", "api-4", |service| {
+        set_ports(service, &[("admin", 7004), ("grpc", 9004)]);
+    });
+    assert_eq!(
+        srv_ports(&mut fixture, "_admin._tcp.api.service.grpc.port.consul"),
+        [9001, 9002, 9004]
+    );
+}
+
+#[test]
 fn other_names_keep_the_default_port() {
     let mut fixture = api();
     for name in ["api.service.consul", "_mongodb._tcp.api.service.consul"] {

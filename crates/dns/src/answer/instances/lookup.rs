@@ -327,11 +327,13 @@ impl<'v> ServiceMatch<'v> {
 }
 
 /// Looks up the service named by the first `labels` labels of `name`, and passes it to `on_match`.
+/// `has_port` says that later labels select a port, which is left to `on_match`.
 pub(crate) fn resolve<R>(
     context: &Context<'_>,
     state: &mut WorkerState,
     name: &Name,
     labels: usize,
+    has_port: bool,
     on_match: impl FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R,
 ) -> Result<R, NoMatch> {
     if labels == 0 {
@@ -342,7 +344,7 @@ pub(crate) fn resolve<R>(
         // Leading labels such as `_mongodb._tcp` are stripped only after the exact name has failed
         // to match, so that they never shadow a registered tag.
         Err((NoMatch::Missing, on_match)) if labels > 1 => {
-            resolve_prefixed(context, state, name, labels, on_match)
+            resolve_prefixed(context, state, name, labels, has_port, on_match)
         }
         Err((no_match, _)) => Err(no_match),
     }
@@ -408,6 +410,7 @@ fn resolve_prefixed<R>(
     state: &mut WorkerState,
     name: &Name,
     labels: usize,
+    has_port: bool,
     on_match: impl FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R,
 ) -> Result<R, NoMatch> {
     let is_protocol = |label: &[u8]| matches!(label, b"_tcp" | b"_udp");
@@ -425,6 +428,10 @@ fn resolve_prefixed<R>(
             {
                 found.candidates = Candidates::new(context, subset, None);
                 found.form.tags = TagLabels::One(b"udp");
+            }
+            // With two ports, the view of each could save a view of every other.
+            if has_port {
+                return Ok(on_match(state, found));
             }
             // The first label selects a port only if the service has one of that name.
             let port_view = view_of_port(context, found.view, &first[1..])?;
@@ -611,10 +618,11 @@ pub(crate) fn describe(
     labels: usize,
     port: Option<&[u8]>,
 ) -> Result<NameMeaning, NoMatch> {
-    resolve(context, state, name, labels, |_, found| {
+    resolve(context, state, name, labels, port.is_some(), |_, found| {
         let prefix = name.label(0).strip_prefix(b"_");
         let prefix_port = prefix.filter(|prefix| {
-            found.target_parent.is_some()
+            port.is_none()
+                && found.target_parent.is_some()
                 && matches!(view_of_port(context, found.view, prefix), Ok(Some(_)))
         });
         NameMeaning {

@@ -144,7 +144,7 @@ fn resolve(
         // The slow path resolves a name with a port.
         QueryName::Service(query) if !query.implied && !query.has_port() => {
             let labels = query.labels;
-            let outcome = lookup::resolve(context, state, name, labels, |state, found| {
+            let outcome = lookup::resolve(context, state, name, labels, false, |state, found| {
                 let (mut routes, mut found) = (None, found);
                 routing::apply(context, state, &mut found, &mut routes).ok()?;
                 // Without an eligible instance the name may fail over to another datacenter, which

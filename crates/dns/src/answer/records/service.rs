@@ -27,8 +27,9 @@ pub(crate) fn answer(
     let ServiceQuery {
         labels, implied, ..
     } = query;
-    let outcome = lookup::resolve(context, state, name, labels, |state, found| {
-        if query.has_port() || routing::applies(context, &found) {
+    let has_port = query.has_port();
+    let outcome = lookup::resolve(context, state, name, labels, has_port, |state, found| {
+        if has_port || routing::applies(context, &found) {
             return write_routed(context, state, message, &found, implied, query.port(name));
         }
         Ok(write_any(context, state, message, &found, implied))
