@@ -36,7 +36,7 @@ pub use self::header::{Header, WriteHeader, with_header};
 pub use self::internal::*;
 pub use self::model::{RegisterError, parse_non_empty};
 pub use self::node::*;
-pub use self::passthrough::{check_schedule, mesh_role};
+pub use self::passthrough::{check_schedule, mesh_role, without_dropped_fields};
 pub use self::ports::{PortsError, ServicePort};
 pub use self::query::*;
 #[cfg(any(test, feature = "test-support"))]

@@ -65,6 +65,26 @@ pub fn mesh_role(service: &Service) -> Text<'_> {
     fields.kind
 }
 
+/// Returns `service` without those fields that `stored` lacks and that Consul's servers drop if they
+/// are too old for them: `SocketPath`, `Locality` and `Ports`.
+pub fn without_dropped_fields(service: &Service, stored: &Service) -> Service {
+    let kept = ServicePassthrough::from_stored(stored.passthrough.as_ref());
+    let mut fields = ServicePassthrough::from_stored(service.passthrough.as_ref());
+    if kept.socket_path.is_empty() {
+        fields.socket_path = Text::default();
+    }
+    if kept.locality.is_none() {
+        fields.locality = None;
+    }
+    if kept.ports.is_empty() {
+        fields.ports.clear();
+    }
+    Service {
+        passthrough: fields.to_stored(),
+        ..service.clone()
+    }
+}
+
 /// A record that the catalog stores as a [`PassthroughFields`].
 pub(super) trait PassthroughRecord<'a>: Decode<'a> + Encode + Default + PartialEq {
     /// Decodes a stored record. Corrupt bytes yield the default, and the agent then re-registers

@@ -491,7 +491,7 @@ impl Api {
     }
 
     /// Returns whether a request is forwarded to servers that may run Consul.
-    pub(super) fn may_reach_consul(&self, context: &RequestContext) -> bool {
+    pub fn may_reach_consul(&self, context: &RequestContext) -> bool {
         matches!(self.route(context), Ok(Route::Forward(forwarder)) if forwarder.has_consul_servers())
     }
 

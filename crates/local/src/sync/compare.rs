@@ -1,5 +1,6 @@
 //! Anti-entropy: finds where the catalog differs from this agent's state.
 
+use herald_api::wire::without_dropped_fields;
 use herald_store::catalog::NodeEntry;
 use herald_store::catalog::index::NamedPort;
 use herald_types::{Check, Node, SERVERS_SERVICE, Service};
@@ -12,21 +13,35 @@ use crate::state::{LocalState, catalog_id};
 /// the nodes of other agents.
 const CATALOG_MAINTENANCE: &str = "Catalog Maintenance Mode";
 
+/// The program that stores the catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Servers {
+    Herald,
+    /// At least one server runs Consul, which drops the fields that its release does not know.
+    /// Sending those again would change nothing.
+    Consul,
+}
+
 /// Compares the agent's node, services and checks with `entry`, which is what the catalog has for
 /// this node. Returns those that differ or that only one side has. Ignores the service `consul` and
 /// the check `serfHealth` if only the catalog has them, because the servers manage those, and
 /// likewise a maintenance check named [`CATALOG_MAINTENANCE`].
 ///
 /// A service that allows tag overrides adopts the catalog's tags.
-pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {
+pub(super) fn differences(
+    core: &mut Core,
+    node: &Node,
+    entry: Option<&NodeEntry>,
+    servers: Servers,
+) -> DirtyEntries {
     // Adopt first, so that overridden tags do not count as a difference.
     adopt_tags(core, entry);
     let mut differences = DirtyEntries::new(usize::MAX);
-    differences.node = entry.is_none_or(|entry| *entry.node != *node);
+    differences.node = entry.is_none_or(|entry| !is_same_node(&entry.node, node, servers));
     let state = core.state();
     for service in state.services() {
         let stored = entry.and_then(|entry| entry.instance(&service.id));
-        if stored.is_none_or(|stored| !is_same_service(&stored.service, service)) {
+        if stored.is_none_or(|stored| !is_same_service(&stored.service, service, servers)) {
             differences.add_service(service.id.clone());
         }
     }
@@ -94,10 +109,27 @@ fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
     }
 }
 
+/// Returns whether the catalog's node matches the agent's.
+fn is_same_node(stored: &Node, local_entry: &Node, servers: Servers) -> bool {
+    if servers == Servers::Consul && stored.locality.is_none() {
+        let mut expected = local_entry.clone();
+        expected.locality = None;
+        return *stored == expected;
+    }
+    stored == local_entry
+}
+
 /// Returns whether the catalog's service matches the agent's. Passthrough fields, which herald
 /// stores without interpreting them, are ignored if only the catalog's service has any, unless
 /// they include named ports, which DNS serves.
-fn is_same_service(stored: &Service, local_entry: &Service) -> bool {
+fn is_same_service(stored: &Service, local_entry: &Service, servers: Servers) -> bool {
+    let reduced;
+    let local_entry = if servers == Servers::Consul {
+        reduced = without_dropped_fields(local_entry, stored);
+        &reduced
+    } else {
+        local_entry
+    };
     if local_entry.passthrough.is_none() && stored.passthrough.is_some() {
         if !NamedPort::list(stored).is_empty() {
             return false;
@@ -124,5 +156,59 @@ fn is_same_check(stored: &Check, local_entry: &Check, ignore_output: bool) -> bo
         stored == *local_entry
     } else {
         stored == local_entry
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_types::{Address, Locality, Meta, PassthroughFields};
+
+    use super::*;
+    use crate::definition::tests::service;
+
+    /// Returns a service with the msgpack of `{"Ports": [{"Name": "x", "Port": number}]}`.
+    fn with_port(number: u8) -> Service {
+        let mut fields = b"\x81\xa5Ports\x91\x82\xa4Name\xa1x\xa4Port".to_vec();
+        fields.push(number);
+        Service {
+            passthrough: PassthroughFields::new(fields),
+            ..service("web", "web")
+        }
+    }
+
+    #[test]
+    fn only_consul_may_drop_named_ports() {
+        let mut stored = service("web", "web");
+        assert!(is_same_service(&stored, &with_port(1), Servers::Consul));
+        assert!(!is_same_service(&stored, &with_port(1), Servers::Herald));
+        stored.port += 1;
+        assert!(!is_same_service(&stored, &with_port(1), Servers::Consul));
+        assert!(!is_same_service(
+            &with_port(2),
+            &with_port(1),
+            Servers::Consul
+        ));
+    }
+
+    #[test]
+    fn only_consul_may_drop_the_locality_of_the_node() {
+        let node = |zone: Option<&str>| Node {
+            id: None,
+            name: "n1".parse().unwrap(),
+            address: Address::from_text("10.0.0.1"),
+            tagged_addresses: [].into(),
+            meta: Meta::default(),
+            locality: zone.map(|zone| {
+                let locality = Locality {
+                    region: "eu".into(),
+                    zone: zone.into(),
+                };
+                locality.into()
+            }),
+        };
+        let local = node(Some("a"));
+        assert!(is_same_node(&node(None), &local, Servers::Consul));
+        assert!(!is_same_node(&node(None), &local, Servers::Herald));
+        assert!(!is_same_node(&node(Some("b")), &local, Servers::Consul));
     }
 }

@@ -287,12 +287,18 @@ impl Syncer {
         } else {
             None
         };
+        let servers = if self.api.may_reach_consul(&RequestContext::default()) {
+            compare::Servers::Consul
+        } else {
+            compare::Servers::Herald
+        };
         let mut core = self.shared.core();
         let mut work = core.pending().take();
         if let Some(catalog) = catalog {
             let entry = catalog.catalog.node(&node.name);
             if full_sync {
-                let differences = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
+                let differences =
+                    compare::differences(&mut core, &node, entry.map(AsRef::as_ref), servers);
                 work.merge_unbounded(differences);
                 work.needs_full_sync = false;
             }
