@@ -13,14 +13,12 @@ use herald_local as local;
 use herald_pki::Role;
 use herald_raft as raft;
 use herald_rpc as rpc;
+use herald_store::catalog::VERSION_KEY;
 use herald_types::{self as types, Datacenter, Meta, NodeId, NodeName};
 
 use super::addresses::{ip, ip_list, ips_and_sockets, ipv4, ipv6, port};
 use super::error::ConfigError;
 use super::{advertise, node_id};
-
-/// The key of a node's metadata that holds the Consul version of its agent (Consul 1.16.1).
-const VERSION_KEY: &str = "consul-version";
 
 // In `keys!`, each field is `name: Type = default => how it is read`. `key`, `key_with`, `integer`
 // and `port` read the named setting, and `derived()` means that the field is computed from other

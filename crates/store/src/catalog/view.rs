@@ -13,6 +13,9 @@ use herald_types::{Address, Locality, Node, NodeName, Service, ServiceId};
 
 use super::rdata;
 
+/// The key of a node's metadata that holds the Consul version of its agent (Consul 1.16.1).
+pub const VERSION_KEY: &str = "consul-version";
+
 /// The view of a node for DNS.
 #[derive(Debug)]
 pub struct NodeView {
@@ -32,7 +35,7 @@ pub struct NodeView {
     /// The address if it is a host name, in wire format with the root and in its registered case.
     pub host: Option<Box<[u8]>>,
     /// RDATA of one TXT record per metadata pair (RFC 1464 `key=value`), already split into
-    /// character-strings.
+    /// character-strings. There is none for [`VERSION_KEY`].
     pub txt: Box<[Box<[u8]>]>,
     /// Where the node is.
     pub locality: Option<Arc<Locality>>,
@@ -111,7 +114,8 @@ impl NodeView {
     pub(super) fn new(node: &Node) -> Self {
         let tagged = |label| node.tagged_addresses.get(label);
         let addresses = Addresses::new(&node.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
-        let meta = node.meta.iter();
+        // Every agent's node has a version, so its record would enlarge nearly every answer.
+        let meta = node.meta.iter().filter(|(key, _)| *key != VERSION_KEY);
         let txt = meta.filter_map(|(key, value)| rdata::txt(key, value));
         let registered_locality = node.locality.as_deref().cloned();
         let locality = registered_locality.or_else(|| Locality::from_meta(&node.meta));

@@ -351,3 +351,14 @@ fn named_ports_count_as_memory_until_they_are_removed() {
     assert!(!view(&catalog, "web").has_port(b"x"));
     assert_eq!(catalog.reader.catalog().bytes(), plain_bytes);
 }
+
+#[test]
+fn version_of_the_agent_has_no_txt_record() {
+    let mut catalog = TestStore::new();
+    let mut entry = node("n1", "10.0.0.1");
+    entry.meta = Meta::from_pairs([("consul-version".to_owned(), "2.1.0".to_owned())]);
+    catalog.apply_ok([registration(entry, None, vec![])]);
+    let slot = catalog.reader.dns().node(b"n1").unwrap();
+    let node_view = slot.load().clone().unwrap();
+    assert!(node_view.txt.is_empty());
+}
