@@ -12,7 +12,8 @@ use herald_store::catalog::{
 };
 use herald_store::{State, StoreError};
 use herald_types::{
-    Address, Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status, is_dns_label,
+    Address, CheckType, Failover, Node, NodeId, NodeName, RequestContext, ServiceId, Status,
+    is_dns_label,
 };
 
 pub(super) use self::consul_agents::REGISTER;
@@ -210,6 +211,10 @@ pub(crate) fn register_permissions<'a>(
     let mut permissions =
         Vec::from_iter(service.map(|service| Resource::Service.write(service.name.as_str())));
     let mut node_entry = state.catalog.node(&node.name);
+    permissions.extend(session_permissions(
+        registration,
+        node_entry.map(|entry| &*entry.node),
+    ));
     let is_unchanged = |entry: &NodeEntry| {
         registration.skip_node_update
             || (*entry.node == *node && entry.node.name.same_spelling(&node.name))
@@ -260,6 +265,22 @@ pub(crate) fn register_permissions<'a>(
             ..write_permission(node_entry, owner).stored_on(node.name.as_str())
         }));
     }
+    permissions
+}
+
+/// Returns the permissions needed for checks of the type `session`, whose status reveals whether the
+/// node has a session of some name. `stored` is that node in the catalog.
+fn session_permissions<'a>(
+    registration: &'a Registration,
+    stored: Option<&'a Node>,
+) -> Vec<Permission<'a>> {
+    let mut checks = registration.checks.iter();
+    if !checks.any(|check| check.check_type == CheckType::Session) {
+        return Vec::new();
+    }
+    let mut permissions = vec![Resource::Session.read(registration.node.name.as_str())];
+    // Rules distinguish spellings that the catalog takes to be the same name.
+    permissions.extend(stored.map(|node| Resource::Session.read(node.name.as_str()).stored()));
     permissions
 }
 
