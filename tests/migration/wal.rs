@@ -106,6 +106,26 @@ fn damaged_or_missing_file_is_refused() {
 }
 
 #[test]
+fn segment_that_the_snapshot_covers_may_be_damaged_or_missing() {
+    let directory = Directory::new();
+    unpack("server", &directory.0);
+    replace_log("whole", &directory.0);
+    // It has the entries 1 to 16, and the snapshot has the index 34.
+    let first = directory
+        .0
+        .join("raft/wal/00000000000000000001-0000000000000000.wal");
+    let index = || {
+        let imported = herald_import::read_server(&directory.0).unwrap();
+        imported.unwrap().position.index
+    };
+
+    edit(&first, |bytes| bytes[100] ^= 1);
+    assert_eq!(index(), 48);
+    fs::remove_file(&first).unwrap();
+    assert_eq!(index(), 48);
+}
+
+#[test]
 fn log_of_a_running_consul_is_refused() {
     let error = refusal("server", |data| {
         replace_log("whole", data);

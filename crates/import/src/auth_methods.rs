@@ -24,7 +24,7 @@ pub(crate) type AuthMethods = BTreeMap<String, AuthMethod>;
 pub(crate) fn find(log: &Log, snapshot: LogPosition) -> AuthMethods {
     let mut search = Search::new(snapshot);
     // The replay reports any damage that matters. What was found up to the damage is still valid.
-    drop(log.read(0, |entry| {
+    drop(log.read(0, snapshot.index, |entry| {
         search.visit(entry);
         Ok(())
     }));

@@ -69,18 +69,15 @@ impl Log {
     }
 
     /// Passes the entries with an index above `after` to `visit`, in order. They may have gaps.
+    /// Segments that end at `snapshot_index` or before may be damaged or missing.
     pub(crate) fn read(
         &self,
         after: u64,
+        snapshot_index: u64,
         mut visit: impl FnMut(&LogEntry<'_>) -> Result<(), ImportError>,
     ) -> Result<(), ImportError> {
         if matches!(self.format, Format::Wal) {
-            return wal::read(&self.file, &self.path, |entry| {
-                if entry.index <= after {
-                    return Ok(());
-                }
-                visit(entry)
-            });
+            return wal::read(&self.file, &self.path, after, snapshot_index, visit);
         }
         let bolt = Bolt::open(&self.file).in_file(&self.path)?;
         let read = bolt.read_bucket("logs", &mut |key, value| {

@@ -77,7 +77,7 @@ pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>,
         load_newest_snapshot(&data_dir.join("raft/snapshots"), log, &mut converter)?;
     // The log keeps entries that the snapshot already holds.
     let snapshot_index = position.index;
-    let replayed = log.read(snapshot_index, |entry| {
+    let replayed = log.read(snapshot_index, snapshot_index, |entry| {
         let index = entry.index;
         if index - 1 != position.index {
             return Err(log.error(format!(

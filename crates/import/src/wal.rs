@@ -74,22 +74,42 @@ enum SegmentError {
     Incomplete { missing: u64, last: u64 },
 }
 
-/// Passes the entries of a log to `visit`, in order. `list` is the open file at `list_path`.
+/// Passes the entries of a log with an index above `after` to `visit`, in order. `list` is the open
+/// file at `list_path`. An unreadable segment is skipped if it ends at `snapshot_index` or before.
 pub(crate) fn read(
     list: &File,
     list_path: &Path,
+    after: u64,
+    snapshot_index: u64,
     mut visit: impl FnMut(&LogEntry<'_>) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
     for segment in read_list(list, list_path)? {
+        if segment.ends_by(after) {
+            continue;
+        }
         let name = format!("{:020}-{:016x}.wal", segment.base_index, segment.id);
         let path = list_path.with_file_name(name);
-        let bytes = match fs::read(&path) {
+        let file = fs::read(&path);
+        let entries = match &file {
+            Ok(bytes) => segment.entries(bytes).in_file(&path),
             // Consul lists a new segment before it creates the file.
             Err(error) if error.kind() == ErrorKind::NotFound && !segment.is_sealed() => continue,
-            bytes => bytes.in_file(&path)?,
+            Err(error) => Err(ImportError::new(&path, error)),
         };
-        for entry in segment.entries(&bytes).in_file(&path)? {
-            visit(&entry)?;
+        if let Err(error) = &entries
+            && segment.ends_by(snapshot_index)
+        {
+            tracing::warn!(
+                "skipped {}, since the snapshot is newer: {}",
+                path.display(),
+                error.reason
+            );
+            continue;
+        }
+        for entry in entries? {
+            if entry.index > after {
+                visit(&entry)?;
+            }
         }
     }
     Ok(())
@@ -120,6 +140,11 @@ fn read_list(file: &File, path: &Path) -> Result<Vec<Segment>, ImportError> {
 impl Segment {
     fn is_sealed(&self) -> bool {
         self.max_index != 0
+    }
+
+    /// Returns whether no entry above `index` counts in this segment.
+    fn ends_by(&self, index: u64) -> bool {
+        self.is_sealed() && self.max_index <= index
     }
 
     fn header(&self) -> Vec<u8> {
