@@ -1,5 +1,6 @@
 //! The fields of each kind of row, and the selectors that name them.
 
+use herald_store::catalog::check_type_name;
 use herald_types::{InlineString, TaggedAddresses};
 
 use super::row::{
@@ -172,7 +173,7 @@ fields!(Check: CheckField of row: CheckRow {
         Value::String(row.check.service_id.as_ref().map_or("", |id| id.as_str())),
     ServiceName "ServiceName": String = Value::String(row.service_name),
     ServiceTags "ServiceTags": StringList = Value::StringList(row.service_tags),
-    Type "Type": String = Value::String(row.check.check_type.as_str()),
+    Type "Type": String = Value::String(check_type_name(row.check)),
 });
 
 fields!(Member: MemberField of row: MemberRow {

@@ -126,6 +126,21 @@ fn error(text: &str) -> String {
     }
 }
 
+#[test]
+fn type_that_herald_does_not_know_is_matched() {
+    // This is the msgpack of `{"Type": "custom"}`.
+    let fields = b"\x81\xa4Type\xa6custom";
+    let custom = Check {
+        check_type: CheckType::Unknown,
+        passthrough: herald_types::PassthroughFields::new(fields.to_vec()),
+        ..check("c", Status::Passing, Some("web-1"))
+    };
+    assert!(filter_matches_with_checks(
+        vec![custom],
+        r#"Checks.Type == "custom""#
+    ));
+}
+
 mod grammar {
     use super::*;
 

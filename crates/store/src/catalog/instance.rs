@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use herald_types::{Check, Index, NodeName, Service, Status, Timestamp};
+use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_types::{Check, CheckType, Index, NodeName, Service, Status, Timestamp};
 
 /// A service instance with its checks.
 #[derive(Clone, Debug)]
@@ -34,6 +35,23 @@ impl Instance {
         is_same_service(&self.service, &other.service)
             && self.checks.len() == other.checks.len()
             && checks.all(|(left, right)| is_same_check(&left.check, &right.check))
+    }
+}
+
+/// Returns the `Type` of `check` as the API shows it. One that herald does not know is among the
+/// passthrough fields.
+pub fn check_type_name(check: &Check) -> &str {
+    fn read<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
+        read_map!(reader {
+            b"Type" => name = reader.string()?,
+        });
+        Ok(name)
+    }
+    match &check.passthrough {
+        Some(fields) if check.check_type == CheckType::Unknown => {
+            read(&mut Reader::new(fields.as_bytes())).unwrap_or_default()
+        }
+        _ => check.check_type.as_str(),
     }
 }
 

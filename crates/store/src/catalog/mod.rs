@@ -38,7 +38,7 @@ mod tests;
 pub(super) use self::edit::{Changes, DirtySet, InstanceKey, NodeEvent};
 pub use self::handles::{open_client, open_server};
 pub(super) use self::install::take_over;
-pub use self::instance::{CheckEntry, Instance};
+pub use self::instance::{CheckEntry, Instance, check_type_name};
 pub use self::keys::WatchKey;
 pub use self::operation::{CatalogError, Deregistration, Operation, Registration};
 pub use self::state::{Catalog, NodeEntry, ServiceEntry};
