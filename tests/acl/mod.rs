@@ -7,6 +7,7 @@ mod hidden;
 mod logins;
 mod objects;
 mod partitions;
+mod ports;
 mod records;
 mod rollout;
 mod round_trip;
