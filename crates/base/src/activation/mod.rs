@@ -12,7 +12,7 @@ pub mod notify;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
@@ -179,12 +179,13 @@ impl InheritedSockets {
     }
 }
 
-/// Returns whether a socket bound to `bound` serves one of the `configured` addresses. `0.0.0.0`
-/// covers IPv6 through a socket that is bound to `::`.
+/// Returns whether a socket bound to `bound` can serve one of the `configured` addresses. Either
+/// wildcard is bound as `::` on a host with IPv6, and as `0.0.0.0` on one without.
 fn is_covered(bound: SocketAddr, configured: &[SocketAddr]) -> bool {
-    let ipv4_wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, bound.port()));
+    let is_wildcard_on_port =
+        |address: &SocketAddr| address.ip().is_unspecified() && address.port() == bound.port();
     configured.contains(&bound)
-        || (bound.ip().is_unspecified() && configured.contains(&ipv4_wildcard))
+        || (bound.ip().is_unspecified() && configured.iter().any(is_wildcard_on_port))
 }
 
 /// Takes the descriptor at `index`. Closes it unless it is a bound UDP or TCP socket.
@@ -226,5 +227,24 @@ impl fmt::Debug for InheritedSockets {
         let sockets = self.inherited.lock();
         let texts = sockets.iter().map(ToString::to_string);
         formatter.debug_list().entries(texts).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(text: &str) -> SocketAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn either_wildcard_covers_the_other_on_its_port() {
+        let covers = |configured, bound| is_covered(address(bound), &[address(configured)]);
+        assert!(covers("[::]:53", "0.0.0.0:53"));
+        assert!(covers("0.0.0.0:53", "[::]:53"));
+        assert!(!covers("[::]:53", "0.0.0.0:54"));
+        assert!(!covers("[::]:53", "127.0.0.1:53"));
+        assert!(!covers("127.0.0.1:53", "0.0.0.0:53"));
     }
 }
