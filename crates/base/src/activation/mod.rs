@@ -19,7 +19,7 @@ use std::sync::Arc;
 use listenfd::ListenFd;
 use parking_lot::Mutex;
 
-use crate::listen::Endpoint;
+use crate::listen::{Endpoint, has_ipv6};
 
 /// Prefix of the name under which an agent puts its sockets into systemd's file descriptor store.
 const STORE_NAME_PREFIX: &str = "herald-stored-";
@@ -77,11 +77,10 @@ impl InheritedSockets {
         tcp_addresses: &[SocketAddr],
         workers: usize,
     ) {
-        // Stored sockets can be reused only with the same addresses and number of workers, so their
-        // name includes a hash of that layout. Nothing is stored if a port is ephemeral, because it
-        // differs at each start.
-        let layout_hash =
-            crc32c::crc32c(format!("{udp_addresses:?} {tcp_addresses:?} {workers}").as_bytes());
+        // Stored sockets can be reused only with the same layout, so their name includes a hash of
+        // it. Nothing is stored if a port is ephemeral, because it differs at each start.
+        let layout = describe_layout(udp_addresses, tcp_addresses, workers, has_ipv6());
+        let layout_hash = crc32c::crc32c(layout.as_bytes());
         let has_fixed_ports = tcp_addresses.iter().all(|address| address.port() != 0);
         self.store_name = has_fixed_ports.then(|| format!("{STORE_NAME_PREFIX}{layout_hash:08x}"));
         // Release outdated sockets first: systemd's copies would keep their ports bound.
@@ -151,8 +150,8 @@ impl InheritedSockets {
         }
     }
 
-    /// Closes the sockets that an earlier agent stored for other addresses or another number of
-    /// workers, both here and in systemd.
+    /// Closes the sockets that an earlier agent stored for another layout, both here and in
+    /// systemd.
     fn release_outdated(&self) {
         let is_outdated = |inherited: &mut InheritedSocket| {
             inherited.name.starts_with(STORE_NAME_PREFIX)
@@ -177,6 +176,23 @@ impl InheritedSockets {
         tracing::info!(target: "herald::agent", "listening on an inherited socket: {inherited}");
         Some(inherited.socket)
     }
+}
+
+/// Describes what decides which sockets an agent binds: the addresses, the number of workers, and
+/// the families that a wildcard stands for.
+fn describe_layout(
+    udp_addresses: &[SocketAddr],
+    tcp_addresses: &[SocketAddr],
+    workers: usize,
+    host_has_ipv6: bool,
+) -> String {
+    let layout = format!("{udp_addresses:?} {tcp_addresses:?} {workers}");
+    let mut addresses = udp_addresses.iter().chain(tcp_addresses);
+    if !addresses.any(|address| address.ip().is_unspecified()) {
+        return layout;
+    }
+    let families = if host_has_ipv6 { "IPv4 IPv6" } else { "IPv4" };
+    format!("{layout} {families}")
 }
 
 /// Returns whether a socket bound to `bound` can serve one of the `configured` addresses. Either
@@ -246,5 +262,13 @@ mod tests {
         assert!(!covers("[::]:53", "0.0.0.0:54"));
         assert!(!covers("[::]:53", "127.0.0.1:53"));
         assert!(!covers("127.0.0.1:53", "0.0.0.0:53"));
+    }
+
+    #[test]
+    fn families_are_part_of_the_layout_of_a_wildcard() {
+        let layout = |text, host_has_ipv6| describe_layout(&[], &[address(text)], 2, host_has_ipv6);
+        assert_eq!(layout("0.0.0.0:53", true), "[] [0.0.0.0:53] 2 IPv4 IPv6");
+        assert_eq!(layout("[::]:53", false), "[] [[::]:53] 2 IPv4");
+        assert_eq!(layout("127.0.0.1:53", true), "[] [127.0.0.1:53] 2");
     }
 }
