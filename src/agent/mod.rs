@@ -526,6 +526,8 @@ async fn start_components(
     };
     // HTTP starts late, so that no request finds a component missing.
     let http = http::start(http_config, dependencies, &metrics, &layers.front).await?;
+    // DNS shares these sockets, and has taken its own already.
+    config.http.sockets.close_unused();
     // Watches and remote exec use the HTTP API through an in-process client.
     let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
     if !config.disable_remote_exec {

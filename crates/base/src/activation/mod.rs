@@ -150,6 +150,18 @@ impl InheritedSockets {
         }
     }
 
+    /// Closes the sockets that no listener has taken, with a warning for each, because their clients
+    /// get no response. Call it once every listener has started.
+    pub fn close_unused(&self) {
+        for inherited in self.inherited.lock().drain(..) {
+            tracing::warn!(
+                target: "herald::agent",
+                "closed an inherited socket because no listener took it; to serve both 0.0.0.0 \
+                 and ::, configure both addresses: {inherited}"
+            );
+        }
+    }
+
     /// Closes the sockets that an earlier agent stored for another layout, both here and in
     /// systemd.
     fn release_outdated(&self) {
@@ -270,5 +282,23 @@ mod tests {
         assert_eq!(layout("0.0.0.0:53", true), "[] [0.0.0.0:53] 2 IPv4 IPv6");
         assert_eq!(layout("[::]:53", false), "[] [[::]:53] 2 IPv4");
         assert_eq!(layout("127.0.0.1:53", true), "[] [127.0.0.1:53] 2");
+    }
+
+    #[test]
+    fn socket_that_no_listener_takes_is_closed() {
+        let sockets = InheritedSockets::default();
+        let wildcard = address("0.0.0.0:8500");
+        for bound in [wildcard, address("[::]:8500")] {
+            // Only the recorded address is compared, so any listener can stand in.
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            sockets.inherited.lock().push(InheritedSocket {
+                name: String::new(),
+                socket: Socket::Tcp(bound, listener),
+            });
+        }
+        sockets.listen(wildcard, [wildcard.ip()]).unwrap();
+        assert_eq!(format!("{sockets:?}"), r#"["[::]:8500 (tcp)"]"#);
+        sockets.close_unused();
+        assert_eq!(format!("{sockets:?}"), "[]");
     }
 }
