@@ -13,6 +13,9 @@ pub enum ParseError {
     /// The argument `provider` is missing or empty.
     #[error("provider= needs the name of a provider, such as aws")]
     NoProvider,
+    /// The provider is `k8s`, which the command of go-discover lacks.
+    #[error("provider=k8s is not supported: write the name of the servers' headless Service")]
+    Kubernetes,
     /// The argument at this position is not a pair.
     #[error(
         "argument {0} is not of the form key=value: write a value that has a space or '=' in \

@@ -2,7 +2,7 @@
 //!
 //! - `exec=PROGRAM ARGUMENT…` runs a program that prints them.
 //! - `provider=aws …` lists EC2 instances by a tag.
-//! - Any other `provider=…` runs `discover`, the command of go-discover.
+//! - Any other `provider=…`, except `k8s`, runs `discover`, the command of go-discover.
 //!
 //! **Invariant**: an entry may hold credentials, so no error, warning or formatted [`Source`] has a
 //! value of its arguments, other than the provider's name and the endpoint's address.
@@ -71,7 +71,7 @@ impl Source {
     /// Parses an entry of `retry_join`. Returns `None` if it can only be a host name or an address.
     ///
     /// # Errors
-    /// The entry names no program, or its arguments are malformed.
+    /// The entry names no program, its arguments are malformed, or its provider is `k8s`.
     pub fn parse(entry: &str) -> Result<Option<Self>, ParseError> {
         if let Some(line) = entry.strip_prefix(EXEC_PREFIX) {
             let mut words = line.split_whitespace().map(str::to_owned);
@@ -89,6 +89,9 @@ impl Source {
         }
         let arguments = Arguments::parse(entry)?;
         let provider = arguments.get("provider").ok_or(ParseError::NoProvider)?;
+        if provider == "k8s" {
+            return Err(ParseError::Kubernetes);
+        }
         let name = format!("provider={provider}");
         let method = if provider == "aws" && arguments.get("service") != Some("ecs") {
             Method::Ec2(arguments)
@@ -169,5 +172,11 @@ mod tests {
             source("exec=find-servers hunter2").to_string(),
             "exec=find-servers"
         );
+    }
+
+    #[test]
+    fn kubernetes_is_refused() {
+        let error = Source::parse("provider=k8s namespace=default").unwrap_err();
+        assert_eq!(error, ParseError::Kubernetes);
     }
 }
