@@ -1,6 +1,7 @@
 //! The arguments of a provider, in go-discover's syntax: `key=value`, separated by spaces. A key or
 //! value that has a space or `=` is written in double quotes, within which `\` escapes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// An entry of `retry_join` is malformed. Arguments are named by their position, counted from 1,
@@ -73,6 +74,26 @@ impl Arguments {
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
+    }
+
+    /// Replaces each value in `text`, other than the provider's name, with `***`. That includes a
+    /// value that is escaped as in a quoted string or a URL's query.
+    pub(crate) fn redact(&self, text: &str) -> String {
+        let mut secrets: Vec<String> = Vec::new();
+        for (name, value) in &self.0 {
+            if name != "provider" && !value.is_empty() {
+                secrets.push(value.clone());
+                secrets.push(value.escape_debug().to_string());
+                secrets.push(url::form_urlencoded::byte_serialize(value.as_bytes()).collect());
+            }
+        }
+        // Replace the longest first, because one value may contain another.
+        secrets.sort_by_key(|secret| Reverse(secret.len()));
+        let mut redacted = text.to_owned();
+        for secret in &secrets {
+            redacted = redacted.replace(secret.as_str(), "***");
+        }
+        redacted
     }
 }
 

@@ -64,6 +64,7 @@ enum Method {
     Ec2(Arguments),
     Discover {
         entry: String,
+        arguments: Arguments,
     },
 }
 
@@ -98,6 +99,7 @@ impl Source {
         } else {
             Method::Discover {
                 entry: entry.to_owned(),
+                arguments,
             }
         };
         Ok(Some(Self { name, method }))
@@ -133,10 +135,11 @@ impl Source {
             Method::Discover { .. } if !program::is_installed(DISCOVER) => {
                 Err(LookupError::NoDiscover)
             }
-            Method::Discover { entry } => {
-                // `discover` parses the quotes itself, so the entry is one argument.
-                let arguments = ["-q", "addrs", entry.as_str()].map(str::to_owned);
-                Ok(program::run(DISCOVER, &arguments).await?)
+            Method::Discover { entry, arguments } => {
+                // `discover` parses the quotes itself, so the entry is one argument. Its flag
+                // `-q` would also discard the reason for a failure.
+                let words = ["addrs", entry.as_str()].map(str::to_owned);
+                Ok(program::run_quietly(DISCOVER, &words, arguments).await?)
             }
         }
     }
