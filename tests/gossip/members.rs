@@ -4,6 +4,7 @@
 //! The number passed to `setup` or `Node::cluster` is the last byte of the (first) node's IP
 //! address.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -238,10 +239,14 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let node = setup("a", 46).start();
     let interval = Duration::from_millis(1);
     let unreachable = ["127.0.0.1:1".to_owned()];
+    let lookups = Cell::new(0);
     // The last argument is the maximum number of attempts, where 0 means no limit.
     let error = retry_join(
         &node.pool,
-        || std::future::ready(unreachable.to_vec()),
+        || {
+            lookups.set(lookups.get() + 1);
+            std::future::ready(unreachable.to_vec())
+        },
         interval,
         3,
     )
@@ -251,6 +256,7 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
         "no agent joined in 3 attempts, the last one: 127.0.0.1:1: dial tcp 127.0.0.1:1: connect: \
          connection refused"
     );
+    assert_eq!(lookups.get(), 3);
     // Find a free address, on which the second node starts only after the join has begun.
     let port_reservation = std::net::TcpListener::bind("127.0.21.47:0").unwrap();
     let address = port_reservation.local_addr().unwrap();
@@ -283,9 +289,13 @@ async fn busy_join_target_is_retried_after_about_a_second() {
     let target = busy.local_addr().unwrap().to_string();
     let targets = [target];
     let interval = Duration::from_secs(3_600);
+    let lookups = Cell::new(0);
     let joining = retry_join(
         &node.pool,
-        || std::future::ready(targets.to_vec()),
+        || {
+            lookups.set(lookups.get() + 1);
+            std::future::ready(targets.to_vec())
+        },
         interval,
         2,
     );
@@ -304,6 +314,7 @@ async fn busy_join_target_is_retried_after_about_a_second() {
         matches!(failed[..], [(_, JoinFailure::Closed(_))]),
         "{failed:?}"
     );
+    assert_eq!(lookups.get(), 1, "the early retry reuses the targets");
     node.kill().await;
 }
 

@@ -88,8 +88,8 @@ keys! {
         start: Vec<JoinTarget>
             => key_with("start_join|start_join_wan", targets).shown_as("StartJoinAddrs*", |it| without_arguments(it)),
         /// Agents to join in the background. The agent retries until one responds. An entry
-        /// `exec=PROGRAM ARGUMENT…` runs that program for each attempt, without a shell, and joins the
-        /// addresses that it prints. An entry `provider=…` asks [a cloud](migrating.md#cloud-auto-join).
+        /// `exec=PROGRAM ARGUMENT…` runs that program at most once per `retry_interval`, without a shell, and
+        /// joins the addresses that it prints. An entry `provider=…` asks [a cloud](migrating.md#cloud-auto-join).
         retry: Vec<JoinTarget> => key_with("retry_join|retry_join_wan", targets).shown_as("RetryJoin*", |it| without_arguments(it)),
         /// Time between join attempts, at least 100 ms.
         interval: Duration = Duration::from_secs(30)

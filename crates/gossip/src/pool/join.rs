@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use herald_base::clock;
 use herald_types::{Member, MemberStatus};
 
 use super::Pool;
@@ -147,8 +148,9 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     }
 }
 
-/// Retries joining the agents that `targets` finds for each attempt, until at least one is reached, and returns the number of agents
-/// joined.
+/// Retries joining the agents that `targets` finds, until at least one is reached, and returns the
+/// number of agents joined. `targets` is called at most once per `interval`, because it may send
+/// requests to a cloud's API.
 ///
 /// `interval` is the delay between attempts. It is capped at about a second if a target was too
 /// busy to respond, as when many agents start together. A `max_attempts` of 0 retries forever. Each
@@ -164,10 +166,12 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
 ) -> Result<usize, RetryError> {
     let scope = pool.shared.scope.as_str();
     let mut attempts: u32 = 0;
+    let mut found = targets().await;
+    let mut found_at = clock::now();
     loop {
         // `true` skips the user events from before the join, so that they are not delivered as if
         // they were new.
-        let outcome = pool.join(&targets().await, true).await;
+        let outcome = pool.join(&found, true).await;
         if outcome.reached > 0 {
             return Ok(outcome.reached);
         }
@@ -183,6 +187,10 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
             "no agent joined, next attempt in {pause:?}: {reasons}"
         );
         tokio::time::sleep(pause).await;
+        if clock::now().duration_since(found_at) >= interval {
+            found = targets().await;
+            found_at = clock::now();
+        }
     }
 }
 
