@@ -131,7 +131,7 @@ pub(super) async fn open(
     let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
         .with_gossip(Some(membership.clone()))
         .with_peers(other_servers)
-        .with_wan(&config.rpc_pool, metrics, tasks);
+        .with_wan(&config.wan_rpc_pool, metrics, tasks);
     // `Datacenters` holds local copies of other datacenters' data. It is attached even if DNS is
     // disabled, because cached API reads also use these copies.
     if let Some(wan) = &membership.wan {

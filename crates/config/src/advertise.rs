@@ -8,6 +8,19 @@ use nix::net::if_::InterfaceFlags;
 use super::error::ConfigError;
 use super::interfaces;
 
+/// Returns the address to connect to servers from, so that they see the `advertised` address and
+/// recognise this agent. `None` lets the system choose. `local` are this machine's addresses.
+pub(super) fn source(bind: IpAddr, advertised: IpAddr, local: &[IpAddr]) -> Option<IpAddr> {
+    if !bind.is_unspecified() {
+        return Some(bind);
+    }
+    // An IPv6 interface often has several addresses, and the system prefers a temporary one. With
+    // IPv4 it follows the routes, which reach peers that the advertised address may not.
+    let is_routable_ipv6 = matches!(advertised, IpAddr::V6(address)
+        if !address.is_loopback() && !address.is_unicast_link_local());
+    (is_routable_ipv6 && local.contains(&advertised)).then_some(advertised)
+}
+
 /// Returns the address to advertise, chosen as in Consul: `advertise` if set, else `bind` if it is
 /// a specific address, else for `0.0.0.0` the machine's only private IPv4 address (RFC 1918,
 /// RFC 6598), and for `::` its only IPv6 address.
@@ -182,5 +195,19 @@ mod tests {
         assert_eq!(choose(None, bind).unwrap(), bind);
         assert_eq!(choose(Some(advertised), bind).unwrap(), advertised);
         assert!(choose(Some(IpAddr::from([0, 0, 0, 0])), bind).is_err());
+    }
+
+    #[test]
+    fn wildcard_connects_from_a_local_advertised_ipv6_address() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let local = ["10.0.0.1", "::1", "fe80::1", "fd00::1", "fd00::2"].map(ip);
+        for bind in ["0.0.0.0", "::"].map(ip) {
+            assert_eq!(source(bind, ip("fd00::1"), &local), Some(ip("fd00::1")));
+            for advertised in ["10.0.0.1", "::1", "fe80::1", "fd00::9"].map(ip) {
+                assert_eq!(source(bind, advertised, &local), None, "{advertised}");
+            }
+        }
+        let bind = ip("fd00::2");
+        assert_eq!(source(bind, ip("fd00::1"), &local), Some(bind));
     }
 }

@@ -1,6 +1,6 @@
 //! Distributes the merged settings to the components, and validates constraints between settings.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use herald_base::document::keys::{Keys as _, Setter, Source};
 use herald_base::document::{self, Dialect, Node, Problem};
@@ -10,7 +10,7 @@ use super::error::ConfigError;
 use super::identity::{HostSettings, Identity};
 use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
-use super::{Config, Flags, certificates, recursors, security, unsupported};
+use super::{Config, Flags, advertise, certificates, interfaces, recursors, security, unsupported};
 
 /// The validated values of all settings. Each `Setter` is a function that overwrites the defaults
 /// in a struct with the configured values. The setters are applied in this order, because the
@@ -88,15 +88,31 @@ pub(super) fn assemble(
     // This comes first, because `certificates::load` closes an HTTPS port that has no certificate.
     security::resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
-    // Connect from the bind address, so that servers see the same address for this agent as in
-    // gossip.
-    config.rpc_pool.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
+    set_source_addresses(&mut config, host.bind);
 
     config.flags = flags.clone();
     config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
     let located = [load_warnings, values.warnings.as_slice()].concat();
     config.warnings = warnings(&located, tree, &config);
     Ok(config)
+}
+
+/// Chooses the addresses to connect from, so that servers see the same address for this agent as in
+/// gossip. The TLS settings of `rpc_pool` must be final.
+fn set_source_addresses(config: &mut Config, bind: IpAddr) {
+    let local: Vec<IpAddr> = interfaces::all()
+        .iter()
+        .map(|interface| interface.address)
+        .collect();
+    let lan_source = advertise::source(bind, config.identity.server_address.ip(), &local);
+    config.rpc_pool.source = lan_source;
+    // With IPv4, Raft leaves the choice to the routes.
+    config.raft.source = lan_source.filter(IpAddr::is_ipv6);
+    // Other datacenters know the WAN address, and may have no route to the LAN address.
+    config.wan_rpc_pool = herald_rpc::PoolConfig {
+        source: advertise::source(bind, config.identity.wan_address, &local),
+        ..config.rpc_pool.clone()
+    };
 }
 
 /// Returns whether `acl_datacenter` enables ACLs, as it does in Consul. `acl.enabled` overrides it.

@@ -142,6 +142,8 @@ keys! {
         rpc: Option<RpcConfig> = host.rpc(identity) => nested(),
         /// The connection pool for RPCs to servers.
         rpc_pool: herald_rpc::PoolConfig,
+        /// The connection pool for RPCs to other datacenters. Only its source address may differ.
+        wan_rpc_pool: herald_rpc::PoolConfig,
         /// TLS certificates, and which peers must present one. Default: no TLS.
         tls: AgentTlsConfig => nested(),
         /// Membership in a closed cluster.

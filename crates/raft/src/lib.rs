@@ -68,7 +68,7 @@ mod tests;
 pub mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -147,6 +147,8 @@ keys! {
         monitor_interval: Duration = Duration::from_secs(1),
         /// TLS for connections to other servers, if configured.
         tls: Option<Tls>,
+        /// Local address to connect to other servers from. The default, `None`, lets the OS choose.
+        source: Option<IpAddr>,
     }
     pub fn new(id: ServerId, peer: Peer, directory: Option<PathBuf>);
 }
@@ -219,7 +221,8 @@ pub async fn start(
     // the node has one.
     let (cluster, cluster_rx) = watch::channel(None);
     let (id, tls) = (storage.config.id, storage.config.tls.clone());
-    let network = network::Network::new(id, cluster_rx, hints, tls, metrics, tasks);
+    let source = storage.config.source;
+    let network = network::Network::new(id, cluster_rx, hints, tls, source, metrics, tasks);
     let peer_client: Arc<dyn peer::PeerClient> = Arc::new(network.peer_client());
     let transport = (network, peer_client, cluster);
     node::start(storage, writer, transport, metrics, tasks).await

@@ -37,11 +37,11 @@ pub async fn dial(
     dial_from(None, server, protocol_byte, tls).await
 }
 
-/// Like [`dial`], but binds to the local address `source` if one is given.
+/// Like [`dial`], but binds to the local address `source` if that is of the server's family.
 ///
 /// # Errors
 /// As [`dial`], and also if `source` is not an address of this machine.
-pub(super) async fn dial_from(
+pub async fn dial_from(
     source: Option<IpAddr>,
     server: SocketAddr,
     protocol_byte: u8,

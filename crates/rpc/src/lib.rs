@@ -58,7 +58,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use herald_base::conn_limit::quota::SharedBytes;
 
-pub use self::dial::dial;
+pub use self::dial::{dial, dial_from};
 pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallClass, CallError, Pool, PoolConfig};

@@ -35,6 +35,7 @@ mod tests;
 mod validate;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use openraft::RaftNetworkFactory;
@@ -86,6 +87,7 @@ impl Network {
         cluster: watch::Receiver<Option<u128>>,
         hints: Arc<dyn AddressHints>,
         tls: Option<Tls>,
+        source: Option<IpAddr>,
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Self {
@@ -94,6 +96,7 @@ impl Network {
             cluster,
             hints,
             tls,
+            source,
             metrics: NetworkMetrics::from_registry(metrics),
             tasks: tasks.clone(),
         };

@@ -4,7 +4,7 @@
 //! **Invariant**: a dial continues after its callers have timed out, so that their next attempt
 //! finds the connection.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
-use herald_rpc::{dial, protocol};
+use herald_rpc::{dial_from, protocol};
 
 use super::frame::{FrameReader, MAX_HELLO_BYTES};
 use super::identity::Challenge;
@@ -41,6 +41,8 @@ pub(super) struct Dialler {
     /// The addresses of servers according to gossip, which may be newer than those in the Raft log.
     pub(super) hints: Arc<dyn AddressHints>,
     pub(super) tls: Option<Tls>,
+    /// The local address to connect from. `None` lets the OS choose.
+    pub(super) source: Option<IpAddr>,
     pub(super) metrics: NetworkMetrics,
     pub(super) tasks: Tasks,
 }
@@ -125,7 +127,7 @@ impl Dialler {
         to: Option<ServerId>,
         purpose: Purpose,
     ) -> Result<HandshakenConnection, PeerError> {
-        let dialled = dial(address, protocol::RAFT, self.tls.as_ref());
+        let dialled = dial_from(self.source, address, protocol::RAFT, self.tls.as_ref());
         let dialled = timeout(DIAL_TIMEOUT, dialled).await;
         let connection = dialled
             .map_err(|_| dial_error(address, format!("no connection within {DIAL_TIMEOUT:?}")))?

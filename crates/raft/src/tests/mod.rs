@@ -194,6 +194,7 @@ fn seed() -> u64 {
 /// memory.
 fn config(number: u128, directory: Option<PathBuf>) -> Config {
     Config {
+        source: None,
         id: ServerId(number),
         peer: Peer {
             name: format!("s{number}"),

@@ -73,7 +73,7 @@ pub struct PoolConfig {
     pub max_response_bytes: usize,
     /// TLS for connections to servers. The default, `None`, uses plaintext.
     pub tls: Option<Tls>,
-    /// Local address to connect from (`bind_addr`). The default, `None`, lets the OS choose.
+    /// Local address to connect from. The default, `None`, lets the OS choose.
     pub source: Option<IpAddr>,
     /// The yamux settings, which say when an idle server is pinged and when it is considered dead.
     pub mux: Settings,

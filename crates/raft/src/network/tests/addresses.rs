@@ -25,6 +25,7 @@ fn network_with_hint(fixture: &Fixture, hinted: SocketAddr) -> Network {
         cluster,
         Arc::new(Gossip(hinted)),
         None,
+        None,
         &metrics,
         &fixture.tasks,
     )

@@ -252,7 +252,15 @@ impl Fixture {
             Some(tls) => tls::listen(handler, tls, &tasks),
         };
         let cluster = watch::channel(leader_cluster).1;
-        let network = Network::new(LEADER, cluster, Arc::new(()), leader_tls, &metrics, &tasks);
+        let network = Network::new(
+            LEADER,
+            cluster,
+            Arc::new(()),
+            leader_tls,
+            None,
+            &metrics,
+            &tasks,
+        );
         Self {
             node,
             address,
@@ -613,6 +621,7 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
         LEADER,
         watch::channel(Some(CLUSTER + 1)).1,
         Arc::new(()),
+        None,
         None,
         &Metrics::new(),
         &fixture.tasks,
