@@ -6,7 +6,7 @@
 //! With `HERALD_RECORD=BINARY`, the test runs that herald binary instead of the one that Cargo
 //! built, and overwrites the files with its responses. Most responses were recorded from commit
 //! def13aa. The exceptions are responses that show keys, the web console, a client agent's list of
-//! servers, or the number of the newest type of Raft command that a server supports.
+//! servers, versions, or the number of the newest type of Raft command that a server supports.
 
 use std::fmt::Write as _;
 use std::fs;
