@@ -51,6 +51,10 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
 
     let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
+    let tags = read.json()["Results"][1]["Check"]
+        .get("ServiceTags")
+        .cloned();
+    assert_eq!(tags, Some(Value::Null));
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
     // Deleting a service needs only its ID.
     let removals = [

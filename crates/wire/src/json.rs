@@ -15,6 +15,7 @@ use herald_base::clock::Utc;
 use herald_base::msgpack::{ReadError, Reader, Writer};
 use herald_types::Timestamp;
 
+use super::HealthCheck;
 use super::value::{Blob, Encode, Map, Raw, RawStruct};
 
 /// A record whose JSON keys are quoted at compile time. Serde checks each key for characters to
@@ -57,6 +58,17 @@ pub fn omit_empty<'m, 'a, T>(map: &'m Option<Map<'a, T>>) -> Option<&'m Map<'a, 
 /// Serializes a list that is nil as `[]`.
 pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
     Some(list.as_deref().unwrap_or_default())
+}
+
+/// Omits a missing check, and leaves nil `ServiceTags` as `null`. Consul fills in the empty list
+/// only in the responses of the catalog and health endpoints.
+pub fn stored_check(check: &Option<Box<HealthCheck<'_>>>) -> Option<Value> {
+    let check = check.as_deref()?;
+    let mut json = serde_json::to_value(check).ok()?;
+    if check.service_tags.is_none() {
+        json["ServiceTags"] = Value::Null;
+    }
+    Some(json)
 }
 
 /// Formats nanoseconds like `1m30s`, and omits zero.

@@ -37,7 +37,7 @@ pub fn record(
             "list" | "omit_zero" | "omit_empty" => without_null(describe(named)),
             "duration" | "duration_or_zero" | "member_status" => String::schema(named),
             "time" => json!({"type": "string", "format": "date-time"}),
-            "proxy" | "filled_proxy" => json!({"type": "object"}),
+            "proxy" | "filled_proxy" | "stored_check" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),
         };
         // Only `list`, `proxy` and a field without a rule always write the key. The other rules may

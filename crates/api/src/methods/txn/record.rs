@@ -71,7 +71,7 @@ record! {
         "KV" key: Option<KeyRecord<'a>> => omit_zero,
         "Node" node: Option<Box<Node<'a>>> => omit_zero,
         "Service" service: Option<Box<NodeService<'a>>> => omit_zero,
-        "Check" check: Option<Box<HealthCheck<'a>>> => omit_zero,
+        "Check" check: Option<Box<HealthCheck<'a>>> => stored_check,
     }
 
     /// A failed operation, identified by its zero-based position.
