@@ -193,3 +193,20 @@ async fn value_may_be_a_list_of_bytes() {
     let stored = send(api.address, "GET kv/k?raw", "").await.text();
     assert_eq!(stored.as_bytes(), bytes);
 }
+
+#[tokio::test]
+async fn durations_of_a_check_are_taken_under_their_older_names() {
+    let api = InProcessApi::start().await;
+    let definition =
+        json!({"TCP": "a:1", "IntervalDuration": "5s", "Timeout": "2s", "TimeoutDuration": "9s"});
+    let check = json!({"Node": "x", "CheckID": "c", "Definition": definition});
+    let set = json!({"Check": {"Verb": "set", "Check": check}});
+
+    let reply = transact(api.address, &[node_op("set", 0), set]).await;
+
+    let stored = &reply.json()["Results"][1]["Check"]["Definition"];
+    assert_eq!(
+        *stored,
+        json!({"TCP": "a:1", "Interval": "5s", "Timeout": "2s"})
+    );
+}

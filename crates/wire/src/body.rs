@@ -20,13 +20,6 @@ use super::{
 /// Why a field or an endpoint of the service mesh has no effect.
 pub const NO_MESH: &str = "herald has no service mesh";
 
-/// Copies of a definition's durations, which older Go clients send as well.
-const DURATION_COPIES: [&str; 3] = [
-    "DeregisterCriticalServiceAfterDuration",
-    "IntervalDuration",
-    "TimeoutDuration",
-];
-
 /// Discards the fields that any object may have, but that no request can set. A value that the client
 /// must have chosen itself, such as a namespace, is noted as ignored.
 pub fn discard_common_fields(fields: &mut Fields<'_>) {
@@ -259,20 +252,35 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
     }
 }
 
+/// Reads a duration, in nanoseconds.
+fn parse_duration(field: &mut Field<'_>) -> Option<i64> {
+    let duration = field.non_empty()?.get::<Duration>()?;
+    duration.as_nanos().try_into().ok()
+}
+
+/// Reads a duration of a check's definition. Older Go clients send it as `copy`, or under both names.
+fn duration_or_copy(fields: &mut Fields<'_>, name: &'static str, copy: &'static str) -> i64 {
+    let nanoseconds = fields.get_with(name, parse_duration);
+    let copied = fields.get_with(copy, parse_duration);
+    if nanoseconds == 0 {
+        copied
+    } else {
+        nanoseconds
+    }
+}
+
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
     discard_common_fields(fields);
-    fields.skip(&DURATION_COPIES);
-    let parse_duration = |it: &mut Field<'_>| {
-        let duration = it.non_empty()?.get::<Duration>()?;
-        duration.as_nanos().try_into().ok()
-    };
     let header = fields.get_with("Header", headers);
     HealthCheckDefinition {
         header: (!header.is_empty()).then(|| header.into()),
-        interval: fields.get_with("Interval", parse_duration),
-        timeout: fields.get_with("Timeout", parse_duration),
-        deregister_critical_service_after: fields
-            .get_with("DeregisterCriticalServiceAfter", parse_duration),
+        interval: duration_or_copy(fields, "Interval", "IntervalDuration"),
+        timeout: duration_or_copy(fields, "Timeout", "TimeoutDuration"),
+        deregister_critical_service_after: duration_or_copy(
+            fields,
+            "DeregisterCriticalServiceAfter",
+            "DeregisterCriticalServiceAfterDuration",
+        ),
         http: fields.get("HTTP"),
         method: fields.get("Method"),
         tls_skip_verify: fields.get("TLSSkipVerify"),
