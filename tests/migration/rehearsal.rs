@@ -65,10 +65,20 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     ] {
         assert!(checked.out.contains(text), "{text}: {checked:?}");
     }
-    for text in ["auth-method update", "logins through", "initial_management"] {
+    for text in [
+        "auth-method update",
+        "logins through",
+        "initial_management",
+        "the files name",
+    ] {
         assert!(!checked.out.contains(text), "{text}: {checked:?}");
     }
     assert!(files(&data.join("raft/snapshots")).is_empty());
+
+    let other = json!({"data_dir": directory.0.join("other"), "bind_addr": ip});
+    let other = directory.write("other.json", &other.to_string());
+    let checked = herald_with(&variables, &["migrate", "check", other.to_str().unwrap()]).await;
+    assert!(checked.out.contains("but Consul runs on"), "{checked:?}");
 
     // The backup lacks the second method, and leaves such a snapshot in the directory.
     let backup = directory.0.join("backup.snap");

@@ -99,8 +99,8 @@ pub use identity::Identity;
 pub use identity::raft_directory;
 pub use level::Level;
 pub use load::{
-    FileVersions, Flags, Format, ServiceFile, Setting, SettingValue, read_services,
-    read_services_to_remove,
+    ASSUMED_DATA_DIR, FileVersions, Flags, Format, ServiceFile, Setting, SettingValue,
+    read_services, read_services_to_remove,
 };
 pub use membership::resolve_key_argument;
 pub use membership::{Gossip, Join, Pool};

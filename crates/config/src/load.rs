@@ -6,10 +6,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use serde_json::json;
+
 use herald_base::document::{Entry, Node, Problem, SourceLocation, Value, hcl};
 
 use super::assemble;
 use super::error::ConfigError;
+
+/// The `data_dir` of a partial configuration that sets none.
+pub const ASSUMED_DATA_DIR: &str = "/nonexistent";
 
 /// Maximum size of a configuration file, in bytes.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
@@ -157,14 +162,14 @@ pub(super) fn fill_missing(tree: Node, warnings: &mut Vec<Problem>) -> Result<No
     let defaults = if tree.entries().iter().all(is_definition) {
         // Services, checks and watches alone say nothing about the agent. Assume a loopback
         // address, so that the result does not depend on this machine's addresses.
-        r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
+        json!({"data_dir": ASSUMED_DATA_DIR, "bind_addr": "127.0.0.1", "enable_local_script_checks": true})
     } else {
         let message = "is not set: the agent needs it from another file or from -data-dir";
         warnings.push(Problem::for_key("data_dir", message));
-        r#"{"data_dir": "/nonexistent"}"#
+        json!({"data_dir": ASSUMED_DATA_DIR})
     };
     // The file's own values override the assumed ones.
-    Ok(Node::parse("assumed defaults", defaults)?.merge(tree))
+    Ok(Node::parse("assumed defaults", &defaults.to_string())?.merge(tree))
 }
 
 /// Normalises a file for merging, and appends its warnings to `warnings`.

@@ -7,10 +7,11 @@ use serde_json::Value;
 use herald_import::{AgentFiles, Directory, ImportError, Takeover};
 use herald_operator::doctor::{Finding, Status};
 
-use crate::config::Config;
+use crate::config::{ASSUMED_DATA_DIR, Config};
 
 const CHECK: &str = "data directory";
-const RUN_THERE: &str = "run this command on the agent's machine, as its user";
+const RUN_THERE: &str =
+    "run this command on the agent's machine, as its user and in its working directory";
 
 /// Reads what the takeover would, for the agent with these `settings` (its `DebugConfig`).
 ///
@@ -36,6 +37,30 @@ pub(super) fn rehearse(settings: &Value) -> Result<Takeover, Finding> {
         let text = format!("herald would not start: {}", describe(&error));
         Status::Failure.finding(CHECK, text, "")
     })
+}
+
+/// Warns if herald, started with `config`, would not open the directory of the running agent.
+pub(super) fn compare(config: &Config, settings: &Value) -> Option<Finding> {
+    let identity = &config.identity;
+    let configured = match &identity.consul_directory {
+        Some(directory) => directory.path(),
+        None => identity.data_dir.as_deref()?,
+    };
+    let running = Path::new(settings["DataDir"].as_str()?)
+        .canonicalize()
+        .ok()?;
+    // Files without `data_dir` have a warning of their own.
+    let is_missing = configured == Path::new(ASSUMED_DATA_DIR);
+    if is_missing || configured.canonicalize().is_ok_and(|path| path == running) {
+        return None;
+    }
+    let text = format!(
+        "the files name {}, but Consul runs on {}",
+        configured.display(),
+        running.display()
+    );
+    let fix = "check this agent's own files, and give herald the same -data-dir as Consul";
+    Some(Status::Warning.finding(CHECK, text, fix))
 }
 
 /// Names what herald would leave out of `files`, with the agent's `config` if that is known.

@@ -37,8 +37,8 @@ const MAX_NAMES: usize = 5;
 /// Examines a running Consul before anything is stopped: its state, its members, the settings and the
 /// data directory of the agent that is queried, and the given configuration files. Run it as Consul's
 /// user on each server, and on one client agent of each kind. It changes nothing, but runs each health
-/// check that uses TLS once. On a client agent it makes Consul's leader take a snapshot, unless that
-/// would lose auth methods. With ACLs, it needs a management token.
+/// check that uses TLS once. Unless it can read a server's directory, it makes Consul's leader
+/// take a snapshot, if that loses no auth method. With ACLs, it needs a management token.
 ///
 /// The exit code is 0 if everything would work, 1 if Consul cannot be queried, 2 if something would be
 /// lost or needs a look, and 3 if something must be changed first.
@@ -88,6 +88,9 @@ fn check(options: &Options) -> Result<(), Exit> {
     findings.extend(snapshot_warning);
 
     let config = check_files(&options.files, &mut findings);
+    if let Some(config) = &config {
+        findings.extend(directory::compare(config, settings));
+    }
     let mut files = None;
     match takeover {
         Ok(takeover) => {
