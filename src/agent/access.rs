@@ -114,6 +114,7 @@ fn warn_about_empty_dns(api: &Api) {
         target: "herald::agent",
         "DNS finds no service, because {who} lacks service_prefix \"\" {{ policy = \"read\" }} or \
          node_prefix \"\" {{ policy = \"read\" }}: create a token with `herald acl token create \
-         -templated-policy builtin/dns`, and set it as acl.tokens.dns"
+         -templated-policy builtin/dns`, and set it as acl.tokens.dns, in a file that no Consul \
+         before 1.17 reads"
     );
 }

@@ -154,7 +154,7 @@ fn unreachable_address(bind: IpAddr, advertised: IpAddr) -> Option<String> {
     }
     Some(format!(
         "This agent advertises {advertised}, but listens only on {bind}: other agents cannot reach it, \
-         unless something forwards their traffic. Advertise {bind}, or set bind_addr to 0.0.0.0."
+         unless something forwards their traffic. Set bind_addr to 0.0.0.0, or advertise the address in bind_addr."
     ))
 }
 

@@ -168,7 +168,8 @@ impl Core {
         }
         // `restore_check` has put back the checks whose service is still missing.
         for (id, check) in std::mem::take(&mut self.unsaved.waiting) {
-            tracing::warn!(check = %id, "dropping a persisted check whose service no longer exists: {:?}", check.service_id);
+            let service = check.service_id.as_ref().map(ServiceId::as_str);
+            tracing::warn!(check = %id, service, "dropping a persisted check whose service no longer exists");
             self.unsaved.mark_check(&id);
         }
         self.unsaved.saved_reports.clear();
