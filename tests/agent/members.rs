@@ -15,6 +15,7 @@ use crate::cli::{program, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
+use crate::support::loopback;
 
 /// Two gossip encryption keys.
 const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="];
@@ -125,20 +126,20 @@ async fn agent_exits_after_retry_max_failed_joins() {
 #[tokio::test]
 async fn client_rejoins_after_all_known_servers_are_replaced() {
     let (first, directory) = (TestAgent::start().await, Directory::new());
-    // Find a free port for the replacement server, so that the client can be configured with its
-    // address before it starts.
-    let replacement_address = std::net::TcpListener::bind("127.0.0.1:0");
-    let replacement_address = replacement_address.unwrap().local_addr().unwrap();
+    // The replacement server gets an address of its own, so that the client can be configured with
+    // it before it starts.
+    let replacement_address = loopback(1);
     // Shorten the probe timers, so that the client quickly notices that the first server is gone.
     let timing = r#"{"gossip_lan": {"probe_interval": "100ms", "probe_timeout": "100ms"}}"#;
     let timing = directory.write("timing.json", timing);
-    let join = format!("-retry-join={replacement_address}");
+    let join = format!("-retry-join={replacement_address}:8301");
     let extra = ["-config-file", timing.to_str().unwrap(), &join];
     let mut process = client(&first, &directory.0, &extra).await;
     eventually(async || lan(&first).await == ["c1 1", "n1 1"]).await;
     first.stop().await;
-    let port = format!("-serf-lan-port={}", replacement_address.port());
-    let mut second = AgentProcess::start(program(), &["-dev", "-node=n2", &port]).await;
+    let bind = format!("-bind={replacement_address}");
+    let arguments = ["-dev", "-node=n2", &bind, "-serf-lan-port=8301"];
+    let mut second = AgentProcess::start(program(), &arguments).await;
     // `ports().0` is the HTTP port.
     let address = ([127, 0, 0, 1], second.ports().0).into();
     eventually(async || {
