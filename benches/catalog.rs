@@ -119,11 +119,7 @@ fn check_change(criterion: &mut Criterion) {
 }
 
 fn status(failing: bool) -> Status {
-    if failing {
-        Status::Critical
-    } else {
-        Status::Passing
-    }
+    if failing { Status::Critical } else { Status::Passing }
 }
 
 /// Times registering new instances, each with a check, in a catalog of 100,000.
@@ -133,12 +129,7 @@ fn register(criterion: &mut Criterion) {
     let mut number = services * 100;
     let mut next_registration = || {
         number += 1;
-        support::register(
-            number % services,
-            number % services,
-            number,
-            Status::Passing,
-        )
+        support::register(number % services, number % services, number, Status::Passing)
     };
     let mut group = criterion.benchmark_group("catalog/apply/register");
     // Apply the registrations one at a time, and in batches of 64.
@@ -182,9 +173,7 @@ fn node_fails(criterion: &mut Criterion) {
 fn load(slot: &Slot<ServiceView>, index: usize) -> u16 {
     let view = slot.load();
     // `false` turns `only_passing` off, so instances with a warning count too.
-    let instances = view
-        .as_ref()
-        .map(|view| view.all.eligible(false).instances());
+    let instances = view.as_ref().map(|view| view.all.eligible(false).instances());
     let instance = instances.and_then(|instances| instances.get(index));
     instance.map_or(0, |instance| instance.port)
 }
@@ -231,9 +220,8 @@ fn lookup_uniform(criterion: &mut Criterion) {
     for &instances in sizes {
         let services = instances / 100;
         let (_writer, reader) = filled_catalog(services, services, 100);
-        let names: Vec<_> = (0..services)
-            .map(|number| support::service_name(number).folded())
-            .collect();
+        let names: Vec<_> =
+            (0..services).map(|number| support::service_name(number).folded()).collect();
         let slot = |name: &[u8]| reader.dns().service(name).expect("was filled");
         let slots: Vec<_> = names.iter().map(|name| slot(name)).collect();
         let mut rng = XorShift::new();

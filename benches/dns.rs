@@ -101,10 +101,7 @@ impl Query {
         }
         let length = bytes.len();
         bytes.resize(64, 0);
-        Self {
-            bytes: bytes.try_into().expect("names are short"),
-            length,
-        }
+        Self { bytes: bytes.try_into().expect("names are short"), length }
     }
 }
 
@@ -126,11 +123,7 @@ struct LazyResponder {
 
 impl LazyResponder {
     fn new(shape: (usize, usize, usize), configure: fn(&mut Options)) -> Self {
-        Self {
-            shape,
-            configure,
-            filled: None,
-        }
+        Self { shape, configure, filled: None }
     }
 
     /// Returns the responder, after asserting that the number of answer records for `query` is in
@@ -159,22 +152,8 @@ fn single(criterion: &mut Criterion) {
     // Each case: benchmark ID, responder, name, type, EDNS payload size, and the range in which the
     // number of answer records must be.
     for (id, lazy, name, qtype, edns, answers) in [
-        (
-            "srv/1",
-            &mut single_instance,
-            service,
-            SRV,
-            Some(1232),
-            1..2,
-        ),
-        (
-            "srv/1_txt",
-            &mut single_instance_txt,
-            service,
-            SRV,
-            Some(1232),
-            1..2,
-        ),
+        ("srv/1", &mut single_instance, service, SRV, Some(1232), 1..2),
+        ("srv/1_txt", &mut single_instance_txt, service, SRV, Some(1232), 1..2),
         ("srv/3_of_1000", &mut many, service, SRV, None, 3..4),
     ] {
         let query = Query::new(name, qtype, edns);
@@ -277,11 +256,7 @@ fn write(mut writer: Writer, nodes: usize, instances: usize, stop: &AtomicBool) 
         let changes = (0..BATCH).map(|_| {
             let number = rng.below(instances);
             let passes = rng.below(2) == 0;
-            let status = if passes {
-                Status::Passing
-            } else {
-                Status::Warning
-            };
+            let status = if passes { Status::Passing } else { Status::Warning };
             support::set_status(number % nodes, number, status)
         });
         support::apply(&mut writer, changes);

@@ -66,11 +66,7 @@ fn health_rows<'a>(
     let instances = service.into_iter().flat_map(|entry| entry.instances());
     instances.filter_map(move |instance| {
         let node = state.catalog.node(&instance.node)?;
-        Some(HealthRow {
-            node,
-            instance,
-            datacenter,
-        })
+        Some(HealthRow { node, instance, datacenter })
     })
 }
 

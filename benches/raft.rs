@@ -95,11 +95,7 @@ fn appends(criterion: &mut Criterion, runtime: &Runtime, scratch: &Scratch) {
 async fn growth(scratch: &Scratch) -> Result<()> {
     let entries = support::full_or_smoke(1_000_000, 5_000);
     let retained = entries / 10;
-    let load = Load {
-        entries,
-        in_flight: 512,
-        retained,
-    };
+    let load = Load { entries, in_flight: 512, retained };
     let (directory, crash_image) = (scratch.new_path(), scratch.new_path());
     let elapsed = append(Some(&directory), Some(&crash_image), load).await?;
     println!(
@@ -137,16 +133,9 @@ async fn append(
     let command = Bytes::from(vec![7; COMMAND_BYTES]);
     let (mut in_flight, start) = (VecDeque::new(), monotonic());
     for index in 0..load.entries {
-        let (log_id, payload) = (
-            log_id(index),
-            EntryPayload::Normal(Proposal(command.clone())),
-        );
+        let (log_id, payload) = (log_id(index), EntryPayload::Normal(Proposal(command.clone())));
         let (sender, flushed) = Types::oneshot();
-        log.append(
-            [EntryOf::<Types> { log_id, payload }],
-            IOFlushed::signal(sender),
-        )
-        .await?;
+        log.append([EntryOf::<Types> { log_id, payload }], IOFlushed::signal(sender)).await?;
         in_flight.push_back(flushed);
         if in_flight.len() >= load.in_flight
             && let Some(oldest) = in_flight.pop_front()
@@ -170,10 +159,7 @@ async fn append(
         fs::create_dir_all(image.join(SEGMENTS))?;
         for segment in fs::read_dir(directory.join(SEGMENTS))? {
             let segment = segment?;
-            fs::copy(
-                segment.path(),
-                image.join(SEGMENTS).join(segment.file_name()),
-            )?;
+            fs::copy(segment.path(), image.join(SEGMENTS).join(segment.file_name()))?;
         }
     }
     drop(log);

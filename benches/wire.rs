@@ -44,19 +44,13 @@ fn ping<'a>() -> Message<'a> {
     Message::Ping(Ping {
         sequence: 70_000,
         node: "node-1",
-        source: Some(PingSource {
-            address: ([10, 0, 0, 7], 8301).into(),
-            node: "node-2",
-        }),
+        source: Some(PingSource { address: ([10, 0, 0, 7], 8301).into(), node: "node-2" }),
     })
 }
 
 /// Returns an ack whose payload has the size of an 8-dimensional network coordinate.
 fn ack<'a>() -> Message<'a> {
-    Message::Ack(Ack {
-        sequence: 70_000,
-        payload: &[7; 130],
-    })
+    Message::Ack(Ack { sequence: 70_000, payload: &[7; 130] })
 }
 
 fn alive(incarnation: u32) -> Vec<u8> {
@@ -102,12 +96,7 @@ fn messages(criterion: &mut Criterion) {
 }
 
 fn settings(compress: bool) -> WireSettings {
-    WireSettings {
-        label: [].into(),
-        compress,
-        verify_incoming: true,
-        verify_outgoing: true,
-    }
+    WireSettings { label: [].into(), compress, verify_incoming: true, verify_outgoing: true }
 }
 
 fn keyring() -> Arc<Keyring> {
@@ -156,18 +145,15 @@ fn packets(criterion: &mut Criterion) {
 /// Times a push/pull of a whole pool's state. Throughput is in nodes.
 fn push_pulls(criterion: &mut Criterion) {
     let names: Vec<_> = (0..NODES).map(|number| format!("node-{number}")).collect();
-    let nodes = names
-        .iter()
-        .zip(0_u8..)
-        .map(|(name, last_octet)| PushPullNode {
-            name,
-            address: ([10, 0, 0, last_octet], 8301).into(),
-            meta: META,
-            incarnation: 1,
-            // 0 means alive.
-            state: 0,
-            versions: Versions::OWN,
-        });
+    let nodes = names.iter().zip(0_u8..).map(|(name, last_octet)| PushPullNode {
+        name,
+        address: ([10, 0, 0, last_octet], 8301).into(),
+        meta: META,
+        incarnation: 1,
+        // 0 means alive.
+        state: 0,
+        versions: Versions::OWN,
+    });
     let message = StreamMessage::PushPull(PushPull {
         join: true,
         nodes: nodes.collect(),
@@ -185,11 +171,7 @@ fn push_pulls(criterion: &mut Criterion) {
         });
     });
     group.bench_function("decode/push-pull/200", |bencher| {
-        bencher.iter(|| {
-            StreamMessage::decode(black_box(&plain))
-                .map(black_box)
-                .is_ok()
-        });
+        bencher.iter(|| StreamMessage::decode(black_box(&plain)).map(black_box).is_ok());
     });
     let keyring = keyring();
     let settings = settings(true);
@@ -200,9 +182,7 @@ fn push_pulls(criterion: &mut Criterion) {
     group.bench_function("open/push-pull/200", |bencher| {
         bencher.iter(|| {
             let mut assembler = Assembler::new(settings.clone(), Some(&keyring));
-            assembler
-                .push(black_box(&sealed))
-                .map(|plain| plain.is_some())
+            assembler.push(black_box(&sealed)).map(|plain| plain.is_some())
         });
     });
     group.finish();

@@ -74,9 +74,7 @@ fn sources() -> Sources {
             name: format!("node-{number}").parse().unwrap(),
             address: Address::from_text(&format!("10.0.0.{number}")),
             tagged_addresses: [].into(),
-            meta: Locality::new("eu", ["a", "b"][number % 2])
-                .unwrap()
-                .add_to(&Meta::default()),
+            meta: Locality::new("eu", ["a", "b"][number % 2]).unwrap().add_to(&Meta::default()),
             locality: None,
         };
         let service = Service {
@@ -86,10 +84,7 @@ fn sources() -> Sources {
             address: Address::from_text(""),
             port: 8080,
             meta: Meta::default(),
-            weights: Weights {
-                passing: 1,
-                warning: 1,
-            },
+            weights: Weights { passing: 1, warning: 1 },
             enable_tag_override: false,
             tagged_addresses: None,
             passthrough: None,
@@ -102,9 +97,7 @@ fn sources() -> Sources {
         };
         let operations = vec![Operation::Register(Box::new(registration))];
         let command = Command::new(0, operations);
-        writer
-            .apply(vec![(writer.applied().next(), command)])
-            .unwrap();
+        writer.apply(vec![(writer.applied().next(), command)]).unwrap();
     }
     let options = Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap());
     Sources {
@@ -146,11 +139,8 @@ fn count_allocations<H: Handler>(
     queries: &[Vec<u8>],
     answers: u8,
 ) -> usize {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let tasks = Tasks::new();
     let config = Config {
         addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
@@ -164,14 +154,7 @@ fn count_allocations<H: Handler>(
     };
     let handle = {
         let _guard = runtime.enter();
-        dns::start(
-            &config,
-            StaticZones::none(),
-            handlers,
-            &Metrics::new(),
-            &tasks,
-        )
-        .unwrap()
+        dns::start(&config, StaticZones::none(), handlers, &Metrics::new(), &tasks).unwrap()
     };
     let mut target = handle.addresses()[0];
     // A wildcard listener accepts queries for any loopback address.
@@ -180,17 +163,13 @@ fn count_allocations<H: Handler>(
     }
     let client = UdpSocket::bind("127.0.0.1:0").unwrap();
     client.connect(target).unwrap();
-    client
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     // A wildcard has another worker for IPv6, which allocates while it starts.
     if handle.addresses().iter().any(std::net::SocketAddr::is_ipv6)
         && let Ok(ipv6_client) = UdpSocket::bind("[::1]:0")
     {
         ipv6_client.connect(("::1", target.port())).unwrap();
-        ipv6_client
-            .set_read_timeout(Some(Duration::from_secs(10)))
-            .unwrap();
+        ipv6_client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         send_queries(&ipv6_client, queries, answers, WARM_UP);
     }
     send_queries(&client, queries, answers, WARM_UP);
@@ -216,52 +195,32 @@ fn steady_state_does_not_allocate() {
 }
 
 fn zone_aware_answer_does_not_allocate() {
-    let (sources, mut options) = (
-        sources(),
-        Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap()),
-    );
+    let (sources, mut options) =
+        (sources(), Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap()));
     (options.routing.mode, options.routing.own) =
         (LocalityMode::Zone, Locality::new("eu", "a").map(Arc::new));
     // Only the five instances of a zone then make an answer of five.
     options.udp_answer_limit = 10;
-    sources
-        .settings
-        .store(Arc::new(Settings::new(options).unwrap()));
+    sources.settings.store(Arc::new(Settings::new(options).unwrap()));
     let (responder, queries) = (
         move || Responder::new(sources.clone()),
-        [
-            query("web.service.consul", 1),
-            query("v1.web.service.consul", 1),
-        ],
+        [query("web.service.consul", 1), query("v1.web.service.consul", 1)],
     );
-    assert_eq!(
-        count_allocations(&["127.0.0.1"], true, responder, &queries, 5),
-        0,
-        "zone-aware"
-    );
+    assert_eq!(count_allocations(&["127.0.0.1"], true, responder, &queries, 5), 0, "zone-aware");
 }
 
 /// Covers what a worker does for the callers and for an outlet, until its buffer is full and beyond.
 fn tap_does_not_allocate() {
     let tap = Tap::default();
-    let (producer, _tail) = (
-        tap.producer(),
-        tap.tail(herald_tap::Filter::parse("w*", "", "").unwrap()),
-    );
+    let (producer, _tail) =
+        (tap.producer(), tap.tail(herald_tap::Filter::parse("w*", "", "").unwrap()));
     tap.count_callers();
     let mut answer = query("web.service.consul", 1);
     // The flags QR and AA.
     answer[2] = 0x84;
     let record = |number: usize| {
-        let client = (
-            std::net::Ipv4Addr::from_bits(number.try_into().unwrap()),
-            53,
-        )
-            .into();
-        producer
-            .batch()
-            .unwrap()
-            .record((&answer, &client, Duration::ZERO), Duration::ZERO);
+        let client = (std::net::Ipv4Addr::from_bits(number.try_into().unwrap()), 53).into();
+        producer.batch().unwrap().record((&answer, &client, Duration::ZERO), Duration::ZERO);
     };
     record(0);
     let region = Region::new(ALLOCATOR);
@@ -302,11 +261,7 @@ fn filtering_a_row_does_not_allocate() {
     let mut matched = 0;
     for node in state.catalog.nodes() {
         for instance in node.instances() {
-            let row = HealthRow {
-                node,
-                instance,
-                datacenter: &datacenter,
-            };
+            let row = HealthRow { node, instance, datacenter: &datacenter };
             matched += usize::from(filter.matches(&row));
         }
     }
@@ -319,11 +274,7 @@ fn filtering_a_row_does_not_allocate() {
 fn udp_query_does_not_allocate() {
     // The record types are given as numbers: 1 is A, 12 is PTR and 33 is SRV.
     let queries = [query("web.service.consul", 33)];
-    for addresses in [
-        &["127.0.0.1"][..],
-        &["0.0.0.0"],
-        &["127.0.0.1", "127.0.0.2"],
-    ] {
+    for addresses in [&["127.0.0.1"][..], &["0.0.0.0"], &["127.0.0.1", "127.0.0.2"]] {
         // `true` turns batching on. An echoed query has 0 answer records.
         let allocations = count_allocations(addresses, true, || Echo, &queries, 0);
         assert_eq!(allocations, 0, "batched on {addresses:?}");
@@ -344,10 +295,8 @@ fn udp_query_does_not_allocate() {
         let allocations = count_allocations(&["127.0.0.1"], true, responder.clone(), &queries, 3);
         assert_eq!(allocations, 0, "{case}");
     }
-    let single_record_queries = [
-        query("node-7.node.consul", 1),
-        query("7.0.0.10.in-addr.arpa", 12),
-    ];
+    let single_record_queries =
+        [query("node-7.node.consul", 1), query("7.0.0.10.in-addr.arpa", 12)];
     let allocations = count_allocations(&["0.0.0.0"], true, responder, &single_record_queries, 1);
     assert_eq!(allocations, 0, "nodes and reverse names");
 }

@@ -1,9 +1,6 @@
 //! The integration tests and the source-tree checks, linked as one binary.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a failing helper should stop the test immediately"
-)]
+#![expect(clippy::unwrap_used, reason = "a failing helper should stop the test immediately")]
 
 mod acl;
 mod agent;

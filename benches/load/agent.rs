@@ -82,12 +82,7 @@ impl Agent {
         }
         command.extend(launch.flags);
         command.extend_from_slice(&program.flags);
-        Ok(Self {
-            name: launch.name,
-            ip,
-            data_directory,
-            daemon: Daemon::spawn(bench, command)?,
-        })
+        Ok(Self { name: launch.name, ip, data_directory, daemon: Daemon::spawn(bench, command)? })
     }
 
     /// Starts a single-server cluster, and waits until the server is the leader.
@@ -134,12 +129,7 @@ impl Agent {
 
     /// Writes one registration to the catalog, and retries until it is acknowledged.
     pub(crate) async fn register(&self, body: String) -> Result<()> {
-        let write = async || {
-            self.connect()
-                .await?
-                .put(CATALOG_REGISTER, body.clone())
-                .await
-        };
+        let write = async || self.connect().await?.put(CATALOG_REGISTER, body.clone()).await;
         self.daemon.wait_until(write).await
     }
 
@@ -162,10 +152,7 @@ impl Agent {
     /// Succeeds if DNS has exactly `count` addresses for `service`.
     pub(crate) async fn expect_addresses(&self, service: &str, count: usize) -> Result<()> {
         let (actual, name) = (count_addresses(self.dns(), service).await?, &self.name);
-        ensure!(
-            actual == count,
-            "{name} has {actual} addresses for {service}, not {count}"
-        );
+        ensure!(actual == count, "{name} has {actual} addresses for {service}, not {count}");
         Ok(())
     }
 }
@@ -223,10 +210,7 @@ pub(crate) async fn wait_until_idle(agents: &[Agent]) -> Result<Duration> {
         tokio::time::sleep(window).await;
         let after = total_cpu(agents)?;
         let used = after.saturating_sub(before);
-        ensure!(
-            used <= limit,
-            "not idle: {used:?} of CPU in {window:?}, above {limit:?}"
-        );
+        ensure!(used <= limit, "not idle: {used:?} of CPU in {window:?}, above {limit:?}");
         Ok(after)
     };
     retry(CONVERGENCE, Duration::ZERO, is_idle).await

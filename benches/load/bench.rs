@@ -43,11 +43,7 @@ pub(crate) struct Options {
 /// Returns `smoke` if `--smoke` was given, and `full` otherwise. This function inspects the command
 /// line itself, because clap needs the default values before it parses the arguments.
 pub(crate) fn full_or_smoke<T>(full: T, smoke: T) -> T {
-    if env::args_os().any(|argument| argument == "--smoke") {
-        smoke
-    } else {
-        full
-    }
+    if env::args_os().any(|argument| argument == "--smoke") { smoke } else { full }
 }
 
 /// A herald or Consul binary. Both accept the same flags.
@@ -134,12 +130,7 @@ impl Bench {
         // Derive the second byte from the process ID, so that simultaneous runs use different
         // addresses.
         let run = 40 + std::process::id() % 200;
-        Ipv4Addr::new(
-            127,
-            run as u8,
-            (number / 250) as u8,
-            (1 + number % 250) as u8,
-        )
+        Ipv4Addr::new(127, run as u8, (number / 250) as u8, (1 + number % 250) as u8)
     }
 
     /// Creates a directory that is removed at the end of the run.

@@ -74,30 +74,15 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(options.rounds, &mut programs, measure).await?;
 
-    let title = format!(
-        "{} HTTP checks every {:?}",
-        options.checks, options.interval
-    );
+    let title = format!("{} HTTP checks every {:?}", options.checks, options.interval);
     let mut table = Table::new(title, programs.iter().map(|it| it.name));
-    table.median("runs/s", &results, |it| {
-        per_second(it.delays.len(), it.elapsed)
-    });
-    table.median("CPU, % of a core", &results, |it| {
-        percent_of_core(it.cpu, it.elapsed)
-    });
-    table.median("CPU per run, µs", &results, |it| {
-        micros_each(it.cpu, it.delays.len())
-    });
-    table.median("RSS without checks, MB", &results, |it| {
-        it.empty_bytes as f64 / 1e6
-    });
-    table.median("RSS with checks, MB", &results, |it| {
-        it.loaded_bytes as f64 / 1e6
-    });
+    table.median("runs/s", &results, |it| per_second(it.delays.len(), it.elapsed));
+    table.median("CPU, % of a core", &results, |it| percent_of_core(it.cpu, it.elapsed));
+    table.median("CPU per run, µs", &results, |it| micros_each(it.cpu, it.delays.len()));
+    table.median("RSS without checks, MB", &results, |it| it.empty_bytes as f64 / 1e6);
+    table.median("RSS with checks, MB", &results, |it| it.loaded_bytes as f64 / 1e6);
     table.latencies("start delay", &results, |it| &it.delays);
-    table.median("time to register all checks, s", &results, |it| {
-        it.registration.as_secs_f64()
-    });
+    table.median("time to register all checks, s", &results, |it| it.registration.as_secs_f64());
     table.print();
     Ok(())
 }
@@ -178,10 +163,7 @@ async fn serve(bench: &Bench, tasks: &Tasks, arrivals: &Arrivals) -> Result<Vec<
 async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
     let mut request = Vec::with_capacity(512);
     while !request.ends_with(b"\r\n\r\n") {
-        ensure!(
-            stream.read_buf(&mut request).await? > 0,
-            "truncated request"
-        );
+        ensure!(stream.read_buf(&mut request).await? > 0, "truncated request");
     }
     let path = str::from_utf8(&request)?.split(' ').nth(1);
     let number = path.context("no path")?.trim_start_matches('/').parse()?;

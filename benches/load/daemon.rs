@@ -73,12 +73,7 @@ pub(crate) fn output(arguments: &[&str]) -> Result<String> {
     let output = command(arguments[0]).args(&arguments[1..]).output();
     let output = output.with_context(|| format!("cannot run {}", arguments[0]))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    ensure!(
-        output.status.success(),
-        "{}: {}: {text}",
-        arguments.join(" "),
-        output.status
-    );
+    ensure!(output.status.success(), "{}: {}: {text}", arguments.join(" "), output.status);
     Ok(text)
 }
 

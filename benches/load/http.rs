@@ -37,27 +37,17 @@ impl Connection {
         let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
         // With hyper's default, a thousand connections would take 400 MB, and longer than the server.
-        let handshake = Builder::new()
-            .max_buf_size(32 << 10)
-            .handshake(TokioIo::new(stream));
+        let handshake = Builder::new().max_buf_size(32 << 10).handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await?;
         let mut driver = JoinSet::new();
         // An error here also fails the request in flight, which reports it.
         driver.spawn(async move { drop(connection.await) });
-        Ok(Self {
-            address,
-            sender,
-            headers: Vec::new(),
-            _driver: driver,
-        })
+        Ok(Self { address, sender, headers: Vec::new(), _driver: driver })
     }
 
     pub(crate) async fn reconnect(&mut self) -> Result<()> {
         let headers = std::mem::take(&mut self.headers);
-        *self = Self {
-            headers,
-            ..Self::open(self.address).await?
-        };
+        *self = Self { headers, ..Self::open(self.address).await? };
         Ok(())
     }
 
@@ -66,9 +56,7 @@ impl Connection {
     }
 
     pub(crate) async fn delete(&mut self, path: &str) -> Result<()> {
-        self.send(Method::DELETE, path, String::new(), TIMEOUT)
-            .await
-            .map(drop)
+        self.send(Method::DELETE, path, String::new(), TIMEOUT).await.map(drop)
     }
 
     pub(crate) async fn get(&mut self, path: &str) -> Result<Response<Bytes>> {
@@ -85,13 +73,9 @@ impl Connection {
             }
             Ok(length)
         };
-        let response = self
-            .exchange(Method::GET, path, String::new(), BLOCKING_TIMEOUT, count)
-            .await?;
-        let index = response
-            .headers()
-            .get("X-Consul-Index")
-            .context("no index")?;
+        let response =
+            self.exchange(Method::GET, path, String::new(), BLOCKING_TIMEOUT, count).await?;
+        let index = response.headers().get("X-Consul-Index").context("no index")?;
         Ok((index.to_str()?.parse()?, *response.body()))
     }
 

@@ -107,9 +107,7 @@ impl Table {
                 std::iter::repeat_n(&empty, self.columns.len().saturating_sub(row.cells.len()));
             let cells = [&row.title].into_iter().chain(&row.cells).chain(missing);
             let cells = cells.chain(has_ratios.then_some(&row.ratios));
-            let mut cells = cells
-                .map(String::as_str)
-                .chain(has_targets.then_some(row.target));
+            let mut cells = cells.map(String::as_str).chain(has_targets.then_some(row.target));
             println!("| {} |", cells.join(" | "));
         };
         let column_count =

@@ -27,15 +27,8 @@ impl Scratch {
         let parent = parent.unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
         let directory = Directory::new_in(&std::path::absolute(&parent)?);
         let is_on_disk = statfs(&directory.0)?.filesystem_type() != TMPFS_MAGIC;
-        ensure!(
-            is_on_disk,
-            "{} is in memory, not on a disk",
-            parent.display()
-        );
-        Ok(Self {
-            directory,
-            paths_used: Cell::new(0),
-        })
+        ensure!(is_on_disk, "{} is in memory, not on a disk", parent.display());
+        Ok(Self { directory, paths_used: Cell::new(0) })
     }
 
     pub(crate) fn new_path(&self) -> PathBuf {
@@ -62,8 +55,6 @@ impl Scratch {
         }
         syncs.sort_unstable();
         let median = syncs[syncs.len() / 2];
-        Ok(format!(
-            "file system {name}, a sync of 4 KiB takes {median:.0?}"
-        ))
+        Ok(format!("file system {name}, a sync of 4 KiB takes {median:.0?}"))
     }
 }

@@ -25,11 +25,7 @@ const BATCH: usize = 512;
 /// as it does under `cargo test` and with `--test`.
 pub(crate) fn full_or_smoke<T>(full: T, smoke: T) -> T {
     let has_flag = |flag| std::env::args_os().any(|argument| argument == flag);
-    if has_flag("--bench") && !has_flag("--test") {
-        full
-    } else {
-        smoke
-    }
+    if has_flag("--bench") && !has_flag("--test") { full } else { smoke }
 }
 
 /// Builds everything that a DNS responder reads in order to answer from `catalog`.
@@ -182,9 +178,7 @@ pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
 fn check(number: usize, status: Status) -> Check {
     let id = format!("instance-{number:011}");
     Check {
-        id: format!("service:{id}")
-            .parse()
-            .expect("the check ID is valid"),
+        id: format!("service:{id}").parse().expect("the check ID is valid"),
         name: "Service check".into(),
         status,
         notes: "".into(),
@@ -214,12 +208,7 @@ fn registration(
     service: Option<Service>,
     checks: Vec<Check>,
 ) -> Operation {
-    Operation::Register(Box::new(Registration {
-        node,
-        skip_node_update,
-        service,
-        checks,
-    }))
+    Operation::Register(Box::new(Registration { node, skip_node_update, service, checks }))
 }
 
 /// Returns the address whose first byte is `network` and whose other three bytes encode `number`.

@@ -52,11 +52,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         1 => (Transport::Udp, [192, 0, 2, 9], udp_size(query).min(1232)),
         _ => (Transport::Tcp, [127, 0, 0, 1], u16::MAX),
     };
-    let received = ReceivedQuery {
-        length: query.len(),
-        transport,
-        source: (client, 5353).into(),
-    };
+    let received = ReceivedQuery { length: query.len(), transport, source: (client, 5353).into() };
     let mut buffer = vec![0; query.len().max(65_535)];
     buffer[..query.len()].copy_from_slice(query);
 

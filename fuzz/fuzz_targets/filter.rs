@@ -13,15 +13,8 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
     let instance = entry.instances().next().unwrap();
     let service = ServiceRow(&instance.service);
-    let node = NodeRow {
-        node: &entry.node,
-        datacenter,
-    };
-    let health = HealthRow {
-        node: entry,
-        instance,
-        datacenter,
-    };
+    let node = NodeRow { node: &entry.node, datacenter };
+    let health = HealthRow { node: entry, instance, datacenter };
     let check = check_row(entry, &instance.checks[0].check, Some(instance));
     evaluate(text, &node);
     evaluate(text, &service);

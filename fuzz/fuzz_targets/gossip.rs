@@ -40,11 +40,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         address: ([127, 0, 0, 1], 8301).into(),
         tags: Tags::new(),
     };
-    let (serf, swim, saved) = (
-        serf::SerfConfig::default(),
-        swim::SwimConfig::lan(),
-        SavedState::default(),
-    );
+    let (serf, swim, saved) =
+        (serf::SerfConfig::default(), swim::SwimConfig::lan(), SavedState::default());
     let mut pool = Serf::new(
         serf,
         swim,
@@ -132,11 +129,7 @@ fn stream(input: &[u8], settings: &WireSettings, deliver: &mut dyn FnMut(Input<'
         assert_eq!(assemble([&sealed[..]], settings), Some(encoded));
     }
     if let StreamMessage::PushPull(remote) = message {
-        deliver(Input::PushPull {
-            from: PEER,
-            remote,
-            ignore_old: false,
-        });
+        deliver(Input::PushPull { from: PEER, remote, ignore_old: false });
     }
 }
 

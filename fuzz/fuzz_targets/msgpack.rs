@@ -19,10 +19,9 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         return;
     }
     // The old msgpack dialect has one type for strings and binary data. The new one has two.
-    for dialect in [
-        (|out| Writer::old_dialect(out)) as fn(&mut Vec<u8>) -> Writer<'_>,
-        |out| Writer::new(out),
-    ] {
+    for dialect in
+        [(|out| Writer::old_dialect(out)) as fn(&mut Vec<u8>) -> Writer<'_>, |out| Writer::new(out)]
+    {
         let reencode = |bytes: &[u8]| {
             let mut out = Vec::new();
             copy(Reader::new(bytes).raw().ok()?, &mut dialect(&mut out));

@@ -30,10 +30,7 @@ pub static CATALOG: LazyLock<Reader> = LazyLock::new(|| {
 fn register(node: (&str, &str), name: &str, number: usize, address: &str) -> Operation {
     let id = format!("{name}-{number}");
     let meta = Meta::from_pairs([("rack".to_owned(), "7".to_owned())]);
-    let wan = TaggedAddress {
-        address: Address::from_text("192.0.2.1"),
-        port: 80,
-    };
+    let wan = TaggedAddress { address: Address::from_text("192.0.2.1"), port: 80 };
     Operation::Register(Box::new(Registration {
         node: Node {
             id: None,

@@ -105,11 +105,7 @@ pub(super) fn restrict_dns(
 
 fn warn_about_empty_dns(api: &Api) {
     let has_token = api.access().tokens.get(TokenKind::Dns).is_some();
-    let who = if has_token {
-        "its token"
-    } else {
-        "the anonymous token"
-    };
+    let who = if has_token { "its token" } else { "the anonymous token" };
     tracing::warn!(
         target: "herald::agent",
         "DNS finds no service, because {who} lacks service_prefix \"\" {{ policy = \"read\" }} or \

@@ -119,11 +119,7 @@ fn group<const N: usize>(stats: [(&str, String); N]) -> StatsGroup {
 impl AgentControl {
     /// Returns the agent's role in the cluster.
     fn cluster_stats(&self) -> StatsGroup {
-        let acl = if self.api.access().config.enabled {
-            "enabled"
-        } else {
-            "disabled"
-        };
+        let acl = if self.api.access().config.enabled { "enabled" } else { "disabled" };
         // Both calls succeed only on a server, so the `else` branch describes a client agent.
         let (Ok(leader), Ok(datacenters)) = (self.api.leader(), self.api.datacenters()) else {
             let servers = self.api.known_servers().unwrap_or(0);
@@ -148,10 +144,7 @@ impl AgentControl {
     /// Returns whether the cluster is open, and if so how to close it.
     fn security_stats(&self) -> StatsGroup {
         if self.is_open || has_open_server(&self.membership.lan.members()) {
-            return group([
-                ("cluster", "open".to_owned()),
-                ("notice", OPEN_NOTICE.to_owned()),
-            ]);
+            return group([("cluster", "open".to_owned()), ("notice", OPEN_NOTICE.to_owned())]);
         }
         group([("cluster", "closed".to_owned())])
     }

@@ -139,10 +139,7 @@ mod tests {
         let mut checks = local::Limits::default();
         apportion(1_048_576, &mut http, Some(&mut dns), None, &mut checks);
         assert_eq!(checks.max_runs, local::Limits::default().max_runs);
-        assert_eq!(
-            http.max_connections,
-            http::Config::default().max_connections
-        );
+        assert_eq!(http.max_connections, http::Config::default().max_connections);
         assert_eq!(dns.tcp, dns::Config::default().tcp);
     }
 

@@ -40,14 +40,9 @@ impl PendingDnsSettings {
         // Publishing an empty zone would wipe the secondaries, so they keep the last one.
         let has_access = !matches!(options.access, dns::Access::Unavailable);
         let settings = dns::Settings::new(options)?;
-        let zone = settings
-            .transfer_settings()
-            .filter(|_| has_access)
-            .map(|settings| leader::ZoneConfig {
-                domain,
-                settings: Arc::clone(settings),
-                secondaries,
-            });
+        let zone = settings.transfer_settings().filter(|_| has_access).map(|settings| {
+            leader::ZoneConfig { domain, settings: Arc::clone(settings), secondaries }
+        });
         Ok(Self(settings, zone))
     }
 }
@@ -162,15 +157,9 @@ pub(super) async fn start(
         "Services to whose answers the guard (dns-min-healthy) adds critical instances",
     );
     metrics.register_gauge_fn("dns_guarded_services", help, move || {
-        u32::try_from(guarded.guarded().len())
-            .unwrap_or(u32::MAX)
-            .into()
+        u32::try_from(guarded.guarded().len()).unwrap_or(u32::MAX).into()
     });
     let handle = dns::start_responders(listen, slow_path_sources, sources.clone(), metrics, tasks)?;
     herald_kernel::start(&listen.kernel_interfaces, &handle, sources, metrics, tasks);
-    Ok(Some(DnsHandles {
-        handle,
-        settings: active,
-        explainer,
-    }))
+    Ok(Some(DnsHandles { handle, settings: active, explainer }))
 }

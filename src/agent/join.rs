@@ -300,16 +300,10 @@ mod tests {
     #[test]
     fn a_failed_join_names_each_target() {
         let failed = vec![
-            (
-                "a".to_owned(),
-                JoinFailure::Lookup("no such host".to_owned()),
-            ),
+            ("a".to_owned(), JoinFailure::Lookup("no such host".to_owned())),
             ("b:1".to_owned(), JoinFailure::Join("refused".to_owned())),
         ];
-        let error = JoinError {
-            pool: "LAN",
-            failed,
-        };
+        let error = JoinError { pool: "LAN", failed };
         let text = "cannot join the LAN pool: a: no such host; b:1: refused";
         assert_eq!(error.to_string(), text);
     }

@@ -58,10 +58,7 @@ pub(super) fn open(
             Ok(configured_keyring)
         }
         // Never fall back to `encrypt` here: that would overwrite keys that may have been rotated.
-        Err(source) => Err(KeyringFileError::Load {
-            path: path.to_owned(),
-            source,
-        }),
+        Err(source) => Err(KeyringFileError::Load { path: path.to_owned(), source }),
     }
 }
 
@@ -72,10 +69,7 @@ fn create_parent_directory(file: &Path) -> Result<(), KeyringFileError> {
     };
     let mut builder = fs::DirBuilder::new();
     let created = builder.recursive(true).mode(0o700).create(directory);
-    created.map_err(|source| KeyringFileError::Directory {
-        path: directory.to_owned(),
-        source,
-    })
+    created.map_err(|source| KeyringFileError::Directory { path: directory.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -144,10 +138,7 @@ mod tests {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(&file, "[]").unwrap();
         let error = open(Some(&file), Some(&key(1))).unwrap_err().to_string();
-        let text = format!(
-            "keyring file {}: the keyring file has no key",
-            file.display()
-        );
+        let text = format!("keyring file {}: the keyring file has no key", file.display());
         assert_eq!(error, text);
         assert_eq!(fs::read(&file).unwrap(), b"[]");
     }

@@ -125,9 +125,7 @@ impl LeaveCoordinator {
             match progress {
                 Some(LeaveState::Failed(error)) => Err(error),
                 Some(_) => Ok(()),
-                None => Err(LeaveError {
-                    reason: "agent is stopping".to_owned(),
-                }),
+                None => Err(LeaveError { reason: "agent is stopping".to_owned() }),
             }
         })
     }

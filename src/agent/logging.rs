@@ -50,11 +50,7 @@ struct Output {
 
 impl Default for Output {
     fn default() -> Self {
-        Self {
-            buffered: Some(Vec::new()),
-            file: None,
-            format: Format::Plain,
-        }
+        Self { buffered: Some(Vec::new()), file: None, format: Format::Plain }
     }
 }
 
@@ -166,10 +162,7 @@ pub fn install(log: &Log, gate: &LogGate) -> Result<LogHandles, FileError> {
     gate.0.lock().file = file;
     // Another subscriber may be installed already, as when several agents share a test process.
     let installed = tracing::subscriber::set_global_default(subscriber).is_ok();
-    Ok(LogHandles {
-        level: installed.then_some(level_handle),
-        monitor,
-    })
+    Ok(LogHandles { level: installed.then_some(level_handle), monitor })
 }
 
 /// Builds the subscriber. Each of its two layers has its own filter.
@@ -179,11 +172,7 @@ fn subscriber(
     monitor: &Monitor,
 ) -> (impl Subscriber + Send + Sync + use<>, LevelHandle) {
     let (level_filter, handle) = reload::Layer::new(targets(log.level));
-    let format = if log.json {
-        Format::Json
-    } else {
-        Format::Plain
-    };
+    let format = if log.json { Format::Json } else { Format::Plain };
     gate.0.lock().format = format;
     let output_layer = tracing_subscriber::fmt::layer()
         .event_format(LineFormatter { format })
@@ -204,11 +193,8 @@ fn targets(level: Level) -> Targets {
         Level::Debug => LevelFilter::DEBUG,
         Level::Trace => LevelFilter::TRACE,
     };
-    let openraft_level = if level < LevelFilter::TRACE {
-        LevelFilter::OFF
-    } else {
-        LevelFilter::WARN
-    };
+    let openraft_level =
+        if level < LevelFilter::TRACE { LevelFilter::OFF } else { LevelFilter::WARN };
     Targets::new()
         // Targets match by prefix, so this also covers the `herald_*` crates.
         .with_target("herald", level)
@@ -290,11 +276,7 @@ impl<S> Filter<S> for MonitorFilter {
     }
 
     fn callsite_enabled(&self, metadata: &'static Metadata<'static>) -> Interest {
-        if self.wants(metadata) {
-            Interest::always()
-        } else {
-            Interest::never()
-        }
+        if self.wants(metadata) { Interest::always() } else { Interest::never() }
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {

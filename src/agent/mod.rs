@@ -352,10 +352,7 @@ impl Agent {
     }
 }
 
-#[expect(
-    clippy::too_many_lines,
-    reason = "the start order is clearest in one function"
-)]
+#[expect(clippy::too_many_lines, reason = "the start order is clearest in one function")]
 async fn start_components(
     config: &Config,
     log: logging::LogHandles,
@@ -384,13 +381,8 @@ async fn start_components(
     // clone of them. They are completed below, once Raft is running.
     let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
     let import_tag = offer.as_ref().map(|it| it.position.to_string());
-    let membership = start_pools(
-        config,
-        (wan_rules.clone(), import_tag),
-        &metrics,
-        &layers.back,
-    )
-    .await?;
+    let membership =
+        start_pools(config, (wan_rules.clone(), import_tag), &metrics, &layers.back).await?;
     let exit = leave::ExitSignal::default();
     enrolment::start(config, &membership, &exit, &layers.middle);
     let is_open = security::report_open(config);
@@ -422,19 +414,13 @@ async fn start_components(
         );
     }
     let dns_handles = opened.dns;
-    let dns = dns_handles
-        .as_ref()
-        .map(|dns_handles| dns_handles.handle.clone());
-    let explainer = dns_handles
-        .as_ref()
-        .map(|dns_handles| dns_handles.explainer.clone());
+    let dns = dns_handles.as_ref().map(|dns_handles| dns_handles.handle.clone());
+    let explainer = dns_handles.as_ref().map(|dns_handles| dns_handles.explainer.clone());
     // This precedes the local services, so that the first answers for them are logged and counted.
     if let Some(explainer) = &explainer {
         let (node, classifier) = (config.identity.node.clone(), explainer.clone());
         let classify = move |name: &[u8]| classifier.classify(name);
-        let started = explainer
-            .tap()
-            .start(&config.tap, (api.clone(), node), classify, middle);
+        let started = explainer.tap().start(&config.tap, (api.clone(), node), classify, middle);
         started.map_err(StartError::QueryLog)?;
     }
     let local = (registrations, api.clone());
@@ -444,12 +430,7 @@ async fn start_components(
         servers::announce_stop(&membership, raft, middle);
         // This marks the replicated state as loaded, which lets DNS answer. It must follow the
         // start of the local services, or DNS would answer that they do not exist.
-        servers::track_freshness(
-            config.raft.id,
-            (raft, &opened.reader),
-            &opened.freshness,
-            middle,
-        );
+        servers::track_freshness(config.raft.id, (raft, &opened.reader), &opened.freshness, middle);
     }
     let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, &metrics));
     let state = (&api, &opened.reader, raft.as_ref());
@@ -503,12 +484,7 @@ async fn start_components(
         enrolment: enrolment::handler(config, &api),
         subscriptions: raft.clone().map(|raft| {
             let server = (api.clone(), opened.reader.clone(), raft);
-            herald_streaming::handler(
-                server,
-                Arc::clone(&request_limiter),
-                &metrics,
-                &layers.front,
-            )
+            herald_streaming::handler(server, Arc::clone(&request_limiter), &metrics, &layers.front)
         }),
     };
     let restarts = local::RestartReporter::start(&config.local, api.clone(), middle);
@@ -520,10 +496,8 @@ async fn start_components(
         membership: Some(membership.clone()),
         events: events.clone(),
     };
-    let http_config = http::Config {
-        request_limiter: Some(request_limiter),
-        ..config.http.clone()
-    };
+    let http_config =
+        http::Config { request_limiter: Some(request_limiter), ..config.http.clone() };
     // HTTP starts late, so that no request finds a component missing.
     let http = http::start(http_config, dependencies, &metrics, &layers.front).await?;
     // DNS shares these sockets, and has taken its own already.

@@ -46,19 +46,14 @@ pub(super) fn start(
     // The entries of the history are numbered consecutively. A server also receives those from before its
     // start, which must not count.
     let count_changes = move |state: &State| {
-        let mut recent = state
-            .history
-            .newest_first()
-            .take_while(|it| it.time >= started);
+        let mut recent = state.history.newest_first().take_while(|it| it.time >= started);
         let newest = recent.next()?.id;
         let first = *first_change.get_or_init(|| recent.last().map_or(newest, |it| it.id));
         Some((newest + 1).saturating_sub(first))
     };
     let totals = move || Counts {
         queries: dns.as_ref().map_or(0, |it| it.totals().received),
-        changes: history
-            .as_ref()
-            .map(|it| count_changes(&it.state()).unwrap_or(0)),
+        changes: history.as_ref().map(|it| count_changes(&it.state()).unwrap_or(0)),
     };
     let doctor = Doctor {
         api: api.clone(),
@@ -67,9 +62,5 @@ pub(super) fn start(
         certificates: config.certificates.clone(),
         running: Mutex::default(),
     };
-    Operations {
-        backups,
-        doctor: Arc::new(doctor),
-        activity: Activity::start(totals, tasks),
-    }
+    Operations { backups, doctor: Arc::new(doctor), activity: Activity::start(totals, tasks) }
 }

@@ -75,13 +75,7 @@ impl Readiness {
         tasks: &Tasks,
     ) -> Arc<Self> {
         let progress = Mutex::new((reader.catalog().node_count() == 0).then(Progress::default));
-        let readiness = Arc::new(Self {
-            lan,
-            reader,
-            raft,
-            freshness,
-            progress,
-        });
+        let readiness = Arc::new(Self { lan, reader, raft, freshness, progress });
         let polled = Arc::clone(&readiness);
         readiness.update();
         tasks.spawn(async move {
@@ -96,11 +90,7 @@ impl Readiness {
     pub(super) async fn meet(&self, address: IpAddr) {
         let address = address.to_canonical();
         let is_new = self.progress.lock().as_mut().is_some_and(|progress| {
-            !self
-                .lan
-                .members()
-                .iter()
-                .any(|it| it.address.to_canonical() == address)
+            !self.lan.members().iter().any(|it| it.address.to_canonical() == address)
                 && progress.joined.len() < MAX_JOINED
                 && progress.joined.insert(address)
         });
@@ -120,29 +110,17 @@ impl Readiness {
         let Some(progress) = &mut *guard else {
             return false;
         };
-        let (state, members, status, now) = (
-            self.reader.state(),
-            self.lan.members(),
-            self.raft.status(),
-            clock::now(),
-        );
+        let (state, members, status, now) =
+            (self.reader.state(), self.lan.members(), self.raft.status(), clock::now());
         let (catalog, is_empty) = (&state.catalog, state.catalog.node_count() == 0);
         if status.has_state(self.raft.id()) && !is_empty && progress.deadline.is_none() {
             // A server that joins an existing cluster starts as a learner.
-            let is_founder = status
-                .servers
-                .iter()
-                .any(|it| it.id == self.raft.id() && it.voter);
-            progress.deadline = Some(if is_founder {
-                now + MAX_REGISTERING_TIME
-            } else {
-                now
-            });
+            let is_founder = status.servers.iter().any(|it| it.id == self.raft.id() && it.voter);
+            progress.deadline = Some(if is_founder { now + MAX_REGISTERING_TIME } else { now });
         }
         let is_imported = state.cluster.imported_at().0 > 0;
-        let has_servers = SERVERS_SERVICE
-            .parse()
-            .is_ok_and(|name| catalog.service(&name).is_some());
+        let has_servers =
+            SERVERS_SERVICE.parse().is_ok_and(|name| catalog.service(&name).is_some());
         let is_final = progress.deadline.is_some_and(|it| it <= now) || is_imported && has_servers;
         let phase = if is_empty && takeover::offers(&members).next().is_some() {
             Phase::Importing
@@ -166,10 +144,7 @@ impl Progress {
             it.status == MemberStatus::Alive && Role::from_tags(&it.tags) == Role::Client
         });
         // Look at every agent, so that their settle times run side by side.
-        agents
-            .filter(|it| !self.has_registered(it, catalog, now))
-            .count()
-            == 0
+        agents.filter(|it| !self.has_registered(it, catalog, now)).count() == 0
     }
 
     fn has_registered(&mut self, agent: &Member, catalog: &Catalog, now: Instant) -> bool {

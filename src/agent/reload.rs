@@ -119,9 +119,8 @@ impl Reloader {
             loop {
                 tokio::time::sleep(FILE_POLL_INTERVAL).await;
                 let flags = Arc::clone(&flags);
-                let current = spawn_blocking(move || flags.file_versions())
-                    .await
-                    .unwrap_or_default();
+                let current =
+                    spawn_blocking(move || flags.file_versions()).await.unwrap_or_default();
                 // Wait for a quiet interval: a file that is half written may be valid, and lack services.
                 if current == previous && current != loaded {
                     loaded.clone_from(&current);
@@ -157,16 +156,12 @@ impl Reloader {
                     "the configuration was not reloaded, nothing changed: {reason}"
                 ),
             }
-            let result = result.map_err(|reason| ReloadError {
-                reason: reason.to_string(),
-            });
+            let result = result.map_err(|reason| ReloadError { reason: reason.to_string() });
             // The requester may have gone; the result is logged above.
             drop(sender.send(result));
             drop(permit);
         });
-        let stopping = || ReloadError {
-            reason: "agent is stopping".to_owned(),
-        };
+        let stopping = || ReloadError { reason: "agent is stopping".to_owned() };
         Box::pin(async move { receiver.await.unwrap_or_else(|_| Err(stopping())) })
     }
 
@@ -184,9 +179,7 @@ impl Reloader {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
         // Compare with the values at startup, so that the warning repeats until a restart.
-        let changed_keys = self
-            .initial_values
-            .needing_restart(&from_files.restart_keys);
+        let changed_keys = self.initial_values.needing_restart(&from_files.restart_keys);
         let changed_keys = changed_keys.join(", ");
         let mut effective = running.reloaded(&from_files);
         // The new per-client connection limits must also fit the total connection limits, which the
@@ -202,10 +195,7 @@ impl Reloader {
         let renewals = renewals?;
         let limits = effective.local.limits.clone();
         // This is the last step that can fail, and the first that changes anything.
-        self.targets
-            .local
-            .load(&effective.definitions, limits)
-            .await?;
+        self.targets.local.load(&effective.definitions, limits).await?;
         // Nothing below can fail, so the reload applies completely from here on.
         if let (Some(active), Some(settings)) = (active_dns, dns_settings) {
             active.apply(settings);
@@ -220,9 +210,7 @@ impl Reloader {
         {
             max.store(rpc.max_conns_per_client, Ordering::Relaxed);
         }
-        self.targets
-            .request_limiter
-            .set_limits(effective.request_limits);
+        self.targets.request_limiter.set_limits(effective.request_limits);
         if let Some(log_level) = &self.targets.log_level {
             log_level.set(effective.log.level);
         }

@@ -80,9 +80,7 @@ impl<S: Service> Service for LimitedService<S> {
         let is_server = || self.is_server(call.peer);
         if self.limiter.is_enabled()
             && let Some(kind) = classify(call.method)
-            && let Err(exceeded) = self
-                .limiter
-                .check(call.peer, RequestPort::Rpc, kind, is_server)
+            && let Err(exceeded) = self.limiter.check(call.peer, RequestPort::Rpc, kind, is_server)
         {
             let error = ServiceError::Method(format!("{RATE_LIMIT_EXCEEDED}: {exceeded}"));
             return Box::pin(std::future::ready(Err(error)));

@@ -118,11 +118,7 @@ pub(super) fn track_supported_kinds(lan: &Pool, raft: &Raft, api: &Api, tasks: &
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let (membership, mut status) = (membership.clone(), raft.subscribe_status());
     tasks.spawn(async move {
-        if status
-            .wait_for(|status| status.role == Role::Stopped)
-            .await
-            .is_err()
-        {
+        if status.wait_for(|status| status.role == Role::Stopped).await.is_err() {
             return;
         }
         announce(&membership, tags::RAFT_STOPPED, "1").await;
@@ -160,9 +156,7 @@ pub(super) fn watch_recoveries(membership: &Membership, raft: &Raft, tasks: &Tas
 
 /// Returns the recovery proofs in the members' tags. Whether a member is alive does not matter.
 fn announced_proofs(members: &[Member]) -> Vec<RecoveryProof> {
-    let lists = members
-        .iter()
-        .filter_map(|member| member.tags.get(tags::RECOVERED));
+    let lists = members.iter().filter_map(|member| member.tags.get(tags::RECOVERED));
     let texts = lists.flat_map(|list| list.split(',')).unique();
     texts.filter_map(|text| text.parse().ok()).collect()
 }
@@ -191,19 +185,12 @@ pub(super) fn track_freshness(
 ) {
     // Update once before returning, so that the first query sees the current state.
     update_freshness(local, (&raft.status(), reader.phase()), freshness);
-    let (raft, freshness, mut phase) = (
-        raft.clone(),
-        Arc::clone(freshness),
-        reader.subscribe_phase(),
-    );
+    let (raft, freshness, mut phase) =
+        (raft.clone(), Arc::clone(freshness), reader.subscribe_phase());
     tasks.spawn(async move {
         let mut status = raft.subscribe_status();
         loop {
-            update_freshness(
-                local,
-                (&raft.status(), *phase.borrow_and_update()),
-                &freshness,
-            );
+            update_freshness(local, (&raft.status(), *phase.borrow_and_update()), &freshness);
             tokio::select! {
                 () = tokio::time::sleep(FRESHNESS_INTERVAL) => {}
                 // Once the sender is gone, only the timer wakes this loop.
@@ -239,10 +226,7 @@ mod tests {
             role,
             servers: vec![Server {
                 id: ServerId(1),
-                peer: Peer {
-                    name: "s1".to_owned(),
-                    address: ([127, 0, 0, 1], 8300).into(),
-                },
+                peer: Peer { name: "s1".to_owned(), address: ([127, 0, 0, 1], 8300).into() },
                 voter,
             }],
             applied: Index(applied),
@@ -283,10 +267,7 @@ mod tests {
         assert!(freshness.is_leader() && freshness.is_loaded());
         update(&status(Role::Follower, true, 1), Phase::Ready);
         assert!(freshness.age() >= Freshness::MAX_AGE);
-        let heard = Status {
-            last_heard: Some(clock::now()),
-            ..status(Role::Follower, true, 1)
-        };
+        let heard = Status { last_heard: Some(clock::now()), ..status(Role::Follower, true, 1) };
         update(&heard, Phase::Ready);
         assert!(freshness.age() < FRESHNESS_INTERVAL && !freshness.is_leader());
     }

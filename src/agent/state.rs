@@ -81,21 +81,9 @@ pub(super) async fn open_server(
     }
     let log = match recovery {
         Some(recovery) => Log::Recovering(recovery),
-        None => Log::Open(
-            raft::Storage::open(config.raft.clone(), &layers.back)
-                .await?
-                .into(),
-        ),
+        None => Log::Open(raft::Storage::open(config.raft.clone(), &layers.back).await?.into()),
     };
-    Ok(Some(ServerStorage {
-        writer,
-        reader,
-        leader,
-        freshness,
-        datacenters,
-        dns,
-        log,
-    }))
+    Ok(Some(ServerStorage { writer, reader, leader, freshness, datacenters, dns, log }))
 }
 
 /// Opens the shared state. A server starts its catalog, Raft and the tasks that it runs while it is
@@ -183,14 +171,7 @@ async fn open_client(
     datacenters.attach(&api, reader.clone(), metrics, tasks);
     let upstream = (upstream, datacenters);
     let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
-    Ok(StateHandles {
-        api,
-        reader,
-        raft: None,
-        readiness: None,
-        freshness,
-        dns,
-    })
+    Ok(StateHandles { api, reader, raft: None, readiness: None, freshness, dns })
 }
 
 /// Applies the memory limits to a server, at startup and on reload.
@@ -203,9 +184,5 @@ pub(super) fn apply_memory_limits(capacity: &Capacity, config: &Config) {
 /// Returns the `peers.json` files in which an operator asks this server for a recovery.
 pub fn recovery_files(config: &Config) -> Vec<PathBuf> {
     let directories = config.identity.operator_dirs();
-    Recovery::find_files(
-        directories
-            .iter()
-            .map(|directory| raft_directory(directory)),
-    )
+    Recovery::find_files(directories.iter().map(|directory| raft_directory(directory)))
 }

@@ -91,10 +91,8 @@ pub(super) async fn own_node(
     if let Some(offer) = offer {
         return offer.own_node.clone();
     }
-    let context = RequestContext {
-        consistency: Consistency::Stale,
-        ..api.own_context(TokenKind::Agent)
-    };
+    let context =
+        RequestContext { consistency: Consistency::Stale, ..api.own_context(TokenKind::Agent) };
     let fetch = api.fetch_own_node(&context, node);
     let reason = match tokio::time::timeout(RESULTS_TIMEOUT, fetch).await {
         Ok(Ok(state)) => return state.catalog.node(node).cloned(),
@@ -125,10 +123,7 @@ async fn import(offer: &Offer, (api, reader, raft): &(Api, Reader, Raft), lan: &
         let alive = offers(&members).filter(|(_, it)| it.status == MemberStatus::Alive);
         let alive: Vec<_> = alive.map(|(position, it)| (position, &*it.name)).collect();
         if raft.status().leader.is_none()
-            || alive
-                .iter()
-                .max()
-                .is_none_or(|(_, name)| *name != lan.name())
+            || alive.iter().max().is_none_or(|(_, name)| *name != lan.name())
         {
             continue;
         }

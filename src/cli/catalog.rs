@@ -149,18 +149,13 @@ fn remove(options: &RemoveOptions) -> Result<()> {
         parameter("dc", options.datacenter.as_slice()),
         parameter("node", options.node.as_slice()),
     ];
-    let path = with_query(
-        &format!("/v1/catalog/remove/{}", encode(id)),
-        &parameters.concat(),
-    );
+    let path = with_query(&format!("/v1/catalog/remove/{}", encode(id)), &parameters.concat());
     let client = options.connection.client()?;
     let (_, node): (_, String) = block_on(client.send_and_decode(Method::PUT, &path, ""))?
         .context("Error removing the instance")?;
     // The name is empty if the token may not read it.
     let node = if node.is_empty() { "its node" } else { &node };
-    print_lines([format!(
-        "Removed {id} from {node}. It stays away until it is re-registered."
-    )]);
+    print_lines([format!("Removed {id} from {node}. It stays away until it is re-registered.")]);
     Ok(())
 }
 
@@ -224,10 +219,8 @@ fn services(options: &ServicesOptions) -> Result<()> {
         print_lines(services.into_keys());
         return Ok(());
     }
-    let rows: Vec<[String; 2]> = services
-        .into_iter()
-        .map(|(name, tags)| [name, tags.into_iter().join(",")])
-        .collect();
+    let rows: Vec<[String; 2]> =
+        services.into_iter().map(|(name, tags)| [name, tags.into_iter().join(",")]).collect();
     print(&table(&rows));
     Ok(())
 }

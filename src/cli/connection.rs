@@ -111,11 +111,7 @@ impl ConnectionFlags {
         };
         // `HERALD_HTTP_SSL` or `CONSUL_HTTP_SSL` can only turn TLS on. It never downgrades an
         // `https://` address.
-        Ok(if switch("HTTP_SSL")? == Some(true) {
-            address.with_tls()
-        } else {
-            address
-        })
+        Ok(if switch("HTTP_SSL")? == Some(true) { address.with_tls() } else { address })
     }
 
     /// Returns the TLS settings. Each comes from its flag, or else from its environment variable.

@@ -16,19 +16,14 @@ use super::{COMMANDS, Exit, block_on, environment, unknown_command, unsupported}
 
 /// No signal interrupts the wait for the child process: the child decides what each signal means,
 /// and the container engine decides how long a stop may take.
-const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
-    interrupts: |_| false,
-    may_suspend: true,
-};
+const SIGNAL_POLICY: SignalPolicy = SignalPolicy { interrupts: |_| false, may_suspend: true };
 /// The command to run if none is given.
 const DEFAULT_COMMAND: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
 /// The flags added to the `agent` command. Each entry has the flag, the environment variable
 /// (without its `HERALD_` or `CONSUL_` prefix) that overrides the directory, and the default
 /// directory.
-const DIRECTORIES: [(&str, &str, &str); 2] = [
-    ("-data-dir", "DATA_DIR", "/consul/data"),
-    ("-config-dir", "CONFIG_DIR", "/consul/config"),
-];
+const DIRECTORIES: [(&str, &str, &str); 2] =
+    [("-data-dir", "DATA_DIR", "/consul/data"), ("-config-dir", "CONFIG_DIR", "/consul/config")];
 
 /// Runs a herald command, or another program, as the first process of a container.
 ///

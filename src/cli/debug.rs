@@ -60,15 +60,9 @@ pub(super) fn run(options: &Options) -> Result<()> {
         bail!("Capture validation failed: interval must be at least 1s");
     }
     let name = format!("herald-debug-{}", clock::since_epoch().as_secs());
-    let path = PathBuf::from(format!(
-        "{}.tar.gz",
-        options.output.as_ref().unwrap_or(&name)
-    ));
+    let path = PathBuf::from(format!("{}.tar.gz", options.output.as_ref().unwrap_or(&name)));
     if path.exists() {
-        bail!(
-            "Capture validation failed: {} exists already",
-            path.display()
-        );
+        bail!("Capture validation failed: {} exists already", path.display());
     }
     let client = options.connection.client()?;
     block_on(client.get::<Value>("/v1/agent/self"))?.context("Error querying agent")?;
@@ -100,15 +94,10 @@ async fn capture(
         let mut elapsed = Duration::ZERO;
         loop {
             for (name, path) in REPEATED {
-                files.push((
-                    format!("{}ms/{name}", elapsed.as_millis()),
-                    fetch(client, path).await,
-                ));
+                files
+                    .push((format!("{}ms/{name}", elapsed.as_millis()), fetch(client, path).await));
             }
-            let Some(rest) = options
-                .duration
-                .checked_sub(elapsed)
-                .filter(|it| !it.is_zero())
+            let Some(rest) = options.duration.checked_sub(elapsed).filter(|it| !it.is_zero())
             else {
                 break;
             };

@@ -21,11 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The EDNS payload size that the queries advertise, as resolvers do.
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
 /// The demo's instances: ID, address and port.
-const INSTANCES: [(&str, &str, u16); 3] = [
-    ("hello-1", "10.0.0.1", 8001),
-    ("hello-2", "10.0.0.2", 8002),
-    ("hello-3", "10.0.0.3", 8003),
-];
+const INSTANCES: [(&str, &str, u16); 3] =
+    [("hello-1", "10.0.0.1", 8001), ("hello-2", "10.0.0.2", 8002), ("hello-3", "10.0.0.3", 8003)];
 
 /// Starts an agent on free ports, registers three instances of a service, and queries them over
 /// DNS. It then fails the check of one instance and queries again.
@@ -42,11 +39,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
 
 async fn demonstrate(stay: bool) -> Result<()> {
     // Use port 0 everywhere, so that the demo can run next to a real agent.
-    let any_port = |flag, key| Setting {
-        flag,
-        key,
-        value: SettingValue::Number(0),
-    };
+    let any_port = |flag, key| Setting { flag, key, value: SettingValue::Number(0) };
     let config = Config::load(&Flags {
         development: true,
         settings: vec![
@@ -70,13 +63,8 @@ async fn demonstrate(stay: bool) -> Result<()> {
 async fn show(agent: &Agent, stay: bool) -> Result<()> {
     let dns = *agent.dns_addresses().first().context("DNS is disabled")?;
     let http = *agent.http_addresses().first().context("HTTP is disabled")?;
-    announce(&format!(
-        "An agent is running: HTTP on {http}, DNS on {dns} (UDP and TCP)."
-    ));
-    let demo = Demo {
-        dns,
-        client: HttpClient::new(http.to_string().parse()?, None, TIMEOUT),
-    };
+    announce(&format!("An agent is running: HTTP on {http}, DNS on {dns} (UDP and TCP)."));
+    let demo = Demo { dns, client: HttpClient::new(http.to_string().parse()?, None, TIMEOUT) };
     demo.register().await?;
     demo.show_all().await?;
     demo.show_failure().await?;
@@ -149,9 +137,7 @@ impl Demo {
     /// Sends a DNS query and prints it with its answer.
     async fn dig(&self, question: &str) -> Result<Answer> {
         let (ip, port) = (self.dns.ip(), self.dns.port());
-        print(&format!(
-            "\n; <<>> herald {VERSION} <<>> @{ip} -p {port} {question}\n"
-        ));
+        print(&format!("\n; <<>> herald {VERSION} <<>> @{ip} -p {port} {question}\n"));
         let question: Question = question.parse()?;
         let question = question.with_edns(EDNS_PAYLOAD_BYTES);
         let answer = send_query(self.dns, Transport::Udp, &question, TIMEOUT).await?;

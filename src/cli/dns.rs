@@ -54,28 +54,14 @@ async fn follow(client: &HttpClient, path: &str, is_json: bool) -> Result<()> {
     let (mut pending, mut is_closed) = (Vec::new(), false);
     let ended = client.stream(path, |bytes| {
         pending.extend_from_slice(bytes);
-        let complete = pending
-            .iter()
-            .rposition(|it| *it == b'\n')
-            .map_or(0, |it| it + 1);
+        let complete = pending.iter().rposition(|it| *it == b'\n').map_or(0, |it| it + 1);
         let lines = String::from_utf8_lossy(&pending[..complete]).into_owned();
         pending.drain(..complete);
-        let text = if is_json {
-            lines
-        } else {
-            lines.lines().map(describe).collect()
-        };
+        let text = if is_json { lines } else { lines.lines().map(describe).collect() };
         let mut out = std::io::stdout().lock();
         // A closed pipe ends the command.
-        is_closed = out
-            .write_all(text.as_bytes())
-            .and_then(|()| out.flush())
-            .is_err();
-        if is_closed {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
+        is_closed = out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err();
+        if is_closed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     tokio::select! {
         ended = ended => ended.context("Error following the DNS answers")?,
@@ -108,11 +94,7 @@ fn describe(json: &str) -> String {
         microseconds,
         ..
     } = &line;
-    let errors = line
-        .errors
-        .iter()
-        .map(|(code, text)| format!(" EDE {code} {text}"))
-        .join(",");
+    let errors = line.errors.iter().map(|(code, text)| format!(" EDE {code} {text}")).join(",");
     let flag = if line.truncated { " TC" } else { "" };
     let text = format!(
         "{time} {client} {transport} {name}. {record_type} {status} {records} records {bytes} bytes {microseconds} µs{flag}{errors}"
@@ -139,14 +121,9 @@ struct CallersOptions {
 }
 
 fn callers(options: &CallersOptions) -> Result<()> {
-    let (client, service) = (
-        options.connection.client()?,
-        encode(options.service.as_deref().unwrap_or_default()),
-    );
-    let path = format!(
-        "/v1/dns/callers?service={service}&missing={}",
-        options.missing
-    );
+    let (client, service) =
+        (options.connection.client()?, encode(options.service.as_deref().unwrap_or_default()));
+    let path = format!("/v1/dns/callers?service={service}&missing={}", options.missing);
     let list: Value = block_on(client.get(&path))?.context("Error listing the callers")?;
     if options.format == Format::Json {
         print(&format!("{list:#}\n"));
@@ -155,19 +132,10 @@ fn callers(options: &CallersOptions) -> Result<()> {
     if list["Agents"] == 0 {
         bail!("No agent counts its callers: set dns_config.callers.enabled.");
     }
-    let mut rows = vec![row![
-        "Name",
-        "Client",
-        "Node",
-        "Services",
-        "Queries",
-        "Last query"
-    ]];
+    let mut rows = vec![row!["Name", "Client", "Node", "Services", "Queries", "Last query"]];
     rows.extend(items(&list["Callers"]).iter().map(|it| {
-        let (services, time) = (
-            items(&it["Services"]).iter().map(plain).join(","),
-            plain(&it["LastSeen"]),
-        );
+        let (services, time) =
+            (items(&it["Services"]).iter().map(plain).join(","), plain(&it["LastSeen"]));
         row![
             plain(&it["Name"]),
             plain(&it["Client"]),
@@ -177,16 +145,9 @@ fn callers(options: &CallersOptions) -> Result<()> {
             truncate_to_seconds(&time)
         ]
     }));
-    print(&if rows.len() > 1 {
-        table(&rows)
-    } else {
-        "No query was counted.\n".to_owned()
-    });
+    print(&if rows.len() > 1 { table(&rows) } else { "No query was counted.\n".to_owned() });
     if list["Omitted"] != 0 {
-        print(&format!(
-            "{} earlier callers are not listed.\n",
-            list["Omitted"]
-        ));
+        print(&format!("{} earlier callers are not listed.\n", list["Omitted"]));
     }
     if list["Incomplete"] == true {
         print(

@@ -66,21 +66,12 @@ pub(super) fn report(findings: &[Finding], format: Format) -> Result<(), Exit> {
 async fn check_resolver(client: &HttpClient) -> Finding {
     const CHECK: &str = "resolver";
     let agent: Value = client.get("/v1/agent/self").await.unwrap_or_default();
-    let domain = agent["DebugConfig"]["DNSDomain"]
-        .as_str()
-        .unwrap_or("consul");
+    let domain = agent["DebugConfig"]["DNSDomain"].as_str().unwrap_or("consul");
     // The final dot keeps search domains out of it.
-    let name = format!(
-        "{SERVERS_SERVICE}.service.{}.",
-        domain.trim_end_matches('.')
-    );
+    let name = format!("{SERVERS_SERVICE}.service.{}.", domain.trim_end_matches('.'));
     let lookup =
         tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
-    match lookup
-        .ok()
-        .and_then(Result::ok)
-        .and_then(|mut it| it.next())
-    {
+    match lookup.ok().and_then(Result::ok).and_then(|mut it| it.next()) {
         Some(address) => {
             Status::Ok.finding(CHECK, format!("{name} resolves to {}", address.ip()), "")
         }

@@ -75,17 +75,11 @@ impl Recipients {
         payload: String,
         mut parameters: Vec<String>,
     ) -> Result<String> {
-        let filters = [
-            ("node", &self.node),
-            ("service", &self.service),
-            ("tag", &self.tag),
-        ];
+        let filters = [("node", &self.node), ("service", &self.service), ("tag", &self.tag)];
         let non_empty = filters.iter().filter(|(_, filter)| !filter.is_empty());
         parameters.extend(non_empty.map(|(name, filter)| format!("{name}={}", encode(filter))));
         let path = with_query(&format!("/v1/event/fire/{}", encode(name)), &parameters);
-        let fired = client
-            .send_and_decode::<FiredEvent>(Method::PUT, &path, payload)
-            .await;
+        let fired = client.send_and_decode::<FiredEvent>(Method::PUT, &path, payload).await;
         Ok(fired.context("Error firing event")?.1.id)
     }
 }

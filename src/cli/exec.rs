@@ -68,11 +68,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
     options.recipients.validate()?;
     let job = options.job()?;
     let client = options.connection.client()?;
-    if block_on(options.execute(&client, &job))?? {
-        Ok(())
-    } else {
-        Err(Exit::Code(EXIT_FAILED))
-    }
+    if block_on(options.execute(&client, &job))?? { Ok(()) } else { Err(Exit::Code(EXIT_FAILED)) }
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
@@ -86,10 +82,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 impl Options {
     /// Builds the job from the command line, or from the script on standard input.
     fn job(&self) -> Result<Job> {
-        let mut job = Job {
-            wait: self.wait.as_nanos().try_into()?,
-            ..Job::default()
-        };
+        let mut job = Job { wait: self.wait.as_nanos().try_into()?, ..Job::default() };
         let command = self.command.join(" ");
         ensure!(!command.is_empty(), "Must specify a command to execute");
         if command == "-" {
@@ -119,10 +112,7 @@ impl Options {
         let session = self.create_session(client, &sessions).await;
         let session = session.context("Failed to create session")?;
         self.print_verbose(&format!("Created remote execution session: {}", session.id));
-        let location = JobLocation {
-            prefix: self.prefix.clone(),
-            session: session.id.clone(),
-        };
+        let location = JobLocation { prefix: self.prefix.clone(), session: session.id.clone() };
         let outcome = tokio::select! {
             outcome = self.submit_and_collect(client, &location, job) => outcome,
             Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
@@ -193,9 +183,7 @@ impl Options {
         for (node, mut output) in progress.outputs {
             output.end_line(&node);
         }
-        print(&format!(
-            "{finished} / {started} node(s) completed / acknowledged\n"
-        ));
+        print(&format!("{finished} / {started} node(s) completed / acknowledged\n"));
         let seconds = (clock::now() - start).as_secs_f64();
         self.print_verbose(&format!("Completed in {seconds:.2} seconds"));
         // An agent that acknowledged but never reported an exit code counts as a failure.
@@ -216,10 +204,8 @@ impl Options {
             // The list always has every key, so skip those that were already printed.
             let unseen = listed.content.iter().filter(|&it| seen.insert(it.clone()));
             // Sort by reply kind: in key order, an exit code would precede the output.
-            let replies = unseen
-                .filter_map(|key| location.parse_reply_key(key))
-                .sorted()
-                .collect_vec();
+            let replies =
+                unseen.filter_map(|key| location.parse_reply_key(key)).sorted().collect_vec();
             if replies.is_empty() && clock::now() >= deadline {
                 return Ok(progress);
             }

@@ -85,9 +85,7 @@ fn show(explanation: &Explanation) {
 
 fn show_instances(instances: &Instances) {
     let (registered, included) = (instances.registered, instances.included);
-    print(&format!(
-        "\nInstances: {registered} registered, {included} in the answer\n"
-    ));
+    print(&format!("\nInstances: {registered} registered, {included} in the answer\n"));
     let listed = instances.shown.len();
     if listed < registered {
         print(&format!("Only the first {listed} are listed.\n"));

@@ -188,10 +188,7 @@ fn go_style_error(error: &clap::Error) -> String {
             format!("invalid value {value:?} for {what}{reason}")
         }
         ErrorKind::UnknownArgument | ErrorKind::TooManyValues => {
-            format!(
-                "unexpected argument {:?}",
-                context_text(ContextKind::InvalidArg)
-            )
+            format!("unexpected argument {:?}", context_text(ContextKind::InvalidArg))
         }
         ErrorKind::MissingRequiredArgument => "a required argument is missing".to_owned(),
         ErrorKind::ArgumentConflict => {
@@ -233,11 +230,7 @@ fn expected(error: &clap::Error) -> Option<String> {
 fn usage(name: &str, command: &Command) -> String {
     let positionals = command.get_positionals();
     let mut names = positionals.map(|it| {
-        let more = if matches!(it.get_action(), ArgAction::Append) {
-            "..."
-        } else {
-            ""
-        };
+        let more = if matches!(it.get_action(), ArgAction::Append) { "..." } else { "" };
         format!(" [{}{more}]", it.get_id().as_str().to_uppercase())
     });
     let names = names.join("");
@@ -336,35 +329,21 @@ mod tests {
         assert_eq!(read("--dev=t").unwrap().dev, Some(true));
         assert_eq!(read("").unwrap().dev, None);
         let sample = read("-dev false").unwrap();
-        assert_eq!(
-            (sample.dev, sample.files.as_slice()),
-            (Some(true), &["false".to_owned()][..])
-        );
+        assert_eq!((sample.dev, sample.files.as_slice()), (Some(true), &["false".to_owned()][..]));
         assert!(read("-dev=maybe").unwrap_err().contains("\"maybe\""));
     }
 
     #[test]
     fn flags_may_follow_positionals_until_double_dash() {
-        for line in [
-            "-bind 1 one two -dev",
-            "one -bind=1 two --dev",
-            "one -dev two -bind 1",
-        ] {
+        for line in ["-bind 1 one two -dev", "one -bind=1 two --dev", "one -dev two -bind 1"] {
             let sample = read(line).unwrap();
             assert_eq!(sample.files, ["one", "two"], "{line}");
-            assert_eq!(
-                (sample.bind.as_deref(), sample.dev),
-                (Some("1"), Some(true))
-            );
+            assert_eq!((sample.bind.as_deref(), sample.dev), (Some("1"), Some(true)));
         }
         assert_eq!(read("-- -dev").unwrap().files, ["-dev"]);
         assert_eq!(read("one -- -dev").unwrap().files, ["one", "-dev"]);
         assert_eq!(read("one -").unwrap().files, ["one", "-"]);
-        assert!(
-            read("one -nope")
-                .unwrap_err()
-                .contains("not defined: -nope")
-        );
+        assert!(read("one -nope").unwrap_err().contains("not defined: -nope"));
     }
 
     #[test]
@@ -411,14 +390,8 @@ mod tests {
     #[test]
     fn error_messages_have_the_wording_of_go() {
         for (line, message) in [
-            (
-                "-nope",
-                "flag provided but not defined: -nope (herald sample -h lists the flags)",
-            ),
-            (
-                "--dns-prot=1",
-                "flag provided but not defined: -dns-prot, did you mean -dns-port?",
-            ),
+            ("-nope", "flag provided but not defined: -nope (herald sample -h lists the flags)"),
+            ("--dns-prot=1", "flag provided but not defined: -dns-prot, did you mean -dns-port?"),
             ("-namespace x", "flag not supported yet: -namespace"),
             ("-bind", "flag needs an argument: -bind"),
             ("-dns-port x", "invalid value \"x\" for flag -dns-port"),

@@ -36,9 +36,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let parameters: Vec<_> = enabled.map(|(text, _)| (*text).to_owned()).collect();
     let path = format!("/v1/agent/force-leave/{}", encode(node));
     let path = with_query(&path, &parameters);
-    let notice = block_on(client.put(&path, &Value::Null))?
-        .context("Error force leaving")?
-        .text();
+    let notice = block_on(client.put(&path, &Value::Null))?.context("Error force leaving")?.text();
     if notice.is_empty() {
         return Ok(());
     }

@@ -79,9 +79,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
     let changes = Vec::<Change>::deserialize(response).context(error_context)?;
-    let mut rows = vec![row![
-        "Time", "Service", "Change", "From", "To", "Author", "Output"
-    ]];
+    let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Author", "Output"]];
     // The API returns the newest first, but a terminal is read from the bottom.
     rows.extend(changes.iter().rev().map(|it| {
         let output = it.output.lines().next().unwrap_or_default();

@@ -41,8 +41,6 @@ pub(super) fn run(options: &Options) -> Result<()> {
         }
     }
     ensure!(reached > 0, "Failed to join any nodes.");
-    print(&format!(
-        "Successfully joined cluster by contacting {reached} nodes.\n"
-    ));
+    print(&format!("Successfully joined cluster by contacting {reached} nodes.\n"));
     Ok(())
 }

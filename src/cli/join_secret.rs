@@ -37,9 +37,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         format!("{path} is not the readable data directory of a server in a closed cluster")
     })?;
     if options.gossip_key {
-        let key = store
-            .saved_gossip_key()
-            .unwrap_or_else(|| root.gossip_key());
+        let key = store.saved_gossip_key().unwrap_or_else(|| root.gossip_key());
         print(&format!("{}\n", key.to_base64()));
         return Ok(());
     }

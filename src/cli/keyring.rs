@@ -114,10 +114,7 @@ impl Options {
             (self.list, Action::List),
             (self.list_primary, Action::ListPrimary),
             (is_given(&self.remove), Action::Remove(&self.remove)),
-            (
-                is_given(&self.make_primary),
-                Action::Use(&self.make_primary),
-            ),
+            (is_given(&self.make_primary), Action::Use(&self.make_primary)),
         ];
         let mut selected = actions.iter().filter(|(selected, _)| *selected);
         match (selected.next(), selected.next()) {
@@ -164,10 +161,7 @@ impl Pool {
             print(&format!("  ===> {}: {}\n", escape(name), escape(message)));
         }
         for (key, members_with_key) in keys {
-            print(&format!(
-                "  {} [{members_with_key}/{total_members}]\n",
-                escape(key)
-            ));
+            print(&format!("  {} [{members_with_key}/{total_members}]\n", escape(key)));
         }
     }
 }
@@ -192,17 +186,9 @@ mod tests {
         ] {
             assert_eq!(options(line).action().unwrap(), action, "{line}");
         }
-        for line in [
-            "-list -use=a",
-            "-install=a -remove=b",
-            "-list -list-primary",
-        ] {
+        for line in ["-list -use=a", "-install=a -remove=b", "-list -list-primary"] {
             let error = options(line).action().unwrap_err();
-            assert_eq!(
-                error.to_string(),
-                "Only a single action is allowed",
-                "{line}"
-            );
+            assert_eq!(error.to_string(), "Only a single action is allowed", "{line}");
         }
         assert!(options("-relay-factor=1").action().is_err());
     }

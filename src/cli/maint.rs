@@ -48,11 +48,7 @@ struct Check {
 pub(super) fn run(options: &Options) -> Result<()> {
     options.validate()?;
     let client = options.connection.client()?;
-    if options.enable || options.disable {
-        options.set_maintenance(&client)
-    } else {
-        show(&client)
-    }
+    if options.enable || options.disable { options.set_maintenance(&client) } else { show(&client) }
 }
 
 impl Options {
@@ -77,11 +73,8 @@ impl Options {
         let reason = self.reason.iter();
         let reason = reason.map(|reason| format!("&reason={}", encode(reason)));
         let path = format!("{path}?enable={}", self.enable) + &reason.collect::<String>();
-        let (verb, state) = if self.enable {
-            ("enabling", "enabled")
-        } else {
-            ("disabling", "disabled")
-        };
+        let (verb, state) =
+            if self.enable { ("enabling", "enabled") } else { ("disabling", "disabled") };
         let target = self.service.as_ref().map_or("node", |_| "service");
         block_on(client.put(&path, &Value::Null))?
             .with_context(|| format!("Error {verb} {target} maintenance"))?;

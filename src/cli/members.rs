@@ -92,10 +92,7 @@ pub(super) fn run(options: &Options) -> Result<(), Exit> {
 
 /// Says on standard error, which scripts do not parse, if an alive server reports that it is open.
 pub(super) fn report_if_open(members: &[Member]) {
-    if members
-        .iter()
-        .any(|it| it.status() == "alive" && it.tags.contains_key(tags::OPEN))
-    {
+    if members.iter().any(|it| it.status() == "alive" && it.tags.contains_key(tags::OPEN)) {
         eprintln!("{OPEN_NOTICE}");
     }
 }

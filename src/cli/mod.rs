@@ -200,11 +200,7 @@ pub fn run(arguments: &[String]) -> u8 {
         Err(Exit::Error(error)) => {
             // The message may quote untrusted text from an agent.
             let message = format_error(&error);
-            eprintln!(
-                "{}{}",
-                text::escape_lines(&message),
-                connection::tls_hint(&message)
-            );
+            eprintln!("{}{}", text::escape_lines(&message), connection::tls_hint(&message));
             if message.contains("No cluster leader") {
                 status::explain_missing_leader();
             }
@@ -290,12 +286,9 @@ fn dispatch_subcommand(
         return Err(Exit::Help(help()));
     }
     let Some(command) = commands.iter().find(|command| command.name == subcommand) else {
-        return Err(anyhow!(unknown_command(
-            &format!("herald {name}"),
-            commands,
-            subcommand
-        ))
-        .into());
+        return Err(
+            anyhow!(unknown_command(&format!("herald {name}"), commands, subcommand)).into()
+        );
     };
     (command.run)(&format!("{name} {subcommand}"), rest)
 }

@@ -24,10 +24,7 @@ struct Leaf {
 #[test]
 fn cli_reference_is_current() {
     let leaves = leaves("herald", &COMMANDS);
-    let common = [
-        common::<ConnectionFlags>("connection"),
-        common::<ReadFlags>("read"),
-    ];
+    let common = [common::<ConnectionFlags>("connection"), common::<ReadFlags>("read")];
     let overview = leaves.iter().map(|Leaf { name, about, .. }| {
         let link = format!("[`{name}`](#{})", name.replace(' ', "-"));
         [link, (*about).to_owned()]
@@ -48,17 +45,10 @@ fn cli_reference_is_current() {
     // `HERALD_` or `CONSUL_`.
     let variable_lookup =
         Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
-    let code = [sources("src/cli"), sources("src/cli/agent")]
-        .concat()
-        .concat();
-    let names = variable_lookup
-        .captures_iter(&code)
-        .map(|it| it.extract::<1>().1[0]);
+    let code = [sources("src/cli"), sources("src/cli/agent")].concat().concat();
+    let names = variable_lookup.captures_iter(&code).map(|it| it.extract::<1>().1[0]);
     for name in names.chain([ADDRESS_FILE]) {
-        assert!(
-            page.contains(&format!("_{name}`")),
-            "the page is missing {name}"
-        );
+        assert!(page.contains(&format!("_{name}`")), "the page is missing {name}");
     }
 }
 
@@ -68,11 +58,9 @@ fn leaves(parent: &str, commands: &[Command]) -> Vec<Leaf> {
         let name = format!("{parent} {}", command.name);
         match command.definition {
             Definition::Below(commands) => leaves(&name, commands),
-            Definition::Flags(definition) => vec![Leaf {
-                name,
-                about: command.about,
-                definition: definition(),
-            }],
+            Definition::Flags(definition) => {
+                vec![Leaf { name, about: command.about, definition: definition() }]
+            }
         }
     });
     nested.collect()

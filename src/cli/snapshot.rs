@@ -47,11 +47,7 @@ impl FileArgument {
 
     fn open(&self) -> Result<File> {
         let path = self.path()?;
-        ensure!(
-            !path.is_dir(),
-            "Error opening snapshot file: {} is a directory",
-            path.display()
-        );
+        ensure!(!path.is_dir(), "Error opening snapshot file: {} is a directory", path.display());
         File::open(path)
             .with_context(|| format!("Error opening snapshot file: open {}", path.display()))
     }
@@ -98,28 +94,15 @@ fn save(options: &SaveOptions) -> Result<()> {
     let is_special = target == Path::new("-")
         || target.metadata().is_ok_and(|it| !it.is_file())
         || target.starts_with("/dev") && target.is_symlink();
-    ensure!(
-        !is_special,
-        "Error saving snapshot: {} is not a regular file",
-        target.display()
-    );
+    ensure!(!is_special, "Error saving snapshot: {} is not a regular file", target.display());
     let path = with_query(PATH, &options.read.parameters());
-    let write_error = || {
-        format!(
-            "Error writing unverified snapshot file {}",
-            target.display()
-        )
-    };
+    let write_error = || format!("Error writing unverified snapshot file {}", target.display());
     let saved = private_file::replace_with(target, |file, temporary| {
         let (mut progress, mut written) = (Progress::new("Received", None), Ok(()));
         let download = client.stream(&path, |bytes| {
             progress.add(bytes.len());
             written = file.write_all(bytes);
-            if written.is_ok() {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
+            if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         block_on(download)?.context("Error saving snapshot")?;
         written?;
@@ -127,16 +110,9 @@ fn save(options: &SaveOptions) -> Result<()> {
             .context("Error verifying snapshot file")
     });
     let saved = saved.map_err(|error| {
-        if error.is::<io::Error>() {
-            error.context(write_error())
-        } else {
-            error
-        }
+        if error.is::<io::Error>() { error.context(write_error()) } else { error }
     })?;
-    print(&format!(
-        "Saved and verified snapshot to index {}\n",
-        saved.meta.index
-    ));
+    print(&format!("Saved and verified snapshot to index {}\n", saved.meta.index));
     Ok(())
 }
 
@@ -159,18 +135,11 @@ fn restore(options: &RestoreOptions) -> Result<()> {
     // This read fails without ACLs.
     let own = block_on(client.get::<Value>("/v1/acl/token/self"))?.ok();
     // If the file is unusable, the leader will say why.
-    let contents = options
-        .file
-        .read()
-        .ok()
-        .filter(|it| own.is_some() || it.meta.release.is_empty());
+    let contents =
+        options.file.read().ok().filter(|it| own.is_some() || it.meta.release.is_empty());
     if let Some((state, left_out)) = contents.and_then(|it| decode(&it).ok()) {
         let tokens = own.map(|it| token_notice(&state, &it["SecretID"]));
-        eprint!(
-            "{}{}",
-            left_out_notice(&left_out),
-            tokens.unwrap_or_default()
-        );
+        eprint!("{}{}", left_out_notice(&left_out), tokens.unwrap_or_default());
     }
     let mut progress = Progress::new("Sent", Some(file.metadata()?.len()));
     let chunks = std::iter::from_fn(move || {
@@ -190,30 +159,18 @@ fn restore(options: &RestoreOptions) -> Result<()> {
 
 /// Says which tokens will manage the cluster once `state` is restored, unless `secret` is one of them.
 fn token_notice(state: &State, secret: &Value) -> String {
-    let tokens = state
-        .acl
-        .all(Token::KIND)
-        .map(|row| Token::from_row(&state.acl, row));
-    let managers: Vec<_> = tokens
-        .filter(|it| it.policies.iter().any(|it| it.id == MANAGEMENT_POLICY_ID))
-        .collect();
+    let tokens = state.acl.all(Token::KIND).map(|row| Token::from_row(&state.acl, row));
+    let managers: Vec<_> =
+        tokens.filter(|it| it.policies.iter().any(|it| it.id == MANAGEMENT_POLICY_ID)).collect();
     if managers.iter().any(|it| *secret == json!(it.secret)) {
         return String::new();
     }
     let mut rows = vec![row!["AccessorID", "Description"]];
-    rows.extend(
-        managers
-            .iter()
-            .take(MAX_NAMED_TOKENS)
-            .map(|it| row![it.accessor, it.description]),
-    );
+    rows.extend(managers.iter().take(MAX_NAMED_TOKENS).map(|it| row![it.accessor, it.description]));
     let advice = if managers.is_empty() {
         "It has no management token: run `herald acl bootstrap` afterwards.\n".to_owned()
     } else {
-        format!(
-            "Use the secret of one of these afterwards:\n{}",
-            table(&rows)
-        )
+        format!("Use the secret of one of these afterwards:\n{}", table(&rows))
     };
     format!(
         "The snapshot replaces all tokens, and yours is not among its management tokens. {advice}"
@@ -259,10 +216,7 @@ struct VerifyOptions {
 fn verify(options: &VerifyOptions) -> Result<()> {
     let contents = options.file.read()?;
     let (state, left_out) = decode(&contents).context("Error verifying snapshot")?;
-    print(&format!(
-        "Verified snapshot at index {}\n\n",
-        contents.meta.index
-    ));
+    print(&format!("Verified snapshot at index {}\n\n", contents.meta.index));
     print(&table(&[
         row!["Nodes", state.catalog.node_count()],
         row!["Instances", state.catalog.instance_count()],
@@ -285,21 +239,14 @@ struct Progress {
 
 impl Progress {
     fn new(verb: &'static str, total: Option<u64>) -> Self {
-        Self {
-            verb,
-            total,
-            bytes: 0,
-            is_shown: io::stderr().is_terminal(),
-        }
+        Self { verb, total, bytes: 0, is_shown: io::stderr().is_terminal() }
     }
 
     fn add(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         if self.is_shown {
-            let total = self
-                .total
-                .map(|it| format!(" of {}", it.div_ceil(1_000)))
-                .unwrap_or_default();
+            let total =
+                self.total.map(|it| format!(" of {}", it.div_ceil(1_000))).unwrap_or_default();
             eprint!("\r{} {}{total} kB", self.verb, self.bytes.div_ceil(1_000));
         }
     }

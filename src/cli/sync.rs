@@ -73,10 +73,7 @@ fn kubernetes(options: &KubernetesOptions) -> Result<()> {
     let replica = Replica::new(options.connection.client()?, &options.cluster)?;
     if options.purge {
         block_on(replica.purge())?.context("Error removing the cluster's node")?;
-        print(&format!(
-            "Removed the instances of the cluster {}.\n",
-            options.cluster
-        ));
+        print(&format!("Removed the instances of the cluster {}.\n", options.cluster));
         return Ok(());
     }
     let (api, gate) = (options.api_server()?, LogGate::default());
@@ -109,10 +106,7 @@ impl KubernetesOptions {
         let in_pod = || {
             let [host, port] =
                 ["HOST", "PORT"].map(|it| std::env::var(format!("KUBERNETES_SERVICE_{it}")).ok());
-            Some(HttpAddress::Secure(Target::new(
-                &host?,
-                port?.parse().ok()?,
-            )))
+            Some(HttpAddress::Secure(Target::new(&host?, port?.parse().ok()?)))
         };
         let address = self.api.clone().or_else(in_pod);
         let address = address
@@ -125,9 +119,6 @@ impl KubernetesOptions {
         })?);
         std::fs::metadata(&self.api_token_file)
             .with_context(|| format!("Cannot read {}", self.api_token_file.display()))?;
-        Ok(ApiServer {
-            client,
-            token_file: self.api_token_file.clone(),
-        })
+        Ok(ApiServer { client, token_file: self.api_token_file.clone() })
     }
 }

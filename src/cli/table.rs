@@ -14,10 +14,8 @@ pub(super) use row;
 /// Renders rows, each ending in a newline. Cells are escaped, so that they cannot break lines or
 /// shift columns.
 pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
-    let rows: Vec<Vec<Cow<'_, str>>> = rows
-        .iter()
-        .map(|row| row.as_ref().iter().map(|cell| escape(cell)).collect())
-        .collect();
+    let rows: Vec<Vec<Cow<'_, str>>> =
+        rows.iter().map(|row| row.as_ref().iter().map(|cell| escape(cell)).collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));
@@ -45,10 +43,7 @@ mod tests {
     fn columns_are_aligned_without_trailing_spaces() {
         let rows = [["Node", "Address", "DC"], ["a-long-name", "10.0.0.1", ""]];
         let rows = rows.map(|row| row.map(str::to_owned));
-        assert_eq!(
-            table(&rows),
-            "Node         Address   DC\na-long-name  10.0.0.1\n"
-        );
+        assert_eq!(table(&rows), "Node         Address   DC\na-long-name  10.0.0.1\n");
     }
 
     #[test]

@@ -144,9 +144,7 @@ fn create_certificate(options: &CertificateOptions) -> Result<()> {
     let stem = |number: u16| format!("{datacenter}-{role}-{domain}-{number}");
     let mut candidates = (0..u16::MAX).map(|number| Files::new(&stem(number)));
     let files = candidates.find(|files| !files.any_exists());
-    files
-        .context("No file name is free")?
-        .save(&certificate, &key)
+    files.context("No file name is free")?.save(&certificate, &key)
 }
 
 impl CertificateOptions {
@@ -186,10 +184,7 @@ struct Files {
 
 impl Files {
     fn new(stem: &str) -> Self {
-        Self {
-            certificate: format!("{stem}.pem"),
-            key: format!("{stem}-key.pem"),
-        }
+        Self { certificate: format!("{stem}.pem"), key: format!("{stem}-key.pem") }
     }
 
     fn any_exists(&self) -> bool {
@@ -229,10 +224,7 @@ fn parse_days(text: &str) -> Result<Duration> {
 
 /// Parses a host name, which may start with a wildcard label.
 fn parse_host_name(text: &str) -> Result<String> {
-    ensure!(
-        text.parse::<IpAddr>().is_err(),
-        "use -additional-ipaddress for an IP address"
-    );
+    ensure!(text.parse::<IpAddr>().is_err(), "use -additional-ipaddress for an IP address");
     let parsed = DnsName::try_from(text.strip_prefix("*.").unwrap_or(text));
     parsed.map_err(|_| anyhow!("expected a host name"))?;
     // A name in a certificate has no final dot (RFC 5280 §4.2.1.6).

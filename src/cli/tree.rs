@@ -58,11 +58,7 @@ fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> cla
 }
 
 fn help() -> Arg {
-    Arg::new("help")
-        .short('h')
-        .action(ArgAction::Help)
-        .display_order(0)
-        .help("Show help")
+    Arg::new("help").short('h').action(ArgAction::Help).display_order(0).help("Show help")
 }
 
 #[cfg(test)]

@@ -25,11 +25,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if options.files.is_empty() {
         bail!("Must specify at least one config file or directory");
     }
-    let flags = Flags {
-        files: options.files.clone(),
-        format: options.config_format,
-        ..Flags::default()
-    };
+    let flags =
+        Flags { files: options.files.clone(), format: options.config_format, ..Flags::default() };
     let config = Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config));
     let config = config.context("Config validation failed")?;
     // Warnings are printed even with `-quiet`.

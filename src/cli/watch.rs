@@ -18,10 +18,7 @@ use super::{block_on, flags, print};
 use herald_watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
 /// Any signal that would terminate a process interrupts the watch.
-const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
-    interrupts: is_fatal,
-    may_suspend: true,
-};
+const SIGNAL_POLICY: SignalPolicy = SignalPolicy { interrupts: is_fatal, may_suspend: true };
 
 /// Prints keys, services, nodes, checks or events as JSON. If a program is given, runs it
 /// immediately and on every change, with the JSON on its standard input and the index in
@@ -133,11 +130,7 @@ impl Options {
     /// watch was interrupted, which terminates the program.
     async fn run_program(&self, change: &WatchUpdate, signals: &mut Signals) -> Result<bool> {
         let (command_line, index) = (self.program.join(" "), change.index.to_string());
-        let args = if self.shell {
-            shell_command(&command_line)
-        } else {
-            self.program.clone()
-        };
+        let args = if self.shell { shell_command(&command_line) } else { self.program.clone() };
         let variables = [(INDEX_ENV_VAR, index.as_str())];
         let mut program =
             ForegroundProcess::spawn(&args, &variables, StdinMode::Piped, SIGNAL_POLICY)
@@ -196,10 +189,7 @@ mod tests {
                 "-type service -service a/b -tag x -tag y -passingonly true -datacenter dc2",
                 "/v1/health/service/a%2Fb?dc=dc2&tag=x&tag=y&passing=1",
             ),
-            (
-                "-type service -service web -passingonly=false",
-                "/v1/health/service/web",
-            ),
+            ("-type service -service web -passingonly=false", "/v1/health/service/web"),
             ("-type event", "/v1/event/list"),
             ("-type event -name a/b", "/v1/event/list?name=a%2Fb"),
             ("-type checks", "/v1/health/state/any"),
@@ -214,26 +204,17 @@ mod tests {
     fn invalid_flag_combinations_are_rejected_with_reason() {
         for (line, part) in [
             ("", "-type is missing"),
-            (
-                "-type x",
-                "expected key, keyprefix, services, service, nodes, checks or event",
-            ),
+            ("-type x", "expected key, keyprefix, services, service, nodes, checks or event"),
             ("-type key", "-type=key needs -key"),
             ("-type keyprefix -prefix=", "needs -prefix"),
             ("-type key -key a -prefix b", "only for keyprefix"),
             ("-type nodes -name x", "only for event"),
             ("-type service", "needs -service"),
-            (
-                "-type nodes -tag x",
-                "-tag is not for -type=nodes, only for service",
-            ),
+            ("-type nodes -tag x", "-tag is not for -type=nodes, only for service"),
             ("-type services -service x", "only for service and checks"),
             ("-type checks -service x -state any", "not both"),
             ("-type checks -state bad", "expected passing, warning"),
-            (
-                "-type service -service x -passingonly maybe",
-                "expected true or false",
-            ),
+            ("-type service -service x -passingonly maybe", "expected true or false"),
         ] {
             let rejection = path(line).unwrap_err();
             assert!(rejection.contains(part), "{line}: {rejection}");

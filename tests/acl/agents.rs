@@ -12,12 +12,7 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
     let (cluster, client) = start(3, "").await;
     let token = grant(&client, "key:read:a service:read:* agent:read:*").await;
     manage(&client, "PUT /v1/kv/a", json!(1)).await;
-    manage(
-        &client,
-        "PUT /v1/agent/service/register",
-        json!({"Name": "web"}),
-    )
-    .await;
+    manage(&client, "PUT /v1/agent/service/register", json!({"Name": "web"})).await;
     let hash = manage(&client, "GET /v1/agent/service/web", Value::Null).await;
     let local = format!("/v1/agent/service/web?hash={}", text(&hash["ContentHash"]));
     let agents = || cluster.servers.iter().chain([&client]);
@@ -31,16 +26,10 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
     let mut waiting = Vec::new();
     for (agent, path) in requests.chain([(&client, &*local)]) {
         let mut connection = Connection::open((agent.ip, 8500).into()).await;
-        let head = format!(
-            "GET {path}&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n",
-            token.secret
-        );
+        let head = format!("GET {path}&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n", token.secret);
         connection.send(head.as_bytes()).await;
         // By the end of this request, the agent has accepted the token of the one before.
-        assert_eq!(
-            status(agent, &token.secret, "GET /v1/agent/self").await,
-            200
-        );
+        assert_eq!(status(agent, &token.secret, "GET /v1/agent/self").await, 200);
         waiting.push((connection, path));
     }
     let monitor = client.http().with_token(Some(&token.secret));
@@ -87,16 +76,8 @@ async fn expired_token_is_refused_on_every_agent() {
             set_clock_offset(agent, offset);
         }
         for agent in agents {
-            for line in [
-                "GET /v1/agent/self",
-                "GET /v1/acl/token/self",
-                "PUT /v1/kv/a",
-            ] {
-                assert_eq!(
-                    status(agent, &secret, line).await,
-                    expected,
-                    "{offset} {line}"
-                );
+            for line in ["GET /v1/agent/self", "GET /v1/acl/token/self", "PUT /v1/kv/a"] {
+                assert_eq!(status(agent, &secret, line).await, expected, "{offset} {line}");
             }
         }
     }
@@ -106,40 +87,24 @@ async fn expired_token_is_refused_on_every_agent() {
 
 #[tokio::test]
 async fn new_server_gets_the_tokens_in_a_snapshot() {
-    let flags = [
-        &*acl_flag(""),
-        "-hcl=raft_snapshot_threshold = 20 raft_trailing_logs = 1",
-    ];
+    let flags = [&*acl_flag(""), "-hcl=raft_snapshot_threshold = 20 raft_trailing_logs = 1"];
     let mut cluster = TestCluster::start_with(1, &flags).await;
     let first = &cluster.servers[0];
     wait_until_ready(first).await;
-    let (kept, deleted) = (
-        grant(first, "key:read:a").await,
-        grant(first, "key:read:a").await,
-    );
+    let (kept, deleted) = (grant(first, "key:read:a").await, grant(first, "key:read:a").await);
     deleted.delete(first).await;
     // By the third snapshot, the log no longer has the entries that created the tokens.
     wait_until(async || {
         manage(first, "PUT /v1/kv/a", json!(new_id())).await;
         let metrics = call(first, ROOT, "GET /v1/agent/metrics?format=prometheus", "").await;
-        (3..10).any(|it| {
-            metrics
-                .text()
-                .contains(&format!("raft_snapshot_seconds_count {it}"))
-        })
+        (3..10).any(|it| metrics.text().contains(&format!("raft_snapshot_seconds_count {it}")))
     })
     .await;
     let second = cluster.add(2, &flags);
     wait_until_ready(second).await;
-    assert_eq!(
-        status(second, &kept.secret, "GET /v1/kv/a?stale").await,
-        200
-    );
+    assert_eq!(status(second, &kept.secret, "GET /v1/kv/a?stale").await, 200);
     assert_eq!(status(second, &kept.secret, "PUT /v1/kv/a").await, 403);
-    assert_eq!(
-        status(second, &deleted.secret, "GET /v1/kv/a?stale").await,
-        403
-    );
+    assert_eq!(status(second, &deleted.secret, "GET /v1/kv/a?stale").await, 403);
     assert_eq!(status(second, "", "PUT /v1/acl/bootstrap").await, 403);
 }
 
@@ -147,11 +112,8 @@ async fn new_server_gets_the_tokens_in_a_snapshot() {
 async fn agents_whose_servers_differ_in_acls_say_so() {
     for (policy, expected) in [("allow", 200), ("deny", 403)] {
         let cluster = TestCluster::start(1).await;
-        let client = cluster.client_with(
-            "c1",
-            9,
-            &[&acl_flag(&format!("default_policy = {policy:?}"))],
-        );
+        let client =
+            cluster.client_with("c1", 9, &[&acl_flag(&format!("default_policy = {policy:?}"))]);
         wait_until(async || client.log().contains("the server s1 has ACLs disabled")).await;
         wait_until(async || !client.leader().await.is_empty()).await;
         assert_eq!(status(&client, ROOT, "GET /v1/agent/self").await, expected);
@@ -164,11 +126,7 @@ async fn agents_whose_servers_differ_in_acls_say_so() {
     wait_until(async || client.log().contains("the server s1 has ACLs enabled")).await;
     let own = manage(&cluster.servers[0], "GET /v1/agent/self", Value::Null).await;
     assert_eq!(own["Stats"]["consul"]["acl"], "enabled");
-    assert!(
-        cluster.servers[0]
-            .log()
-            .contains("ACLs do not protect an open cluster")
-    );
+    assert!(cluster.servers[0].log().contains("ACLs do not protect an open cluster"));
 }
 
 #[tokio::test]
@@ -177,14 +135,8 @@ async fn new_token_works_at_once_on_every_agent() {
     for _ in 0..10 {
         let token = grant(&client, "agent:read:* key:read:a").await;
         for agent in cluster.servers.iter().chain([&client]) {
-            assert_eq!(
-                status(agent, &token.secret, "GET /v1/kv/a?stale").await,
-                404
-            );
-            assert_eq!(
-                status(agent, &token.secret, "GET /v1/agent/self").await,
-                200
-            );
+            assert_eq!(status(agent, &token.secret, "GET /v1/kv/a?stale").await, 404);
+            assert_eq!(status(agent, &token.secret, "GET /v1/agent/self").await, 200);
         }
     }
 }
@@ -194,11 +146,9 @@ async fn down_policy_decides_while_no_server_responds() {
     let mut cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
     let known = grant(&cluster.servers[0], "agent:read:*").await.secret;
     let mut clients = Vec::new();
-    for (number, policy, expected) in [
-        (7, "extend-cache", [200, 403]),
-        (8, "deny", [403, 403]),
-        (9, "allow", [200, 200]),
-    ] {
+    for (number, policy, expected) in
+        [(7, "extend-cache", [200, 403]), (8, "deny", [403, 403]), (9, "allow", [200, 200])]
+    {
         let flag = acl_flag(&format!(r#"down_policy = "{policy}" token_ttl = "1ms""#));
         let recovery = r#"-hcl=acl { tokens { agent_recovery = "recovery" } }"#;
         let client = cluster.client_with(policy, number, &[&flag, recovery]);
@@ -222,48 +172,25 @@ async fn agent_token_is_persisted_privately_and_shown_nowhere() {
     let token = grant(&client, "key:read:a service:write:web").await;
     set_agent_token(&client, "default", &token.secret).await;
     let register = format!("PUT /v1/agent/service/register?token={}", token.secret);
-    assert_eq!(
-        call(&client, "", &register, r#"{"Name": "web"}"#)
-            .await
-            .status,
-        200
-    );
+    assert_eq!(call(&client, "", &register, r#"{"Name": "web"}"#).await.status, 200);
     client.kill();
     client.start();
     wait_until_ready(&client).await;
     assert_eq!(status(&client, "", "GET /v1/kv/a").await, 404);
 
-    let mut shown = call(
-        &client,
-        "",
-        &format!("PUT /v1/kv/a?token={}", token.secret),
-        "",
-    )
-    .await
-    .text();
+    let mut shown =
+        call(&client, "", &format!("PUT /v1/kv/a?token={}", token.secret), "").await.text();
     assert!(shown.contains(&token.accessor), "{shown}");
     for agent in [&cluster.servers[0], &client] {
-        for path in [
-            "self",
-            "metrics",
-            "host",
-            "services",
-            "service/web",
-            "checks",
-            "members",
-        ] {
-            shown += &call(agent, ROOT, &format!("GET /v1/agent/{path}"), "")
-                .await
-                .text();
+        for path in ["self", "metrics", "host", "services", "service/web", "checks", "members"] {
+            shown += &call(agent, ROOT, &format!("GET /v1/agent/{path}"), "").await.text();
         }
         shown += &agent.log();
     }
     assert!(!shown.contains(&token.secret) && !shown.contains(ROOT));
 
-    let mut unvisited = vec![
-        client.directory.0.join("data"),
-        cluster.servers[0].directory.0.join("data"),
-    ];
+    let mut unvisited =
+        vec![client.directory.0.join("data"), cluster.servers[0].directory.0.join("data")];
     let mut private_files = 0;
     while let Some(path) = unvisited.pop() {
         if let Ok(entries) = std::fs::read_dir(&path) {
@@ -290,35 +217,20 @@ async fn each_service_is_synced_with_its_own_token_and_leaves_nothing_behind() {
     let node = grant(&client, "node:write:c1 service:read:*").await;
     set_agent_token(&client, "agent", &node.secret).await;
     let is_listed = async |name: &str| {
-        manage(&client, "GET /v1/catalog/services", Value::Null)
-            .await
-            .get(name)
-            .is_some()
+        manage(&client, "GET /v1/catalog/services", Value::Null).await.get(name).is_some()
     };
     let register = async |name: &str| {
         let token = grant(&client, &format!("service:write:{name}")).await;
         let body = json!({"Name": name, "Check": {"TTL": "1h"}}).to_string();
         assert_eq!(
-            call(
-                &client,
-                &token.secret,
-                "PUT /v1/agent/service/register",
-                &body
-            )
-            .await
-            .status,
+            call(&client, &token.secret, "PUT /v1/agent/service/register", &body).await.status,
             200
         );
         wait_until(async || is_listed(name).await).await;
         token
     };
     let deregister = async |name: &str| {
-        manage(
-            &client,
-            &format!("PUT /v1/agent/service/deregister/{name}"),
-            Value::Null,
-        )
-        .await;
+        manage(&client, &format!("PUT /v1/agent/service/deregister/{name}"), Value::Null).await;
         wait_until(async || !is_listed(name).await).await;
     };
     // The agent token removes a service whose token is gone.
@@ -340,11 +252,7 @@ async fn host_guard_lapses_only_for_a_valid_token_of_the_request() {
             "GET /v1/status/leader HTTP/1.1\r\nHost: page.example\r\nX-Consul-Token: {token}\r\n\r\n"
         );
         connection.send(head.as_bytes()).await;
-        assert_eq!(
-            connection.reply().await.unwrap().status,
-            expected,
-            "{token}"
-        );
+        assert_eq!(connection.reply().await.unwrap().status, expected, "{token}");
     }
 }
 
@@ -359,31 +267,17 @@ async fn watch_and_exec_use_their_own_tokens() {
     let watch = format!(
         r#"-hcl=watches = [{{ type = "keyprefix" prefix = "app/" token = "{token}" handler = "cat >>seen" }}]"#
     );
-    let client = cluster.client_with(
-        "c1",
-        9,
-        &[&acl_flag(""), &watch, "-hcl=disable_remote_exec = false"],
-    );
+    let client =
+        cluster.client_with("c1", 9, &[&acl_flag(""), &watch, "-hcl=disable_remote_exec = false"]);
     wait_until(async || !client.directory.lines("seen").is_empty()).await;
     let seen = client.directory.lines("seen").concat();
-    assert!(
-        seen.contains("app/open") && !seen.contains("app/closed"),
-        "{seen}"
-    );
+    assert!(seen.contains("app/open") && !seen.contains("app/closed"), "{seen}");
 
     wait_until_ready(&client).await;
     let address = format!("-http-addr={}:8500", server.ip);
     let exec = async |permissions| {
         let token = format!("-token={}", grant(server, permissions).await.secret);
-        herald(&[
-            "exec",
-            &address,
-            &token,
-            "-node=c1",
-            "-wait=1s",
-            "echo ran | tee -a runs",
-        ])
-        .await
+        herald(&["exec", &address, &token, "-node=c1", "-wait=1s", "echo ran | tee -a runs"]).await
     };
     let refused = exec("agent:read:* session:write:* event:write:*").await;
     assert!(refused.err.contains("'key:write'"), "{refused:?}");

@@ -12,11 +12,7 @@ async fn start_both() -> (TestCluster, TestCluster) {
 /// Like `start_both`, with more `settings` in the `acl` block.
 async fn start_both_with(settings: &str) -> (TestCluster, TestCluster) {
     let replication = format!(r#"-hcl=acl {{ tokens {{ replication = "{ROOT}" }} }}"#);
-    let flags = [
-        &*acl_flag(settings),
-        r#"-hcl=primary_datacenter = "dc1""#,
-        &replication,
-    ];
+    let flags = [&*acl_flag(settings), r#"-hcl=primary_datacenter = "dc1""#, &replication];
     let dc1 = datacenter(1, 1, &flags).await;
     let join = format!("-retry-join-wan={}", dc1.servers[0].ip);
     let dc2 = datacenter(2, 1, &[&flags[..], &[&join]].concat()).await;
@@ -31,10 +27,8 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
     manage(secondary, "PUT /v1/kv/a", json!(1)).await;
 
     // The secondary forwards these writes, and their tokens work on both sides at once.
-    let (kept, deleted) = (
-        grant(secondary, "key:read:a").await,
-        grant(secondary, "key:read:a").await,
-    );
+    let (kept, deleted) =
+        (grant(secondary, "key:read:a").await, grant(secondary, "key:read:a").await);
     for agent in [primary, secondary] {
         assert_eq!(status(agent, &kept.secret, "GET /v1/kv/a").await, 200);
         assert_eq!(status(agent, &deleted.secret, "GET /v1/kv/a").await, 200);
@@ -44,10 +38,7 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
         let local = text(&manage(home, "PUT /v1/acl/token", body).await["SecretID"]);
         assert_eq!(status(home, &local, "GET /v1/kv/a").await, 200);
         assert_eq!(status(other, &local, "GET /v1/kv/a").await, 403);
-        assert_eq!(
-            status(home, &local, &format!("GET /v1/kv/a?dc={other_name}")).await,
-            403
-        );
+        assert_eq!(status(home, &local, &format!("GET /v1/kv/a?dc={other_name}")).await, 403);
     }
     deleted.delete(primary).await;
     wait_until(async || status(secondary, &deleted.secret, "GET /v1/kv/a").await == 403).await;
@@ -59,10 +50,7 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
         let policies = call(secondary, ROOT, "GET /v1/acl/policies", "").await;
         let tokens = call(secondary, ROOT, "GET /v1/acl/tokens", "").await;
         policies.text().contains(&kept.policy)
-            && call(secondary, ROOT, &policy, "")
-                .await
-                .text()
-                .contains("write")
+            && call(secondary, ROOT, &policy, "").await.text().contains("write")
             && !tokens.text().contains(&deleted.accessor)
     })
     .await;
@@ -78,10 +66,7 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
     let secondary = &dc2.servers[0];
     wait_until_ready(secondary).await;
     assert_eq!(status(secondary, &kept.secret, "PUT /v1/kv/a").await, 200);
-    assert_eq!(
-        status(secondary, &deleted.secret, "GET /v1/kv/a").await,
-        403
-    );
+    assert_eq!(status(secondary, &deleted.secret, "GET /v1/kv/a").await, 403);
     let body = json!({"Local": true, "Policies": [{"ID": kept.policy}]});
     manage(secondary, "PUT /v1/acl/token", body).await;
 }
@@ -134,22 +119,13 @@ async fn deletion_takes_effect_while_replication_fails() {
         let local = text(&manage(secondary, "PUT /v1/acl/token", body).await["SecretID"]);
         let read = async |secret| status(secondary, secret, "GET /v1/kv/b").await;
         set_agent_token(secondary, "replication", UNKNOWN).await;
-        let flags = [
-            format!("-http-addr={}:8500", secondary.ip),
-            format!("-token={local}"),
-        ];
+        let flags = [format!("-http-addr={}:8500", secondary.ip), format!("-token={local}")];
         wait_until(async || {
             let status = herald(&["status", &flags[0], &flags[1]]).await;
             status.code == 2 && status.out.contains("ACL replication fails: ")
         })
         .await;
-        let metrics = call(
-            secondary,
-            &local,
-            "GET /v1/agent/metrics?format=prometheus",
-            "",
-        )
-        .await;
+        let metrics = call(secondary, &local, "GET /v1/agent/metrics?format=prometheus", "").await;
         assert!(metrics.text().contains("herald_acl_replication_failing 1"));
         wait_until(async || read(&deleted.secret).await == 404).await;
 
@@ -178,9 +154,7 @@ async fn restart_of_a_secondary_does_not_revive_a_deleted_token() {
     secondary.kill();
     deleted.delete(primary).await;
 
-    secondary.add_flag(&format!(
-        r#"-hcl=acl {{ tokens {{ replication = "{UNKNOWN}" }} }}"#
-    ));
+    secondary.add_flag(&format!(r#"-hcl=acl {{ tokens {{ replication = "{UNKNOWN}" }} }}"#));
     secondary.start();
 
     wait_until_ready(secondary).await;

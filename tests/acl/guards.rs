@@ -3,9 +3,7 @@
 use super::*;
 
 async fn send(agent: &Server, token: &Granted, line: &str, body: Value) -> u16 {
-    call(agent, &token.secret, line, &body.to_string())
-        .await
-        .status
+    call(agent, &token.secret, line, &body.to_string()).await.status
 }
 
 #[tokio::test]
@@ -18,21 +16,9 @@ async fn other_spelling_does_not_evade_a_deny_rule() {
     .await;
     for (name, expected) in [("Pay", 403), ("Shop", 200)] {
         let body = json!({"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": name}});
-        assert_eq!(
-            send(&client, &token, "PUT /v1/catalog/register", body).await,
-            expected
-        );
+        assert_eq!(send(&client, &token, "PUT /v1/catalog/register", body).await, expected);
     }
-    assert_eq!(
-        send(
-            &client,
-            &token,
-            "PUT /v1/session/create",
-            json!({"Node": "C1"})
-        )
-        .await,
-        403
-    );
+    assert_eq!(send(&client, &token, "PUT /v1/session/create", json!({"Node": "C1"})).await, 403);
 }
 
 #[tokio::test]
@@ -40,44 +26,20 @@ async fn service_neither_takes_nor_reads_the_check_of_another() {
     const REGISTER: &str = "PUT /v1/agent/service/register";
     let (_cluster, client) = start(1, "").await;
     let check = json!({"TTL": "1h"});
-    manage(
-        &client,
-        REGISTER,
-        json!({"Name": "web", "Checks": [check, check]}),
-    )
-    .await;
-    manage(
-        &client,
-        "PUT /v1/agent/check/fail/service:web:1?note=private",
-        Value::Null,
-    )
-    .await;
-    manage(
-        &client,
-        "PUT /v1/agent/check/pass/service:web:2",
-        Value::Null,
-    )
-    .await;
+    manage(&client, REGISTER, json!({"Name": "web", "Checks": [check, check]})).await;
+    manage(&client, "PUT /v1/agent/check/fail/service:web:1?note=private", Value::Null).await;
+    manage(&client, "PUT /v1/agent/check/pass/service:web:2", Value::Null).await;
     let token = grant(&client, "service:write:api").await;
     // The default ID of this check is that of the first check of `web`.
     assert_eq!(
-        send(
-            &client,
-            &token,
-            REGISTER,
-            json!({"ID": "web:1", "Name": "api", "Check": check})
-        )
-        .await,
+        send(&client, &token, REGISTER, json!({"ID": "web:1", "Name": "api", "Check": check}))
+            .await,
         403
     );
 
     let alias = json!({"Name": "api", "Check": {"AliasService": "web"}});
     assert_eq!(send(&client, &token, REGISTER, alias).await, 200);
-    let checks = async || {
-        call(&client, &token.secret, "GET /v1/agent/checks", "")
-            .await
-            .text()
-    };
+    let checks = async || call(&client, &token.secret, "GET /v1/agent/checks", "").await.text();
     wait_until(async || checks().await.contains("Aliased check")).await;
     assert!(!checks().await.contains("private"));
 }
@@ -91,32 +53,15 @@ async fn each_step_of_a_transaction_is_authorized_after_the_steps_before_it() {
     let check = |node, service| json!({"Check": {"Verb": "set", "Check": {"Node": node, "CheckID": "c", "Name": "c", "ServiceID": service}}});
     let add = json!({"Service": {"Verb": "set", "Node": "a", "Service": {"ID": "web", "Service": "web"}}});
     let web = grant(&client, "service:write:web").await;
-    assert_eq!(
-        send(
-            &client,
-            &web,
-            "PUT /v1/txn",
-            json!([add, check("a", "web")])
-        )
-        .await,
-        200
-    );
+    assert_eq!(send(&client, &web, "PUT /v1/txn", json!([add, check("a", "web")])).await, 200);
 
     let rename =
         json!({"Node": {"Verb": "set", "Node": {"ID": id, "Node": "b", "Address": "10.0.0.1"}}});
     let nodes = grant(&client, "node:write:* service:write:web").await;
-    let reply = call(
-        &client,
-        &nodes.secret,
-        "PUT /v1/txn",
-        &json!([rename, check("b", "db")]).to_string(),
-    )
-    .await;
-    assert!(
-        reply.status == 409 && reply.text().contains("'service:write'"),
-        "{}",
-        reply.text()
-    );
+    let reply =
+        call(&client, &nodes.secret, "PUT /v1/txn", &json!([rename, check("b", "db")]).to_string())
+            .await;
+    assert!(reply.status == 409 && reply.text().contains("'service:write'"), "{}", reply.text());
 }
 
 #[tokio::test]
@@ -130,15 +75,9 @@ async fn nothing_hints_at_hidden_rows() {
     for agent in [&cluster.servers[0], &client] {
         let get =
             async |path: &str| call(agent, &token.secret, &format!("GET /v1/{path}"), "").await;
-        for path in [
-            "kv/hidden/%?keys",
-            "kv/hidden/%?recurse",
-            "catalog/nodes?node-meta=rack:%",
-        ] {
-            let (hit, miss) = (
-                get(&path.replace('%', "a")).await,
-                get(&path.replace('%', "b")).await,
-            );
+        for path in ["kv/hidden/%?keys", "kv/hidden/%?recurse", "catalog/nodes?node-meta=rack:%"] {
+            let (hit, miss) =
+                (get(&path.replace('%', "a")).await, get(&path.replace('%', "b")).await);
             let header = "X-Consul-Results-Filtered-By-ACLs";
             assert_eq!(
                 (hit.status, hit.header(header)),
@@ -147,10 +86,7 @@ async fn nothing_hints_at_hidden_rows() {
             );
         }
         let overview = get("internal/ui/overview/services").await.text();
-        assert!(
-            !overview.contains("db") && !overview.contains("private"),
-            "{overview}"
-        );
+        assert!(!overview.contains("db") && !overview.contains("private"), "{overview}");
     }
 }
 
@@ -185,10 +121,7 @@ async fn reader_of_a_node_adds_nothing_to_the_log_by_registering_it_unchanged() 
     let transaction = json!([{"Node": {"Verb": "set", "Node": node}}]);
     let before = index_of_a_write(1).await;
 
-    for (line, body) in [
-        ("PUT /v1/catalog/register", &node),
-        ("PUT /v1/txn", &transaction),
-    ] {
+    for (line, body) in [("PUT /v1/catalog/register", &node), ("PUT /v1/txn", &transaction)] {
         for _ in 0..30 {
             let reply = call(server, &reader.secret, line, &body.to_string()).await;
             assert_eq!(reply.status, 200, "{line}: {}", reply.text());

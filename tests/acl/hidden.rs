@@ -23,18 +23,8 @@ struct Secrets {
 }
 
 const STATES: [Secrets; 2] = [
-    Secrets {
-        name: "closed-a",
-        host: "171",
-        status: "critical",
-        other_address: OPEN_ADDRESS,
-    },
-    Secrets {
-        name: "closed-b",
-        host: "172",
-        status: "passing",
-        other_address: "10.7.0.1",
-    },
+    Secrets { name: "closed-a", host: "171", status: "critical", other_address: OPEN_ADDRESS },
+    Secrets { name: "closed-b", host: "172", status: "passing", other_address: "10.7.0.1" },
 ];
 
 /// The address of the visible node. That node, and the other visible objects, are named `open`.
@@ -157,12 +147,7 @@ struct Hidden {
 impl Hidden {
     async fn create(agents: [&Server; 2], secrets: &'static Secrets) -> Self {
         let [server, _] = agents;
-        let Secrets {
-            name,
-            host,
-            status,
-            other_address,
-        } = *secrets;
+        let Secrets { name, host, status, other_address } = *secrets;
         let node = json!({"Node": name, "Address": format!("10.9.0.{host}"), "NodeMeta": {"secret": name}});
         let service = json!({"Service": name, "Tags": [name]});
         register(server, node.clone(), name, service.clone(), status).await;
@@ -170,14 +155,7 @@ impl Hidden {
         // Instances of readable services, which only their node hides.
         let open = json!({"Service": "open", "Address": format!("10.8.0.{host}"), "Meta": {"secret": name}});
         register(server, node.clone(), "closed-open", open, status).await;
-        register(
-            server,
-            node,
-            "closed-spare",
-            json!({"Service": "spare"}),
-            status,
-        )
-        .await;
+        register(server, node, "closed-spare", json!({"Service": "spare"}), status).await;
         let dotted = json!({"Node": format!("closed.{name}.example"), "Address": other_address});
         manage(server, "PUT /v1/catalog/register", dotted).await;
         let session = json!({"Node": name, "Checks": []});
@@ -199,20 +177,10 @@ impl Hidden {
             manage(server, "PUT /v1/catalog/deregister", entry).await;
         }
         for agent in agents {
-            manage(
-                agent,
-                &format!("PUT /v1/agent/service/deregister/{name}"),
-                Value::Null,
-            )
-            .await;
+            manage(agent, &format!("PUT /v1/agent/service/deregister/{name}"), Value::Null).await;
         }
         manage(server, &format!("DELETE /v1/kv/{name}/key"), Value::Null).await;
-        manage(
-            server,
-            &format!("DELETE /v1/query/{}", self.query),
-            Value::Null,
-        )
-        .await;
+        manage(server, &format!("DELETE /v1/query/{}", self.query), Value::Null).await;
     }
 
     /// Sends a request with the names of `guess`, and returns the response without what the request says.
@@ -234,24 +202,12 @@ impl Hidden {
         let (line, body) = request.split_once(" | ").unwrap_or((&request, ""));
         let mut reply = call(agent, token, line, body).await;
         if VOLATILE.iter().any(|path| line.ends_with(path)) {
-            assert!(
-                !reply.text().contains("closed-"),
-                "{line}: {}",
-                reply.text()
-            );
+            assert!(!reply.text().contains("closed-"), "{line}: {}", reply.text());
             return reply.status.to_string();
         }
         reply.headers.retain(|(name, _)| {
-            let varying = [
-                "Age",
-                "Content-Length",
-                "Date",
-                "X-Cache",
-                "X-Consul-LastContact",
-            ];
-            !varying
-                .iter()
-                .any(|header| name.eq_ignore_ascii_case(header))
+            let varying = ["Age", "Content-Length", "Date", "X-Cache", "X-Consul-LastContact"];
+            !varying.iter().any(|header| name.eq_ignore_ascii_case(header))
         });
         let response = format!("{} {:?} {}", reply.status, reply.headers, reply.text());
         if template.contains("$name") {
@@ -281,10 +237,7 @@ impl Hidden {
                 // An agent's sync may have raised the index between the two requests.
                 let again = observe(&STATES[0]).await;
                 if again == response {
-                    leaks.push(format!(
-                        "{template} at {}:\n  {response}\n  {other}",
-                        agent.name
-                    ));
+                    leaks.push(format!("{template} at {}:\n  {response}\n  {other}", agent.name));
                     break;
                 }
                 response = again;
@@ -320,14 +273,7 @@ async fn hidden_objects_change_no_response() {
     let (cluster, client) = start(1, "").await;
     let server = &cluster.servers[0];
     let agents = [server, &client];
-    register(
-        server,
-        open_node(),
-        "open",
-        json!({"Service": "open"}),
-        "passing",
-    )
-    .await;
+    register(server, open_node(), "open", json!({"Service": "open"}), "passing").await;
     create_others(agents, "open").await;
     let allowed = "operator:read event:read:open* key:read:open* node:read:open* query:read:open* \
         service:write:open* service:read:spare session:read:open*";
@@ -335,11 +281,8 @@ async fn hidden_objects_change_no_response() {
     // The agents' own nodes are denied because their coordinates keep changing.
     let denied = ["event", "key", "node", "query", "service", "session"]
         .map(|resource| format!("{resource}:read:* {resource}:deny:closed* "));
-    let denied = grant(
-        server,
-        &(denied.concat() + "operator:read node:deny:s1 node:deny:c1"),
-    )
-    .await;
+    let denied =
+        grant(server, &(denied.concat() + "operator:read node:deny:s1 node:deny:c1")).await;
     for agent in agents {
         set_agent_token(agent, "dns", &allowed.secret).await;
         wait_until(async || agent.addresses("open").await == [OPEN_ADDRESS]).await;
@@ -373,10 +316,7 @@ async fn hidden_objects_change_no_response() {
     // The tokens do see the visible objects, and the mark of a filtered result.
     for survey in &after[1..] {
         let nodes = survey["GET /v1/catalog/nodes"].to_lowercase();
-        assert!(
-            nodes.contains(OPEN_ADDRESS) && nodes.contains("filtered-by-acls"),
-            "{nodes}"
-        );
+        assert!(nodes.contains(OPEN_ADDRESS) && nodes.contains("filtered-by-acls"), "{nodes}");
         assert!(survey["DNS 1.0.0.10.in-addr.arpa PTR"].contains("open.node"));
     }
 }

@@ -32,11 +32,8 @@ const UNKNOWN: &str = "00000000-1111-4222-8333-444444444444";
 /// Returns the flag that enables ACLs, with the agent token [`ROOT`]. `settings` are added to the
 /// `acl` block, and may replace the default policy of `deny`.
 pub(crate) fn acl_flag(settings: &str) -> String {
-    let policy = if settings.contains("default_policy") {
-        ""
-    } else {
-        r#"default_policy = "deny""#
-    };
+    let policy =
+        if settings.contains("default_policy") { "" } else { r#"default_policy = "deny""# };
     let tokens = format!(r#"tokens {{ initial_management = "{ROOT}" agent = "{ROOT}" }}"#);
     format!("-hcl=acl {{ enabled = true {policy} {tokens} {settings} }}")
 }
@@ -54,13 +51,7 @@ async fn start(servers: u8, settings: &str) -> (TestCluster, Server) {
 async fn wait_until_ready(agent: &Server) {
     wait_until(async || !agent.leader().await.is_empty()).await;
     let request = format!("GET /v1/health/node/{}", agent.name);
-    wait_until(async || {
-        call(agent, ROOT, &request, "")
-            .await
-            .text()
-            .contains("passing")
-    })
-    .await;
+    wait_until(async || call(agent, ROOT, &request, "").await.text().contains("passing")).await;
 }
 
 /// Sends a request such as `GET /v1/kv/a` with the token `secret`, which may be empty.
@@ -77,11 +68,7 @@ async fn status(agent: &Server, secret: &str, line: &str) -> u16 {
 
 /// Sends a request that must succeed with the token [`ROOT`], and returns the JSON response.
 async fn manage(agent: &Server, line: &str, body: Value) -> Value {
-    let body = if body.is_null() {
-        String::new()
-    } else {
-        body.to_string()
-    };
+    let body = if body.is_null() { String::new() } else { body.to_string() };
     let reply = call(agent, ROOT, line, &body).await;
     assert_eq!(reply.status, 200, "{line}: {}", reply.text());
     serde_json::from_slice(&reply.body).unwrap_or_default()
@@ -97,18 +84,10 @@ pub(crate) struct Granted {
 impl Granted {
     /// Creates a policy with `rules`, and a token for it.
     async fn new(agent: &Server, rules: &str) -> Self {
-        let policy = manage(
-            agent,
-            "PUT /v1/acl/policy",
-            json!({"Name": new_id(), "Rules": rules}),
-        )
-        .await;
-        let token = manage(
-            agent,
-            "PUT /v1/acl/token",
-            json!({"Policies": [{"ID": policy["ID"]}]}),
-        )
-        .await;
+        let policy =
+            manage(agent, "PUT /v1/acl/policy", json!({"Name": new_id(), "Rules": rules})).await;
+        let token =
+            manage(agent, "PUT /v1/acl/token", json!({"Policies": [{"ID": policy["ID"]}]})).await;
         Self {
             secret: text(&token["SecretID"]),
             accessor: text(&token["AccessorID"]),
@@ -123,12 +102,7 @@ impl Granted {
     }
 
     async fn delete(&self, agent: &Server) {
-        manage(
-            agent,
-            &format!("DELETE /v1/acl/token/{}", self.accessor),
-            Value::Null,
-        )
-        .await;
+        manage(agent, &format!("DELETE /v1/acl/token/{}", self.accessor), Value::Null).await;
     }
 }
 
@@ -153,12 +127,7 @@ pub(crate) async fn grant(agent: &Server, permissions: &str) -> Granted {
 
 /// Sets one of the agent's own tokens.
 async fn set_agent_token(agent: &Server, kind: &str, secret: &str) {
-    manage(
-        agent,
-        &format!("PUT /v1/agent/token/{kind}"),
-        json!({"Token": secret}),
-    )
-    .await;
+    manage(agent, &format!("PUT /v1/agent/token/{kind}"), json!({"Token": secret})).await;
 }
 
 fn text(value: &Value) -> String {

@@ -4,34 +4,20 @@ use super::*;
 
 #[tokio::test]
 async fn bootstrap_works_once_and_again_after_a_reset() {
-    let cluster = TestCluster::start_with(
-        1,
-        &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#],
-    )
-    .await;
+    let cluster =
+        TestCluster::start_with(1, &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#])
+            .await;
     let server = &cluster.servers[0];
     let early = call(server, UNKNOWN, "GET /v1/kv/a", "").await.text();
-    assert!(
-        early.starts_with("ACL system must be bootstrapped"),
-        "{early}"
-    );
+    assert!(early.starts_with("ACL system must be bootstrapped"), "{early}");
     let first = text(&call(server, "", "PUT /v1/acl/bootstrap", "").await.json()["SecretID"]);
     let refusal = call(server, "", "PUT /v1/acl/bootstrap", "").await;
     assert_eq!(refusal.status, 403);
-    let index: String = refusal
-        .text()
-        .chars()
-        .filter(char::is_ascii_digit)
-        .collect();
+    let index: String = refusal.text().chars().filter(char::is_ascii_digit).collect();
 
     server.directory.write("data/acl-bootstrap-reset", &index);
     let body = json!({"BootstrapSecret": ROOT}).to_string();
-    assert_eq!(
-        call(server, "", "PUT /v1/acl/bootstrap", &body)
-            .await
-            .status,
-        200
-    );
+    assert_eq!(call(server, "", "PUT /v1/acl/bootstrap", &body).await.status, 200);
     assert_eq!(status(server, "", "PUT /v1/acl/bootstrap").await, 403);
     for secret in [&first, ROOT] {
         assert_eq!(status(server, secret, "GET /v1/acl/tokens").await, 200);
@@ -45,56 +31,20 @@ async fn invalid_object_gets_400_with_the_reason_and_changes_nothing() {
     let policy = |rules| json!({"Name": "p", "Rules": rules});
     let objects = async || {
         let list = async |kind| manage(&client, &format!("GET /v1/acl/{kind}"), Value::Null).await;
-        [
-            list("tokens").await,
-            list("policies").await,
-            list("roles").await,
-        ]
+        [list("tokens").await, list("policies").await, list("roles").await]
     };
     let before = objects().await;
     for (line, body, reason) in [
-        (
-            "PUT /v1/acl/policy",
-            policy("\nkey \"a\" { policy = "),
-            "2:",
-        ),
-        (
-            "PUT /v1/acl/policy",
-            policy(r#"keys "a" { policy = "read" }"#),
-            "key",
-        ),
-        (
-            "PUT /v1/acl/policy",
-            policy(r#"node "a" { policy = "list" }"#),
-            "list",
-        ),
+        ("PUT /v1/acl/policy", policy("\nkey \"a\" { policy = "), "2:"),
+        ("PUT /v1/acl/policy", policy(r#"keys "a" { policy = "read" }"#), "key"),
+        ("PUT /v1/acl/policy", policy(r#"node "a" { policy = "list" }"#), "list"),
         ("PUT /v1/acl/policy", json!({"Name": "a b"}), "invalid Name"),
-        (
-            "PUT /v1/acl/policy",
-            json!({"Name": "Global-Management"}),
-            "already exists",
-        ),
-        (
-            management,
-            json!({"Name": "global-management", "Rules": ""}),
-            "Rules",
-        ),
-        (
-            "PUT /v1/acl/role",
-            json!({"Name": "r", "Policies": [{"Name": "none"}]}),
-            "none",
-        ),
-        (
-            "PUT /v1/acl/token",
-            json!({"ExpirationTTL": "5s"}),
-            "Expiration",
-        ),
+        ("PUT /v1/acl/policy", json!({"Name": "Global-Management"}), "already exists"),
+        (management, json!({"Name": "global-management", "Rules": ""}), "Rules"),
+        ("PUT /v1/acl/role", json!({"Name": "r", "Policies": [{"Name": "none"}]}), "none"),
+        ("PUT /v1/acl/token", json!({"ExpirationTTL": "5s"}), "Expiration"),
         ("PUT /v1/acl/token", json!({"SecretID": ROOT}), "SecretID"),
-        (
-            "PUT /v1/acl/token",
-            json!({"ServiceIdentities": [{"ServiceName": "Web"}]}),
-            "lowercase",
-        ),
+        ("PUT /v1/acl/token", json!({"ServiceIdentities": [{"ServiceName": "Web"}]}), "lowercase"),
         ("PUT /v1/acl/token", json!({"Polices": []}), "Polices"),
     ] {
         for agent in [&cluster.servers[0], &client] {
@@ -121,23 +71,14 @@ async fn roles_and_identities_grant_until_they_are_deleted_and_survive_a_restart
         "ServiceIdentities": [{"ServiceName": "db", "Datacenters": ["dc2"]}]});
     let secret = text(&manage(&client, "PUT /v1/acl/token", token).await["SecretID"]);
     let allowed = async |agent: &Server| {
-        let asked = [
-            ("key", "app/a"),
-            ("service", "web"),
-            ("node", "vm"),
-            ("service", "db"),
-        ];
+        let asked = [("key", "app/a"), ("service", "web"), ("node", "vm"), ("service", "db")];
         let asked = asked.map(
             |(resource, name)| json!({"Resource": resource, "Segment": name, "Access": "write"}),
         );
-        let reply = call(
-            agent,
-            &secret,
-            "POST /v1/internal/acl/authorize",
-            &json!(asked).to_string(),
-        )
-        .await
-        .json();
+        let reply =
+            call(agent, &secret, "POST /v1/internal/acl/authorize", &json!(asked).to_string())
+                .await
+                .json();
         [0, 1, 2, 3].map(|it| reply[it]["Allow"] == true)
     };
     cluster.servers[0].kill();
@@ -145,48 +86,23 @@ async fn roles_and_identities_grant_until_they_are_deleted_and_survive_a_restart
     let server = &cluster.servers[0];
     wait_until_ready(server).await;
     assert_eq!(allowed(server).await, [true, true, true, false]);
-    manage(
-        server,
-        &format!("DELETE /v1/acl/policy/{}", keys.policy),
-        Value::Null,
-    )
-    .await;
+    manage(server, &format!("DELETE /v1/acl/policy/{}", keys.policy), Value::Null).await;
     assert_eq!(allowed(server).await, [false, true, true, false]);
-    manage(
-        server,
-        &format!("DELETE /v1/acl/role/{}", text(&role["ID"])),
-        Value::Null,
-    )
-    .await;
+    manage(server, &format!("DELETE /v1/acl/role/{}", text(&role["ID"])), Value::Null).await;
     assert_eq!(allowed(server).await, [false, false, true, false]);
 }
 
 #[tokio::test]
 async fn weak_token_gains_no_secret_and_no_tree() {
     let (_cluster, client) = start(1, "").await;
-    let weak = grant(
-        &client,
-        "acl:read key:write:* key:read:app/config query:write:*",
-    )
-    .await;
+    let weak = grant(&client, "acl:read key:write:* key:read:app/config query:write:*").await;
     let query = json!({"Name": "q", "Token": ROOT, "Service": {"Service": "db"}});
     manage(&client, "POST /v1/query", query).await;
     let root = manage(&client, "GET /v1/acl/token/self", Value::Null).await;
     let root = format!("acl/token/{}", text(&root["AccessorID"]));
-    for path in [
-        "acl/tokens",
-        &root,
-        &format!("{root}?expanded"),
-        "query",
-        "query/q/explain",
-    ] {
-        let reply = call(&client, &weak.secret, &format!("GET /v1/{path}"), "")
-            .await
-            .text();
-        assert!(
-            reply.contains("hidden") && !reply.contains(ROOT),
-            "{path}: {reply}"
-        );
+    for path in ["acl/tokens", &root, &format!("{root}?expanded"), "query", "query/q/explain"] {
+        let reply = call(&client, &weak.secret, &format!("GET /v1/{path}"), "").await.text();
+        assert!(reply.contains("hidden") && !reply.contains(ROOT), "{path}: {reply}");
     }
     // A filter must not be an oracle for the hidden secret.
     let probe = call(
@@ -203,19 +119,10 @@ async fn weak_token_gains_no_secret_and_no_tree() {
         "",
     )
     .await;
-    assert_eq!(
-        (probe.status, probe.body.len()),
-        (miss.status, miss.body.len())
-    );
+    assert_eq!((probe.status, probe.body.len()), (miss.status, miss.body.len()));
     assert_eq!(status(&client, &weak.accessor, "GET /v1/kv/a").await, 403);
-    assert_eq!(
-        status(&client, &weak.secret, "DELETE /v1/kv/app?recurse").await,
-        403
-    );
-    assert_eq!(
-        status(&client, &weak.secret, "DELETE /v1/kv/other?recurse").await,
-        200
-    );
+    assert_eq!(status(&client, &weak.secret, "DELETE /v1/kv/app?recurse").await, 403);
+    assert_eq!(status(&client, &weak.secret, "DELETE /v1/kv/other?recurse").await, 200);
 }
 
 #[tokio::test]
@@ -226,11 +133,7 @@ async fn key_list_policy_separates_listing_from_reading() {
         let token = grant(&client, &format!("key:{access}:app/*")).await;
         for (path, expected) in [("a", 200), ("?keys", listing), ("?recurse", listing)] {
             let line = format!("GET /v1/kv/app/{path}");
-            assert_eq!(
-                status(&client, &token.secret, &line).await,
-                expected,
-                "{access} {line}"
-            );
+            assert_eq!(status(&client, &token.secret, &line).await, expected, "{access} {line}");
         }
     }
 }
@@ -264,22 +167,12 @@ async fn filtered_response_says_so_to_a_token_but_not_to_the_anonymous_caller() 
 async fn transaction_reports_invalid_and_refused_operations_together() {
     let (_cluster, client) = start(1, "").await;
     let token = grant(&client, "key:write:own").await;
-    let operations = [
-        ("set", "other"),
-        ("bogus", "own"),
-        ("set", "own"),
-        ("delete", "other"),
-    ]
-    .map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
+    let operations = [("set", "other"), ("bogus", "own"), ("set", "own"), ("delete", "other")]
+        .map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
     let body = json!(operations).to_string();
-    let reply = call(&client, &token.secret, "PUT /v1/txn", &body)
-        .await
-        .json();
+    let reply = call(&client, &token.secret, "PUT /v1/txn", &body).await.json();
     let errors = reply["Errors"].as_array().unwrap();
-    let positions: Value = errors
-        .iter()
-        .map(|error| error["OpIndex"].clone())
-        .collect();
+    let positions: Value = errors.iter().map(|error| error["OpIndex"].clone()).collect();
     assert_eq!(positions, json!([0, 1, 3]), "{reply}");
     assert_eq!(status(&client, ROOT, "GET /v1/kv/own").await, 404);
 }

@@ -17,30 +17,17 @@ impl Deletion {
     async fn prepare(network: &Network) -> Self {
         let cluster = network.cluster_with(3, &[&acl_flag("")]).await;
         let leader = &cluster.servers[cluster.wait_for_leader().await];
-        let outdated = cluster
-            .servers
-            .iter()
-            .position(|server| server.ip != leader.ip)
-            .unwrap();
+        let outdated = cluster.servers.iter().position(|server| server.ip != leader.ip).unwrap();
         wait_until_ready(leader).await;
-        let token = grant(
-            leader,
-            "key:write:a node:write:* event:write:* keyring:write agent:read:*",
-        )
-        .await;
+        let token =
+            grant(leader, "key:write:a node:write:* event:write:* keyring:write agent:read:*")
+                .await;
         wait_until_ready(&cluster.servers[outdated]).await;
-        assert_eq!(
-            status(&cluster.servers[outdated], &token.secret, "GET /v1/kv/a").await,
-            404
-        );
+        assert_eq!(status(&cluster.servers[outdated], &token.secret, "GET /v1/kv/a").await, 404);
         let servers: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
         network.partition_raft(outdated, &servers);
         token.delete(leader).await;
-        Self {
-            cluster,
-            outdated,
-            secret: token.secret,
-        }
+        Self { cluster, outdated, secret: token.secret }
     }
 }
 
@@ -53,12 +40,7 @@ async fn deleted_token_changes_nothing_at_a_follower_that_is_cut_off() {
     let secret = &deletion.secret;
     let new_key = json!({"Key": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="}).to_string();
     let (maintenance, event, keyring) = tokio::join!(
-        call(
-            follower,
-            secret,
-            "PUT /v1/agent/maintenance?enable=true",
-            ""
-        ),
+        call(follower, secret, "PUT /v1/agent/maintenance?enable=true", ""),
         call(follower, secret, "PUT /v1/event/fire/deploy", ""),
         call(follower, secret, "POST /v1/operator/keyring", &new_key),
     );

@@ -23,13 +23,7 @@ async fn named_ports_obey_the_dns_token_and_survive_a_restore_and_a_restart() {
     }
     let writer = grant(&client, "service:write:api").await;
     let api = json!({"Name": "api", "Ports": ports}).to_string();
-    let registered = call(
-        &client,
-        &writer.secret,
-        "PUT /v1/agent/service/register",
-        &api,
-    )
-    .await;
+    let registered = call(&client, &writer.secret, "PUT /v1/agent/service/register", &api).await;
     assert_eq!(registered.status, 200);
     let reader = grant(&client, "service:read:* node:read:c1 node:read:vm").await;
     for agent in [server, &client] {

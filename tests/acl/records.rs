@@ -7,20 +7,14 @@ async fn suggested_rules_are_what_a_token_has_used() {
     let (_cluster, client) = start(1, r#"default_policy = "allow""#).await;
     let token = grant(&client, "key:read:known").await;
     // The server decides the first two, and the client agent the third.
-    for (line, body) in [
-        ("GET /v1/kv/known", ""),
-        ("PUT /v1/kv/app/a", "x"),
-        ("GET /v1/agent/self", ""),
-    ] {
+    for (line, body) in
+        [("GET /v1/kv/known", ""), ("PUT /v1/kv/app/a", "x"), ("GET /v1/agent/self", "")]
+    {
         assert_ne!(call(&client, &token.secret, line, body).await.status, 403);
     }
     let suggested = async || {
         let all = manage(&client, "GET /v1/acl/dry-run", Value::Null).await;
-        let own = all
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|it| it["AccessorID"] == *token.accessor);
+        let own = all.as_array().unwrap().iter().find(|it| it["AccessorID"] == *token.accessor);
         own.map(|it| text(&it["Rules"])).unwrap_or_default()
     };
     let expected = rules("agent:read:c1 key:write:app/*");
@@ -31,12 +25,9 @@ async fn suggested_rules_are_what_a_token_has_used() {
 
 /// Returns the content of all audit files of `agent`.
 fn audit_log(agent: &Server) -> String {
-    let files = std::fs::read_dir(&agent.directory.0)
-        .unwrap()
-        .map(Result::unwrap);
+    let files = std::fs::read_dir(&agent.directory.0).unwrap().map(Result::unwrap);
     let logs = files.filter(|it| it.file_name().to_string_lossy().starts_with("audit"));
-    logs.map(|it| std::fs::read_to_string(it.path()).unwrap())
-        .collect()
+    logs.map(|it| std::fs::read_to_string(it.path()).unwrap()).collect()
 }
 
 #[tokio::test]
@@ -49,20 +40,12 @@ async fn audit_log_and_history_name_the_author() {
     let token = grant(&client, "node:write:vm service:write:db").await;
     // The secret is given by mistake, where the accessor ID belongs.
     for agent in [&cluster.servers[0], &client] {
-        manage(
-            agent,
-            &format!("DELETE /v1/acl/token/{}", token.secret),
-            Value::Null,
-        )
-        .await;
+        manage(agent, &format!("DELETE /v1/acl/token/{}", token.secret), Value::Null).await;
     }
     let body = r#"{"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": "db"}}"#;
     let line = format!("PUT /v1/catalog/register?token={}", token.secret);
     assert_eq!(call(&client, "", &line, body).await.status, 200);
-    assert_eq!(
-        status(&client, &token.secret, "GET /v1/catalog/nodes").await,
-        200
-    );
+    assert_eq!(status(&client, &token.secret, "GET /v1/catalog/nodes").await, 200);
     assert_eq!(status(&client, &token.secret, "PUT /v1/kv/a").await, 403);
 
     let entries = async |agent: &Server| {
@@ -70,12 +53,8 @@ async fn audit_log_and_history_name_the_author() {
         wait_until(async || {
             let log = audit_log(agent);
             assert!(!log.contains(&token.secret) && !log.contains(ROOT));
-            let lines = log
-                .lines()
-                .filter_map(|it| serde_json::from_str::<Value>(it).ok());
-            entries = lines
-                .filter(|it| it["accessor"] == *token.accessor)
-                .collect();
+            let lines = log.lines().filter_map(|it| serde_json::from_str::<Value>(it).ok());
+            entries = lines.filter(|it| it["accessor"] == *token.accessor).collect();
             entries.len() == 2
         })
         .await;
@@ -95,16 +74,8 @@ async fn audit_log_and_history_name_the_author() {
         (&writes[0]["operation"], &writes[0]["client"]),
         (&json!("Catalog.Register"), &json!(client.ip))
     );
-    assert!(
-        writes[0]["time"].is_string() && writes[1]["error"].is_string(),
-        "{writes:?}"
-    );
+    assert!(writes[0]["time"].is_string() && writes[1]["error"].is_string(), "{writes:?}");
 
-    let history = manage(
-        &client,
-        "GET /v1/internal/ui/history?service=db",
-        Value::Null,
-    )
-    .await;
+    let history = manage(&client, "GET /v1/internal/ui/history?service=db", Value::Null).await;
     assert!(history.to_string().contains(&token.accessor), "{history}");
 }

@@ -24,24 +24,13 @@ async fn dry_run_leads_to_default_deny_under_load() {
     load.roll(&mut cluster).await;
     let first = &cluster.servers[0];
     let bootstrap = json!({"BootstrapSecret": ROOT}).to_string();
-    assert_eq!(
-        call(first, "", "PUT /v1/acl/bootstrap", &bootstrap)
-            .await
-            .status,
-        200
-    );
+    assert_eq!(call(first, "", "PUT /v1/acl/bootstrap", &bootstrap).await.status, 200);
     // The load sends no token, so the agents' default token stands for that of an application.
     let application = grant(first, "").await;
     for agent in &cluster.servers {
         for (kind, body) in [
-            (
-                "agent",
-                json!({"NodeIdentities": [{"NodeName": agent.name, "Datacenter": "dc1"}]}),
-            ),
-            (
-                "dns",
-                json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}),
-            ),
+            ("agent", json!({"NodeIdentities": [{"NodeName": agent.name, "Datacenter": "dc1"}]})),
+            ("dns", json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]})),
         ] {
             let token = manage(agent, "PUT /v1/acl/token", body).await;
             set_agent_token(agent, kind, &text(&token["SecretID"])).await;
@@ -50,11 +39,8 @@ async fn dry_run_leads_to_default_deny_under_load() {
     }
     let suggested = async || {
         let all = manage(first, "GET /v1/acl/dry-run", Value::Null).await;
-        let own = all
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|it| it["AccessorID"] == *application.accessor);
+        let own =
+            all.as_array().unwrap().iter().find(|it| it["AccessorID"] == *application.accessor);
         own.map(|it| text(&it["Rules"])).unwrap_or_default()
     };
     // The review: the load keeps inventing names, which only a prefix can cover.
@@ -85,11 +71,7 @@ async fn dry_run_reports_what_an_agent_in_sync_would_need_after_a_restart() {
     let cluster = TestCluster::start_with(1, &[&acl]).await;
     let client = cluster.client_with("c1", 9, &[&acl, r#"-hcl=service { name = "web" }"#]);
     cluster.wait_for_addresses("web", &[client.ip]).await;
-    let suggested = async || {
-        manage(&client, "GET /v1/acl/dry-run", Value::Null)
-            .await
-            .to_string()
-    };
+    let suggested = async || manage(&client, "GET /v1/acl/dry-run", Value::Null).await.to_string();
     let is_reported = async || {
         let rules = suggested().await;
         rules.contains(r#"service \"web\" { policy = \"write\" }"#)
@@ -105,9 +87,8 @@ async fn dry_run_reports_what_an_agent_in_sync_would_need_after_a_restart() {
 #[tokio::test]
 async fn dry_run_reports_more_services_than_fit_into_one_report() {
     let acl = acl_flag(r#"default_policy = "allow""#);
-    let services: Vec<_> = (0..300)
-        .map(|number| format!(r#"-hcl=service {{ name = "s{number}" }}"#))
-        .collect();
+    let services: Vec<_> =
+        (0..300).map(|number| format!(r#"-hcl=service {{ name = "s{number}" }}"#)).collect();
     let mut flags: Vec<_> = services.iter().map(String::as_str).collect();
     flags.push(&acl);
     let cluster = TestCluster::start_with(1, &flags).await;

@@ -88,15 +88,12 @@ fn cases() -> [Case; 5] {
 /// Returns whether `read` has all that is in `written`. Its objects may have further fields.
 fn includes(read: &Value, written: &Value) -> bool {
     match (read, written) {
-        (_, Value::Object(fields)) => fields
-            .iter()
-            .all(|(name, value)| includes(&read[name], value)),
+        (_, Value::Object(fields)) => {
+            fields.iter().all(|(name, value)| includes(&read[name], value))
+        }
         (Value::Array(read), Value::Array(written)) => {
             read.len() == written.len()
-                && read
-                    .iter()
-                    .zip(written)
-                    .all(|(read, written)| includes(read, written))
+                && read.iter().zip(written).all(|(read, written)| includes(read, written))
         }
         _ => read == written,
     }
@@ -109,10 +106,7 @@ async fn every_field_reads_back_or_is_refused() {
     for case in cases() {
         for field in case.go_fields.split_whitespace() {
             let has_value = case.stored.get(field).or(case.refused.get(field)).is_some();
-            assert!(
-                has_value || field == case.id || SERVER_FIELDS.contains(&field),
-                "{field}"
-            );
+            assert!(has_value || field == case.id || SERVER_FIELDS.contains(&field), "{field}");
         }
         let create = format!("PUT /v1/acl/{}", case.path);
         for (field, value) in case.refused.as_object().unwrap() {
@@ -131,12 +125,7 @@ async fn every_field_reads_back_or_is_refused() {
         }
         created.push((path, case.stored));
     }
-    wait_until(async || {
-        cluster.servers[0]
-            .log()
-            .contains("TokenNameFormat has no effect")
-    })
-    .await;
+    wait_until(async || cluster.servers[0].log().contains("TokenNameFormat has no effect")).await;
 
     cluster.servers[0].kill();
     cluster.servers[0].start();
@@ -152,19 +141,11 @@ async fn every_field_reads_back_or_is_refused() {
 async fn update_may_write_the_expiry_in_another_zone_but_not_move_it() {
     let (_cluster, client) = start(1, "").await;
     let expiring = |time: &str| json!({"ExpirationTime": time});
-    let token = manage(
-        &client,
-        "PUT /v1/acl/token",
-        expiring("2099-01-01T02:00:00+02:00"),
-    )
-    .await;
+    let token = manage(&client, "PUT /v1/acl/token", expiring("2099-01-01T02:00:00+02:00")).await;
     let update = format!("PUT /v1/acl/token/{}", text(&token["AccessorID"]));
 
     let in_utc = expiring("2099-01-01T00:00:00Z");
-    assert!(includes(
-        &manage(&client, &update, in_utc.clone()).await,
-        &in_utc
-    ));
+    assert!(includes(&manage(&client, &update, in_utc.clone()).await, &in_utc));
     let moved = expiring("2099-01-01T02:00:00Z").to_string();
     assert_eq!(call(&client, ROOT, &update, &moved).await.status, 400);
 }

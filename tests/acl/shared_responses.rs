@@ -48,17 +48,8 @@ fn random_write(rng: &mut StdRng) -> (String, Value) {
         body["Address"] = body["Address"].as_str().unwrap_or("10.0.0.1").into();
         ("PUT /v1/catalog/register".to_owned(), body)
     };
-    let kinds = [
-        "node",
-        "service",
-        "service",
-        "check",
-        "check",
-        "deregister",
-        "key",
-        "delete",
-        "lock",
-    ];
+    let kinds =
+        ["node", "service", "service", "check", "check", "deregister", "key", "delete", "lock"];
     match pick(&kinds) {
         // With the ID of another node, this renames that one.
         "node" => register(json!({
@@ -81,19 +72,12 @@ fn random_write(rng: &mut StdRng) -> (String, Value) {
         }})),
         "deregister" => {
             let (field, value) = (pick(&["ServiceID", "CheckID"]), pick(&["", id, "c1"]));
-            (
-                "PUT /v1/catalog/deregister".to_owned(),
-                json!({"Node": node, field: value}),
-            )
+            ("PUT /v1/catalog/deregister".to_owned(), json!({"Node": node, field: value}))
         }
-        "key" => (
-            format!("PUT /v1/kv/{key}?flags={}", pick(&["0", "1"])),
-            pick(&["x", "y"]).into(),
-        ),
-        "delete" => (
-            format!("DELETE /v1/kv/{}", pick(&[key, "a?recurse"])),
-            Value::Null,
-        ),
+        "key" => {
+            (format!("PUT /v1/kv/{key}?flags={}", pick(&["0", "1"])), pick(&["x", "y"]).into())
+        }
+        "delete" => (format!("DELETE /v1/kv/{}", pick(&[key, "a?recurse"])), Value::Null),
         // The deregistration of the node later ends the session, and releases or deletes its keys.
         _ => {
             let session =
@@ -112,38 +96,21 @@ async fn read(agent: &Server, secret: &str, path: &str, encoding: &str) -> Strin
     if reply.header("Content-Encoding").is_some() {
         assert_eq!(encoding, "gzip");
         body.clear();
-        flate2::read::GzDecoder::new(&*reply.body)
-            .read_to_string(&mut body)
-            .unwrap();
+        flate2::read::GzDecoder::new(&*reply.body).read_to_string(&mut body).unwrap();
     }
     // A client agent adds this to errors, and orders the keys of an object differently.
     body = body.replace("rpc error making call: ", "");
     if let Ok(value) = serde_json::from_str::<Value>(&body) {
         body = format!("{} {value}", body.len());
     }
-    let names = [
-        "Content-Type",
-        "X-Consul-Index",
-        "X-Consul-Results-Filtered-By-ACLs",
-    ];
-    format!(
-        "{} {:?} {body}",
-        reply.status,
-        names.map(|name| reply.header(name))
-    )
+    let names = ["Content-Type", "X-Consul-Index", "X-Consul-Results-Filtered-By-ACLs"];
+    format!("{} {:?} {body}", reply.status, names.map(|name| reply.header(name)))
 }
 
 async fn hits(agent: &Server, transport: &str) -> u64 {
-    let metrics = call(agent, ROOT, "GET /v1/agent/metrics?format=prometheus", "")
-        .await
-        .text();
+    let metrics = call(agent, ROOT, "GET /v1/agent/metrics?format=prometheus", "").await.text();
     let name = format!("herald_response_cache_hits_total{{transport=\"{transport}\"}} ");
-    metrics
-        .lines()
-        .find_map(|line| line.strip_prefix(&name))
-        .unwrap()
-        .parse()
-        .unwrap()
+    metrics.lines().find_map(|line| line.strip_prefix(&name)).unwrap().parse().unwrap()
 }
 
 #[tokio::test]
@@ -156,11 +123,7 @@ async fn cached_response_equals_a_fresh_encoding() {
     // Once the agents have registered their addresses, only this test writes to the catalog.
     wait_until(async || {
         let nodes = manage(server, "GET /v1/catalog/nodes", Value::Null).await;
-        nodes
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|it| it["TaggedAddresses"]["lan"].is_string())
+        nodes.as_array().unwrap().iter().all(|it| it["TaggedAddresses"]["lan"].is_string())
     })
     .await;
     // The first two tokens start with equal rules, so they share responses.
@@ -177,26 +140,16 @@ async fn cached_response_equals_a_fresh_encoding() {
         }
         if rng.random_ratio(1, 4) {
             let permissions = RULES.choose(&mut rng).unwrap();
-            tokens
-                .choose(&mut rng)
-                .unwrap()
-                .set_rules(server, &rules(permissions))
-                .await;
+            tokens.choose(&mut rng).unwrap().set_rules(server, &rules(permissions)).await;
         }
-        let secrets = [ROOT, ""]
-            .into_iter()
-            .chain(tokens.iter().map(|it| &*it.secret));
+        let secrets = [ROOT, ""].into_iter().chain(tokens.iter().map(|it| &*it.secret));
         for (number, secret) in secrets.enumerate() {
             for path in READS {
                 // A parameter that no request has had before gets a response of its own.
                 let unique = format!("{path}&unique={step}-{number}");
                 let fresh = read(server, secret, &unique, "identity").await;
                 // Through the client agent, a response passes two caches.
-                let agent = if rng.random_ratio(1, 3) {
-                    &client
-                } else {
-                    server
-                };
+                let agent = if rng.random_ratio(1, 3) { &client } else { server };
                 let encoding = if rng.random() { "gzip" } else { "identity" };
                 assert_eq!(
                     read(agent, secret, path, encoding).await,
@@ -208,11 +161,7 @@ async fn cached_response_equals_a_fresh_encoding() {
         }
     }
     for (agent, transport) in [(server, "http"), (server, "rpc"), (&client, "http")] {
-        assert!(
-            hits(agent, transport).await > 100,
-            "{} {transport}",
-            agent.name
-        );
+        assert!(hits(agent, transport).await > 100, "{} {transport}", agent.name);
     }
 }
 

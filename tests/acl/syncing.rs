@@ -38,19 +38,11 @@ async fn changes_reach_the_catalog_with_their_callers_token_after_that_of_the_se
     ] {
         let caller = grant(&client, "service:write:web").await;
         let line = format!("PUT /v1/agent/{change}");
-        assert_eq!(
-            status(&client, &caller.secret, &line).await,
-            200,
-            "{change}"
-        );
+        assert_eq!(status(&client, &caller.secret, &line).await, 200, "{change}");
 
         wait_until(async || passing_count(&client).await == expected).await;
         let history = call(&client, ROOT, "GET /v1/internal/ui/history?service=web", "").await;
-        assert!(
-            history.text().contains(&caller.accessor),
-            "{change}: {}",
-            history.text()
-        );
+        assert!(history.text().contains(&caller.accessor), "{change}: {}", history.text());
     }
 }
 
@@ -64,13 +56,7 @@ async fn change_that_the_servers_refuse_is_reported_as_failed() {
     wait_until_ready(&client).await;
     let token = grant(server, "service:write:web").await;
     let web = json!({"Name": "web"}).to_string();
-    call(
-        &client,
-        &token.secret,
-        "PUT /v1/agent/service/register",
-        &web,
-    )
-    .await;
+    call(&client, &token.secret, "PUT /v1/agent/service/register", &web).await;
     wait_until(async || {
         let instances = call(server, ROOT, "GET /v1/health/service/web", "").await;
         instances.status == 200 && instances.json() != json!([])
@@ -106,10 +92,7 @@ async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refu
     let token = register_web(&client).await;
     let server = &mut cluster.servers[0];
     let path = client.directory.0.join("a.snap").display().to_string();
-    let flags = [
-        format!("-http-addr={}:8500", server.ip),
-        format!("-token={ROOT}"),
-    ];
+    let flags = [format!("-http-addr={}:8500", server.ip), format!("-token={ROOT}")];
     let snapshot = async |verb| {
         let finished = herald(&["snapshot", verb, &flags[0], &flags[1], &path]).await;
         assert_eq!(finished.code, 0, "{finished:?}");
@@ -129,18 +112,8 @@ async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refu
     assert_eq!(instances().await.as_array().unwrap().len(), 1);
     // The next regular full sync is a minute away.
     let synced = wait_until(async || instances().await.to_string().contains("warning"));
-    tokio::time::timeout(Duration::from_secs(30), synced)
-        .await
-        .unwrap();
-    assert_eq!(
-        status(
-            &client,
-            &token.secret,
-            "PUT /v1/agent/check/pass/service:web"
-        )
-        .await,
-        200
-    );
+    tokio::time::timeout(Duration::from_secs(30), synced).await.unwrap();
+    assert_eq!(status(&client, &token.secret, "PUT /v1/agent/check/pass/service:web").await, 200);
 }
 
 #[tokio::test]
@@ -160,10 +133,7 @@ async fn member_without_a_token_does_not_get_an_external_node() {
     })
     .await;
     member.terminate().await;
-    assert_eq!(
-        manage(server, "GET /v1/health/service/web", Value::Null).await,
-        before
-    );
+    assert_eq!(manage(server, "GET /v1/health/service/web", Value::Null).await, before);
 }
 
 #[tokio::test]

@@ -15,9 +15,7 @@ const EVERYTHING: &str = "agent:write:* event:write:* key:write:* node:write:* q
 
 /// Returns the columns of each row.
 fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
-    let lines = table
-        .lines()
-        .filter(|it| !it.is_empty() && !it.starts_with('#'));
+    let lines = table.lines().filter(|it| !it.is_empty() && !it.starts_with('#'));
     lines.map(|line| line.split('|').map(str::trim).collect())
 }
 
@@ -28,9 +26,8 @@ fn everything_but(permission: &str) -> String {
     } else {
         permission.replace(":read", ":deny")
     };
-    let others = EVERYTHING
-        .split_whitespace()
-        .filter(|it| *it != permission.replace(":read", ":write"));
+    let others =
+        EVERYTHING.split_whitespace().filter(|it| *it != permission.replace(":read", ":write"));
     others.chain([&*lower]).collect::<Vec<_>>().join(" ")
 }
 
@@ -49,12 +46,7 @@ impl Scene<'_> {
         let agent = self.agent;
         let check =
             |id: &str, name| json!({id: name, "Name": name, "TTL": "1h", "Status": "passing"});
-        manage(
-            agent,
-            "PUT /v1/agent/check/register",
-            check("ID", "node-check"),
-        )
-        .await;
+        manage(agent, "PUT /v1/agent/check/register", check("ID", "node-check")).await;
         manage(
             agent,
             "PUT /v1/agent/service/register",
@@ -66,13 +58,7 @@ impl Scene<'_> {
         manage(agent, "PUT /v1/catalog/register", vm).await;
         self.restore_objects().await;
         call(agent, ROOT, "PUT /v1/kv/app/a", "value").await;
-        call(
-            agent,
-            ROOT,
-            &self.expand("PUT /v1/kv/app/lock?acquire=$session"),
-            "",
-        )
-        .await;
+        call(agent, ROOT, &self.expand("PUT /v1/kv/app/lock?acquire=$session"), "").await;
     }
 
     /// Creates the objects that have a generated ID, unless they still exist under their name.
@@ -87,18 +73,8 @@ impl Scene<'_> {
                 json!({"Node": "vm", "Checks": [], "LockDelay": "1ms"}),
             ),
             ("$token", "acl/token", "PUT /v1/acl/token", json!({})),
-            (
-                "$policy",
-                "acl/policy",
-                "PUT /v1/acl/policy",
-                json!({"Name": "p"}),
-            ),
-            (
-                "$role",
-                "acl/role",
-                "PUT /v1/acl/role",
-                json!({"Name": "r"}),
-            ),
+            ("$policy", "acl/policy", "PUT /v1/acl/policy", json!({"Name": "p"})),
+            ("$role", "acl/role", "PUT /v1/acl/role", json!({"Name": "r"})),
             (
                 "$method",
                 "acl/auth-method",
@@ -123,18 +99,14 @@ impl Scene<'_> {
             let marker = body["Name"].as_str().unwrap_or(id);
             if found.status != 200 || !found.text().contains(&format!("\"{marker}\"")) {
                 let created = manage(agent, create, body).await;
-                let id = ["AccessorID", "ID", "Name"]
-                    .iter()
-                    .find_map(|it| created.get(it));
+                let id = ["AccessorID", "ID", "Name"].iter().find_map(|it| created.get(it));
                 self.values.insert(placeholder, text(id.unwrap()));
             }
         }
     }
 
     fn expand(&self, text: &str) -> String {
-        self.values
-            .iter()
-            .fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
+        self.values.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
     }
 
     async fn token(&mut self, permissions: &str) -> String {
@@ -172,11 +144,8 @@ impl Scene<'_> {
         for (missing, permissions) in
             lacking.chain((!needed.is_empty()).then(|| ("", String::new())))
         {
-            let secret = if missing.is_empty() {
-                String::new()
-            } else {
-                self.token(&permissions).await
-            };
+            let secret =
+                if missing.is_empty() { String::new() } else { self.token(&permissions).await };
             let reply = call(self.agent, &secret, &line, &body).await;
             // A refusal names the permission, as `'key:read'`.
             let named = missing.splitn(3, ':').take(2).collect::<Vec<_>>().join(":");
@@ -201,28 +170,16 @@ impl Scene<'_> {
 }
 
 async fn run_table(agent: &Server) {
-    let values = [
-        ("$self", agent.name.clone()),
-        ("$address", agent.ip.to_string()),
-    ];
-    let mut scene = Scene {
-        agent,
-        values: values.into(),
-        tokens: HashMap::new(),
-    };
+    let values = [("$self", agent.name.clone()), ("$address", agent.ip.to_string())];
+    let mut scene = Scene { agent, values: values.into(), tokens: HashMap::new() };
     let (mut problems, mut is_changed) = (Vec::new(), true);
     for row in rows(include_str!("permissions.txt")) {
         if is_changed {
             scene.restore().await;
         }
         if row[0] == "GET /v1/event/list" {
-            wait_until(async || {
-                call(agent, ROOT, row[0], "")
-                    .await
-                    .text()
-                    .contains("deploy")
-            })
-            .await;
+            wait_until(async || call(agent, ROOT, row[0], "").await.text().contains("deploy"))
+                .await;
         }
         problems.extend(scene.run(&row).await);
         is_changed = !row[0].starts_with("GET");
@@ -303,24 +260,13 @@ async fn dns_reveals_what_its_token_may_read() {
                 ("1.0.0.10.in-addr.arpa PTR", node == FOUND),
             ] {
                 let found = summary(question).await;
-                assert_eq!(
-                    found.starts_with("NOERROR"),
-                    is_visible,
-                    "{question}, {case}: {found}"
-                );
+                assert_eq!(found.starts_with("NOERROR"), is_visible, "{question}, {case}: {found}");
             }
         }
     }
-    let explanation = manage(
-        &client,
-        "GET /v1/dns/explain?name=db.service.consul",
-        Value::Null,
-    )
-    .await;
-    assert!(
-        explanation["Notes"].to_string().contains("service:read"),
-        "{explanation}"
-    );
+    let explanation =
+        manage(&client, "GET /v1/dns/explain?name=db.service.consul", Value::Null).await;
+    assert!(explanation["Notes"].to_string().contains("service:read"), "{explanation}");
     assert!(client.log().contains("DNS finds no service"));
     // A token that no longer exists does not fall back to the anonymous one.
     token.delete(&client).await;

@@ -44,21 +44,10 @@ impl Parent {
         let mut child = parent.expect("python3 is installed");
         let input = child.stdin.take().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
-        let ports = output
-            .next_line()
-            .await
-            .unwrap()
-            .expect("the parent prints its ports");
+        let ports = output.next_line().await.unwrap().expect("the parent prints its ports");
         let (dns, http) = ports.split_once(' ').unwrap();
         let address = |port: &str| SocketAddr::from((HOST, port.parse().unwrap()));
-        Self {
-            _child: child,
-            input,
-            output,
-            directory,
-            dns: address(dns),
-            http: address(http),
-        }
+        Self { _child: child, input, output, directory, dns: address(dns), http: address(http) }
     }
 
     /// Starts an agent with the service `web`, and returns its process ID.
@@ -91,11 +80,7 @@ impl Parent {
 
 /// Asserts that the wire-format response `answer` has RCODE NOERROR and one answer record.
 fn assert_found(answer: &[u8]) {
-    assert_eq!(
-        (answer[3] & 0x0f, &answer[6..8]),
-        (0, &[0, 1][..]),
-        "{answer:02x?}"
-    );
+    assert_eq!((answer[3] & 0x0f, &answer[6..8]), (0, &[0, 1][..]), "{answer:02x?}");
 }
 
 #[tokio::test]
@@ -147,10 +132,8 @@ async fn server_without_quorum_reports_readiness_before_joining() {
     let notify_socket = tokio::net::UnixDatagram::bind(&path).unwrap();
     // The join target never responds, so the join does not complete.
     let silent = std::net::TcpListener::bind((HOST, 0)).unwrap();
-    let mut agent = command(
-        program(),
-        &["agent", "-server", "-bootstrap-expect=3", "-bind=127.0.0.1"],
-    );
+    let mut agent =
+        command(program(), &["agent", "-server", "-bootstrap-expect=3", "-bind=127.0.0.1"]);
     agent
         .args(
             ["dns", "http", "serf-lan", "serf-wan", "server"].map(|name| format!("-{name}-port=0")),
@@ -161,9 +144,6 @@ async fn server_without_quorum_reports_readiness_before_joining() {
     let _agent = agent.stdout(Stdio::null()).spawn().unwrap();
 
     let mut message = [0; 64];
-    let length = timeout(PROCESS_TIMEOUT, notify_socket.recv(&mut message))
-        .await
-        .unwrap()
-        .unwrap();
+    let length = timeout(PROCESS_TIMEOUT, notify_socket.recv(&mut message)).await.unwrap().unwrap();
     assert_eq!(&message[..length], b"READY=1\n");
 }

@@ -17,27 +17,15 @@ async fn start() -> TestAgent {
 /// Asserts that `reply` is the 500 response of an agent that knows no server. `indexed` says
 /// whether the endpoint must also send `X-Consul-Index` and the leader headers.
 fn assert_no_servers(reply: &Reply, path: &str, indexed: bool) {
-    assert_eq!(
-        (reply.status, reply.text().as_str()),
-        (500, NO_SERVERS),
-        "{path}"
-    );
+    assert_eq!((reply.status, reply.text().as_str()), (500, NO_SERVERS), "{path}");
     let content_type = "text/plain; charset=utf-8";
     assert_eq!(reply.header("Content-Type"), Some(content_type), "{path}");
     assert_eq!(reply.header("Vary"), Some("Accept-Encoding"), "{path}");
     assert_eq!(reply.header("Retry-After"), Some("1"), "{path}");
     let expected = indexed.then_some(["1", "false", "0"]);
-    let names = [
-        "X-Consul-Index",
-        "X-Consul-Knownleader",
-        "X-Consul-Lastcontact",
-    ];
+    let names = ["X-Consul-Index", "X-Consul-Knownleader", "X-Consul-Lastcontact"];
     for (position, name) in names.into_iter().enumerate() {
-        assert_eq!(
-            reply.header(name),
-            expected.map(|values| values[position]),
-            "{path} {name}"
-        );
+        assert_eq!(reply.header(name), expected.map(|values| values[position]), "{path} {name}");
     }
 }
 
@@ -72,15 +60,9 @@ mod http {
             assert_no_servers(&reply, path, indexed);
         }
         for (path, body) in [
-            (
-                "catalog/register",
-                json!({"Node": "x", "Address": "10.0.0.1"}),
-            ),
+            ("catalog/register", json!({"Node": "x", "Address": "10.0.0.1"})),
             ("catalog/deregister", json!({"Node": "x"})),
-            (
-                "coordinate/update",
-                json!({"Node": "x", "Coord": {"Vec": [0, 0, 0, 0, 0, 0, 0, 0]}}),
-            ),
+            ("coordinate/update", json!({"Node": "x", "Coord": {"Vec": [0, 0, 0, 0, 0, 0, 0, 0]}})),
         ] {
             let path = format!("/v1/{path}");
             let reply = put(agent.http_address(), &path, &body.to_string()).await;
@@ -110,9 +92,7 @@ mod http {
         let agent = start().await;
         let address = agent.http_address();
         let check = json!({"TTL": "1h"});
-        agent
-            .register(json!({"Name": "web", "Port": 80, "Check": check}))
-            .await;
+        agent.register(json!({"Name": "web", "Port": 80, "Check": check})).await;
         let passed = put(address, "/v1/agent/check/pass/service:web", "").await;
         assert_eq!(passed.status, 200);
         let services = get(address, "/v1/agent/services").await.json();
@@ -164,11 +144,7 @@ mod dns {
         let message = &answer.message;
         let errors = message.edns.iter().flat_map(dig::extended_errors);
         let codes = errors.map(|(code, _)| code).collect();
-        (
-            dig::mnemonic(answer.code()),
-            message.authorities.len(),
-            codes,
-        )
+        (dig::mnemonic(answer.code()), message.authorities.len(), codes)
     }
 
     #[tokio::test]
@@ -204,15 +180,9 @@ mod dns {
         let agent = TestAgent::with_config(&content.to_string()).await;
         let soa = agent.query("consul SOA").await;
         assert_eq!((summary(&soa).0.as_str(), soa.data().len()), ("NOERROR", 1));
-        assert_eq!(
-            agent.query("mail.corp.example A").await.data(),
-            ["192.0.2.25"]
-        );
+        assert_eq!(agent.query("mail.corp.example A").await.data(), ["192.0.2.25"]);
         // `0a000001` is 10.0.0.1 in hexadecimal.
-        assert_eq!(
-            agent.query("0a000001.addr.consul A").await.data(),
-            ["10.0.0.1"]
-        );
+        assert_eq!(agent.query("0a000001.addr.consul A").await.data(), ["10.0.0.1"]);
         // These names exist but have no such records, so the response has only an SOA record in its
         // authority section.
         for question in ["consul A", "consul NS", "service.consul A"] {
@@ -234,12 +204,7 @@ mod dns {
         let explanation = get(agent.http_address(), path).await.json();
         // `Rule` is the form of the name, here a service lookup.
         assert_eq!(explanation["Rule"], "service");
-        assert!(
-            explanation["Meaning"]
-                .as_str()
-                .unwrap()
-                .starts_with("not known")
-        );
+        assert!(explanation["Meaning"].as_str().unwrap().starts_with("not known"));
         // The third entry of `Answers` is the answer over TCP.
         assert_eq!(explanation["Answers"][2]["Status"], "SERVFAIL");
         let note = explanation["Notes"][0].as_str().unwrap();

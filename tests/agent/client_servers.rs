@@ -19,10 +19,7 @@ impl Pair {
     async fn start() -> Self {
         let server = TestAgent::start_registered().await;
         let client = TestAgent::try_named("c1", r#"{"server": false, "ui": true}"#).await;
-        let pair = Self {
-            server,
-            client: client.expect("the client agent starts"),
-        };
+        let pair = Self { server, client: client.expect("the client agent starts") };
         let path = format!("/v1/agent/join/{}", pair.server.lan());
         let joined = put(pair.client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
@@ -237,15 +234,10 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
     assert_eq!(row["Service"]["Tags"], json!(["t"]));
     assert_eq!(row["Service"]["Meta"], json!({"k": "v"}));
     let checks = row["Checks"].as_array().unwrap();
-    let checks: Vec<_> = checks
-        .iter()
-        .map(|check| (check["Name"].as_str(), check["Status"].as_str()))
-        .collect();
+    let checks: Vec<_> =
+        checks.iter().map(|check| (check["Name"].as_str(), check["Status"].as_str())).collect();
     let expected = [("one", "passing"), ("two", "warning")];
-    assert_eq!(
-        checks,
-        expected.map(|(name, status)| (Some(name), Some(status)))
-    );
+    assert_eq!(checks, expected.map(|(name, status)| (Some(name), Some(status))));
 
     let orphan = json!({
         "Node": "x", "Address": "10.0.0.9",
@@ -262,15 +254,11 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
 
     // Deregister the node check, then the service, which takes its check with it. `remaining` is
     // the number of checks left on the node.
-    for (body, remaining) in [
-        (json!({"Node": "x", "CheckID": "one"}), 1),
-        (json!({"Node": "x", "ServiceID": "db"}), 0),
-    ] {
+    for (body, remaining) in
+        [(json!({"Node": "x", "CheckID": "one"}), 1), (json!({"Node": "x", "ServiceID": "db"}), 0)]
+    {
         let deregistered = pair.put_to_client("catalog/deregister", &body).await;
-        assert_eq!(
-            (deregistered.status, deregistered.text().trim()),
-            (200, "true")
-        );
+        assert_eq!((deregistered.status, deregistered.text().trim()), (200, "true"));
         let checks = pair.get_from_server("health/node/x").await.json();
         assert_eq!(checks.as_array().unwrap().len(), remaining, "{body}");
     }
@@ -293,20 +281,13 @@ async fn registrations_at_the_client_are_synced_to_the_servers_catalog() {
         rows[0]["Node"]["Node"] == "c1" && rows[0]["Checks"].as_array().unwrap().len() == 2
     })
     .await;
-    pair.client
-        .put("/v1/agent/check/pass/service:web", json!({}))
-        .await;
+    pair.client.put("/v1/agent/check/pass/service:web", json!({})).await;
     eventually(async || {
-        let rows = pair
-            .get_from_client("health/service/web?passing")
-            .await
-            .json();
+        let rows = pair.get_from_client("health/service/web?passing").await.json();
         rows.as_array().unwrap().len() == 1
     })
     .await;
-    pair.client
-        .put("/v1/agent/service/deregister/web", json!({}))
-        .await;
+    pair.client.put("/v1/agent/service/deregister/web", json!({})).await;
     eventually(async || pair.get_from_server("catalog/service/web").await.json() == json!([]))
         .await;
     pair.stop().await;
@@ -380,12 +361,7 @@ async fn client_reports_why_its_server_is_unreachable() {
             || reply.text() == "No known Consul servers"
     })
     .await;
-    let reply = put(
-        pair.client.http_address(),
-        "/v1/catalog/deregister",
-        r#"{"Node": "x"}"#,
-    )
-    .await;
+    let reply = put(pair.client.http_address(), "/v1/catalog/deregister", r#"{"Node": "x"}"#).await;
     let rejected = format!(
         "rpc error getting client: failed to get conn: dial tcp 127.0.0.1:{port}: connect: \
          connection refused"
@@ -411,11 +387,7 @@ async fn cache_control_decides_whether_a_cached_query_runs_again() {
     let execute = async |control: &str| {
         let headers = [("Cache-Control", control)];
         let reply = request(client, "GET", "/v1/query/q/execute?cached", &headers, "").await;
-        format!(
-            "{} {}",
-            reply.status,
-            reply.header("X-Cache").unwrap_or("-")
-        )
+        format!("{} {}", reply.status, reply.header("X-Cache").unwrap_or("-"))
     };
     for (control, expected) in [
         ("max-age=60", "200 MISS"),

@@ -87,12 +87,7 @@ async fn tutorial_service_file_resolves_over_dns() {
     let directory = Directory::new();
     directory.write("hello.json", TUTORIAL);
     let agent = TestAgent::with_config_dir(&directory).await;
-    wait_for_answer(
-        &agent,
-        "hello.service.consul SRV",
-        "5050 7f000001.addr.dc1.consul.",
-    )
-    .await;
+    wait_for_answer(&agent, "hello.service.consul SRV", "5050 7f000001.addr.dc1.consul.").await;
     wait_for_answer(&agent, "primary.hello.service.consul A", "127.0.0.1").await;
     let rows = get_json(&agent, "/v1/health/service/hello").await;
     let checks = rows[0]["Checks"].as_array().unwrap();
@@ -128,19 +123,12 @@ async fn a_check_without_service_belongs_to_the_node() {
         ("web".into(), "warning".into())
     );
     // Only a check defined inside a service reports its type.
-    assert_eq!(
-        (text("mem", "Type"), text("extra", "Type")),
-        (String::new(), String::new())
-    );
+    assert_eq!((text("mem", "Type"), text("extra", "Type")), (String::new(), String::new()));
     assert_eq!(text("web", "Type"), "ttl");
     // A critical node check removes the node's services from DNS answers.
     agent.put("/v1/agent/check/fail/mem", Value::Null).await;
     eventually(async || {
-        agent
-            .query("web.service.consul A")
-            .await
-            .to_string()
-            .contains("ANSWER: 0")
+        agent.query("web.service.consul A").await.to_string().contains("ANSWER: 0")
     })
     .await;
     agent.stop().await;
@@ -152,20 +140,13 @@ async fn reload_adds_removes_and_preserves_services() {
     directory.write("gone.json", &service("gone", 1));
     directory.write("kept.json", &service("kept", 2));
     let agent = TestAgent::with_config_dir(&directory).await;
-    agent
-        .register(json!({"Name": "api", "Check": {"CheckID": "api", "TTL": "1h"}}))
-        .await;
-    agent
-        .put("/v1/agent/check/warn/kept?note=look", Value::Null)
-        .await;
+    agent.register(json!({"Name": "api", "Check": {"CheckID": "api", "TTL": "1h"}})).await;
+    agent.put("/v1/agent/check/warn/kept?note=look", Value::Null).await;
     std::fs::remove_file(directory.0.join("gone.json")).unwrap();
     directory.write("new.json", &service("new", 3));
     reload(&agent).await;
     assert_eq!(services(&agent).await, ["api", "kept", "new"]);
-    assert_eq!(
-        check(&agent, "kept").await,
-        ("warning".into(), "look".into())
-    );
+    assert_eq!(check(&agent, "kept").await, ("warning".into(), "look".into()));
     eventually(async || {
         let catalog = get_json(&agent, "/v1/catalog/services").await;
         let names: Vec<_> = catalog.as_object().unwrap().keys().cloned().collect();
@@ -177,10 +158,7 @@ async fn reload_adds_removes_and_preserves_services() {
     // A service that is modified in place keeps its check's status and output.
     directory.write("kept.json", &service("kept", 4));
     reload(&agent).await;
-    assert_eq!(
-        check(&agent, "kept").await,
-        ("warning".into(), "look".into())
-    );
+    assert_eq!(check(&agent, "kept").await, ("warning".into(), "look".into()));
     wait_for_answer(&agent, "kept.service.consul SRV", " 4 ").await;
     agent.stop().await;
 }
@@ -194,15 +172,9 @@ async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
     std::fs::remove_file(directory.0.join("web.json")).unwrap();
     directory.write("a.json", &service("new", 1));
     for (text, expected_error) in [
-        (
-            "{\n\"serevr\": true}",
-            "z.json:2: invalid config key serevr, did you mean server?",
-        ),
+        ("{\n\"serevr\": true}", "z.json:2: invalid config key serevr, did you mean server?"),
         ("{\"ui\":\n1}", "z.json:2: ui: expected a boolean, found 1"),
-        (
-            "{\"ui\": true,\n\"UI\": true}",
-            "z.json:2: UI: is given twice, first as \"ui\"",
-        ),
+        ("{\"ui\": true,\n\"UI\": true}", "z.json:2: UI: is given twice, first as \"ui\""),
         ("{\"ui\": tru}", "z.json:1: not valid JSON"),
         (
             "{\"check\":\n{\"name\": \"c\", \"ttl\": \"1s\", \"service_id\": \"web\"}}",
@@ -256,9 +228,7 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
     wait_for_answer(&agent, "web.service.consul A", "\t42\t").await;
     // With `check_update_interval` at 0, a change of only the check's output reaches the catalog
     // immediately.
-    agent
-        .put("/v1/agent/check/pass/web?note=fine", Value::Null)
-        .await;
+    agent.put("/v1/agent/check/pass/web?note=fine", Value::Null).await;
     eventually(async || {
         let checks = get_json(&agent, "/v1/health/checks/web").await;
         checks[0]["Output"] == "fine"
@@ -272,10 +242,7 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
     assert_eq!(debug_config["NodeMeta"]["rack"], "7");
     // Settings that need a restart are unchanged.
     assert_eq!(
-        (
-            &debug_config["Datacenter"],
-            &agent_self["Config"]["Datacenter"]
-        ),
+        (&debug_config["Datacenter"], &agent_self["Config"]["Datacenter"]),
         (&json!("dc1"), &json!("dc1"))
     );
     agent.stop().await;
@@ -408,10 +375,8 @@ async fn low_limit_on_open_files_lowers_the_connection_limits_per_client() {
     let effective_limits = async || {
         let agent_self = server.get("/v1/agent/self").await.ok()?;
         let debug_config = &agent_self["DebugConfig"];
-        let effective_limits = [
-            &debug_config["HTTPMaxConnsPerClient"],
-            &debug_config["RPCMaxConnsPerClient"],
-        ];
+        let effective_limits =
+            [&debug_config["HTTPMaxConnsPerClient"], &debug_config["RPCMaxConnsPerClient"]];
         Some(effective_limits.map(Value::as_u64))
     };
     // With 1,024 file descriptors, the server accepts 384 HTTP and 256 RPC connections. One client
@@ -478,10 +443,7 @@ async fn script_check_from_a_file_runs_while_one_registered_over_http_is_rejecte
 /// critical.
 fn service_file_checking(address: std::net::SocketAddr) -> String {
     TUTORIAL
-        .replace(
-            "http://127.0.0.1:5050/health",
-            &format!("http://{address}/health"),
-        )
+        .replace("http://127.0.0.1:5050/health", &format!("http://{address}/health"))
         .replace("\"10s\"", "\"1s\"")
         .replace("\"passing\"", "\"critical\"")
 }
@@ -499,11 +461,6 @@ async fn dns_reflects_the_check_in_a_service_file() {
     let text = service_file_checking(address).replace("/health\"", "/v1/status/leader\"");
     directory.write("hello.json", &text);
     reload(&agent).await;
-    wait_for_answer(
-        &agent,
-        "hello.service.consul SRV",
-        "5050 7f000001.addr.dc1.consul.",
-    )
-    .await;
+    wait_for_answer(&agent, "hello.service.consul SRV", "5050 7f000001.addr.dc1.consul.").await;
     agent.stop().await;
 }

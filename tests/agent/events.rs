@@ -53,9 +53,7 @@ impl Node {
         eventually(async || {
             let listed = self.get("/v1/event/list").await.json();
             let events = listed.as_array().unwrap().iter();
-            names = events
-                .map(|event| event["Name"].as_str().unwrap().to_owned())
-                .collect();
+            names = events.map(|event| event["Name"].as_str().unwrap().to_owned()).collect();
             names.last().is_some_and(|name| name == last)
         })
         .await;
@@ -86,10 +84,7 @@ async fn events_are_listed_with_the_index_of_the_newest() {
     );
     // The name filter is case-sensitive.
     let filtered = node.get("/v1/event/list?name=deploy").await;
-    assert_eq!(
-        (filtered.json()[0]["LTime"].clone(), filtered.index()),
-        (json!(5), 5)
-    );
+    assert_eq!((filtered.json()[0]["LTime"].clone(), filtered.index()), (json!(5), 5));
     let other = node.get("/v1/event/list?name=Deploy").await;
     assert_eq!((other.text().as_str(), other.index()), ("[]", 1));
 }
@@ -97,8 +92,7 @@ async fn events_are_listed_with_the_index_of_the_newest() {
 #[tokio::test]
 async fn only_events_matching_this_agent_are_retained() {
     let node = Node::start().await;
-    node.register(json!({"Name": "web", "ID": "w1", "Tags": ["v1"]}))
-        .await;
+    node.register(json!({"Name": "web", "ID": "w1", "Tags": ["v1"]})).await;
     // Three invalid events: one has a truncated payload, one lacks the `consul:event:` prefix, and
     // one has an empty msgpack map (0x80) as its payload.
     let mut broken = user_event(20, "broken", &[]);
@@ -135,10 +129,7 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
     // The index of a list without events is 1.
     let waiting = get(address, "/v1/event/list?index=1");
     let (first, ()) = tokio::join!(waiting, async { node.deliver(user_event(9, "one", &[])) });
-    assert_eq!(
-        (first.json()[0]["Name"].clone(), first.index()),
-        (json!("one"), 9)
-    );
+    assert_eq!((first.json()[0]["Name"].clone(), first.index()), (json!("one"), 9));
     // An event with another name does not wake the query. A matching event does, even though its
     // index is lower.
     let waiting = get(address, "/v1/event/list?name=one&index=9");
@@ -147,22 +138,13 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
         node.events_until("two").await;
         node.deliver(user_event(3, "one", &[]));
     });
-    assert_eq!(
-        (second.json()[1]["LTime"].clone(), second.index()),
-        (json!(3), 3)
-    );
+    assert_eq!((second.json()[1]["LTime"].clone(), second.index()), (json!(3), 3));
     // A query returns immediately if its index differs from the current one. With the current
     // index, it returns after the timeout.
     let other = node.get("/v1/event/list?index=4000").await;
-    assert_eq!(
-        (other.json().as_array().unwrap().len(), other.index()),
-        (3, 3)
-    );
+    assert_eq!((other.json().as_array().unwrap().len(), other.index()), (3, 3));
     let same = node.get("/v1/event/list?name=one&index=3&wait=10ms").await;
-    assert_eq!(
-        (same.json().as_array().unwrap().len(), same.index()),
-        (2, 3)
-    );
+    assert_eq!((same.json().as_array().unwrap().len(), same.index()), (2, 3));
     let bad = node.get("/v1/event/list?index=abc").await;
     assert_eq!((bad.status, bad.text().as_str()), (400, "Invalid index"));
 }
@@ -173,11 +155,7 @@ async fn invalid_events_are_rejected_with_400() {
     let long = "x".repeat(600);
     for (path, body, text) in [
         ("", "", "Missing name"),
-        (
-            "dep?tag=a",
-            "",
-            "Cannot provide tag filter without service filter",
-        ),
+        ("dep?tag=a", "", "Cannot provide tag filter without service filter"),
         ("dep?dc=dc2", "", "No path to datacenter"),
         (
             "dep",
@@ -189,11 +167,9 @@ async fn invalid_events_are_rejected_with_400() {
         let reply = node.put(&format!("/v1/event/fire/{path}"), body).await;
         assert_eq!((reply.status, reply.text().as_str()), (400, text), "{path}");
     }
-    for (query, filter_kind) in [
-        ("node=[", "node"),
-        ("service=(", "service"),
-        ("service=a&tag=[", "tag"),
-    ] {
+    for (query, filter_kind) in
+        [("node=[", "node"), ("service=(", "service"), ("service=a&tag=[", "tag")]
+    {
         let reply = node.put(&format!("/v1/event/fire/dep?{query}"), "").await;
         let expected = format!("Invalid {filter_kind} filter: error parsing regexp: ");
         let text = reply.text();

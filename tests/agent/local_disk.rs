@@ -58,12 +58,7 @@ async fn services_and_check_results_survive_a_restart() {
     let before = get(http, "/v1/agent/service/web-1").await.json();
     // Wait until the check result, whose output is `well`, is on disk.
     let checks_file = directory.0.join("data/local/checks");
-    eventually(async || {
-        std::fs::read_to_string(&checks_file)
-            .unwrap()
-            .contains("well")
-    })
-    .await;
+    eventually(async || std::fs::read_to_string(&checks_file).unwrap().contains("well")).await;
     kill(agent).await;
 
     let (agent, http) = start(program(), &directory).await;
@@ -84,11 +79,7 @@ async fn acknowledged_ttl_update_survives_a_kill() {
     let body = json!({"Name": "web", "Check": {"TTL": "1h"}}).to_string();
     let path = "/v1/agent/service/register";
     assert_eq!(put(http, path, &body).await.status, 200);
-    for (verb, status) in [
-        ("pass", "passing"),
-        ("warn", "warning"),
-        ("pass", "passing"),
-    ] {
+    for (verb, status) in [("pass", "passing"), ("warn", "warning"), ("pass", "passing")] {
         let path = format!("/v1/agent/check/{verb}/service:web?note={verb}");
         assert_eq!(put(http, &path, "").await.status, 200);
         kill(agent).await;
@@ -107,24 +98,16 @@ async fn rejected_registrations_and_ttl_updates_are_logged() {
     let body = json!({"ID": "web-1", "Name": "web", "Address": "http://localhost"});
     let rejected = put(http, "/v1/agent/service/register", &body.to_string()).await;
     assert_eq!(rejected.status, 400);
-    agent
-        .wait_for_line(&["WARN", "service \"web-1\" by 127.0.0.1:", "it is a URL"])
-        .await;
+    agent.wait_for_line(&["WARN", "service \"web-1\" by 127.0.0.1:", "it is a URL"]).await;
     let rejected = put(http, "/v1/agent/check/pass/service:web-1", "").await;
     assert_eq!(rejected.status, 404);
     agent
-        .wait_for_line(&[
-            "WARN",
-            "check \"service:web-1\" by 127.0.0.1:",
-            "Unknown check ID",
-        ])
+        .wait_for_line(&["WARN", "check \"service:web-1\" by 127.0.0.1:", "Unknown check ID"])
         .await;
     let body = json!({"Node": "n9", "Address": "10.0.0.9", "Service": {"Service": "web", "Address": "10.0.0.9:80"}});
     let rejected = put(http, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!(rejected.status, 400);
-    agent
-        .wait_for_line(&["WARN", "node \"n9\" by 127.0.0.1:", "field Service.Address"])
-        .await;
+    agent.wait_for_line(&["WARN", "node \"n9\" by 127.0.0.1:", "field Service.Address"]).await;
     kill(agent).await;
 }
 
@@ -159,10 +142,7 @@ async fn acknowledged_registrations_survive_a_kill() {
 
     let (agent, http) = start(program(), &directory).await;
     let restored = service_ids(http).await;
-    let lost: Vec<_> = acknowledged
-        .iter()
-        .filter(|id| !restored.contains(id))
-        .collect();
+    let lost: Vec<_> = acknowledged.iter().filter(|id| !restored.contains(id)).collect();
     assert!(lost.is_empty(), "lost {lost:?} of {}", acknowledged.len());
     let checks = get(http, "/v1/agent/checks").await.json();
     assert_eq!(checks.as_object().unwrap().len(), restored.len());
@@ -189,10 +169,8 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     let directory = Directory::new();
     // Limit files to 64 KiB, and ignore SIGXFSZ so that a larger write fails instead of killing the
     // agent.
-    let script = format!(
-        "#!/bin/sh\ntrap '' XFSZ\nulimit -f 128\nexec {} \"$@\"\n",
-        program().display()
-    );
+    let script =
+        format!("#!/bin/sh\ntrap '' XFSZ\nulimit -f 128\nexec {} \"$@\"\n", program().display());
     let limited = directory.write("limited", &script);
     std::fs::set_permissions(&limited, std::fs::Permissions::from_mode(0o755)).unwrap();
     let (agent, http) = start(&limited, &directory).await;
@@ -212,10 +190,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     let (id, response) = rejected.expect("the file eventually fills up");
     assert_eq!(response.status, 500);
     let text = response.text();
-    assert!(
-        text.contains("cannot be persisted") && text.contains("local/registrations"),
-        "{text}"
-    );
+    assert!(text.contains("cannot be persisted") && text.contains("local/registrations"), "{text}");
     assert!(accepted.len() > 2);
     assert_eq!(service_ids(http).await, accepted);
     // A registration that fits still succeeds, and so does a deregistration.
@@ -242,10 +217,7 @@ async fn corrupt_journal_entry_does_not_prevent_startup() {
     let (agent, http) = start(program(), &directory).await;
     for name in ["one", "two", "three"] {
         let body = json!({"Name": name}).to_string();
-        assert_eq!(
-            put(http, "/v1/agent/service/register", &body).await.status,
-            200
-        );
+        assert_eq!(put(http, "/v1/agent/service/register", &body).await.status, 200);
     }
     kill(agent).await;
     let path = directory.0.join("data/local/registrations");
@@ -280,10 +252,7 @@ async fn a_second_agent_on_the_same_directory_does_not_start() {
     ])
     .await;
     let output = format!("{}{}", second.out, second.err);
-    assert!(
-        second.code == 1 && output.contains("is in use by another agent"),
-        "{output}"
-    );
+    assert!(second.code == 1 && output.contains("is in use by another agent"), "{output}");
     assert!(service_ids(http).await.is_empty());
     kill(agent).await;
 }
@@ -293,22 +262,14 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
     // Occupy the gossip port. If the agent started gossip first, it would report this port instead
     // of the data directory.
     let occupied_port = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let port = format!(
-        "-serf-lan-port={}",
-        occupied_port.local_addr().unwrap().port()
-    );
+    let port = format!("-serf-lan-port={}", occupied_port.local_addr().unwrap().port());
     // Test a client agent, then a server.
     for role_flags in [&[][..], &["-server", "-bootstrap"]] {
         let directory = Directory::new();
         let data_dir = format!("-data-dir={}", directory.0.join("data").display());
         let arguments = [&["-bind=127.0.0.1", &data_dir][..], role_flags].concat();
         let failed_start_output = async || {
-            let ports = [
-                "-dns-port=0",
-                "-http-port=0",
-                "-serf-wan-port=0",
-                "-server-port=0",
-            ];
+            let ports = ["-dns-port=0", "-http-port=0", "-serf-wan-port=0", "-server-port=0"];
             let arguments = [&["agent", "-node=n1"][..], &ports, &arguments, &[&port]].concat();
             let finished = crate::cli::herald(&arguments).await;
             assert_eq!(finished.code, 1);
@@ -323,10 +284,7 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
             let log = "segments/0000000001.log";
             std::fs::write(directory.0.join("data/raft").join(log), "not a log").unwrap();
             let output = failed_start_output().await;
-            assert!(
-                output.contains(log) && output.contains("damaged"),
-                "{output}"
-            );
+            assert!(output.contains(log) && output.contains("damaged"), "{output}");
         }
     }
 }
@@ -338,9 +296,7 @@ mod catalog_deregistration {
     #[tokio::test]
     async fn response_names_the_agent_that_will_reregister_the_entry() {
         let agent = TestAgent::start_registered().await;
-        agent
-            .register(json!({"Name": "web", "Check": {"TTL": "1h"}}))
-            .await;
+        agent.register(json!({"Name": "web", "Check": {"TTL": "1h"}})).await;
         let http = agent.http_address();
         let path = "/v1/catalog/deregister";
         for body in [
@@ -353,9 +309,7 @@ mod catalog_deregistration {
             assert_eq!(response.header("X-Herald-Owner"), Some("n1"), "{body}");
         }
         // These entries do not exist, or have no agent that could register them again.
-        agent
-            .register_in_catalog(json!({"Node": "dark", "Address": "10.0.0.9"}))
-            .await;
+        agent.register_in_catalog(json!({"Node": "dark", "Address": "10.0.0.9"})).await;
         for body in [
             json!({"Node": "n1", "ServiceID": "nothing"}),
             json!({"Node": "nowhere"}),

@@ -76,10 +76,7 @@ async fn remote_datacenter_names_resolve_and_unknown_ones_are_nxdomain() {
     let first = TestAgent::start().await;
     let code = async |name: &str| first.query(&format!("{name}.consul A")).await.code();
     assert_eq!(code("n2.node.dc2").await, ResponseCode::NXDomain);
-    let join = format!(
-        r#"{{"datacenter": "dc2", "start_join_wan": ["{}"]}}"#,
-        first.wan()
-    );
+    let join = format!(r#"{{"datacenter": "dc2", "start_join_wan": ["{}"]}}"#, first.wan());
     let second = TestAgent::try_named("n2", &join).await.unwrap();
     eventually(async || code("n2.node.dc2").await == ResponseCode::NoError).await;
     assert_eq!(code("n2.node.dc3").await, ResponseCode::NXDomain);
@@ -91,16 +88,9 @@ async fn remote_datacenter_names_resolve_and_unknown_ones_are_nxdomain() {
 #[tokio::test]
 async fn startup_fails_if_no_join_target_is_reachable() {
     let join = r#"{"start_join": ["127.0.0.1:1"]}"#;
-    let error = TestAgent::try_with_config(join)
-        .await
-        .err()
-        .unwrap()
-        .to_string();
+    let error = TestAgent::try_with_config(join).await.err().unwrap().to_string();
     let error_prefix = "cannot join the LAN pool: 127.0.0.1:1: ";
-    assert!(
-        error.starts_with(error_prefix) && error.contains("connection refused"),
-        "{error}"
-    );
+    assert!(error.starts_with(error_prefix) && error.contains("connection refused"), "{error}");
 }
 
 #[tokio::test]
@@ -250,11 +240,7 @@ async fn restart_keeps_node_id_gossip_keys_and_known_members() {
     assert_eq!(id(&restarted), original_id);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let warned = |line: &String| line.contains("the LAN keyring does not contain the key");
-    assert!(
-        restarted.banner.iter().any(warned),
-        "{:?}",
-        restarted.banner
-    );
+    assert!(restarted.banner.iter().any(warned), "{:?}", restarted.banner);
     restarted.stop_with("TERM").await;
     agent.stop().await;
 }
@@ -288,9 +274,7 @@ async fn debug_config_shows_gossip_settings_and_hides_the_key() {
 
 #[tokio::test]
 async fn ui_shows_ipv6_member_addresses_in_brackets() {
-    let agent = TestAgent::try_with_config(r#"{"bind_addr": "::1", "ui": true}"#)
-        .await
-        .unwrap();
+    let agent = TestAgent::try_with_config(r#"{"bind_addr": "::1", "ui": true}"#).await.unwrap();
     let page = get(agent.http_address(), "/ui/plain").await;
     let address = format!("<td>[::1]:{}</td>", agent.lan().port());
     assert!(page.text().contains(&address), "{}", page.text());

@@ -19,19 +19,10 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
     let (agent, long) = small_catalog().await;
     let register = async |mut body: Value| {
         (body["Node"], body["Address"]) = (json!("x"), json!("10.0.0.1"));
-        put(
-            agent.http_address(),
-            "/v1/catalog/register",
-            &body.to_string(),
-        )
-        .await
-        .status
+        put(agent.http_address(), "/v1/catalog/register", &body.to_string()).await.status
     };
     let check = |status: &str, output: &str| json!({"Check": {"Name": "c", "Status": status, "Output": output}});
-    assert_eq!(
-        register(json!({"Service": {"Service": "web", "Tags": ["ab"]}})).await,
-        200
-    );
+    assert_eq!(register(json!({"Service": {"Service": "web", "Tags": ["ab"]}})).await, 200);
     assert_eq!(register(check("passing", "fine")).await, 200);
 
     for growing in [
@@ -42,17 +33,11 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
         assert_eq!(register(growing).await, 429);
     }
     // Replacing a tag with one of the same length does not grow the catalog.
-    assert_eq!(
-        register(json!({"Service": {"Service": "web", "Tags": ["cd"]}})).await,
-        200
-    );
+    assert_eq!(register(json!({"Service": {"Service": "web", "Tags": ["cd"]}})).await, 200);
     // The status change is accepted, but the output is cut to the length of the previous output.
     assert_eq!(register(check("critical", &long)).await, 200);
     let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
-    assert_eq!(
-        json!([stored["Status"], stored["Output"]]),
-        json!(["critical", "xxxx"])
-    );
+    assert_eq!(json!([stored["Status"], stored["Output"]]), json!(["critical", "xxxx"]));
 
     // Maintenance mode can still be enabled, but its notes are cut to 256 bytes.
     let maintenance = json!({"CheckID": "_node_maintenance", "Name": "m", "Notes": long});
@@ -66,20 +51,13 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
 async fn status_of_a_check_reaches_a_full_catalog_although_its_service_update_is_rejected() {
     let (agent, long) = small_catalog().await;
     let service = |tag: &str| json!({"Name": "web", "Tags": [tag], "Check": {"TTL": "1h", "Status": "passing"}});
-    let stored = async || {
-        get(agent.http_address(), "/v1/health/checks/web")
-            .await
-            .json()[0]
-            .take()
-    };
+    let stored = async || get(agent.http_address(), "/v1/health/checks/web").await.json()[0].take();
     agent.register(service("short")).await;
     eventually(async || stored().await["Status"] == "passing").await;
 
     // The catalog has no room for this tag, so the service update cannot be synced.
     agent.register(service(&long)).await;
-    agent
-        .put("/v1/agent/check/fail/service:web", Value::Null)
-        .await;
+    agent.put("/v1/agent/check/fail/service:web", Value::Null).await;
 
     eventually(async || stored().await["Status"] == "critical").await;
     assert_eq!(stored().await["ServiceTags"], json!(["short"]));
@@ -100,17 +78,13 @@ async fn unread_responses_use_bounded_memory() {
     // Request all keys and never read the response. It then uses up `max_response_bytes`, the limit
     // on all responses that clients have not received yet.
     let mut idle = Connection::open(api.address).await;
-    idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await;
+    idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     // Encoding 8 MiB takes an unoptimised build many seconds on a busy machine.
     crate::support::cluster::wait_until(async || idle.has_response()).await;
 
     // Another large response is rejected, but a small one is still served.
     let rejected = get(api.address, "/v1/kv/0?raw").await;
-    assert_eq!(
-        (rejected.status, rejected.header("Retry-After")),
-        (503, Some("1"))
-    );
+    assert_eq!((rejected.status, rejected.header("Retry-After")), (503, Some("1")));
     assert_eq!(get(api.address, "/v1/kv/?keys").await.status, 200);
     // If the results of a transaction do not fit into the limit, the error must say that the
     // transaction did run. The wording depends on whether the transaction contains a write.

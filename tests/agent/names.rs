@@ -15,10 +15,7 @@ use crate::support::http::get;
 async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -> AgentProcess {
     let services = json!({"services": [{"name": service, "port": 80}]});
     let file = data.write("agent.json", &services.to_string());
-    let (bind, join) = (
-        format!("-bind={ip}"),
-        format!("-retry-join={}", server.lan()),
-    );
+    let (bind, join) = (format!("-bind={ip}"), format!("-retry-join={}", server.lan()));
     let arguments = [
         "-node=c1",
         "-retry-interval=100ms",
@@ -70,10 +67,8 @@ async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
     let mut first = client(&server, "127.0.0.2", &first_data, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
     let mut second = client(&server, "127.0.0.3", &second_data, "intruder").await;
-    let addresses = [
-        format!("127.0.0.2:{}", first.port("LAN")),
-        format!("127.0.0.3:{}", second.port("LAN")),
-    ];
+    let addresses =
+        [format!("127.0.0.2:{}", first.port("LAN")), format!("127.0.0.3:{}", second.port("LAN"))];
     // Both agents log the conflict with both addresses, and the catalog rejects the second agent's
     // services.
     let conflict = ["uses the name c1", &addresses[0], &addresses[1]];

@@ -34,24 +34,14 @@ async fn metrics_page_is_current() {
                 "info" => ("_info", "gauge"),
                 kind => ("", kind),
             };
-            let row = [
-                format!("`{name}{suffix}`"),
-                kind.to_owned(),
-                role.to_owned(),
-                help,
-            ];
+            let row = [format!("`{name}{suffix}`"), kind.to_owned(), role.to_owned(), help];
             // If both roles register the metric, set its "on" column to "all".
             let entry = metrics.entry(name);
-            entry
-                .and_modify(|row: &mut [String; 4]| "all".clone_into(&mut row[2]))
-                .or_insert(row);
+            entry.and_modify(|row: &mut [String; 4]| "all".clone_into(&mut row[2])).or_insert(row);
         }
         agent.stop().await;
     }
     let headings = ["metric", "type", "on", "description"];
     // Compare the table with the generated section of the page.
-    assert_sections(
-        "metrics.md",
-        &[("metrics", table(headings, metrics.into_values()))],
-    );
+    assert_sections("metrics.md", &[("metrics", table(headings, metrics.into_values()))]);
 }

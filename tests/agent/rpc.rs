@@ -37,9 +37,7 @@ async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Vec<u8> {
         Some(response)
     };
     let response = tokio::time::timeout(TIMEOUT, exchange).await;
-    response
-        .expect("a response or EOF in time")
-        .unwrap_or_default()
+    response.expect("a response or EOF in time").unwrap_or_default()
 }
 
 /// Pings over TLS as a client that trusts `authority` and presents the named client certificate, if
@@ -104,9 +102,7 @@ async fn ephemeral_rpc_port_is_advertised_everywhere() {
     assert!(members[0]["Tags"].get("use_tls").is_none());
     let leader: String = agent.http.get("/v1/status/leader").await.unwrap();
     assert_eq!(leader, address.to_string());
-    let node = get(agent.http_address(), "/v1/catalog/node/n1")
-        .await
-        .json();
+    let node = get(agent.http_address(), "/v1/catalog/node/n1").await.json();
     assert_eq!(node["Services"]["consul"]["Port"], port);
     let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
     let debug_config = &agent_self["DebugConfig"];
@@ -114,10 +110,7 @@ async fn ephemeral_rpc_port_is_advertised_everywhere() {
     assert_eq!(debug_config["RPCAdvertiseAddr"], format!("tcp://{address}"));
     assert_eq!(debug_config["RPCBindAddr"], format!("tcp://{address}"));
     assert_eq!(
-        (
-            &debug_config["RPCHandshakeTimeout"],
-            &debug_config["RPCMaxConnsPerClient"]
-        ),
+        (&debug_config["RPCHandshakeTimeout"], &debug_config["RPCMaxConnsPerClient"]),
         (&json!("5s"), &json!(1_000))
     );
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -133,11 +126,7 @@ async fn server_with_certificate_accepts_tls_and_plaintext() {
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
     assert_eq!(ping(&mut stream).await, PONG);
     // As in Consul, a server without a CA does not advertise TLS to agents.
-    assert!(
-        members(&agent.http).await[0]["Tags"]
-            .get("use_tls")
-            .is_none()
-    );
+    assert!(members(&agent.http).await[0]["Tags"].get("use_tls").is_none());
     let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
     assert_eq!(agent_self["DebugConfig"]["KeyFile"], "hidden");
     agent.stop().await;
@@ -149,10 +138,7 @@ async fn verify_incoming_accepts_only_clients_signed_by_the_ca() {
     let extra = json!({"ca_file": authority.path("ca.pem"), "verify_incoming": true});
     let agent = server(&authority, extra).await;
     authority.sign("client");
-    assert_eq!(
-        ping_over_tls(&agent, &authority, Some("client")).await,
-        PONG
-    );
+    assert_eq!(ping_over_tls(&agent, &authority, Some("client")).await, PONG);
     assert_eq!(ping_over_tls(&agent, &authority, None).await, b"");
     other_ca.sign("client");
     // The client trusts the server's CA, but presents a certificate from another CA.

@@ -23,10 +23,7 @@ async fn ui_directory_is_served_but_nothing_outside_it() {
 
     let script = get(address, "/ui/a%20b.js").await;
     assert_eq!(script.text(), "script");
-    assert_eq!(
-        script.header("Content-Type"),
-        Some("text/javascript; charset=utf-8")
-    );
+    assert_eq!(script.header("Content-Type"), Some("text/javascript; charset=utf-8"));
     let absolute = format!("/ui/{}", outside.to_str().unwrap().replace('/', "%2F"));
     for path in ["/ui/", "/ui/dc1/services"] {
         assert_eq!(get(address, path).await.text(), "home", "{path}");
@@ -45,8 +42,7 @@ async fn configured_timeouts_close_slow_and_idle_connections() {
     let mut slow = Connection::open(agent.http_address()).await;
     slow.send(b"GET / HTTP/1.1\r\n").await;
     let mut idle = Connection::open(agent.http_address()).await;
-    idle.send(b"GET /v1/agent/checks HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await;
+    idle.send(b"GET /v1/agent/checks HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     assert_eq!(idle.reply().await.unwrap().status, 200);
     assert!(idle.is_closed().await);
     // The default would allow ten seconds.

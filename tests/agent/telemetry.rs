@@ -35,10 +35,7 @@ impl TestAgent {
         let found = tokio::time::timeout(Duration::from_secs(10), async {
             loop {
                 text = self.get(PROMETHEUS).await.text();
-                if lines
-                    .iter()
-                    .all(|line| text.lines().any(|actual| actual == *line))
-                {
+                if lines.iter().all(|line| text.lines().any(|actual| actual == *line)) {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -107,15 +104,9 @@ mod metrics {
                 "herald_raft_queue_length 0.0",
             ])
             .await;
-        agent
-            .put("/v1/agent/check/fail/service:web", Value::Null)
-            .await;
-        agent
-            .wait_for_metrics(&["herald_catalog_checks{status=\"critical\"} 1.0"])
-            .await;
-        agent
-            .put("/v1/agent/service/deregister/web", Value::Null)
-            .await;
+        agent.put("/v1/agent/check/fail/service:web", Value::Null).await;
+        agent.wait_for_metrics(&["herald_catalog_checks{status=\"critical\"} 1.0"]).await;
+        agent.put("/v1/agent/service/deregister/web", Value::Null).await;
         agent
             .wait_for_metrics(&[
                 "herald_catalog_instances 1.0",
@@ -165,16 +156,10 @@ mod metrics {
             rows.iter().find(|row| row["Name"] == name).cloned()
         };
         let nodes = find_metric("Gauges", "herald_catalog_nodes").unwrap();
-        assert_eq!(
-            nodes,
-            json!({"Name": "herald_catalog_nodes", "Value": 1, "Labels": {}})
-        );
+        assert_eq!(nodes, json!({"Name": "herald_catalog_nodes", "Value": 1, "Labels": {}}));
         let questions = find_metric("Counters", "herald_dns_questions").unwrap();
         assert_eq!(questions["Count"], 1);
-        assert_eq!(
-            questions["Labels"],
-            json!({"transport": "udp", "type": "A"})
-        );
+        assert_eq!(questions["Labels"], json!({"transport": "udp", "type": "A"}));
         let durations = find_metric("Samples", "herald_raft_apply_seconds").unwrap();
         assert!(durations["Count"].as_u64().unwrap() > 0);
         let mean = durations["Sum"].as_f64().unwrap() / durations["Count"].as_f64().unwrap();
@@ -186,10 +171,7 @@ mod metrics {
     async fn exposition_format_follows_the_accept_header() {
         let agent = TestAgent::start().await;
         let plain = agent.get(PROMETHEUS).await;
-        assert_eq!(
-            plain.header("Content-Type"),
-            Some("text/plain; version=0.0.4; charset=utf-8")
-        );
+        assert_eq!(plain.header("Content-Type"), Some("text/plain; version=0.0.4; charset=utf-8"));
         let text = plain.text();
         assert!(text.contains("# TYPE herald_dns_queries_total counter\n"));
         assert!(text.contains("# TYPE herald_build_info gauge\n"));
@@ -200,11 +182,7 @@ mod metrics {
             openmetrics.header("Content-Type"),
             Some("application/openmetrics-text; version=1.0.0; charset=utf-8")
         );
-        assert!(
-            openmetrics
-                .text()
-                .contains("# TYPE herald_dns_queries counter\n")
-        );
+        assert!(openmetrics.text().contains("# TYPE herald_dns_queries counter\n"));
         assert!(openmetrics.text().ends_with("# EOF\n"));
         agent.stop().await;
     }
@@ -231,9 +209,7 @@ mod metrics {
             let (name, value) = line.rsplit_once(' ').unwrap();
             let value: f64 = value.parse().unwrap();
             assert!(series.insert(name), "{name} is duplicated");
-            let suffix = name
-                .strip_prefix(family)
-                .unwrap_or_else(|| panic!("{line}"));
+            let suffix = name.strip_prefix(family).unwrap_or_else(|| panic!("{line}"));
             let suffix = suffix.split('{').next().unwrap();
             match (kind, suffix) {
                 ("histogram", "_sum") => {
@@ -262,9 +238,7 @@ mod metrics {
         let agent = TestAgent::start().await;
         agent.register_web().await;
         agent.query("web.service.consul. SRV").await;
-        agent
-            .wait_for_metrics(&["herald_dns_query_seconds_count{transport=\"udp\"} 1"])
-            .await;
+        agent.wait_for_metrics(&["herald_dns_query_seconds_count{transport=\"udp\"} 1"]).await;
         check_format(&agent.get(PROMETHEUS).await.text());
         agent.stop().await;
     }
@@ -280,10 +254,7 @@ mod metrics {
         let text = "Prometheus is not enabled since its retention time is not positive";
         assert_eq!((reply.status, &*reply.text()), (415, text));
         let metrics_json = agent.get("/v1/agent/metrics").await.text();
-        assert!(
-            metrics_json.contains("\"own_catalog_nodes\""),
-            "{metrics_json}"
-        );
+        assert!(metrics_json.contains("\"own_catalog_nodes\""), "{metrics_json}");
         assert!(!metrics_json.contains("own_dns"), "{metrics_json}");
         assert!(!metrics_json.contains("herald_"), "{metrics_json}");
         agent.stop().await;
@@ -348,11 +319,7 @@ mod monitor {
                 // The stream is ASCII, so any offset is a char boundary. Avoid rescanning long
                 // streams from the start.
                 search_from = self.text.len().saturating_sub(text.len());
-                assert!(
-                    self.read_more().await,
-                    "the stream ended with {:?}",
-                    self.text
-                );
+                assert!(self.read_more().await, "the stream ended with {:?}", self.text);
             }
             &self.text
         }
@@ -543,16 +510,10 @@ mod host_info {
         assert_eq!(host["Disk"]["path"], data_dir.to_str().unwrap());
         for key in ["hostname", "os", "kernelVersion", "kernelArch"] {
             let text = host["Host"][key].as_str().unwrap();
-            assert!(
-                !text.is_empty() && !text.ends_with('\n'),
-                "Host.{key} of {host}"
-            );
+            assert!(!text.is_empty() && !text.ends_with('\n'), "Host.{key} of {host}");
         }
         for key in ["uptime", "bootTime", "procs"] {
-            assert!(
-                host["Host"][key].as_u64().unwrap() > 0,
-                "Host.{key} of {host}"
-            );
+            assert!(host["Host"][key].as_u64().unwrap() > 0, "Host.{key} of {host}");
         }
         let processors = host["CPU"].as_array().unwrap();
         assert!(!processors.is_empty());
@@ -568,10 +529,7 @@ mod host_info {
         let agent = TestAgent::start().await;
         let version = agent.get("/v1/agent/version").await.json();
         let keys: Vec<_> = version.as_object().unwrap().keys().cloned().collect();
-        assert_eq!(
-            keys,
-            ["BuildDate", "FIPS", "HeraldVersion", "HumanVersion", "SHA"]
-        );
+        assert_eq!(keys, ["BuildDate", "FIPS", "HeraldVersion", "HumanVersion", "SHA"]);
         assert_eq!(version["HeraldVersion"], env!("CARGO_PKG_VERSION"));
         agent.stop().await;
     }

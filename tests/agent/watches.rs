@@ -85,14 +85,8 @@ async fn catalog_watches_do_not_count_against_the_http_connection_limit() {
     let watches = [
         (json!({"type": "services"}), r#""web":["v1"]"#),
         (json!({"type": "nodes", "stale": true}), r#""Node":"far""#),
-        (
-            json!({"type": "service", "service": "web", "tag": "v1"}),
-            r#""Port":81"#,
-        ),
-        (
-            json!({"type": "checks", "state": "warning"}),
-            r#""CheckID":"slow""#,
-        ),
+        (json!({"type": "service", "service": "web", "tag": "v1"}), r#""Port":81"#),
+        (json!({"type": "checks", "state": "warning"}), r#""CheckID":"slow""#),
     ];
     let name = |watch: &Value| watch["type"].as_str().unwrap().to_owned();
     let definitions = watches
@@ -127,9 +121,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     define("b.json", event("deploy", "changed"));
     let agent = TestAgent::with_config_dir(&directory).await;
     let fire = async |name| {
-        agent
-            .put(&format!("/v1/event/fire/{name}"), Value::Null)
-            .await;
+        agent.put(&format!("/v1/event/fire/{name}"), Value::Null).await;
     };
     let reload = async || agent.http.put("/v1/agent/reload", &Value::Null).await;
     // Each handler runs once at startup, and once more for the event.
@@ -156,17 +148,10 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     assert_eq!(kept[2].as_array().unwrap().len(), 1);
     assert_ne!(kept[2][0]["ID"], kept[1][0]["ID"]);
     fire("restart").await;
-    assert_eq!(
-        wait_for_runs(&directory, "changed", 4).await[3][0]["Name"],
-        "restart"
-    );
+    assert_eq!(wait_for_runs(&directory, "changed", 4).await[3][0]["Name"], "restart");
     // The handler that writes to `kept` has run 3 times, and the one that writes to `changed` 4
     // times.
-    wait_for_metric(
-        &agent,
-        "herald_watch_handler_runs_total{outcome=\"success\"} 7",
-    )
-    .await;
+    wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"success\"} 7").await;
     agent.stop().await;
 }
 
@@ -180,14 +165,7 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     // and responds to later requests with 500.
     let peer = Peer::http(Some(&identity), move |request| {
         recorded.lock().unwrap().push(request.to_owned());
-        http_response(
-            if request.ends_with("null\n") {
-                "200 OK"
-            } else {
-                "500 No"
-            },
-            "",
-        )
+        http_response(if request.ends_with("null\n") { "200 OK" } else { "500 No" }, "")
     })
     .await;
     let request = json!({"path": format!("https://{}/hook?a=1", peer.address),
@@ -195,29 +173,16 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     let watch =
         json!({"type": "key", "key": "k", "handler_type": "http", "http_handler_config": request});
     let agent = start(watch).await;
-    wait_for_metric(
-        &agent,
-        "herald_watch_handler_runs_total{outcome=\"success\"} 1",
-    )
-    .await;
+    wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"success\"} 1").await;
     write(&agent, "k", "x").await;
-    wait_for_metric(
-        &agent,
-        "herald_watch_handler_runs_total{outcome=\"failure\"} 1",
-    )
-    .await;
+    wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"failure\"} 1").await;
     let request = requests.lock().unwrap()[1].clone();
     let (head, body) = request.split_once("\r\n\r\n").unwrap();
     let entry: Value = body.parse().unwrap();
     // "eA==" is "x" in base64.
     assert_eq!(entry["Value"], "eA==");
     let index = format!("x-consul-index: {}", entry["ModifyIndex"]);
-    for line in [
-        "POST /hook?a=1 HTTP/1.1",
-        "content-type: application/json",
-        "x-own: 1",
-        &index,
-    ] {
+    for line in ["POST /hook?a=1 HTTP/1.1", "content-type: application/json", "x-own: 1", &index] {
         assert!(head.lines().any(|text| text == line), "{line} in {head}");
     }
     agent.stop().await;
@@ -227,28 +192,17 @@ async fn an_http_handler_gets_the_change_as_a_request() {
 async fn hanging_handler_is_killed_and_the_watch_continues() {
     // `yes` never exits.
     let agent = start(json!({"type": "key", "key": "k", "args": ["yes"], "timeout": "50ms"})).await;
-    wait_for_metric(
-        &agent,
-        "herald_watch_handler_runs_total{outcome=\"failure\"} 1",
-    )
-    .await;
+    wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"failure\"} 1").await;
     write(&agent, "k", "x").await;
-    wait_for_metric(
-        &agent,
-        "herald_watch_handler_runs_total{outcome=\"failure\"} 2",
-    )
-    .await;
+    wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"failure\"} 2").await;
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn watches_run_on_an_agent_without_http() {
     let directory = Directory::new();
-    let watch = with_recording_handler(
-        json!({"type": "service", "service": "web"}),
-        &directory,
-        "seen",
-    );
+    let watch =
+        with_recording_handler(json!({"type": "service", "service": "web"}), &directory, "seen");
     let config = json!({"watches": [watch], "service": {"name": "web", "port": 81},
         "ports": {"http": -1, "dns": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
     let file = directory.write("agent.json", &config.to_string());
@@ -264,29 +218,17 @@ async fn bad_definitions_are_rejected_with_file_and_line() {
         |config| format!(r#"type="nodes" handler_type="http" http_handler_config {{ {config} }}"#);
     let cases = [
         (r#"args=["x"]"#, "type is missing"),
-        (
-            r#"type="kv" args=["x"]"#,
-            "type=kv: expected key, keyprefix",
-        ),
+        (r#"type="kv" args=["x"]"#, "type=kv: expected key, keyprefix"),
         (r#"type="key" args=["x"]"#, "type=key needs key"),
-        (
-            r#"type="nodes" tag="a" args=["x"]"#,
-            "tag is not for type=nodes",
-        ),
+        (r#"type="nodes" tag="a" args=["x"]"#, "tag is not for type=nodes"),
         (r#"type="nodes""#, "a watch needs args"),
         (r#"type="nodes" args=["x"] handler="y""#, "not both"),
         (r#"type="nodes" args="x""#, "expected a list"),
         (r#"type="nodes" arg=["x"]"#, "did you mean args?"),
-        (
-            r#"type="nodes" handler_type="grpc""#,
-            "expected script or http",
-        ),
+        (r#"type="nodes" handler_type="grpc""#, "expected script or http"),
         (&http(""), "needs http_handler_config.path"),
         (&http(r#"path="ftp://a/""#), "unsupported protocol scheme"),
-        (
-            &http(r#"path="http://a/" method="a b""#),
-            "method contains invalid characters",
-        ),
+        (&http(r#"path="http://a/" method="a b""#), "method contains invalid characters"),
     ];
     let text = cases.map(|(fields, _)| format!("watches {{ {fields} }}\n"));
     let directory = Directory::new();
@@ -296,10 +238,6 @@ async fn bad_definitions_are_rejected_with_file_and_line() {
     for (line, (_, reason)) in (1..).zip(cases) {
         let location = format!("w.hcl:{line}: ");
         let is_reported = |it: &str| it.contains(&location) && it.contains(reason);
-        assert!(
-            finished.err.lines().any(is_reported),
-            "{location}{reason} in {}",
-            finished.err
-        );
+        assert!(finished.err.lines().any(is_reported), "{location}{reason} in {}", finished.err);
     }
 }

@@ -47,23 +47,11 @@ fn measure(run: impl FnOnce()) -> Stats {
 /// Checks that a node allocates nothing when it receives a ping and acknowledges it.
 pub(super) fn acking_a_ping_does_not_allocate() {
     let address = |last| SocketAddr::from(([127, 0, 0, last], 8301));
-    let local_node = LocalNode {
-        name: "node-1".into(),
-        address: address(1),
-        tags: Tags::new(),
-    };
+    let local_node = LocalNode { name: "node-1".into(), address: address(1), tags: Tags::new() };
     let (serf, swim) = (serf::SerfConfig::default(), swim::SwimConfig::lan());
     let (admission, no_saved_state) = (Arc::new(AdmitAll), SavedState::default());
     // The last two arguments are the random seed and the current time.
-    let pool = Serf::new(
-        serf,
-        swim,
-        local_node,
-        admission,
-        &no_saved_state,
-        1,
-        Duration::ZERO,
-    );
+    let pool = Serf::new(serf, swim, local_node, admission, &no_saved_state, 1, Duration::ZERO);
     let (mut pool, mut actions) = (pool.unwrap(), Actions::new());
     let alive = Message::Alive(Alive {
         incarnation: 1,
@@ -76,10 +64,7 @@ pub(super) fn acking_a_ping_does_not_allocate() {
     let ping = Message::Ping(Ping {
         sequence: 70_000,
         node: "node-1",
-        source: Some(PingSource {
-            address: address(2),
-            node: "node-2",
-        }),
+        source: Some(PingSource { address: address(2), node: "node-2" }),
     });
     let from = address(2);
     // Delivers `message` `count` times. Returns the number of packets sent for the last delivery.
@@ -105,15 +90,9 @@ pub(super) fn probe_does_not_allocate() {
     let ping = Message::Ping(Ping {
         sequence: 70_000,
         node: "node-1",
-        source: Some(PingSource {
-            address,
-            node: "node-2",
-        }),
+        source: Some(PingSource { address, node: "node-2" }),
     });
-    let ack = Message::Ack(Ack {
-        sequence: 70_000,
-        payload: &[7; 130],
-    });
+    let ack = Message::Ack(Ack { sequence: 70_000, payload: &[7; 130] });
     let alive = Message::Alive(Alive {
         incarnation: 1,
         node: "node-1",
@@ -163,9 +142,7 @@ pub(super) fn hostile_input_allocates_little() {
         }
         rejected += 1;
         let id = vector["id"].as_str().unwrap();
-        let bytes = HEXLOWER
-            .decode(vector["hex"].as_str().unwrap().as_bytes())
-            .unwrap();
+        let bytes = HEXLOWER.decode(vector["hex"].as_str().unwrap().as_bytes()).unwrap();
         let key = vector["key"].as_str();
         let key = key.map(|key| HEXLOWER.decode(key.as_bytes()).unwrap());
         let keyring = key.map(|key| Arc::new(Keyring::new(Key::new(&key).unwrap())));

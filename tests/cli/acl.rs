@@ -101,8 +101,7 @@ impl Site {
         let signer = EcdsaKeyPair::from_pkcs8(algorithm, &key.serialize_der(), &random).unwrap();
         let signature = signer.sign(&random, message.as_bytes()).unwrap();
         let signature = BASE64URL_NOPAD.encode(signature.as_ref());
-        self.directory
-            .write("jwt", &format!("{message}.{signature}\n"));
+        self.directory.write("jwt", &format!("{message}.{signature}\n"));
     }
 
     pub(crate) async fn stop(self) {
@@ -113,14 +112,7 @@ impl Site {
 /// Returns the value of the first line with `label`.
 #[track_caller]
 pub(crate) fn field(output: &str, label: &str) -> String {
-    let value = |line: &str| {
-        Some(
-            line.strip_prefix(label)?
-                .strip_prefix(':')?
-                .trim()
-                .to_owned(),
-        )
-    };
+    let value = |line: &str| Some(line.strip_prefix(label)?.strip_prefix(':')?.trim().to_owned());
     let found = output.lines().find_map(value);
     found.unwrap_or_else(|| panic!("no {label} in {output:?}"))
 }
@@ -132,12 +124,10 @@ fn masked(output: &str) -> String {
         (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(\.\d+)? \+0000 UTC", "TIME"),
         (r"[0-9a-f]{64}", "HASH"),
     ];
-    patterns
-        .iter()
-        .fold(output.to_owned(), |text, (pattern, mask)| {
-            let pattern = Regex::new(pattern).unwrap();
-            pattern.replace_all(&text, *mask).into_owned()
-        })
+    patterns.iter().fold(output.to_owned(), |text, (pattern, mask)| {
+        let pattern = Regex::new(pattern).unwrap();
+        pattern.replace_all(&text, *mask).into_owned()
+    })
 }
 
 #[track_caller]
@@ -168,8 +158,7 @@ async fn bootstrap_takes_its_secret_from_a_file_and_works_once() {
     let token = site.run_as("", "acl bootstrap secret").await;
     assert_eq!(field(&token.out, "SecretID"), site.root);
     assert_eq!(site.ok("acl token read -self").await, token.out);
-    site.fails("acl bootstrap", "ACL bootstrap no longer allowed")
-        .await;
+    site.fails("acl bootstrap", "ACL bootstrap no longer allowed").await;
     site.stop().await;
 }
 
@@ -178,18 +167,13 @@ async fn policy_is_created_read_merged_renamed_and_deleted() {
     let site = Site::start().await;
     site.directory.write("rules", "operator = \"read\"");
     let flags = "-name team/a -description d -valid-datacenter dc1 -valid-datacenter dc2";
-    let created = site
-        .ok(&format!("acl policy create {flags} -rules - <rules"))
-        .await;
+    let created = site.ok(&format!("acl policy create {flags} -rules - <rules")).await;
     let expected = "ID:           UUID\nName:         team/a\nDescription:  d\n\
                     Datacenters:  dc1, dc2\nRules:\noperator = \"read\"\n";
     assert_eq!(masked(&created), expected);
     let id = field(&created, "ID");
     assert_eq!(site.ok("acl policy read -name team/a").await, created);
-    assert_eq!(
-        site.ok(&format!("acl policy read -id {}", &id[..8])).await,
-        created
-    );
+    assert_eq!(site.ok(&format!("acl policy read -id {}", &id[..8])).await, created);
     let entry = "team/a:\n   ID:           UUID\n   Description:  d\n   Datacenters:  dc1, dc2\n   \
                  Hash:         HASH\n   Create Index: ";
     let list = masked(&site.ok("acl policy list -meta").await);
@@ -197,37 +181,25 @@ async fn policy_is_created_read_merged_renamed_and_deleted() {
     let json = site.ok("acl policy read -name team/a -format json").await;
     assert!(json.starts_with("{\n    \""), "{json}");
 
-    let renamed = site
-        .ok(&format!("acl policy update -id {id} -name b"))
-        .await;
+    let renamed = site.ok(&format!("acl policy update -id {id} -name b")).await;
     assert_eq!(renamed, created.replace("team/a", "b"));
     let broken = "acl policy update -name b -rules 'keys \"a\" {}'";
     site.fails(broken, "Failed to parse ACL rules").await;
-    let replaced = site
-        .ok("acl policy update -name b -no-merge -rules @rules")
-        .await;
-    assert_eq!(
-        replaced,
-        renamed.replace("  d\n", "  \n").replace("dc1, dc2", "")
-    );
+    let replaced = site.ok("acl policy update -name b -no-merge -rules @rules").await;
+    assert_eq!(replaced, renamed.replace("  d\n", "  \n").replace("dc1, dc2", ""));
 
     let deleted = site.ok("acl policy delete -name b").await;
     assert_eq!(deleted, format!("Policy \"{id}\" deleted successfully\n"));
-    site.fails("acl policy read -name b", "Error policy not found: b")
-        .await;
-    site.fails("acl policy delete -name b", "No such policy with name b")
-        .await;
+    site.fails("acl policy read -name b", "Error policy not found: b").await;
+    site.fails("acl policy delete -name b", "No such policy with name b").await;
     site.stop().await;
 }
 
 #[tokio::test]
 async fn token_is_printed_with_all_its_grants_cloned_and_deleted() {
     let site = Site::start().await;
-    let policy = site
-        .ok("acl policy create -name p -rules 'keyring = \"read\"'")
-        .await;
-    site.ok("acl role create -name r -service-identity db")
-        .await;
+    let policy = site.ok("acl policy create -name p -rules 'keyring = \"read\"'").await;
+    site.ok("acl role create -name r -service-identity db").await;
     let flags = format!(
         "-description 'a\u{1b}b' -policy-id {} -role-name r -service-identity web:dc1,dc2 \
          -node-identity n1:dc1 -templated-policy builtin/node -var name:n2 -expires-ttl 48h",
@@ -258,37 +230,21 @@ Templated Policies:
     assert_eq!(masked(&token), expected);
     assert!(site.ok("acl token list").await.contains(&token));
     let id = field(&token, "AccessorID");
-    let old_flag = site
-        .run_as(&site.root, &format!("acl token read -id {id}"))
-        .await;
+    let old_flag = site.run_as(&site.root, &format!("acl token read -id {id}")).await;
     let notice = "The -id parameter is deprecated. Use -accessor-id instead.\n";
     old_flag.assert_output(0, &token, notice);
-    let expanded = site
-        .ok(&format!("acl token read -expanded -accessor-id {id}"))
-        .await;
-    for part in [
-        &token,
-        "keyring = \"read\"",
-        "service \"db\"",
-        "Default Policy: deny",
-    ] {
+    let expanded = site.ok(&format!("acl token read -expanded -accessor-id {id}")).await;
+    for part in [&token, "keyring = \"read\"", "service \"db\"", "Default Policy: deny"] {
         assert!(expanded.contains(part), "{part} in {expanded}");
     }
 
-    let clone = site
-        .ok(&format!("acl token clone -accessor-id {}", &id[..8]))
-        .await;
+    let clone = site.ok(&format!("acl token clone -accessor-id {}", &id[..8])).await;
     assert_eq!(masked(&clone), expected);
     assert_ne!(field(&clone, "SecretID"), field(&token, "SecretID"));
     let delete = format!("acl token delete -accessor-id {id}");
-    assert_eq!(
-        site.ok(&delete).await,
-        format!("Token \"{id}\" deleted successfully\n")
-    );
+    assert_eq!(site.ok(&delete).await, format!("Token \"{id}\" deleted successfully\n"));
     site.fails(&delete, "Cannot find token to delete").await;
-    let revoked = site
-        .run_as(&field(&token, "SecretID"), "acl token read -self")
-        .await;
+    let revoked = site.run_as(&field(&token, "SecretID"), "acl token read -self").await;
     assert_refused(&revoked, "ACL not found");
     site.stop().await;
 }
@@ -306,30 +262,15 @@ async fn token_update_replaces_only_the_lists_that_it_names() {
         ("", "d|a||web"),
         ("-policy-name b -append-role-name r", "d|b|r|web"),
         ("-append-policy-name a -description e", "e|b a|r|web"),
-        (
-            "-service-identity db -merge-service-identities",
-            "e|b a|r|db web",
-        ),
-        (
-            "-policy-name a -merge-policies -service-identity db",
-            "e|b a|r|db",
-        ),
+        ("-service-identity db -merge-service-identities", "e|b a|r|db web"),
+        ("-policy-name a -merge-policies -service-identity db", "e|b a|r|db"),
         ("-no-merge -role-name r", "||r|"),
     ] {
-        let token = site
-            .json(&format!("acl token update -accessor-id {id} {flags}"))
-            .await;
+        let token = site.json(&format!("acl token update -accessor-id {id} {flags}")).await;
         let lists = ["Policies", "Roles", "ServiceIdentities"].map(|it| names(&token, it));
         let description = token["Description"].as_str().unwrap();
-        assert_eq!(
-            format!("{description}|{}", lists.join("|")),
-            expected,
-            "{flags}"
-        );
-        assert_eq!(
-            (&token["SecretID"], &token["Local"]),
-            (&json!(secret), &json!(true))
-        );
+        assert_eq!(format!("{description}|{}", lists.join("|")), expected, "{flags}");
+        assert_eq!((&token["SecretID"], &token["Local"]), (&json!(secret), &json!(true)));
         assert!(token["ExpirationTime"].is_string(), "{flags}");
     }
     site.stop().await;
@@ -338,8 +279,7 @@ async fn token_update_replaces_only_the_lists_that_it_names() {
 #[tokio::test]
 async fn role_update_adds_grants_and_can_narrow_an_identity() {
     let site = Site::start().await;
-    site.ok("acl role create -name r -service-identity web -service-identity db")
-        .await;
+    site.ok("acl role create -name r -service-identity web -service-identity db").await;
     site.ok("acl role update -name r -service-identity web:dc2 -templated-policy builtin/dns")
         .await;
     let expected = "\
@@ -355,13 +295,8 @@ r:
 ";
     assert_eq!(masked(&site.ok("acl role list").await), expected);
     // An empty ID is a prefix of every ID, but must not select the only role.
-    site.fails("acl role delete -id ''", "The role ID is empty")
-        .await;
-    assert!(
-        site.ok("acl role delete -name r")
-            .await
-            .starts_with("Role \"")
-    );
+    site.fails("acl role delete -id ''", "The role ID is empty").await;
+    assert!(site.ok("acl role delete -name r").await.starts_with("Role \""));
     assert_eq!(site.ok("acl role list").await, "");
     site.stop().await;
 }
@@ -371,41 +306,20 @@ async fn mistakes_are_named_and_change_nothing() {
     let site = Site::start().await;
     let before = site.ok("acl token list").await;
     for (line, reason) in [
-        (
-            "token create",
-            "Cannot create a token without specifying -policy-name, ",
-        ),
+        ("token create", "Cannot create a token without specifying -policy-name, "),
         ("set-agent-token dns /etc/passwd", "put @ before it"),
-        (
-            "token create -policy-name zz",
-            "No such ACL policy with name \"zz\"",
-        ),
+        ("token create -policy-name zz", "No such ACL policy with name \"zz\""),
         ("token create -node-identity n1", "expected node:datacenter"),
-        (
-            "token create -templated-policy builtin/node -var n1",
-            "expected name:value",
-        ),
-        (
-            "token create -service-identity a -secret @/dev/null",
-            "No secret found",
-        ),
+        ("token create -templated-policy builtin/node -var n1", "expected name:value"),
+        ("token create -service-identity a -secret @/dev/null", "No secret found"),
         ("token read", "Must specify the -accessor-id parameter"),
-        (
-            "token delete -accessor-id zz",
-            "No such token ID with prefix: zz",
-        ),
+        ("token delete -accessor-id zz", "No such token ID with prefix: zz"),
         ("policy read -id 0000000", "Partial policy ID is not unique"),
         ("policy delete", "Must specify the -id or -name parameter"),
         ("policy create", "Missing required '-name' flag"),
-        (
-            "role create -name r",
-            "Cannot create a role without specifying",
-        ),
+        ("role create -name r", "Cannot create a role without specifying"),
         ("role update -name zz", "No such role with name zz"),
-        (
-            "auth-method create -name m -type jwt -config {",
-            "-config is not valid JSON",
-        ),
+        ("auth-method create -name m -type jwt -config {", "-config is not valid JSON"),
         ("set-agent-token master x", "Unknown token type"),
         ("set-agent-token default", "Expected a type and a token"),
         ("explain key:read", "needs a name, or -prefix"),
@@ -423,21 +337,14 @@ async fn templated_policies_are_listed_read_and_previewed() {
     let site = Site::start().await;
     let list = site.ok("acl templated-policy list").await;
     assert!(list.lines().any(|it| it == "builtin/dns"), "{list}");
-    let template = site
-        .ok("acl templated-policy read -name builtin/node")
-        .await;
+    let template = site.ok("acl templated-policy read -name builtin/node").await;
     assert!(field(&template, "Input variables").starts_with("name "));
     assert!(template.contains("node \"{{.Name}}\""), "{template}");
     for (flags, rule) in [
-        (
-            "builtin/node -var name:n7",
-            "\nnode \"n7\" { policy = \"write\" }\n",
-        ),
+        ("builtin/node -var name:n7", "\nnode \"n7\" { policy = \"write\" }\n"),
         ("builtin/dns", "\nquery_prefix \"\" { policy = \"read\" }\n"),
     ] {
-        let policy = site
-            .ok(&format!("acl templated-policy preview -name {flags}"))
-            .await;
+        let policy = site.ok(&format!("acl templated-policy preview -name {flags}")).await;
         assert!(policy.contains(rule), "{policy}");
     }
     site.stop().await;
@@ -448,29 +355,14 @@ async fn agent_token_is_read_from_a_file_or_standard_input() {
     let site = Site::start().await;
     let (_, secret) = site.token("-templated-policy builtin/dns").await;
     site.directory.write("secret", &format!("{secret}\n"));
-    for (argument, services) in [
-        ("@secret", "consul\n"),
-        ("''", ""),
-        ("- <secret", "consul\n"),
-    ] {
-        let set = site
-            .ok(&format!("acl set-agent-token default {argument}"))
-            .await;
+    for (argument, services) in [("@secret", "consul\n"), ("''", ""), ("- <secret", "consul\n")] {
+        let set = site.ok(&format!("acl set-agent-token default {argument}")).await;
         assert_eq!(set, "ACL token \"default\" set successfully\n");
         assert_eq!(site.run_as("", "catalog services").await.out, services);
     }
-    site.fails(
-        "acl set-agent-token default - </dev/null",
-        "No secret found",
-    )
-    .await;
-    let swapped = site
-        .run_as(&site.root, &format!("acl set-agent-token {secret} agent"))
-        .await;
-    assert!(
-        swapped.code == 1 && !swapped.err.contains(&secret),
-        "{swapped:?}"
-    );
+    site.fails("acl set-agent-token default - </dev/null", "No secret found").await;
+    let swapped = site.run_as(&site.root, &format!("acl set-agent-token {secret} agent")).await;
+    assert!(swapped.code == 1 && !swapped.err.contains(&secret), "{swapped:?}");
     site.ok("acl set-agent-token recovery rescue").await;
     assert_eq!(site.run_as("rescue", "info").await.code, 0);
     site.stop().await;
@@ -480,51 +372,33 @@ async fn agent_token_is_read_from_a_file_or_standard_input() {
 async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
     let site = Site::start().await;
     site.write_login_files();
-    site.ok("acl auth-method create -name m -type jwt -config @config.json")
-        .await;
-    let method = site
-        .json("acl auth-method update -name m -max-token-ttl 5m")
-        .await;
+    site.ok("acl auth-method create -name m -type jwt -config @config.json").await;
+    let method = site.json("acl auth-method update -name m -max-token-ttl 5m").await;
     assert_eq!(method["Config"]["ClaimMappings"]["team"], "team");
     let login = "login -method m -bearer-token-file jwt -meta job=a -token-sink-file";
-    site.fails(&format!("{login} sink"), "Permission denied")
-        .await;
-    let rule = site
-        .ok("acl binding-rule create -method m -bind-name '${value.team}'")
-        .await;
+    site.fails(&format!("{login} sink"), "Permission denied").await;
+    let rule = site.ok("acl binding-rule create -method m -bind-name '${value.team}'").await;
     let rules = site.ok("acl binding-rule list -method m").await;
     assert!(rules.starts_with(&field(&rule, "ID")), "{rules}");
     assert_eq!(site.ok("acl binding-rule list -method other").await, "");
 
     // A token that cannot be saved is not left behind.
-    site.fails(&format!("{login} missing/sink"), "Error writing the token")
-        .await;
-    site.fails(&format!("{login} ."), "is not a regular file")
-        .await;
+    site.fails(&format!("{login} missing/sink"), "Error writing the token").await;
+    site.fails(&format!("{login} ."), "is not a regular file").await;
     assert!(!site.ok("acl token list").await.contains("Auth Method"));
 
     // The sink does not exist yet, but may already be configured as the token file.
-    let finished = site
-        .run_as("", &format!("{login} sink -token-file sink"))
-        .await;
+    let finished = site.run_as("", &format!("{login} sink -token-file sink")).await;
     finished.assert_output(0, "", "");
-    let mode = fs::metadata(site.directory.0.join("sink"))
-        .unwrap()
-        .permissions()
-        .mode();
+    let mode = fs::metadata(site.directory.0.join("sink")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let token = site.ok("acl token read -self -token-file sink").await;
     assert_eq!(field(&token, "Auth Method"), "m");
-    for part in [
-        "{\"job\":\"a\"}",
-        "Expiration Time",
-        "web (Datacenters: all)",
-    ] {
+    for part in ["{\"job\":\"a\"}", "Expiration Time", "web (Datacenters: all)"] {
         assert!(token.contains(part), "{part} in {token}");
     }
     assert_eq!(site.ok("logout -token-file sink").await, "");
-    site.fails("acl token read -self -token-file sink", "ACL not found")
-        .await;
+    site.fails("acl token read -self -token-file sink", "ACL not found").await;
     site.fails("logout", "Permission denied").await;
 
     let deleted = site.ok("acl auth-method delete -name m").await;
@@ -536,14 +410,9 @@ async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
 #[tokio::test]
 async fn explain_names_the_deciding_rule_and_exits_with_2_if_denied() {
     let site = Site::start().await;
-    let (allow, deny) = (
-        r#"key_prefix "a/" { policy = "write" }"#,
-        r#"key "a/x" { policy = "deny" }"#,
-    );
-    site.ok(&format!(
-        "acl policy create -name p -rules '{allow}\n{deny}'"
-    ))
-    .await;
+    let (allow, deny) =
+        (r#"key_prefix "a/" { policy = "write" }"#, r#"key "a/x" { policy = "deny" }"#);
+    site.ok(&format!("acl policy create -name p -rules '{allow}\n{deny}'")).await;
     let (id, secret) = site.token("-policy-name p -service-identity web").await;
     let own = r#"service "web" { policy = "write" }"#;
     for (arguments, code, rule, source) in [
@@ -551,20 +420,13 @@ async fn explain_names_the_deciding_rule_and_exits_with_2_if_denied() {
         ("key:read a/x", 2, deny, "policy \"p\""),
         ("key:write a/ -prefix", 2, deny, "policy \"p\""),
         ("service:write web", 0, own, "template builtin/service web"),
-        (
-            "operator:read",
-            2,
-            "none applies",
-            "default policy \"deny\"",
-        ),
+        ("operator:read", 2, "none applies", "default policy \"deny\""),
     ] {
         let decision = if code == 0 { "allowed" } else { "denied" };
         let expected = format!(
             "Decision:    {decision}\nAccessorID:  {id}\nRule:        {rule}\nSource:      {source}\n"
         );
-        let finished = site
-            .run_as(&secret, &format!("acl explain {arguments}"))
-            .await;
+        let finished = site.run_as(&secret, &format!("acl explain {arguments}")).await;
         finished.assert_output(code, &expected, "");
     }
     site.stop().await;
@@ -581,14 +443,8 @@ async fn suggested_rules_make_a_policy_that_leaves_nothing_to_suggest() {
     let all = site.ok("acl suggest").await;
     assert!(all.contains(&format!("# {id} app\n{rules}")), "{all}");
 
-    site.ok(&format!(
-        "{suggest} | \"$0\" acl policy create -name app -rules -"
-    ))
-    .await;
-    site.ok(&format!(
-        "acl token update -accessor-id {id} -append-policy-name app"
-    ))
-    .await;
+    site.ok(&format!("{suggest} | \"$0\" acl policy create -name app -rules -")).await;
+    site.ok(&format!("acl token update -accessor-id {id} -append-policy-name app")).await;
     site.ok("acl suggest -reset").await;
     assert_eq!(site.run_as(&secret, "kv put app/b 2").await.code, 0);
     // Once this later request has been reported, the write above would have been too.
@@ -612,11 +468,7 @@ async fn other_commands_say_which_permission_is_missing() {
             ("catalog nodes", 0, "the token lacks node:read"),
             ("catalog services", 0, "the token lacks service:read"),
             ("status", 1, "lacks permission 'operator:read'"),
-            (
-                "explain consul.service.consul",
-                1,
-                "lacks permission 'service:read'",
-            ),
+            ("explain consul.service.consul", 1, "lacks permission 'service:read'"),
             ("kv get a", 1, "lacks permission 'key:read' on \"a\""),
             ("acl token list", 1, "lacks permission 'acl:read'"),
         ] {
@@ -627,11 +479,7 @@ async fn other_commands_say_which_permission_is_missing() {
     }
     // ACLs are not blamed for a result that is empty for another reason.
     let empty = site.run_as(&site.root, "catalog nodes -service none").await;
-    empty.assert_output(
-        0,
-        "",
-        "No nodes match the given query - try expanding your search.\n",
-    );
+    empty.assert_output(0, "", "No nodes match the given query - try expanding your search.\n");
     site.stop().await;
 }
 

@@ -27,10 +27,7 @@ async fn configuration_is_validated_without_starting_anything() {
         r#"{"data_dir": "/nowhere", "bind_addr": "127.0.0.1", "node_name": "n"}"#,
     );
     let finished = herald(&["validate", good.to_str().unwrap()]).await;
-    assert_eq!(
-        (finished.code, finished.out.as_str()),
-        (0, "Configuration is valid!\n")
-    );
+    assert_eq!((finished.code, finished.out.as_str()), (0, "Configuration is valid!\n"));
     let bad = directory.write("bad.json", "{\n\"datacentre\": \"x\"}");
     let bad = bad.to_str().unwrap();
     let finished = herald(&["validate", bad]).await;
@@ -56,9 +53,7 @@ async fn validate_rejects_a_dangling_symlink() {
     let text = format!(
         "Config validation failed: config: cannot read {path}/b.json: no such file or directory\n"
     );
-    herald(&["validate", path])
-        .await
-        .assert_output(1, "", &text);
+    herald(&["validate", path]).await.assert_output(1, "", &text);
 }
 
 #[tokio::test]
@@ -68,11 +63,7 @@ async fn validate_rejects_unusable_zone_files() {
     // Writes the configuration file and returns its path. A `dns_port` of 0 is written as -1, which
     // disables DNS.
     let write_config = |dns_port: u16| {
-        let port = if dns_port == 0 {
-            json!(-1)
-        } else {
-            json!(dns_port)
-        };
+        let port = if dns_port == 0 { json!(-1) } else { json!(dns_port) };
         let text = json!({"data_dir": directory.0, "bind_addr": "127.0.0.1", "node_name": "n",
             "ports": {"dns": port, "http": 0}, "zones_dir": zones});
         directory.write("agent.json", &text.to_string())
@@ -92,30 +83,15 @@ async fn validate_rejects_unusable_zone_files() {
     let zone = zones.join("corp.example.zone");
     std::fs::write(&zone, "$TTL 60\n@ IN NONSENSE x\n").unwrap();
     let rejected = validate().await;
-    let error_prefix = format!(
-        "Config validation failed: zones_dir: bad zone file {}:2: ",
-        zone.display()
-    );
-    assert!(
-        rejected.code == 1 && rejected.err.starts_with(&error_prefix),
-        "{}",
-        rejected.err
-    );
+    let error_prefix =
+        format!("Config validation failed: zones_dir: bad zone file {}:2: ", zone.display());
+    assert!(rejected.code == 1 && rejected.err.starts_with(&error_prefix), "{}", rejected.err);
     // Starting an agent fails with the same error.
-    let ports = [
-        "-dns-port=0",
-        "-serf-lan-port=0",
-        "-serf-wan-port=0",
-        "-server-port=0",
-    ];
+    let ports = ["-dns-port=0", "-serf-lan-port=0", "-serf-wan-port=0", "-server-port=0"];
     let arguments = [&["agent", "-dev", "-config-file", file][..], &ports].concat();
     let started = herald(&arguments).await;
     let reason = rejected.err.split_once("zones_dir: ").unwrap().1;
-    assert!(
-        started.code == 1 && started.err.ends_with(reason),
-        "{}",
-        started.err
-    );
+    assert!(started.code == 1 && started.err.ends_with(reason), "{}", started.err);
     let good = "$TTL 60\n@ IN SOA ns h 1 2 3 4 5\n@ IN NS ns\nns IN A 192.0.2.1\n";
     std::fs::write(&zone, good).unwrap();
     validate().await.assert_output(0, valid, "");
@@ -130,10 +106,7 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
     let directory = Directory::new();
     let data = directory.0.join("data");
     for (definitions, expected_error) in [
-        (
-            r#""service": {"name": "a", "address": "0.0.0.0"}"#,
-            Some("Invalid service address"),
-        ),
+        (r#""service": {"name": "a", "address": "0.0.0.0"}"#, Some("Invalid service address")),
         (
             r#""service": {"name": "a", "check": {"args": ["true"], "interval": "9s"}}"#,
             Some("Scripts are disabled on this agent"),
@@ -142,10 +115,7 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
             r#""check": {"name": "c", "ttl": "9s", "service_id": "gone"}"#,
             Some("ServiceID \"gone\" does not exist"),
         ),
-        (
-            r#""server": true, "service": {"name": "consul"}"#,
-            Some("is managed by the servers"),
-        ),
+        (r#""server": true, "service": {"name": "consul"}"#, Some("is managed by the servers")),
         (
             r#""service": {"name": "a"}, "check": {"name": "c", "ttl": "9s", "service_id": "a"}"#,
             None,
@@ -153,9 +123,7 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
     ] {
         let text = json!({"data_dir": data, "bind_addr": "127.0.0.1", "node_name": "n"});
         // Insert the definitions after the opening brace of the JSON object.
-        let text = text
-            .to_string()
-            .replacen('{', &format!("{{{definitions}, "), 1);
+        let text = text.to_string().replacen('{', &format!("{{{definitions}, "), 1);
         let file = directory.write("agent.json", &text);
         let finished = herald(&["validate", file.to_str().unwrap()]).await;
         let reported = expected_error.is_none_or(|expected_error| {
@@ -176,10 +144,7 @@ async fn every_key_that_is_not_supported_yet_is_named() {
     let file = vectors.join("config_all_keys.json");
     let finished = herald(&["validate", file.to_str().unwrap()]).await;
     assert_eq!((finished.code, &*finished.out), (1, ""));
-    let errors = finished
-        .err
-        .strip_prefix("Config validation failed: ")
-        .unwrap();
+    let errors = finished.err.strip_prefix("Config validation failed: ").unwrap();
     let location = format!("{}:1: ", file.display());
     let errors = errors.replace(&location, "");
     let expected = std::fs::read_to_string(vectors.join("config_all_keys.unsupported")).unwrap();
@@ -189,50 +154,23 @@ async fn every_key_that_is_not_supported_yet_is_named() {
 #[tokio::test]
 async fn startup_failures_report_their_cause() {
     let finished = herald(&["agent"]).await;
-    assert_eq!(
-        (finished.code, finished.err.as_str()),
-        (1, "==> data_dir cannot be empty\n")
-    );
+    assert_eq!((finished.code, finished.err.as_str()), (1, "==> data_dir cannot be empty\n"));
     let finished = herald(&["agent", "-dev", "-config-file=/nowhere/x.json"]).await;
     assert_eq!(finished.code, 1);
-    assert!(
-        finished
-            .err
-            .starts_with("==> config: cannot read /nowhere/x.json: no such file")
-    );
+    assert!(finished.err.starts_with("==> config: cannot read /nowhere/x.json: no such file"));
     // Each listener fails to start if a running agent already uses its port.
     let agent = TestAgent::start().await;
-    let (dns, http) = (
-        agent.dns().port().to_string(),
-        agent.http_address().port().to_string(),
-    );
+    let (dns, http) = (agent.dns().port().to_string(), agent.http_address().port().to_string());
     let start = async |arguments: &[&str]| {
-        let common_arguments = [
-            "agent",
-            "-dev",
-            "-serf-lan-port=0",
-            "-serf-wan-port=0",
-            "-server-port=0",
-        ];
+        let common_arguments =
+            ["agent", "-dev", "-serf-lan-port=0", "-serf-wan-port=0", "-server-port=0"];
         herald(&[&common_arguments[..], arguments].concat()).await
     };
     let finished = start(&["-dns-port", &dns, "-http-port=0"]).await;
-    assert!(
-        finished.code == 1 && finished.err.contains("127.0.0.1"),
-        "{}",
-        finished.err
-    );
-    assert!(
-        finished.err.contains(&dns) && finished.err.contains("in use"),
-        "{}",
-        finished.err
-    );
+    assert!(finished.code == 1 && finished.err.contains("127.0.0.1"), "{}", finished.err);
+    assert!(finished.err.contains(&dns) && finished.err.contains("in use"), "{}", finished.err);
     let finished = start(&["-dns-port=0", "-http-port", &http]).await;
-    assert!(
-        finished.code == 1 && finished.err.contains(&http),
-        "{}",
-        finished.err
-    );
+    assert!(finished.code == 1 && finished.err.contains(&http), "{}", finished.err);
     for (flag, address) in [
         ("-serf-lan-port", agent.lan()),
         ("-serf-wan-port", agent.wan()),
@@ -291,23 +229,14 @@ impl AgentProcess {
         let read = async {
             while let Some(line) = lines.next_line().await.unwrap() {
                 banner.push(line);
-                if banner
-                    .last()
-                    .is_some_and(|line| line == "==> herald agent running!")
-                {
+                if banner.last().is_some_and(|line| line == "==> herald agent running!") {
                     return;
                 }
             }
             panic!("the agent exited: {banner:?}");
         };
-        tokio::time::timeout(PROCESS_TIMEOUT, read)
-            .await
-            .expect("the agent starts in time");
-        Self {
-            child,
-            lines,
-            banner,
-        }
+        tokio::time::timeout(PROCESS_TIMEOUT, read).await.expect("the agent starts in time");
+        Self { child, lines, banner }
     }
 
     /// Returns the HTTP and DNS ports from the banner.
@@ -389,11 +318,7 @@ impl AgentProcess {
         while let Some(line) = self.lines.next_line().await.unwrap() {
             unread_lines.push(line);
         }
-        (
-            status.code().expect("the agent was not killed by a signal"),
-            elapsed,
-            unread_lines,
-        )
+        (status.code().expect("the agent was not killed by a signal"), elapsed, unread_lines)
     }
 }
 
@@ -408,12 +333,7 @@ async fn configured_services_and_initially_failing_checks_are_logged() {
         .wait_for_lines(&[
             &["[INFO]", "service registered", "my_app"],
             &["[WARN]", "my_app", "use my-app instead"],
-            &[
-                "[WARN]",
-                "alive",
-                "check is now critical",
-                "connection refused",
-            ],
+            &["[WARN]", "alive", "check is now critical", "connection refused"],
         ])
         .await;
     agent.child.kill().await.unwrap();
@@ -473,10 +393,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     let directory = Directory::new();
     let data = directory.0.to_str().unwrap();
     let arguments = ["-server", "-data-dir", data];
-    let variables = [
-        ("CONSUL_BIND_INTERFACE", "lo"),
-        ("HERALD_CLIENT_INTERFACE", "lo"),
-    ];
+    let variables = [("CONSUL_BIND_INTERFACE", "lo"), ("HERALD_CLIENT_INTERFACE", "lo")];
     let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
     let assert_banner_has = |agent: &AgentProcess, text: &str| {
         let found = agent.banner.iter().any(|line| line.contains(text));
@@ -499,11 +416,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     let finished = finish(command).await;
     let expected_error =
         "==> flag -client (CONSUL_CLIENT_INTERFACE): client_addr: address template";
-    assert!(
-        finished.code == 1 && finished.err.starts_with(expected_error),
-        "{}",
-        finished.err
-    );
+    assert!(finished.code == 1 && finished.err.starts_with(expected_error), "{}", finished.err);
 }
 
 #[tokio::test]
@@ -511,27 +424,15 @@ async fn hcl_flag_and_config_format_are_honoured() {
     let directory = Directory::new();
     let file = directory.write("c.conf", "datacenter = \"dc8\"");
     let fragment = "ports { serf_wan = -1 }";
-    let arguments = [
-        "-dev",
-        "-config-format=hcl",
-        "-config-file",
-        file.to_str().unwrap(),
-    ];
+    let arguments = ["-dev", "-config-format=hcl", "-config-file", file.to_str().unwrap()];
     let agent =
         AgentProcess::start(program(), &[&arguments[..], &["-hcl", fragment]].concat()).await;
     let banner = agent.banner.join("\n");
-    assert!(
-        banner.contains("Datacenter: 'dc8'") && banner.contains(", WAN: -1)"),
-        "{banner}"
-    );
+    assert!(banner.contains("Datacenter: 'dc8'") && banner.contains(", WAN: -1)"), "{banner}");
     agent.stop_with("TERM").await;
     let finished = herald(&["agent", "-dev", "-config-format=yaml"]).await;
     let expected_error = "invalid value \"yaml\" for flag -config-format: expected hcl or json";
-    assert!(
-        finished.code == 1 && finished.err.starts_with(expected_error),
-        "{}",
-        finished.err
-    );
+    assert!(finished.code == 1 && finished.err.starts_with(expected_error), "{}", finished.err);
 }
 
 /// Maximum time from a signal to the agent's exit.
@@ -549,10 +450,7 @@ async fn signals_stop_a_server_cleanly_within_two_seconds() {
             let agent = AgentProcess::start(program(), &["-dev"]).await;
             let (code, elapsed, lines) = agent.stop_with(name).await;
             assert_eq!(code, 0, "a requested shutdown exits with 0");
-            assert!(
-                lines.last().unwrap().ends_with("agent: Exit code: code=0"),
-                "{lines:?}"
-            );
+            assert!(lines.last().unwrap().ends_with("agent: Exit code: code=0"), "{lines:?}");
             let error_line = lines.iter().find(|line| line.contains("[ERROR]"));
             assert_eq!(error_line, None, "no error is logged");
             shortest = shortest.min(elapsed);
@@ -606,9 +504,7 @@ async fn sighup_reloads_the_configuration() {
     // reload sets it to `warn`, which lets the warning about `datacenter` through.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
-    agent
-        .wait_for_line(&["[WARN]  agent: ", "require a restart: datacenter"])
-        .await;
+    agent.wait_for_line(&["[WARN]  agent: ", "require a restart: datacenter"]).await;
     directory.write("a.json", "{\n\"serevr\": true}");
     signal(id, "HUP");
     agent
@@ -621,10 +517,7 @@ async fn sighup_reloads_the_configuration() {
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
     // At level `warn`, not even the agent's exit line is logged.
-    assert!(
-        !lines.iter().any(|line| line.contains("[INFO]")),
-        "{lines:?}"
-    );
+    assert!(!lines.iter().any(|line| line.contains("[INFO]")), "{lines:?}");
 }
 
 #[tokio::test]
@@ -643,9 +536,7 @@ async fn reload_command_rereads_the_configuration_files() {
     let expected_error =
         "db.json:1: service.port: expected a whole number from 0 to 65535, found string";
     assert!(
-        finished
-            .err
-            .starts_with("Error reloading: Unexpected response code: 500 (")
+        finished.err.starts_with("Error reloading: Unexpected response code: 500 (")
             && finished.err.contains(expected_error),
         "{}",
         finished.err
@@ -683,17 +574,9 @@ async fn the_log_is_written_to_a_file_too() {
 
 #[tokio::test]
 async fn flags_that_disable_unsupported_features_are_accepted() {
-    let flags = [
-        "-dev",
-        "-grpc-port=-1",
-        "-https-port=-1",
-        "-syslog=false",
-        "-non-voting-server=false",
-    ];
-    AgentProcess::start(program(), &flags)
-        .await
-        .stop_with("TERM")
-        .await;
+    let flags =
+        ["-dev", "-grpc-port=-1", "-https-port=-1", "-syslog=false", "-non-voting-server=false"];
+    AgentProcess::start(program(), &flags).await.stop_with("TERM").await;
     // A flag that enables an unsupported feature is rejected.
     let finished = herald(&["agent", "-dev", "-primary-gateway=192.0.2.1"]).await;
     finished.assert_output(
@@ -728,10 +611,7 @@ async fn bootstrap_expect_of_two_logs_a_warning() {
         "-log-json",
     ];
     let agent = AgentProcess::start(program(), &arguments).await;
-    let reported = agent
-        .banner
-        .iter()
-        .any(|line| line.starts_with("==> bootstrap_expect is 2"));
+    let reported = agent.banner.iter().any(|line| line.starts_with("==> bootstrap_expect is 2"));
     assert!(reported, "{:?}", agent.banner);
     let logged = agent
         .banner
@@ -739,10 +619,7 @@ async fn bootstrap_expect_of_two_logs_a_warning() {
         .find(|line| line.starts_with('{') && line.contains("bootstrap_expect is 2"))
         .unwrap();
     let logged: serde_json::Value = serde_json::from_str(logged).unwrap();
-    assert_eq!(
-        (&logged["@level"], &logged["@module"]),
-        (&json!("warn"), &json!("agent"))
-    );
+    assert_eq!((&logged["@level"], &logged["@module"]), (&json!("warn"), &json!("agent")));
     agent.stop_with("TERM").await;
 }
 
@@ -757,12 +634,7 @@ async fn server_warns_if_its_name_is_not_a_valid_host_name() {
         };
         assert_eq!(has_line_starting("==> "), warned, "{:?}", agent.banner);
         let logged = |line: &String| line.contains("[WARN]  agent: ") && line.contains(&warning);
-        assert_eq!(
-            agent.banner.iter().any(logged),
-            warned,
-            "{:?}",
-            agent.banner
-        );
+        assert_eq!(agent.banner.iter().any(logged), warned, "{:?}", agent.banner);
         // Wait until the server is in the catalog. From then on, only an invalid name keeps it out
         // of the NS records.
         eventually(async || !agent.query("consul.service.consul A").await.is_empty()).await;
@@ -808,20 +680,13 @@ async fn demo_succeeds_and_prints_its_dns_answers() {
         "\tIN\tSRV\t1 1 8002 0a000002.addr.dc1.consul.",
         "0a000003.addr.dc1.consul.",
     ] {
-        assert!(
-            finished.out.contains(part),
-            "{part} is missing in {}",
-            finished.out
-        );
+        assert!(finished.out.contains(part), "{part} is missing in {}", finished.out);
     }
 }
 
 #[tokio::test]
 async fn demo_with_the_stay_flag_keeps_running_and_prints_example_commands() {
-    let mut child = command(program(), &["demo", "-stay"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = command(program(), &["demo", "-stay"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let read = async {
         while let Some(line) = lines.next_line().await.unwrap() {
@@ -846,8 +711,5 @@ async fn duplicate_signal_still_shuts_down_gracefully() {
     signal(id, "TERM");
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
-    assert!(
-        !lines.iter().any(|line| line.contains("without waiting")),
-        "{lines:?}"
-    );
+    assert!(!lines.iter().any(|line| line.contains("without waiting")), "{lines:?}");
 }

@@ -52,10 +52,7 @@ impl Shell {
             .env("CONSUL_HTTP_ADDR", agent.http_address().to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        Self {
-            child: command.spawn().unwrap(),
-            output: String::new(),
-        }
+        Self { child: command.spawn().unwrap(), output: String::new() }
     }
 
     /// Reads the output up to `text`.
@@ -68,11 +65,7 @@ impl Shell {
             std::io::Result::Ok(())
         };
         let read = timeout(PROCESS_TIMEOUT, read).await;
-        assert!(
-            matches!(read, Ok(Ok(()))),
-            "no {text:?} in {:?}",
-            self.output
-        );
+        assert!(matches!(read, Ok(Ok(()))), "no {text:?} in {:?}", self.output);
     }
 
     /// Writes `keys` to the shell's stdin.
@@ -87,16 +80,8 @@ impl Shell {
 
     /// Waits until every process that holds stdout has exited, and returns all output.
     async fn finish(mut self) -> String {
-        let rest = self
-            .child
-            .stdout
-            .as_mut()
-            .unwrap()
-            .read_to_string(&mut self.output);
-        timeout(PROCESS_TIMEOUT, rest)
-            .await
-            .expect("all processes exit")
-            .unwrap();
+        let rest = self.child.stdout.as_mut().unwrap().read_to_string(&mut self.output);
+        timeout(PROCESS_TIMEOUT, rest).await.expect("all processes exit").unwrap();
         self.output
     }
 }
@@ -118,20 +103,12 @@ async fn daemon_started_by_a_watch_handler_or_check_or_exec_can_write_after_the_
         "check": {"name": "c", "args": ["sh", "-c", start("check")], "interval": "1h"},
     });
     let config = directory.write("agent.json", &config.to_string());
-    let mut agent = AgentProcess::start(
-        program(),
-        &["-dev", "-config-file", config.to_str().unwrap()],
-    )
-    .await;
-    agent
-        .wait_for_lines(&[&["started handler"], &["check is now passing"]])
-        .await;
+    let mut agent =
+        AgentProcess::start(program(), &["-dev", "-config-file", config.to_str().unwrap()]).await;
+    agent.wait_for_lines(&[&["started handler"], &["check is now passing"]]).await;
     let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
     eventually(async || {
-        herald(&["exec", &address, "-wait=1s", &start("exec")])
-            .await
-            .out
-            .contains("started exec")
+        herald(&["exec", &address, "-wait=1s", &start("exec")]).await.out.contains("started exec")
     })
     .await;
 
@@ -180,12 +157,7 @@ async fn no_descendant_outlives_a_signalled_watch_or_container() {
             // Before sending SIGKILL, wait until herald has two children: the script, and the
             // watchdog shell that kills the script if herald dies.
             let children = format!("/proc/{0}/task/{0}/children", shell.child.id().unwrap());
-            let count = || {
-                std::fs::read_to_string(&children)
-                    .unwrap()
-                    .split_whitespace()
-                    .count()
-            };
+            let count = || std::fs::read_to_string(&children).unwrap().split_whitespace().count();
             eventually(async || name != "KILL" || count() == 2).await;
             shell.signal(name);
             shell.finish().await;
@@ -222,9 +194,7 @@ async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
     // The script leaves behind a daemon that holds the input open as descriptor 3 and never reads
     // it. It prints the daemon's process ID, and fails so that the watch exits.
     let script = "exec 3<&0; sleep 60 >/dev/null 2>&1 & echo $!; exit 1";
-    let output = Shell::start(&agent, &format!("{WATCH} \"$SCRIPT\""), script)
-        .finish()
-        .await;
+    let output = Shell::start(&agent, &format!("{WATCH} \"$SCRIPT\""), script).finish().await;
     signal(output.trim().parse().unwrap(), "KILL");
     agent.stop().await;
 }
@@ -233,9 +203,7 @@ async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
 async fn container_exit_code_reflects_a_real_time_signal() {
     // The exit code is 128 plus the signal number.
     let arguments = ["container", "sh", "-c", "kill -40 $$"];
-    finish(command(program(), &arguments))
-        .await
-        .assert_output(168, "", "");
+    finish(command(program(), &arguments)).await.assert_output(168, "", "");
 }
 
 #[tokio::test]
@@ -256,9 +224,7 @@ async fn child_can_prompt_on_the_terminal_and_the_caller_can_read_it_afterwards(
         shell.finish().await;
     }
     // The lock has left no key behind.
-    run_cli(&agent, "kv get -recurse")
-        .await
-        .assert_output(0, "", "");
+    run_cli(&agent, "kv get -recurse").await.assert_output(0, "", "");
     agent.stop().await;
 }
 
@@ -273,13 +239,8 @@ async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_
     shell.press("\x03").await;
     let output = shell.finish().await;
     // `stty -a` prints ` echo ` if the echo is on, and `-echo` if it is off.
-    assert!(
-        output.contains("interrupted") && output.contains(" echo "),
-        "{output}"
-    );
-    run_cli(&agent, "kv get -recurse")
-        .await
-        .assert_output(0, "", "");
+    assert!(output.contains("interrupted") && output.contains(" echo "), "{output}");
+    run_cli(&agent, "kv get -recurse").await.assert_output(0, "", "");
     agent.stop().await;
 }
 
@@ -291,9 +252,7 @@ async fn lock_in_a_background_job_is_released_if_its_child_needs_the_terminal() 
     let line = format!("set -m; {LOCK} \"$SCRIPT\" & wait");
     let output = Shell::on_terminal(&agent, &line, PROMPT).finish().await;
     assert!(output.contains("it needs the terminal"), "{output}");
-    run_cli(&agent, "kv get -recurse")
-        .await
-        .assert_output(0, "", "");
+    run_cli(&agent, "kv get -recurse").await.assert_output(0, "", "");
     agent.stop().await;
 }
 

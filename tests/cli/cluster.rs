@@ -68,10 +68,8 @@ a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 
 #[tokio::test]
 async fn join_reports_how_many_addresses_it_reached() {
-    let failure = status(
-        "500 Internal Server Error",
-        "1 error occurred:\n\t* Failed to join x: no\n\n",
-    );
+    let failure =
+        status("500 Internal Server Error", "1 error occurred:\n\t* Failed to join x: no\n\n");
     let error = |address: &str| {
         format!(
             "Error joining address '{address}': Unexpected response code: 500 (1 error \
@@ -82,10 +80,7 @@ async fn join_reports_how_many_addresses_it_reached() {
     let (finished, requests) = run_scripted(&[failure.clone(), ok("")], &arguments).await;
     let text = "Successfully joined cluster by contacting 1 nodes.\n";
     finished.assert_output(0, text, &error("10.0.0.9:8301"));
-    let paths = [
-        "PUT /v1/agent/join/10.0.0.9%3A8301",
-        "PUT /v1/agent/join/n2",
-    ];
+    let paths = ["PUT /v1/agent/join/10.0.0.9%3A8301", "PUT /v1/agent/join/n2"];
     assert_eq!(requests, paths);
     let (finished, requests) = run_scripted(&[failure], &["join", "-wan", "n2"]).await;
     let text = error("n2") + "Failed to join any nodes.\n";
@@ -126,14 +121,7 @@ async fn force_leave_prints_nothing_on_success() {
 async fn event_prints_the_id_of_the_fired_event() {
     let id = "8564f27e-7537-960e-8a71-51df980b6240";
     let response = ok(&format!(r#"{{"ID": "{id}", "Name": "a b"}}"#));
-    let arguments = [
-        "event",
-        "-name=a b",
-        "-node=^n",
-        "-service=w",
-        "-tag=v",
-        "payload",
-    ];
+    let arguments = ["event", "-name=a b", "-node=^n", "-service=w", "-tag=v", "payload"];
     let (finished, requests) = run_scripted(&[response], &arguments).await;
     finished.assert_output(0, &format!("Event ID: {id}\n"), "");
     let path = "PUT /v1/event/fire/a%20b?node=%5En&service=w&tag=v";
@@ -144,14 +132,8 @@ async fn event_prints_the_id_of_the_fired_event() {
     finished.assert_output(1, "", text);
     for (arguments, text) in [
         (&["event"][..], "Event name must be specified\n"),
-        (
-            &["event", "-name=a", "-tag=v"],
-            "Cannot provide tag filter without service filter.\n",
-        ),
-        (
-            &["event", "-name=a", "b", "c"],
-            "Too many command line arguments.\n",
-        ),
+        (&["event", "-name=a", "-tag=v"], "Cannot provide tag filter without service filter.\n"),
+        (&["event", "-name=a", "b", "c"], "Too many command line arguments.\n"),
     ] {
         herald(arguments).await.assert_output(1, "", text);
     }
@@ -181,21 +163,9 @@ async fn keys_are_listed_by_pool() {
 #[tokio::test]
 async fn each_keyring_operation_uses_its_http_method() {
     for (flag, text, method) in [
-        (
-            "-install=YQ==",
-            "==> Installing new gossip encryption key...\n",
-            "POST",
-        ),
-        (
-            "-use=YQ==",
-            "==> Changing primary gossip encryption key...\n",
-            "PUT",
-        ),
-        (
-            "-remove=YQ==",
-            "==> Removing gossip encryption key...\n",
-            "DELETE",
-        ),
+        ("-install=YQ==", "==> Installing new gossip encryption key...\n", "POST"),
+        ("-use=YQ==", "==> Changing primary gossip encryption key...\n", "PUT"),
+        ("-remove=YQ==", "==> Removing gossip encryption key...\n", "DELETE"),
     ] {
         let (finished, requests) = run_scripted(&[ok("")], &["keyring", flag]).await;
         finished.assert_output(0, text, "");
@@ -208,9 +178,7 @@ async fn each_keyring_operation_uses_its_http_method() {
     let text = "keyring needs one of -install, -list, -list-primary, -remove and -use\n";
     herald(&["keyring"]).await.assert_output(1, "", text);
     let text = "Only a single action is allowed\n";
-    herald(&["keyring", "-list", "-use=a"])
-        .await
-        .assert_output(1, "", text);
+    herald(&["keyring", "-list", "-use=a"]).await.assert_output(1, "", text);
 }
 
 /// A response of `/v1/coordinate/nodes`.
@@ -251,12 +219,8 @@ async fn rtt_wan_takes_names_with_a_datacenter() {
         format!(r#"{{"Datacenter": "{datacenter}", "AreaID": "{area}", "Coordinates": {entry}}}"#)
     };
     let empty = r#"{"Datacenter": "dc3", "AreaID": "wan", "Coordinates": null}"#;
-    let areas = format!(
-        "[{},{},{},{empty}]",
-        area("dc1", "wan"),
-        area("dc2", "wan"),
-        area("dc2", "other")
-    );
+    let areas =
+        format!("[{},{},{},{empty}]", area("dc1", "wan"), area("dc2", "wan"), area("dc2", "other"));
     let arguments = ["rtt", "-wan", "n1.dc1", "n2.dc2"];
     let (finished, requests) = run_scripted(&[ok(&areas)], &arguments).await;
     let text = "Estimated n1.dc1 <-> n2.dc2 rtt: 6.040 ms (using WAN coordinates)\n";
@@ -269,9 +233,7 @@ async fn rtt_wan_takes_names_with_a_datacenter() {
     let (finished, _) = run_scripted(&[ok(&areas)], &["rtt", "-wan", "n1.dc1", "n1.dc3"]).await;
     finished.assert_output(1, "", "Could not find a coordinate for node \"n1.dc3\"\n");
     let text = "Node names must be specified as <node name>.<datacenter> with -wan\n";
-    herald(&["rtt", "-wan", "n1"])
-        .await
-        .assert_output(1, "", text);
+    herald(&["rtt", "-wan", "n1"]).await.assert_output(1, "", text);
 }
 
 #[tokio::test]

@@ -55,16 +55,12 @@ async fn untrusted_server_certificate_is_rejected() {
          authority that is not trusted here; pass -ca-file, or set HERALD_CACERT\n",
         proxy.address
     );
-    herald(&["info", &address, &file])
-        .await
-        .assert_output(1, "", &text);
+    herald(&["info", &address, &file]).await.assert_output(1, "", &text);
     // With a plain HTTP address, `-ca-file` only causes a notice.
     let plain = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["members", &plain, &file]).await;
-    let notice = format!(
-        "-ca-file has no effect: {} is queried without TLS\n",
-        agent.http_address()
-    );
+    let notice =
+        format!("-ca-file has no effect: {} is queried without TLS\n", agent.http_address());
     finished.assert_output(0, &members_output(&agent), &notice);
     agent.stop().await;
 }
@@ -76,11 +72,7 @@ async fn certificate_must_match_the_server_name() {
     let file = format!("-ca-file={}", authority.path("ca.pem").display());
     let finished = herald(&["members", &address, &file]).await;
     assert_eq!((finished.code, finished.out.as_str()), (1, ""));
-    assert!(
-        finished.err.contains("tls: invalid peer certificate"),
-        "{}",
-        finished.err
-    );
+    assert!(finished.err.contains("tls: invalid peer certificate"), "{}", finished.err);
     let name = "-tls-server-name=agent.internal";
     let finished = herald(&["members", &address, &file, name]).await;
     finished.assert_output(0, &members_output(&agent), "");
@@ -139,10 +131,7 @@ async fn environment_variables_are_equivalent_to_flags() {
 async fn certificate_verification_can_be_disabled() {
     let (agent, _, proxy) = behind_tls("elsewhere", None).await;
     let address = format!("https://{}", proxy.address);
-    let variables = [
-        ("CONSUL_HTTP_ADDR", address.as_str()),
-        ("CONSUL_HTTP_SSL_VERIFY", "false"),
-    ];
+    let variables = [("CONSUL_HTTP_ADDR", address.as_str()), ("CONSUL_HTTP_SSL_VERIFY", "false")];
     let finished = herald_with(&variables, &["members"]).await;
     finished.assert_output(0, &members_output(&agent), "");
     let variables = [variables[0], ("HERALD_HTTP_SSL_VERIFY", "maybe")];
@@ -159,24 +148,17 @@ async fn unusable_ca_files_are_named_in_the_error() {
     let address = "-http-addr=https://127.0.0.1:9";
     let file = format!("-ca-file={}", empty.display());
     let text = format!("no CA certificates in {}\n", empty.display());
-    herald(&["info", address, &file])
-        .await
-        .assert_output(1, "", &text);
+    herald(&["info", address, &file]).await.assert_output(1, "", &text);
     let finished = herald(&["info", address, "-ca-file=/nowhere/ca.pem"]).await;
     assert!(
         finished.code == 1
-            && finished
-                .err
-                .starts_with("cannot read CA certificates /nowhere/ca.pem: "),
+            && finished.err.starts_with("cannot read CA certificates /nowhere/ca.pem: "),
         "{}",
         finished.err
     );
     let finished = herald(&["info", address, "-ca-path=/nowhere"]).await;
     assert!(
-        finished.code == 1
-            && finished
-                .err
-                .starts_with("cannot read CA directory /nowhere: "),
+        finished.code == 1 && finished.err.starts_with("cannot read CA directory /nowhere: "),
         "{}",
         finished.err
     );
@@ -216,26 +198,14 @@ async fn credentials_are_sent_in_headers() {
             // The user name and password above, in base64.
             "authorization: Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==",
         ),
-        (
-            &[("CONSUL_HTTP_TOKEN", "variable")],
-            &[],
-            "x-consul-token: variable",
-        ),
+        (&[("CONSUL_HTTP_TOKEN", "variable")], &[], "x-consul-token: variable"),
         (
             &[("CONSUL_HTTP_TOKEN", "one"), ("HERALD_HTTP_TOKEN", "other")],
             &[],
             "x-consul-token: other",
         ),
-        (
-            &[("CONSUL_HTTP_TOKEN_FILE", file)],
-            &[],
-            "x-consul-token: from-file",
-        ),
-        (
-            &[("CONSUL_HTTP_TOKEN_FILE", file)],
-            &["-token=flag"],
-            "x-consul-token: flag",
-        ),
+        (&[("CONSUL_HTTP_TOKEN_FILE", file)], &[], "x-consul-token: from-file"),
+        (&[("CONSUL_HTTP_TOKEN_FILE", file)], &["-token=flag"], "x-consul-token: flag"),
     ] {
         let mut environment = vec![("CONSUL_HTTP_ADDR", address.as_str())];
         environment.extend(variables);
@@ -262,9 +232,7 @@ async fn legacy_rpc_addr_flag_falls_back_to_http() {
         "{flag}: commands no longer use RPC; connecting to {host}:8500 over HTTP. \
          Use -http-addr={host}:8500 to avoid this notice.\n"
     );
-    herald(&["members", &flag])
-        .await
-        .assert_output(0, &members_output(&agent), &notice);
+    herald(&["members", &flag]).await.assert_output(0, &members_output(&agent), &notice);
     // The flag overrides the agent address that `run_cli` sets in the environment.
     let finished = run_cli(&agent, &format!("catalog datacenters {flag}")).await;
     finished.assert_output(0, "dc1\n", &notice);

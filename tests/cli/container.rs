@@ -15,10 +15,7 @@ async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() 
     entry_point
         .env("CONSUL_DATA_DIR", &data.0)
         .env("CONSUL_CONFIG_DIR", &config.0)
-        .env(
-            "CONSUL_LOCAL_CONFIG",
-            r#"{"datacenter": "local", "node_name": "hidden"}"#,
-        )
+        .env("CONSUL_LOCAL_CONFIG", r#"{"datacenter": "local", "node_name": "hidden"}"#)
         .env("HERALD_HTTP_ADDR_FILE", &address_file);
     let mut agent =
         AgentProcess::start_command(entry_point, &["-server", "-bootstrap", "-bind=127.0.0.1"])
@@ -32,10 +29,7 @@ async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() 
 
     // `CONSUL_LOCAL_CONFIG` overrides the file's datacenter. The flag `-node=n1`, which
     // `start_command` adds, overrides the node name in `CONSUL_LOCAL_CONFIG`.
-    assert!(
-        members.out.contains("\nn1 ") && members.out.contains(" local "),
-        "{members:?}"
-    );
+    assert!(members.out.contains("\nn1 ") && members.out.contains(" local "), "{members:?}");
     assert!(data.0.join("node-id").exists());
 }
 
@@ -43,10 +37,7 @@ async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() 
 async fn error_in_local_config_names_the_variable() {
     for text in ["{", r#"{"datacentre": "a"}"#] {
         let rejected = herald_with(&[("CONSUL_LOCAL_CONFIG", text)], &["agent", "-dev"]).await;
-        assert!(
-            rejected.code == 1 && rejected.err.contains("CONSUL_LOCAL_CONFIG"),
-            "{rejected:?}"
-        );
+        assert!(rejected.code == 1 && rejected.err.contains("CONSUL_LOCAL_CONFIG"), "{rejected:?}");
     }
 }
 
@@ -60,16 +51,9 @@ async fn other_commands_and_programs_pass_through_with_their_exit_code() {
             &direct.err,
         );
     }
-    herald(&["container", "sh", "-c", "echo a; exit 3"])
-        .await
-        .assert_output(3, "a\n", "");
+    herald(&["container", "sh", "-c", "echo a; exit 3"]).await.assert_output(3, "a\n", "");
     // The exit code is 128 plus the signal number.
-    herald(&["container", "sh", "-c", "kill -9 $$"])
-        .await
-        .assert_output(137, "", "");
+    herald(&["container", "sh", "-c", "kill -9 $$"]).await.assert_output(137, "", "");
     let misspelt = herald(&["container", "membrs"]).await;
-    assert!(
-        misspelt.code == 127 && misspelt.err.contains("herald members?"),
-        "{misspelt:?}"
-    );
+    assert!(misspelt.code == 127 && misspelt.err.contains("herald members?"), "{misspelt:?}");
 }

@@ -20,41 +20,28 @@ async fn start() -> TestAgent {
 
 /// Registers the service instance `web/1` on port 80.
 async fn register(agent: &TestAgent) {
-    agent
-        .register(json!({"Name": "web", "ID": "web/1", "Port": 80}))
-        .await;
+    agent.register(json!({"Name": "web", "ID": "web/1", "Port": 80})).await;
 }
 
 async fn is_in_dns(agent: &TestAgent) -> bool {
-    !agent
-        .query("web.service.consul SRV")
-        .await
-        .message
-        .answers
-        .is_empty()
+    !agent.query("web.service.consul SRV").await.message.answers.is_empty()
 }
 
 #[tokio::test]
 async fn drain_lasts_until_it_is_undone_or_the_id_is_registered_with_another_port() {
     let agent = start().await;
     for _attempt in 0..2 {
-        run_cli(&agent, "services drain web/1")
-            .await
-            .assert_output(0, DRAINED, "");
+        run_cli(&agent, "services drain web/1").await.assert_output(0, DRAINED, "");
         assert!(!is_in_dns(&agent).await);
     }
     for command in ["maint", "explain web.service.consul"] {
         let output = run_cli(&agent, command).await;
         assert!(output.out.contains("drained until"), "{output:?}");
     }
-    run_cli(&agent, "services drain -undo web/1")
-        .await
-        .assert_output(0, UNDRAINED, "");
+    run_cli(&agent, "services drain -undo web/1").await.assert_output(0, UNDRAINED, "");
     assert!(is_in_dns(&agent).await);
 
-    run_cli(&agent, "services drain web/1 -wait 30s")
-        .await
-        .assert_output(0, DRAINED, "");
+    run_cli(&agent, "services drain web/1 -wait 30s").await.assert_output(0, DRAINED, "");
     // Registering again with the same port keeps the drain, because its minimum duration
     // (`drain_hold_time`) has not passed. Registering with a different port ends it.
     register(&agent).await;
@@ -83,9 +70,7 @@ async fn registering_with_replace_existing_checks_does_not_end_maintenance() {
     let agent = start().await;
     run_cli(&agent, "maint -enable -service web/1").await;
     let path = "/v1/agent/service/register?replace-existing-checks";
-    agent
-        .put(path, json!({"Name": "web", "ID": "web/1", "Port": 80}))
-        .await;
+    agent.put(path, json!({"Name": "web", "ID": "web/1", "Port": 80})).await;
     assert!(!is_in_dns(&agent).await);
     agent.stop().await;
 }
@@ -94,18 +79,12 @@ async fn registering_with_replace_existing_checks_does_not_end_maintenance() {
 async fn drain_and_maintenance_are_independent() {
     let agent = start().await;
     run_cli(&agent, "maint -enable -service web/1").await;
-    run_cli(&agent, "services drain web/1")
-        .await
-        .assert_output(0, DRAINED, "");
-    run_cli(&agent, "services drain -undo web/1")
-        .await
-        .assert_output(0, UNDRAINED, "");
+    run_cli(&agent, "services drain web/1").await.assert_output(0, DRAINED, "");
+    run_cli(&agent, "services drain -undo web/1").await.assert_output(0, UNDRAINED, "");
     register(&agent).await;
     assert!(!is_in_dns(&agent).await);
 
-    run_cli(&agent, "services drain web/1")
-        .await
-        .assert_output(0, DRAINED, "");
+    run_cli(&agent, "services drain web/1").await.assert_output(0, DRAINED, "");
     run_cli(&agent, "maint -disable -service web/1").await;
     assert!(!is_in_dns(&agent).await);
     agent.stop().await;
@@ -115,9 +94,7 @@ async fn drain_and_maintenance_are_independent() {
 async fn undo_succeeds_for_a_service_that_is_not_registered() {
     let agent = start().await;
     let text = "Service is not registered, so not drained: new\n";
-    run_cli(&agent, "services drain -undo new")
-        .await
-        .assert_output(0, text, "");
+    run_cli(&agent, "services drain -undo new").await.assert_output(0, text, "");
     agent.stop().await;
 }
 
@@ -132,10 +109,7 @@ async fn bad_input_is_rejected_and_drains_nothing() {
         ("web/1 web/2", "web/2"),
     ] {
         let rejected = run_cli(&agent, &format!("services drain {arguments}")).await;
-        assert!(
-            rejected.code == 1 && rejected.err.contains(text),
-            "{rejected:?}"
-        );
+        assert!(rejected.code == 1 && rejected.err.contains(text), "{rejected:?}");
     }
     for (tail, text) in [
         ("?enable=true", "Missing service ID"),

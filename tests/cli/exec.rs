@@ -51,13 +51,7 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
     from_stdin.stdin(File::open(script).unwrap());
     let (shell, without_shell, missing, script, unmatched) = tokio::join!(
         run(&["printf a; sleep 0.3; echo b >&2; printf 'c\\033'; exit 3"]),
-        run(&[
-            "-shell=false",
-            "-node=^n1$",
-            "-datacenter=dc1",
-            "echo",
-            "$HOME;"
-        ]),
+        run(&["-shell=false", "-node=^n1$", "-datacenter=dc1", "echo", "$HOME;"]),
         run(&["-shell=false", "/nowhere/x"]),
         finish(from_stdin),
         run(&["-service=web", "true"]),
@@ -125,20 +119,12 @@ async fn interrupt_stops_the_command_on_the_agents() {
 async fn invalid_arguments_are_rejected_before_contacting_an_agent() {
     for (arguments, text) in [
         ("", "Must specify a command to execute"),
-        (
-            "-tag=a true",
-            "Cannot provide tag filter without service filter.",
-        ),
-        (
-            "-shell=false -",
-            "Cannot configure -shell=false when reading from stdin",
-        ),
+        ("-tag=a true", "Cannot provide tag filter without service filter."),
+        ("-shell=false -", "Cannot configure -shell=false when reading from stdin"),
         ("-", "The script on stdin is empty"),
     ] {
         let line = format!("exec -http-addr=127.0.0.1:9 {arguments}");
         let arguments: Vec<&str> = line.split_whitespace().collect();
-        herald(&arguments)
-            .await
-            .assert_output(1, "", &format!("{text}\n"));
+        herald(&arguments).await.assert_output(1, "", &format!("{text}\n"));
     }
 }

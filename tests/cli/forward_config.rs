@@ -47,10 +47,7 @@ async fn address_and_domains_are_read_from_the_agent() {
     let domains = "Domains=~example.internal ~consul";
     assert_eq!(settings(&both_domains), ["[Resolve]", &server, domains]);
     let single_domain = run_cli(&agent, "forward-config systemd-resolved -domain consul").await;
-    assert_eq!(
-        settings(&single_domain),
-        ["[Resolve]", &server, "Domains=~consul"]
-    );
+    assert_eq!(settings(&single_domain), ["[Resolve]", &server, "Domains=~consul"]);
 }
 
 #[tokio::test]
@@ -82,10 +79,7 @@ async fn each_resolver_gets_its_own_file_and_address_syntax() {
 
 #[tokio::test]
 async fn failover_settings_appear_only_for_several_agents() {
-    for (resolver, line) in [
-        ("dnsmasq", "all-servers"),
-        ("coredns", "failover SERVFAIL REFUSED"),
-    ] {
+    for (resolver, line) in [("dnsmasq", "all-servers"), ("coredns", "failover SERVFAIL REFUSED")] {
         // The default port is 8600, so `[::1]:8600` is the same agent as `::1`.
         for (second, expected) in [("[::1]:8600", false), ("10.0.0.2", true)] {
             let arguments = format!("{resolver} -dns-addr ::1 -dns-addr {second}");
@@ -129,22 +123,10 @@ async fn bad_input_is_rejected_with_the_reason() {
         ("-secondary unbound", "expected one of bind, knot, nsd"),
         ("-secondary bind unbound", "no resolver or -reverse"),
         ("bind -key-name k", "need -secondary"),
-        (
-            "-secondary nsd -dns-addr ::1 -key-name k",
-            "the key k needs -key-file",
-        ),
-        (
-            "-secondary nsd -dns-addr ::1 -key-file /none",
-            "needs -key-name",
-        ),
-        (
-            "-secondary nsd -dns-addr ::1 -key-name k -key-file /none",
-            "Cannot read /none",
-        ),
-        (
-            "-secondary nsd -dns-addr ::1 -key-name k -key-file /dev/null",
-            "at least 16 are needed",
-        ),
+        ("-secondary nsd -dns-addr ::1 -key-name k", "the key k needs -key-file"),
+        ("-secondary nsd -dns-addr ::1 -key-file /none", "needs -key-name"),
+        ("-secondary nsd -dns-addr ::1 -key-name k -key-file /none", "Cannot read /none"),
+        ("-secondary nsd -dns-addr ::1 -key-name k -key-file /dev/null", "at least 16 are needed"),
         ("resolv.conf -dns-addr ::1", "agent with -dns-port=53"),
         (
             "resolv.conf -dns-addr [::1]:53 -dns-addr [::2]:53 -dns-addr [::3]:53",

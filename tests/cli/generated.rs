@@ -30,16 +30,10 @@ async fn bash_completes_commands_and_single_dash_flags() {
     );
     // No flag is offered with two dashes. Without completions, `printf` prints one empty line.
     assert_eq!(complete(&["herald", "members", "--"]).await, [""]);
-    assert_eq!(
-        complete(&["herald", "completion", ""]).await,
-        ["-h", "bash", "zsh", "fish"]
-    );
+    assert_eq!(complete(&["herald", "completion", ""]).await, ["-h", "bash", "zsh", "fish"]);
     let flags = complete(&["herald", "agent", "-"]).await;
     for flag in ["-dev", "-config-file", "-http-port"] {
-        assert!(
-            flags.iter().any(|candidate| candidate == flag),
-            "{flag} in {flags:?}"
-        );
+        assert!(flags.iter().any(|candidate| candidate == flag), "{flag} in {flags:?}");
     }
 }
 
@@ -76,9 +70,7 @@ async fn fish_completes_single_dash_flags() {
 #[tokio::test]
 async fn unknown_shell_is_rejected() {
     let text = "invalid value \"tcsh\" for shell: expected one of bash, zsh, fish\n";
-    herald(&["completion", "tcsh"])
-        .await
-        .assert_output(1, "", text);
+    herald(&["completion", "tcsh"]).await.assert_output(1, "", text);
     let text = "completion needs one shell: bash, zsh or fish\n";
     herald(&["completion"]).await.assert_output(1, "", text);
 }
@@ -95,16 +87,8 @@ async fn there_is_a_manual_page_for_each_command() {
     pages.sort();
     let text = format!("Wrote {} pages to {}\n", pages.len(), man_dir.display());
     finished.assert_output(0, &text, "");
-    for page in [
-        "herald.1",
-        "herald-catalog.1",
-        "herald-catalog-nodes.1",
-        "herald-watch.1",
-    ] {
-        assert!(
-            pages.iter().any(|candidate| candidate == page),
-            "{page} in {pages:?}"
-        );
+    for page in ["herald.1", "herald-catalog.1", "herald-catalog-nodes.1", "herald-watch.1"] {
+        assert!(pages.iter().any(|candidate| candidate == page), "{page} in {pages:?}");
     }
     for page in &pages {
         let text = std::fs::read_to_string(man_dir.join(page)).unwrap();

@@ -27,11 +27,9 @@ const EXPORT: &str = "[
 /// Starts an agent whose KV store holds the entries of [`EXPORT`] and the key `z`.
 async fn populated_agent() -> TestAgent {
     let agent = TestAgent::start().await;
-    for (arguments, key) in [
-        ("a/b hello", "a/b"),
-        ("-flags=18446744073709551615 a/c/d", "a/c/d"),
-        ("z -5", "z"),
-    ] {
+    for (arguments, key) in
+        [("a/b hello", "a/b"), ("-flags=18446744073709551615 a/c/d", "a/c/d"), ("z -5", "z")]
+    {
         let text = format!("Success! Data written to: {key}\n");
         assert_succeeds(&agent, &format!("put {arguments}"), &text).await;
     }
@@ -40,9 +38,7 @@ async fn populated_agent() -> TestAgent {
 
 /// Runs `herald kv` with `arguments`, and asserts that it succeeds and prints `out`.
 async fn assert_succeeds(agent: &TestAgent, arguments: &str, out: &str) {
-    run_cli(agent, &format!("kv {arguments}"))
-        .await
-        .assert_output(0, out, "");
+    run_cli(agent, &format!("kv {arguments}")).await.assert_output(0, out, "");
 }
 
 /// Runs `herald kv` with `arguments`, and asserts that it exits with 1 and prints `line` to stderr.
@@ -67,12 +63,7 @@ async fn put_accepts_flags_after_the_key_and_values_that_begin_with_a_dash() {
         ("a -----BEGIN", "-----BEGIN", 0),
         ("a -- -cas", "-cas", 0),
     ] {
-        assert_succeeds(
-            &agent,
-            &format!("put {arguments}"),
-            "Success! Data written to: a\n",
-        )
-        .await;
+        assert_succeeds(&agent, &format!("put {arguments}"), "Success! Data written to: a\n").await;
         assert_succeeds(&agent, "get a", &format!("{value}\n")).await;
         assert_eq!(field(&agent, "a", "Flags").await, flags);
     }
@@ -248,10 +239,7 @@ async fn keys_with_empty_segments_survive_an_import() {
     // Import the keys twice: as they are, and below the prefix `p`.
     let import = r#"import [{"key":"/a/b"},{"key":"a//b"},{"key":"a/b"}]"#;
     for prefix in ["", " -prefix=p"] {
-        assert_eq!(
-            run_cli(&agent, &format!("kv {import}{prefix}")).await.code,
-            0
-        );
+        assert_eq!(run_cli(&agent, &format!("kv {import}{prefix}")).await.code, 0);
     }
     run_cli(&agent, "kv put a//b own").await;
     assert_succeeds(&agent, "get a//b", "own\n").await;

@@ -93,9 +93,7 @@ async fn destroy(agent: &TestAgent, name: &str) {
 
 /// Asserts that no key or session is left, and stops the agent.
 async fn assert_cleaned_up_and_stop(agent: TestAgent) {
-    run_cli(&agent, "kv get -recurse")
-        .await
-        .assert_output(0, "", "");
+    run_cli(&agent, "kv get -recurse").await.assert_output(0, "", "");
     assert_eq!(json!(sessions(&agent).await), json!([]));
     agent.stop().await;
 }
@@ -116,9 +114,7 @@ async fn program_runs_under_the_lock_and_leaves_no_key_or_session_behind() {
     }
     // A free lock is acquired however short the timeout is.
     for flags in ["-timeout=1ns", "-timeout=1ns -n=2"] {
-        run(&agent, flags, "echo x")
-            .await
-            .assert_output(0, "x\n", "");
+        run(&agent, flags, "echo x").await.assert_output(0, "x\n", "");
     }
     for (flags, out) in [("", ""), ("-pass-stdin", "input")] {
         let directory = Directory::new();
@@ -163,29 +159,18 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
     for (flags, text) in [
         ("-n=0", "Lock holder limit must be positive\n"),
         ("-timeout=-1s", "Timeout must be positive\n"),
-        (
-            "-monitor-retry=-1",
-            "Number for 'monitor-retry' must be >= 0\n",
-        ),
+        ("-monitor-retry=-1", "Number for 'monitor-retry' must be >= 0\n"),
     ] {
-        run(&agent, flags, "echo ran")
-            .await
-            .assert_output(1, "", text);
+        run(&agent, flags, "echo ran").await.assert_output(1, "", text);
     }
     for (holder_flags, flags, reason) in [
         ("", "-n=2", "Existing key does not match semaphore use"),
         ("-n=2", "", "Existing key does not match lock use"),
-        (
-            "-n=2",
-            "-n=3",
-            "semaphore limit conflict (lock: 2, local: 3)",
-        ),
+        ("-n=2", "-n=3", "semaphore limit conflict (lock: 2, local: 3)"),
     ] {
         let holder = holder(agent.http_address(), holder_flags, HOLD).await;
         let text = format!("Lock acquisition failed: {reason}\n");
-        run(&agent, flags, "echo ran")
-            .await
-            .assert_output(1, "", &text);
+        run(&agent, flags, "echo ran").await.assert_output(1, "", &text);
         holder.finish().await.assert_output(0, "", "");
     }
     assert_cleaned_up_and_stop(agent).await;
@@ -219,10 +204,7 @@ async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
 async fn contenders_never_run_together() {
     let (agent, directory) = (TestAgent::start_registered().await, Directory::new());
     // `mkdir` fails if another contender is running the script at the same time.
-    let script = format!(
-        "cd {}; mkdir in && sleep 0.05 && rmdir in",
-        directory.0.display()
-    );
+    let script = format!("cd {}; mkdir in && sleep 0.05 && rmdir in", directory.0.display());
     let start = |()| Contender::start(program(), agent.http_address(), "", &script);
     for contender in [(); 8].map(start) {
         contender.finish().await.assert_output(0, "", "");
@@ -292,12 +274,7 @@ async fn child_does_not_outlive_a_killed_lock_command() {
     // script if `herald lock` dies.
     let id = holder.0.id().unwrap();
     let children = format!("/proc/{id}/task/{id}/children");
-    let count = || {
-        std::fs::read_to_string(&children)
-            .unwrap()
-            .split_whitespace()
-            .count()
-    };
+    let count = || std::fs::read_to_string(&children).unwrap().split_whitespace().count();
     eventually(async || count() == 2).await;
     holder.signal("KILL");
     let output = timeout(PROCESS_TIMEOUT, holder.0.wait_with_output()).await;
@@ -326,21 +303,15 @@ async fn lock_is_lost_once_retries_to_the_agent_are_exhausted() {
 async fn keep_alive_renews_a_session_until_it_is_destroyed_or_the_agent_is_unreachable_for_a_ttl() {
     let agent = TestAgent::with_config(r#"{"session_ttl_min": "1s"}"#).await;
     let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
-    let through_proxy = HttpClient::new(
-        proxy.address.to_string().parse().unwrap(),
-        None,
-        PROCESS_TIMEOUT,
-    );
+    let through_proxy =
+        HttpClient::new(proxy.address.to_string().parse().unwrap(), None, PROCESS_TIMEOUT);
     let direct = SessionClient::new(agent.http.clone(), Vec::new());
     let partitioned = SessionClient::new(through_proxy, Vec::new());
     let ttl = Duration::from_secs(2);
     let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
     // Wait until the agent has registered its node, which a session needs.
     eventually(async || create(&direct).await.is_ok()).await;
-    let (renewed, orphan) = (
-        create(&direct).await.unwrap(),
-        create(&partitioned).await.unwrap(),
-    );
+    let (renewed, orphan) = (create(&direct).await.unwrap(), create(&partitioned).await.unwrap());
     drop(proxy);
     let expire_then_destroy = async {
         let Err(loss) = partitioned.keep_alive(&orphan).await;

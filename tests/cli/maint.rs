@@ -55,22 +55,10 @@ async fn maint_prints_the_node_before_the_service() {
 async fn conflicting_flags_are_rejected_and_change_nothing() {
     let agent = TestAgent::start().await;
     for (arguments, text) in [
-        (
-            "maint -enable -disable",
-            "Only one of -enable or -disable may be provided\n",
-        ),
-        (
-            "maint -disable -reason x",
-            "-reason may only be provided with -enable\n",
-        ),
-        (
-            "maint -reason x",
-            "-reason may only be provided with -enable\n",
-        ),
-        (
-            "maint -service x",
-            "-service may only be provided with -enable or -disable\n",
-        ),
+        ("maint -enable -disable", "Only one of -enable or -disable may be provided\n"),
+        ("maint -disable -reason x", "-reason may only be provided with -enable\n"),
+        ("maint -reason x", "-reason may only be provided with -enable\n"),
+        ("maint -service x", "-service may only be provided with -enable or -disable\n"),
         (
             "maint -enable -service nope",
             "Error enabling service maintenance: Unexpected response code: 404 (No service \

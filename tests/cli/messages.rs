@@ -27,16 +27,8 @@ async fn unknown_field_is_rejected_with_a_suggestion() {
             r#"{"Name": "a", "Check": {"intervall": "1s"}}"#,
             r#""Check.intervall", did you mean "Interval"?"#,
         ),
-        (
-            "agent/check/register",
-            r#"{"Name": "a", "TLL": "1s"}"#,
-            r#""TLL", did you mean "TTL"?"#,
-        ),
-        (
-            "agent/service/register",
-            r#"{"Name": "a", "Colour": 1}"#,
-            r#"unknown field "Colour""#,
-        ),
+        ("agent/check/register", r#"{"Name": "a", "TLL": "1s"}"#, r#""TLL", did you mean "TTL"?"#),
+        ("agent/service/register", r#"{"Name": "a", "Colour": 1}"#, r#"unknown field "Colour""#),
     ] {
         let reply = put(http_address(&agent), &format!("/v1/{path}"), body).await;
         assert_eq!(reply.status, 400);
@@ -48,11 +40,7 @@ async fn unknown_field_is_rejected_with_a_suggestion() {
 async fn part_of_a_configuration_can_be_validated_on_its_own() {
     let directory = Directory::new();
     let validate = async |text: &str| {
-        herald(&[
-            "validate",
-            directory.write("part.hcl", text).to_str().unwrap(),
-        ])
-        .await
+        herald(&["validate", directory.write("part.hcl", text).to_str().unwrap()]).await
     };
     let valid = "Configuration is valid!\n";
     for text in [
@@ -63,14 +51,9 @@ async fn part_of_a_configuration_can_be_validated_on_its_own() {
         validate(text).await.assert_output(0, valid, "");
     }
     let warning = "data_dir: is not set: the agent needs it from another file or from -data-dir\n";
-    validate(r#"bind_addr = "127.0.0.1""#)
-        .await
-        .assert_output(0, valid, warning);
+    validate(r#"bind_addr = "127.0.0.1""#).await.assert_output(0, valid, warning);
     let rejected = validate(r#"service { name = "web", address = "0.0.0.0" }"#).await;
-    assert!(
-        rejected.code == 1 && rejected.err.contains("Invalid service address"),
-        "{rejected:?}"
-    );
+    assert!(rejected.code == 1 && rejected.err.contains("Invalid service address"), "{rejected:?}");
 }
 
 #[tokio::test]
@@ -97,10 +80,7 @@ async fn explain_suggests_the_name_that_was_meant() {
         ("web.service", Some("web.service.consul")),
         ("web.services.consul", Some("web.service.consul")),
         ("web.service.cosnul", Some("web.service.consul")),
-        (
-            "v1.wbe.service.dc1.consul",
-            Some("v1.web.service.dc1.consul"),
-        ),
+        ("v1.wbe.service.dc1.consul", Some("v1.web.service.dc1.consul")),
         ("_wbe._tcp.service.consul", Some("_web._tcp.service.consul")),
         ("alpha", Some("alpha.node.consul")),
         ("alhpa.node.consul", Some("alpha.node.consul")),
@@ -110,14 +90,8 @@ async fn explain_suggests_the_name_that_was_meant() {
         ("consul", None),
     ] {
         let out = run_cli(&agent, &format!("explain {name}")).await.out;
-        let advice = out
-            .lines()
-            .find_map(|line| line.split_once("did you mean "));
-        assert_eq!(
-            advice.map(|(_, it)| it.trim_end_matches('?')),
-            suggestion,
-            "{out}"
-        );
+        let advice = out.lines().find_map(|line| line.split_once("did you mean "));
+        assert_eq!(advice.map(|(_, it)| it.trim_end_matches('?')), suggestion, "{out}");
     }
     let out = run_cli(&agent, "explain database").await.out;
     assert!(out.contains("use database.service.consul"), "{out}");
@@ -138,9 +112,7 @@ async fn keyring_reads_keys_from_files() {
     let listed = run_cli(&agent, "keyring -list").await.out;
     assert!(listed.contains(new) && !listed.contains(old), "{listed}");
     let text = "cannot read the key in /nowhere: no such file or directory\n";
-    run_cli(&agent, "keyring -install @/nowhere")
-        .await
-        .assert_output(1, "", text);
+    run_cli(&agent, "keyring -install @/nowhere").await.assert_output(1, "", text);
     agent.stop().await;
 }
 
@@ -148,12 +120,7 @@ async fn keyring_reads_keys_from_files() {
 async fn a_lone_agent_leaves_without_waiting_for_others() {
     let agent = AgentProcess::start(program(), &["-dev"]).await;
     let start = herald_base::clock::monotonic();
-    assert_eq!(
-        put(http_address(&agent), "/v1/agent/leave", "")
-            .await
-            .status,
-        200
-    );
+    assert_eq!(put(http_address(&agent), "/v1/agent/leave", "").await.status, 200);
     // If the agent waited for its leave to propagate, it would wait 3 s in the LAN pool and 3 s in
     // the WAN pool.
     assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());

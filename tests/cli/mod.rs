@@ -50,10 +50,7 @@ pub(crate) struct Finished {
 impl From<Output> for Finished {
     fn from(output: Output) -> Self {
         Self {
-            code: output
-                .status
-                .code()
-                .expect("the program was not killed by a signal"),
+            code: output.status.code().expect("the program was not killed by a signal"),
             out: String::from_utf8(output.stdout).unwrap(),
             err: String::from_utf8(output.stderr).unwrap(),
         }

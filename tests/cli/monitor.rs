@@ -25,10 +25,8 @@ fn chunk(line: &str) -> String {
 async fn start_monitor() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("-http-addr={}", listener.local_addr().unwrap());
-    let mut child = command(program(), &["monitor", &address])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child =
+        command(program(), &["monitor", &address]).stdout(Stdio::piped()).spawn().unwrap();
     let (mut stream, _) = listener.accept().await.unwrap();
     read_head(&mut stream).await;
     let first = HEAD.to_owned() + &chunk("one\n");
@@ -49,10 +47,9 @@ async fn exit_code(mut child: Child) -> Option<i32> {
 #[tokio::test]
 async fn control_characters_are_escaped_except_in_json() {
     let json = "{\"message\":\"\\u001b\u{7f}\"}\n";
-    for (format, sent, printed) in [
-        (&[][..], "a\u{1b}[2J\tü\r\n", "a\\u{1b}[2J\tü\\r\n"),
-        (&["-log-json"], json, json),
-    ] {
+    for (format, sent, printed) in
+        [(&[][..], "a\u{1b}[2J\tü\r\n", "a\\u{1b}[2J\tü\\r\n"), (&["-log-json"], json, json)]
+    {
         // The chunk of length 0 ends the response.
         let response = HEAD.to_owned() + &chunk(sent) + "0\r\n\r\n";
         let script = ScriptedServer::start(vec![response]).await;
@@ -74,9 +71,7 @@ async fn warning_about_rejected_rpc_connection_names_the_setting() {
     for _ in 0..3 {
         connections.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
     }
-    agent
-        .wait_for_line(&["[WARN]", "127.0.0.1", "limits.rpc_max_conns_per_client"])
-        .await;
+    agent.wait_for_line(&["[WARN]", "127.0.0.1", "limits.rpc_max_conns_per_client"]).await;
     agent.child.kill().await.unwrap();
 }
 
@@ -144,11 +139,7 @@ async fn a_connection_that_breaks_is_an_error() {
     let address = format!("-http-addr={}", script.address);
     let finished = herald(&["monitor", &address]).await;
     assert_eq!((finished.code, finished.out.as_str()), (1, "a\n"));
-    assert!(
-        finished.err.starts_with("Error starting monitor: Get "),
-        "{}",
-        finished.err
-    );
+    assert!(finished.err.starts_with("Error starting monitor: Get "), "{}", finished.err);
 }
 
 #[tokio::test]
@@ -185,8 +176,5 @@ async fn log_of_a_real_agent_is_streamed_at_the_requested_level() {
     let finished = finished.expect("monitor exits with the agent").unwrap();
     assert_eq!(finished.status.code(), Some(1));
     let stderr = String::from_utf8(finished.stderr).unwrap();
-    assert_eq!(
-        stderr,
-        "The log stream ended: the agent has stopped or crashed.\n"
-    );
+    assert_eq!(stderr, "The log stream ended: the agent has stopped or crashed.\n");
 }

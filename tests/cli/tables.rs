@@ -56,18 +56,14 @@ async fn members_detailed_prints_sorted_tags() {
         tags.join(","),
         width = address.len()
     );
-    run_cli(&agent, "members -detailed")
-        .await
-        .assert_output(0, &table, "");
+    run_cli(&agent, "members -detailed").await.assert_output(0, &table, "");
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn members_exits_with_2_if_nothing_matches() {
     let agent = TestAgent::start().await;
-    run_cli(&agent, "members -status failed")
-        .await
-        .assert_output(2, "", "");
+    run_cli(&agent, "members -status failed").await.assert_output(2, "", "");
     let finished = run_cli(&agent, "members -status [").await;
     assert!(finished.code == 1 && finished.err.starts_with("Failed to compile status regexp"));
     agent.stop().await;
@@ -77,34 +73,14 @@ async fn members_exits_with_2_if_nothing_matches() {
 async fn connection_error_names_the_address() {
     let error = "dial tcp 127.0.0.1:9: connect: connection refused\n";
     for (arguments, action, path) in [
-        (
-            &["members"][..],
-            "retrieving members",
-            "agent/members?segment=_all",
-        ),
+        (&["members"][..], "retrieving members", "agent/members?segment=_all"),
         (&["info"], "querying agent", "agent/self"),
         (&["maint"], "getting checks", "agent/checks"),
-        (
-            &["monitor"],
-            "starting monitor",
-            "agent/monitor?loglevel=info",
-        ),
-        (
-            &["watch", "-type=services"],
-            "querying agent",
-            "catalog/services?pretty",
-        ),
+        (&["monitor"], "starting monitor", "agent/monitor?loglevel=info"),
+        (&["watch", "-type=services"], "querying agent", "catalog/services?pretty"),
         (&["catalog", "nodes"], "listing nodes", "catalog/nodes"),
-        (
-            &["catalog", "services"],
-            "listing services",
-            "catalog/services",
-        ),
-        (
-            &["catalog", "datacenters"],
-            "listing datacenters",
-            "catalog/datacenters",
-        ),
+        (&["catalog", "services"], "listing services", "catalog/services"),
+        (&["catalog", "datacenters"], "listing datacenters", "catalog/datacenters"),
     ] {
         let finished = herald(&[arguments, &["-http-addr=127.0.0.1:9"]].concat()).await;
         let text = format!("Error {action}: Get \"http://127.0.0.1:9/v1/{path}\": {error}");
@@ -121,10 +97,7 @@ async fn services_are_registered_listed_and_deregistered() {
     finished.assert_output(0, "Registered service: web\n", "");
     let service: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
     assert_eq!(service["Meta"], json!({"a": "b"}));
-    assert_eq!(
-        service["TaggedAddresses"]["lan"],
-        json!({"Address": "10.0.0.9", "Port": 81})
-    );
+    assert_eq!(service["TaggedAddresses"]["lan"], json!({"Address": "10.0.0.9", "Port": 81}));
     for (arguments, table) in [
         ("catalog services", "consul\nweb\n"),
         ("catalog services -tags", "consul\nweb     v1,v2\n"),
@@ -148,9 +121,7 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     // `web` is the service's name instead of its ID, and `fornt-1` is a misspelt ID.
     for id in ["web", "fornt-1"] {
         let text = format!("This agent has no service with ID {id:?}, did you mean \"front-1\"?\n");
-        run_cli(&agent, &format!("services deregister -id {id}"))
-            .await
-            .assert_output(1, "", &text);
+        run_cli(&agent, &format!("services deregister -id {id}")).await.assert_output(1, "", &text);
     }
     run_cli(&agent, "services deregister -id front-1").await;
     let directory = Directory::new();
@@ -192,10 +163,7 @@ async fn invalid_service_arguments_are_rejected_before_any_request() {
             &["register", "-name=web", "web.json"],
             "Specify services with either flags or files, not both.\n",
         ),
-        (
-            &["register", "-name=web", "-meta=x"],
-            "-meta: expected key=value\n",
-        ),
+        (&["register", "-name=web", "-meta=x"], "-meta: expected key=value\n"),
         (
             &["register", "-name=web", "-tagged-address=lan=10.0.0.1:x"],
             "-tagged-address \"10.0.0.1:x\" has no port from 0 to 65535: invalid digit found in \
@@ -227,9 +195,7 @@ async fn control_characters_are_escaped() {
         ("catalog services -tags", tags),
         ("catalog nodes -node-meta rack=7\u{7}", nodes),
     ] {
-        run_cli(&agent, arguments)
-            .await
-            .assert_output(0, expected, "");
+        run_cli(&agent, arguments).await.assert_output(0, expected, "");
     }
     let detailed = run_cli(&agent, "catalog nodes -detailed").await.out;
     assert!(detailed.contains("rack=7\\u{7}\n"), "{detailed}");
@@ -246,8 +212,7 @@ async fn control_characters_are_escaped() {
     registered.assert_output(0, "Registered service: x\\u{1b}c\n", "");
     for text in [&explained.out, &detailed] {
         assert!(
-            text.chars()
-                .all(|character| "\n\t".contains(character) || !character.is_control())
+            text.chars().all(|character| "\n\t".contains(character) || !character.is_control())
         );
     }
     agent.stop().await;
@@ -267,17 +232,11 @@ async fn control_characters_in_members_stats_and_errors_are_escaped() {
     let address = format!("-http-addr={}", script.address);
     let table = "Node      Address        Status  Type    Build  Protocol  DC      Segment\n\
                  n\\u{1b}1  10.0.0.1:8301  alive   client  1\\n2   2         d\\u{7}  <default>\n";
-    herald(&["members", &address])
-        .await
-        .assert_output(0, table, "");
+    herald(&["members", &address]).await.assert_output(0, table, "");
     let printed = "a\\u{1b}:\n\tk\\n = v\\u{7}\n";
-    herald(&["info", &address])
-        .await
-        .assert_output(0, printed, "");
+    herald(&["info", &address]).await.assert_output(0, printed, "");
     let error = "Error getting checks: Unexpected response code: 500 (no\\u{1b}[31m)\n";
-    herald(&["maint", &address])
-        .await
-        .assert_output(1, "", error);
+    herald(&["maint", &address]).await.assert_output(1, "", error);
 }
 
 #[tokio::test]
@@ -293,12 +252,7 @@ async fn services_are_registered_from_a_json_file() {
     let finished = run_cli(&agent, &format!("services register {file}")).await;
     let mut lines: Vec<&str> = finished.out.lines().collect();
     lines.sort_unstable();
-    assert_eq!(
-        lines,
-        ["Registered service: db", "Registered service: web"],
-        "{}",
-        finished.err
-    );
+    assert_eq!(lines, ["Registered service: db", "Registered service: web"], "{}", finished.err);
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
     let finished = run_cli(&agent, &format!("services deregister {file}")).await;
@@ -345,11 +299,7 @@ async fn services_are_registered_from_an_hcl_file() {
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
     let removed = run_cli(&agent, &format!("services deregister {file}")).await;
-    removed.assert_output(
-        0,
-        "Deregistered service: w1\nDeregistered service: db\n",
-        "",
-    );
+    removed.assert_output(0, "Deregistered service: w1\nDeregistered service: db\n", "");
     let remaining: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
     assert_eq!(remaining, json!({}));
     agent.stop().await;
@@ -380,19 +330,12 @@ async fn service_file_errors_are_reported_with_line_numbers_before_any_request()
             "service { name = \"web\" }\nserver = true",
             "other.hcl:2: invalid config key server, expected service or services\n",
         ),
-        (
-            "end.hcl",
-            "service {",
-            "end.hcl:1: service: expected a key, found end of input\n",
-        ),
+        ("end.hcl", "service {", "end.hcl:1: service: expected a key, found end of input\n"),
     ] {
         let file = directory.write(name, text);
         let finished = herald(&["services", "register", file.to_str().unwrap()]).await;
         let prefix = format!("{}/", directory.0.display());
-        assert_eq!(
-            (finished.code, &*finished.err.replace(&prefix, "")),
-            (1, expected_error)
-        );
+        assert_eq!((finished.code, &*finished.err.replace(&prefix, "")), (1, expected_error));
     }
     let file = directory.write("nameless.hcl", "service { port = 80 }");
     let file = file.to_str().unwrap();
@@ -443,10 +386,7 @@ async fn the_catalog_is_listed() {
     let finished = run_cli(&agent, "catalog nodes -service none").await;
     finished.assert_output(0, "", text);
     for (arguments, text) in [
-        (
-            "catalog nodes -node-meta rack",
-            "-node-meta \"rack\" is not of the form key=value\n",
-        ),
+        ("catalog nodes -node-meta rack", "-node-meta \"rack\" is not of the form key=value\n"),
         (
             "catalog nodes -datacenter elsewhere",
             "Error listing nodes: Unexpected response code: 400 (No path to datacenter)\n",
@@ -489,13 +429,10 @@ async fn info_prints_stats_in_groups() {
         std::iter::once(format!("{group}:")).chain(lines)
     });
     // Compare only the keys, since values may change between the two requests.
-    let printed = finished
-        .out
-        .lines()
-        .map(|line| match line.split_once("= ") {
-            Some((key, _)) => format!("{key}= "),
-            None => line.to_owned(),
-        });
+    let printed = finished.out.lines().map(|line| match line.split_once("= ") {
+        Some((key, _)) => format!("{key}= "),
+        None => line.to_owned(),
+    });
     assert!(printed.eq(expected_keys), "{}", finished.out);
     for line in ["\nconsul:\n\tacl = disabled\n", "\tserver = true\n"] {
         assert!(finished.out.contains(line), "{}", finished.out);

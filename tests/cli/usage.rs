@@ -14,35 +14,22 @@ async fn missing_command_prints_usage_to_stderr_and_exits_with_127() {
 #[tokio::test]
 async fn misspelt_command_gets_a_one_line_suggestion() {
     let text = "There is no command \"membrs\", did you mean herald members?\n";
-    herald(&["membrs", "-wan"])
-        .await
-        .assert_output(127, "", text);
+    herald(&["membrs", "-wan"]).await.assert_output(127, "", text);
     let text = "There is no command \"nope\" (herald -h lists the commands)\n";
     herald(&["nope", "-h"]).await.assert_output(127, "", text);
     let text = "There is no command \"node\", did you mean herald catalog nodes?\n";
-    herald(&["catalog", "node"])
-        .await
-        .assert_output(1, "", text);
+    herald(&["catalog", "node"]).await.assert_output(1, "", text);
 }
 
 #[tokio::test]
 async fn help_exits_with_0() {
-    for arguments in [
-        &["-h"][..],
-        &["--help"],
-        &["members", "-h"],
-        &["catalog", "-help"],
-    ] {
+    for arguments in [&["-h"][..], &["--help"], &["members", "-h"], &["catalog", "-help"]] {
         let finished = herald(arguments).await;
         assert_eq!((finished.code, finished.err.as_str()), (0, ""));
         assert!(finished.out.starts_with("Usage: herald "));
     }
     let finished = herald(&["agent", "--help"]).await;
-    assert!(
-        finished.out.contains("\n  -dns-port=<port>\n"),
-        "{}",
-        finished.out
-    );
+    assert!(finished.out.contains("\n  -dns-port=<port>\n"), "{}", finished.out);
 }
 
 #[tokio::test]
@@ -60,9 +47,7 @@ Subcommands:
     services       Lists the services of a datacenter
 ";
     herald(&["catalog"]).await.assert_output(1, "", catalog);
-    herald(&["catalog", "--help"])
-        .await
-        .assert_output(0, catalog, "");
+    herald(&["catalog", "--help"]).await.assert_output(0, catalog, "");
     let services = "\
 Usage: herald services <subcommand> [options]
 
@@ -106,20 +91,12 @@ async fn flags_must_be_known_and_follow_the_command() {
 #[tokio::test]
 async fn unsupported_commands_say_why() {
     for (name, reason) in [
-        (
-            "config",
-            "configuration entries need a service mesh, and herald has none",
-        ),
+        ("config", "configuration entries need a service mesh, and herald has none"),
         ("connect", "herald has no service mesh"),
-        (
-            "intention",
-            "intentions need a service mesh, and herald has none",
-        ),
+        ("intention", "intentions need a service mesh, and herald has none"),
     ] {
         let text = format!("The command \"{name}\" is not supported: {reason}.\n");
-        herald(&[name, "get", "-x"])
-            .await
-            .assert_output(1, "", &text);
+        herald(&[name, "get", "-x"]).await.assert_output(1, "", &text);
     }
 }
 

@@ -24,10 +24,8 @@ fn ipv6(number: u8) -> Ipv6Addr {
 /// Replaces the IPv4 addresses of machine `number` with one IPv6 address, and starts an agent there.
 fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
     let namespace = network.namespace(number);
-    let setup = format!(
-        "ip -4 address flush up && ip address add {}/64 dev servers nodad",
-        ipv6(number)
-    );
+    let setup =
+        format!("ip -4 address flush up && ip address add {}/64 dev servers nodad", ipv6(number));
     run(&["ip", "netns", "exec", &namespace, "sh", "-c", &setup]).unwrap();
     let directory = Directory::new();
     directory.write("timers.json", FAST_TIMERS);
@@ -38,9 +36,7 @@ fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
     );
     let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let mut agent = Server::new(&name, Ipv4Addr::UNSPECIFIED, directory, &arguments);
-    agent.wrapper = ["ip", "netns", "exec", &namespace]
-        .map(str::to_owned)
-        .into();
+    agent.wrapper = ["ip", "netns", "exec", &namespace].map(str::to_owned).into();
     agent.start();
     agent
 }
@@ -49,22 +45,9 @@ fn start_on_ipv6(network: &Network, number: u8, flags: &str) -> Server {
 #[ignore = "needs root, ip and nft"]
 async fn cluster_works_on_ipv6_alone() {
     let network = Network::new("ipv6", 4);
-    run(&[
-        "ip",
-        "address",
-        "add",
-        "fd00::ff/64",
-        "dev",
-        "servers",
-        "nodad",
-    ])
-    .unwrap();
+    run(&["ip", "address", "add", "fd00::ff/64", "dev", "servers", "nodad"]).unwrap();
     let _agents = [
-        start_on_ipv6(
-            &network,
-            1,
-            "-server -bootstrap-expect=3 -advertise=fd00::1",
-        ),
+        start_on_ipv6(&network, 1, "-server -bootstrap-expect=3 -advertise=fd00::1"),
         start_on_ipv6(&network, 2, "-server -bootstrap-expect=3 -bind=::"),
         start_on_ipv6(&network, 3, "-server -bootstrap-expect=3 -bind=fd00::3"),
         start_on_ipv6(&network, 4, "-advertise=fd00::4"),
@@ -73,16 +56,10 @@ async fn cluster_works_on_ipv6_alone() {
 
     wait_until(async || client_agent.put("/v1/kv/key", &json!(1)).await.is_ok()).await;
     let service = json!({"Name": "web", "Port": 80});
-    client_agent
-        .put("/v1/agent/service/register", &service)
-        .await
-        .unwrap();
+    client_agent.put("/v1/agent/service/register", &service).await.unwrap();
 
     let peers: Value = client_agent.get("/v1/status/peers").await.unwrap();
-    assert!(
-        peers.as_array().unwrap().contains(&json!("[fd00::2]:8300")),
-        "{peers}"
-    );
+    assert!(peers.as_array().unwrap().contains(&json!("[fd00::2]:8300")), "{peers}");
     let question: Question = "web.service.consul AAAA".parse().unwrap();
     for number in 1..=4 {
         let server = SocketAddr::from((ipv6(number), 8600));
@@ -108,9 +85,5 @@ async fn agent_that_nobody_reaches_says_so() {
 
     let warning = format!("none reaches it over UDP at {elsewhere}:8301");
     wait_until(async || agent.log().contains(&warning)).await;
-    assert!(
-        agent
-            .log()
-            .contains(&format!("advertises {elsewhere}, but listens only on"))
-    );
+    assert!(agent.log().contains(&format!("advertises {elsewhere}, but listens only on")));
 }

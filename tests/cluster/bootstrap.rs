@@ -24,10 +24,7 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
     }
     for server in &cluster.servers {
         let registration = json!({"Name": format!("own-{}", server.name), "Port": 80});
-        server
-            .put("/v1/agent/service/register", &registration)
-            .await
-            .unwrap();
+        server.put("/v1/agent/service/register", &registration).await.unwrap();
     }
     for server in &cluster.servers {
         let service = format!("own-{}", server.name);
@@ -43,10 +40,7 @@ async fn three_servers_elect_a_leader_and_all_serve_reads_and_writes() {
 #[tokio::test]
 async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_other_servers_start_late() {
     // `SLOW_SUSPICION` is a flag that keeps gossip from declaring any member dead.
-    let (mut cluster, flags) = (
-        TestCluster::empty(),
-        ["-bootstrap-expect=3", SLOW_SUSPICION],
-    );
+    let (mut cluster, flags) = (TestCluster::empty(), ["-bootstrap-expect=3", SLOW_SUSPICION]);
     let first = cluster.add(1, &flags);
     // Let the first server run alone until it has failed, for lack of a leader, to sync its local
     // state to the catalog.
@@ -57,10 +51,7 @@ async fn bootstrap_logs_no_sync_or_raft_warning_even_if_the_other_servers_start_
     for server in &cluster.servers {
         // Check only for these two warnings, because a busy machine may cause others.
         let log = server.log();
-        let warnings = [
-            "syncing to the catalog failed",
-            "rejected a Raft connection",
-        ];
+        let warnings = ["syncing to the catalog failed", "rejected a Raft connection"];
         assert!(!warnings.iter().any(|text| log.contains(text)), "{log}");
     }
 }
@@ -87,24 +78,17 @@ async fn command_lines_from_common_setup_guides_start_three_servers_and_a_client
     };
     let join = || format!("--join {}", ip(1));
     let mut cluster = TestCluster::empty();
-    cluster
-        .servers
-        .push(spawn(1, true, "--bootstrap-expect=3".to_owned()));
+    cluster.servers.push(spawn(1, true, "--bootstrap-expect=3".to_owned()));
     let first = &cluster.servers[0];
     wait_until(async || first.get("/v1/agent/self").await.is_ok()).await;
     cluster.servers.push(spawn(2, true, join()));
     cluster.servers.push(spawn(3, true, join()));
     cluster.wait_for_leader().await;
-    cluster
-        .wait_for_voters(&["guide1", "guide2", "guide3"])
-        .await;
+    cluster.wait_for_voters(&["guide1", "guide2", "guide3"]).await;
     let client = spawn(4, false, join());
     wait_until(async || client.get("/v1/agent/self").await.is_ok()).await;
     let web = json!({"Name": "web", "Port": 80});
-    client
-        .put("/v1/agent/service/register", &web)
-        .await
-        .unwrap();
+    client.put("/v1/agent/service/register", &web).await.unwrap();
     cluster.wait_for_addresses("web", &[ip(4)]).await;
 }
 

@@ -162,13 +162,8 @@ async fn idle_client_notices_a_server_failure(kill_own_server: bool) {
     let mut cluster = TestCluster::start(2).await;
     cluster.wait_for_voters(&["s1", "s2"]).await;
     let client = cluster.client("c1", 11);
-    wait_until(async || {
-        client
-            .try_addresses("consul")
-            .await
-            .is_some_and(|value| value.len() == 2)
-    })
-    .await;
+    wait_until(async || client.try_addresses("consul").await.is_some_and(|value| value.len() == 2))
+        .await;
     // The client sends all its RPC calls to one server. Find out which one.
     let initial_calls = rpc_call_count(&cluster.servers[0]).await;
     for _ in 0..20 {
@@ -253,10 +248,7 @@ async fn each_of_many_different_blocking_queries_sees_its_change() {
     wait_until(async || client.metric("herald_http_blocking_queries").await == Some(KEYS)).await;
 
     for (number, connection) in queries.iter_mut().rev() {
-        client
-            .put(&format!("/v1/kv/{number}"), &json!(1))
-            .await
-            .unwrap();
+        client.put(&format!("/v1/kv/{number}"), &json!(1)).await.unwrap();
 
         assert_eq!(connection.reply().await.unwrap().status, 200);
     }
@@ -270,29 +262,18 @@ async fn nobody_can_register_an_instance_of_the_servers_service() {
     let service = json!({"ID": "other", "Service": "Consul"});
     for agent in [&cluster.servers[0], &client] {
         for (path, body) in [
-            (
-                REGISTER_SERVICE_PATH,
-                json!({"ID": "other", "Name": "consul"}),
-            ),
+            (REGISTER_SERVICE_PATH, json!({"ID": "other", "Name": "consul"})),
             (
                 "/v1/catalog/register",
                 json!({"Node": "n", "Address": "10.0.0.1", "Service": service}),
             ),
-            (
-                "/v1/txn",
-                json!([{"Service": {"Verb": "set", "Node": "s1", "Service": service}}]),
-            ),
+            ("/v1/txn", json!([{"Service": {"Verb": "set", "Node": "s1", "Service": service}}])),
         ] {
             let error = agent.put(path, &body).await.unwrap_err().to_string();
-            assert!(
-                error.contains("is managed by the servers"),
-                "{path}: {error}"
-            );
+            assert!(error.contains("is managed by the servers"), "{path}: {error}");
         }
     }
-    cluster
-        .wait_for_addresses("consul", &[cluster.servers[0].ip])
-        .await;
+    cluster.wait_for_addresses("consul", &[cluster.servers[0].ip]).await;
 }
 
 #[tokio::test]
@@ -310,23 +291,14 @@ async fn nobody_can_replace_or_move_the_instance_of_a_server() {
             register,
             json!({"Node": "other", "ID": id.trim(), "Address": "10.0.0.1", "SkipNodeUpdate": true}),
         ),
-        (
-            register,
-            json!({"Node": "s1", "SkipNodeUpdate": true, "Service": service}),
-        ),
+        (register, json!({"Node": "s1", "SkipNodeUpdate": true, "Service": service})),
         (
             register,
             json!({"Node": "s1", "SkipNodeUpdate": true, "Check": {"Name": "down", "ServiceID": "consul"}}),
         ),
-        (
-            register,
-            json!({"Node": "s1", "SkipNodeUpdate": true, "Check": {"Name": "serfHealth"}}),
-        ),
+        (register, json!({"Node": "s1", "SkipNodeUpdate": true, "Check": {"Name": "serfHealth"}})),
         ("/v1/txn", json!([{"Node": {"Verb": "set", "Node": moved}}])),
-        (
-            "/v1/txn",
-            json!([{"Service": {"Verb": "set", "Node": "s1", "Service": service}}]),
-        ),
+        ("/v1/txn", json!([{"Service": {"Verb": "set", "Node": "s1", "Service": service}}])),
     ] {
         let error = server.put(path, &body).await.unwrap_err().to_string();
         assert!(error.contains("managed by the servers"), "{body}: {error}");

@@ -40,9 +40,7 @@ pub(crate) fn set_clock_offset(server: &Server, seconds: &str) {
 /// Returns the offset of a server's clock, in hours.
 async fn clock_offset_hours(server: &Server) -> i64 {
     let host = server.get("/v1/agent/host").await.unwrap();
-    let time = host["CollectionTime"]
-        .as_u64()
-        .expect("the host info has a time");
+    let time = host["CollectionTime"].as_u64().expect("the host info has a time");
     let seconds = |time: u64| i64::try_from(time).expect("the time fits in an i64");
     // `CollectionTime` is in nanoseconds since the epoch.
     let offset = seconds(time / 1_000_000_000) - seconds(clock::since_epoch().as_secs());
@@ -66,10 +64,7 @@ async fn wall_clock_jumps_have_no_effect() {
     for server in &cluster.servers {
         let name = format!("ttl-{}", server.name);
         let body = json!({"Name": name, "Port": 80, "Check": {"TTL": "1h"}});
-        server
-            .put("/v1/agent/service/register", &body)
-            .await
-            .unwrap();
+        server.put("/v1/agent/service/register", &body).await.unwrap();
         let pass = format!("/v1/agent/check/pass/service:{name}");
         server.put(&pass, &Value::Null).await.unwrap();
         cluster.wait_for_addresses(&name, &[server.ip]).await;
@@ -86,17 +81,12 @@ async fn wall_clock_jumps_have_no_effect() {
             wait_until(async || clock_offset_hours(server).await == hours).await;
             load.wait_for_progress(&[0, 1, 2]).await;
             for server in &cluster.servers {
-                cluster
-                    .wait_for_addresses(&format!("ttl-{}", server.name), &[server.ip])
-                    .await;
+                cluster.wait_for_addresses(&format!("ttl-{}", server.name), &[server.ip]).await;
             }
         }
     }
     // A slow machine may cause an election, but not one per jump.
     let new_term = cluster.servers[leader].metric("herald_raft_term").await;
-    assert!(
-        new_term <= term.map(|term| term + 2),
-        "{new_term:?} after {term:?}"
-    );
+    assert!(new_term <= term.map(|term| term + 2), "{new_term:?} after {term:?}");
     load.finish(&cluster).await;
 }

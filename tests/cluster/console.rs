@@ -30,10 +30,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
         // `instance` builds the registration of `web` at 10.0.0.1:80 on the node `a`, with one
         // check.
         let registration = instance("web", "a", status, output);
-        follower
-            .put("/v1/catalog/register", &registration)
-            .await
-            .unwrap();
+        follower.put("/v1/catalog/register", &registration).await.unwrap();
     }
     wait_until(async || history(follower, "service=web").await[1].is_object()).await;
     let web_history = history(follower, "service=web").await;
@@ -54,11 +51,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
     for agent in cluster.servers.iter().chain([&client]) {
         wait_until(async || history(agent, "service=web").await == web_history).await;
         let leaders = column(&history(agent, "kind=leadership").await, "To");
-        assert!(
-            leader_names
-                .iter()
-                .all(|name| leaders.contains(&name.as_str().into()))
-        );
+        assert!(leader_names.iter().all(|name| leaders.contains(&name.as_str().into())));
         // Retry, because a client agent has to fetch `Since`, the time of the check's last status
         // change, from a server.
         wait_until(async || {
@@ -74,13 +67,7 @@ async fn all_agents_report_the_same_history_after_a_leader_failure() {
 async fn status_reports_the_quorum_and_works_without_a_leader() {
     let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
-    wait_until(async || {
-        status(&client)
-            .await
-            .1
-            .contains("3 of 3 alive, quorum is 2")
-    })
-    .await;
+    wait_until(async || status(&client).await.1.contains("3 of 3 alive, quorum is 2")).await;
     wait_until(async || status(&client).await.1.contains("Nodes:      4 of 4 up")).await;
     for index in [1, 2] {
         cluster.servers[index].kill();
@@ -100,10 +87,7 @@ async fn status_reports_the_quorum_and_works_without_a_leader() {
         .await;
         let history = herald(&["history", &format!("-http-addr={}:8500", agent.client)]).await;
         assert_eq!(history.code, 0, "{history:?}");
-        assert!(
-            history.out.contains("s2") && history.err.contains("no leader"),
-            "{history:?}"
-        );
+        assert!(history.out.contains("s2") && history.err.contains("no leader"), "{history:?}");
     }
 }
 

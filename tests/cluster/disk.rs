@@ -22,15 +22,8 @@ impl Disk {
     fn mount_for(server: &Server) -> Self {
         let path = server.directory.0.join("data");
         fs::create_dir(&path).unwrap();
-        let mounted = run(&[
-            "mount",
-            "-t",
-            "tmpfs",
-            "-o",
-            "size=24m",
-            "herald",
-            path_as_str(&path),
-        ]);
+        let mounted =
+            run(&["mount", "-t", "tmpfs", "-o", "size=24m", "herald", path_as_str(&path)]);
         mounted.expect("a tmpfs can be mounted");
         Self(path)
     }
@@ -152,9 +145,7 @@ async fn run_full_disk_scenario(victim: Victim) {
     if victim != Victim::KilledFollower {
         // The server checks for free space once a second.
         wait_until(async || {
-            cluster.servers[full_index]
-                .log()
-                .contains("disk space is available again")
+            cluster.servers[full_index].log().contains("disk space is available again")
         })
         .await;
     }
@@ -182,11 +173,8 @@ async fn leader_with_a_full_disk_steps_down_and_recovers() {
 
 /// A command prefix that limits the size of files to 4 MiB. This simulates a failing disk: writes
 /// fail, and freeing space does not help.
-const FILE_SIZE_LIMIT_WRAPPER: [&str; 3] = [
-    "sh",
-    "-c",
-    r#"trap "" XFSZ; ulimit -f 8192; exec "$0" "$@""#,
-];
+const FILE_SIZE_LIMIT_WRAPPER: [&str; 3] =
+    ["sh", "-c", r#"trap "" XFSZ; ulimit -f 8192; exec "$0" "$@""#];
 
 #[tokio::test]
 async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
@@ -232,10 +220,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     // `herald info` is the health check of the container image, so it must fail only on the server
     // whose Raft has stopped.
     assert_eq!(
-        (
-            run_command("info", stopped).await.code,
-            run_command("info", healthy).await.code
-        ),
+        (run_command("info", stopped).await.code, run_command("info", healthy).await.code),
         (1, 0)
     );
     // Restart the server without the file size limit.
@@ -246,13 +231,7 @@ async fn server_with_a_failing_disk_reports_it_and_answers_from_memory() {
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
-    wait_until(async || {
-        run_command("status", healthy)
-            .await
-            .out
-            .contains("3 of 3 alive")
-    })
-    .await;
+    wait_until(async || run_command("status", healthy).await.out.contains("3 of 3 alive")).await;
     load.finish(&cluster).await;
 }
 
@@ -287,10 +266,7 @@ async fn single_server_rejects_writes_while_its_disk_is_full() {
     // whole catalog, which changes with each election.
     let entries = async |server: &Server| {
         let first_node = server.get("/v1/catalog/node/node-before").await.ok()?;
-        Some([
-            first_node,
-            server.get("/v1/catalog/node/node-after").await.ok()?,
-        ])
+        Some([first_node, server.get("/v1/catalog/node/node-after").await.ok()?])
     };
     let acknowledged = entries(server).await.unwrap();
     assert!(acknowledged.iter().all(|entry| entry["Node"].is_object()));
@@ -324,15 +300,9 @@ async fn restart_and_repair(cluster: &mut TestCluster, target: usize) -> bool {
         let output = server.log().split_off(log_length);
         let raft = server.directory.0.join("data/raft");
         let repair = format!("move {}", raft.display());
-        let advises_repair = output
-            .replace("move the directory ", "move ")
-            .contains(&repair);
+        let advises_repair = output.replace("move the directory ", "move ").contains(&repair);
         assert!(advises_repair && output.contains("start again"), "{output}");
-        fs::rename(
-            &raft,
-            server.directory.0.join(format!("moved-{log_length}")),
-        )
-        .unwrap();
+        fs::rename(&raft, server.directory.0.join(format!("moved-{log_length}"))).unwrap();
         server.start();
     }
     cluster.wait_for_leader().await;
@@ -363,11 +333,7 @@ async fn cluster_with_snapshot_threshold(threshold: u32) -> TestCluster {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let threshold = format!("-hcl=raft_snapshot_threshold = {threshold}");
-        let flags = [
-            "-bootstrap-expect=3",
-            &threshold,
-            "-hcl=raft_trailing_logs = 10",
-        ];
+        let flags = ["-bootstrap-expect=3", &threshold, "-hcl=raft_trailing_logs = 10"];
         cluster.add(number, &flags);
     }
     cluster.wait_for_leader().await;
@@ -382,10 +348,7 @@ async fn corrupt_or_truncated_log_is_rejected_or_recovered() {
         load.wait_for_progress(&[0, 1, 2]).await;
         let leader = cluster.wait_for_leader().await;
         let target = (leader + 1) % 3;
-        let log = cluster.servers[target]
-            .directory
-            .0
-            .join("data/raft/segments/0000000001.log");
+        let log = cluster.servers[target].directory.0.join("data/raft/segments/0000000001.log");
         wait_until(async || log.exists()).await;
         cluster.servers[target].kill();
         match damage {
@@ -411,26 +374,18 @@ async fn half_written_snapshot_is_skipped_or_rejected() {
     let target = (leader + 1) % 3;
     wait_until(async || newest_snapshot(&cluster.servers[target]).is_some()).await;
     cluster.servers[target].kill();
-    let directory = cluster.servers[target]
-        .directory
-        .0
-        .join("data/raft/snapshots");
+    let directory = cluster.servers[target].directory.0.join("data/raft/snapshots");
     // Simulate a crash in the middle of writing a snapshot. `hrldsnap` is the magic bytes with
     // which a snapshot file starts.
     let unfinished = directory.join("7.partial");
     fs::write(&unfinished, "hrldsnap and no more").unwrap();
-    assert!(
-        restart_and_repair(&mut cluster, target).await,
-        "a partial snapshot is ignored"
-    );
+    assert!(restart_and_repair(&mut cluster, target).await, "a partial snapshot is ignored");
     assert!(!unfinished.exists());
     load.wait_for_progress(&[0, 1, 2]).await;
     // Now truncate a finished snapshot. The server may either recover or refuse to start.
     cluster.servers[target].kill();
     let newest = newest_snapshot(&cluster.servers[target]).unwrap();
-    let mut files = fs::read_dir(&directory)
-        .unwrap()
-        .map(|file| file.unwrap().path());
+    let mut files = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().path());
     let is_newest = |path: &PathBuf| path_as_str(path).ends_with(&format!("-{newest}.snapshot"));
     truncate(&files.find(is_newest).unwrap(), 100);
     restart_and_repair(&mut cluster, target).await;
@@ -464,12 +419,7 @@ async fn snapshot_is_retried_after_running_out_of_file_descriptors() {
     };
     set_file_limit(Some(0));
     let failures = ["a snapshot has failed", "Raft has stopped"];
-    write_until(&|| {
-        failures
-            .iter()
-            .any(|message| follower.log().contains(message))
-    })
-    .await;
+    write_until(&|| failures.iter().any(|message| follower.log().contains(message))).await;
     set_file_limit(original_limit.maximum);
     assert!(!follower.log().contains("Raft has stopped"));
     let old_snapshot = newest_snapshot(follower);

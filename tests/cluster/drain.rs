@@ -62,11 +62,8 @@ async fn drain_names_a_lagging_server_which_later_catches_up() {
 #[tokio::test]
 async fn starting_and_ending_a_drain_both_survive_an_agent_crash() {
     let cluster = TestCluster::with_slow_suspicion().await;
-    let mut client = cluster.client_with(
-        "c1",
-        11,
-        &[SLOW_SUSPICION, r#"-hcl=drain_hold_time = "0s""#],
-    );
+    let mut client =
+        cluster.client_with("c1", 11, &[SLOW_SUSPICION, r#"-hcl=drain_hold_time = "0s""#]);
     register(&client).await;
     cluster.wait_for_addresses("web", &[client.ip]).await;
     assert_eq!(drain(&client, &["-wait=30s"]).await.code, 0);
@@ -92,30 +89,19 @@ async fn catalog_has_consuls_maintenance_check_until_both_drain_and_maintenance_
     register(&client).await;
     for (change, expected) in [
         ("drain/web?enable=true", Some("Service Drain")),
-        (
-            "maintenance/web?enable=true",
-            Some("Service Maintenance Mode"),
-        ),
+        ("maintenance/web?enable=true", Some("Service Maintenance Mode")),
         ("maintenance/web?enable=false", Some("Service Drain")),
-        (
-            "maintenance/web?enable=true",
-            Some("Service Maintenance Mode"),
-        ),
+        ("maintenance/web?enable=true", Some("Service Maintenance Mode")),
         ("drain/web?enable=false", Some("Service Maintenance Mode")),
         ("maintenance/web?enable=false", None),
     ] {
-        client
-            .put(&format!("/v1/agent/service/{change}"), &json!({}))
-            .await
-            .unwrap();
+        client.put(&format!("/v1/agent/service/{change}"), &json!({})).await.unwrap();
 
         let expected = expected.map(|name| json!(["_service_maintenance:web", name]));
         wait_until(async || {
             let checks = client.get("/v1/health/state/critical").await.unwrap();
             let checks = checks.as_array().unwrap().iter();
-            checks
-                .map(|check| json!([check["CheckID"], check["Name"]]))
-                .eq(expected.clone())
+            checks.map(|check| json!([check["CheckID"], check["Name"]])).eq(expected.clone())
         })
         .await;
     }
@@ -130,10 +116,7 @@ async fn drain_does_not_end_the_maintenance_that_the_console_has_put_into_the_ca
     let name = "Catalog Maintenance Mode";
     let check = json!({"CheckID": "_service_maintenance:web", "Name": name, "ServiceID": "web"});
     let registration = json!({"Node": "s1", "SkipNodeUpdate": true, "Check": check});
-    server
-        .put("/v1/catalog/register", &registration)
-        .await
-        .unwrap();
+    server.put("/v1/catalog/register", &registration).await.unwrap();
 
     for enable in [true, false] {
         let path = format!("/v1/agent/service/drain/web?enable={enable}&wait=1s");

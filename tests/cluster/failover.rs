@@ -26,11 +26,8 @@ async fn register(server: &Server, service: &str) {
 /// if the read fails.
 async fn index(server: &Server, query: &str) -> Option<u64> {
     let path = format!("/v1/catalog/services{query}");
-    let (headers, _) = server
-        .http()
-        .send_and_decode::<Value>(Method::GET, &path, String::new())
-        .await
-        .ok()?;
+    let (headers, _) =
+        server.http().send_and_decode::<Value>(Method::GET, &path, String::new()).await.ok()?;
     headers["X-Consul-Index"].to_str().ok()?.parse().ok()
 }
 
@@ -60,12 +57,7 @@ async fn killed_leader_is_replaced_and_dns_never_fails() {
     let querying = async {
         loop {
             for server in cluster.running() {
-                assert_eq!(
-                    server.addresses("web").await,
-                    ["10.0.0.1"],
-                    "{}",
-                    server.name
-                );
+                assert_eq!(server.addresses("web").await, ["10.0.0.1"], "{}", server.name);
             }
         }
     };
@@ -83,9 +75,7 @@ async fn killed_leader_is_replaced_and_dns_never_fails() {
     let names: Vec<_> = cluster.running().map(|it| it.name.clone()).collect();
     cluster.servers[leader].start();
     for name in names {
-        cluster
-            .wait_for_addresses(&format!("after-{name}"), &[WEB])
-            .await;
+        cluster.wait_for_addresses(&format!("after-{name}"), &[WEB]).await;
     }
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     load.wait_for_progress(&[0, 1, 2]).await;
@@ -103,28 +93,18 @@ async fn cluster_recovers_everything_after_all_servers_are_killed() {
     let voters = cluster.servers[0].voters().await;
     let mut old_indexes = Vec::new();
     for server in &cluster.servers {
-        old_indexes.push(
-            index(server, "?stale")
-                .await
-                .expect("the server is running"),
-        );
+        old_indexes.push(index(server, "?stale").await.expect("the server is running"));
     }
     let default_read_index = index(&cluster.servers[0], "").await;
     cluster.servers.iter_mut().for_each(Server::kill);
     cluster.servers.iter_mut().for_each(Server::start);
     for (server, old_index) in cluster.servers.iter().zip(old_indexes) {
         let current = first_index(server, "?stale").await;
-        assert!(
-            current >= old_index,
-            "{}: {current} after {old_index}",
-            server.name
-        );
+        assert!(current >= old_index, "{}: {current} after {old_index}", server.name);
     }
     cluster.wait_for_leader().await;
     for number in 0..20 {
-        cluster
-            .wait_for_addresses(&format!("web{number}"), &[WEB])
-            .await;
+        cluster.wait_for_addresses(&format!("web{number}"), &[WEB]).await;
     }
     for server in &cluster.servers {
         let current = first_index(server, "").await;
@@ -184,22 +164,14 @@ async fn rolling_restart_loses_nothing() {
     for position in 0..3 {
         register(&cluster.servers[position], &format!("before{position}")).await;
         cluster.servers[position].terminate().await;
-        register(
-            &cluster.servers[(position + 1) % 3],
-            &format!("during{position}"),
-        )
-        .await;
+        register(&cluster.servers[(position + 1) % 3], &format!("during{position}")).await;
         cluster.servers[position].start();
         cluster.wait_for_leader().await;
         load.wait_for_progress(&[0, 1, 2]).await;
     }
     for position in 0..3 {
-        cluster
-            .wait_for_addresses(&format!("before{position}"), &[WEB])
-            .await;
-        cluster
-            .wait_for_addresses(&format!("during{position}"), &[WEB])
-            .await;
+        cluster.wait_for_addresses(&format!("before{position}"), &[WEB]).await;
+        cluster.wait_for_addresses(&format!("during{position}"), &[WEB]).await;
     }
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     load.finish(&cluster).await;

@@ -124,10 +124,7 @@ impl Faults {
         let (victim, index) = if self.random.random_range(0..3) > 0 {
             ("the leader", cluster.wait_for_leader().await)
         } else {
-            (
-                "a server",
-                self.random.random_range(0..cluster.servers.len()),
-            )
+            ("a server", self.random.random_range(0..cluster.servers.len()))
         };
         let partition_ms =
             env_number("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
@@ -140,19 +137,14 @@ impl Faults {
         let server = &mut cluster.servers[index];
         // Kinds 0 and 1 kill the server, 2 and 3 freeze it, 4 and 5 terminate it, and 6 kills all
         // servers. Kinds 7 and 8 partition the server, or kill it if there is no `network`.
-        let kind = if force_partition {
-            8
-        } else {
-            self.random.random_range(0..9)
-        };
+        let kind = if force_partition { 8 } else { self.random.random_range(0..9) };
         let fault = match (kind, network) {
             (7.., Some(network)) => {
                 network.partition(
                     index,
                     [Partition::Full, Partition::Inbound][self.random.random_range(0..2)],
                 );
-                self.random_delay(partition_ms.map_or(1_000..2_500, |it| it..it + 500))
-                    .await;
+                self.random_delay(partition_ms.map_or(1_000..2_500, |it| it..it + 500)).await;
                 network.heal(index);
                 "cut off"
             }
@@ -261,10 +253,7 @@ async fn run(
         let random = StdRng::seed_from_u64(seed.wrapping_sub(number));
         locks.client(&ips, random, || running.get())
     });
-    let mut faults = Faults {
-        random: StdRng::seed_from_u64(seed),
-        counts: BTreeMap::new(),
-    };
+    let mut faults = Faults { random: StdRng::seed_from_u64(seed), counts: BTreeMap::new() };
     let inject_faults = async {
         let until = clock::now() + duration;
         while clock::now() < until {
@@ -278,12 +267,7 @@ async fn run(
     };
     let watchers = Watchers::default();
     let watch = Box::pin(watchers.run(&ips, || running.get()));
-    tokio::join!(
-        inject_faults,
-        join_all(clients),
-        join_all(contenders),
-        watch
-    );
+    tokio::join!(inject_faults, join_all(clients), join_all(contenders), watch);
     watchers.assert_no_missed_writes();
     faults
 }
@@ -329,26 +313,11 @@ async fn check_history(network: Option<Network>) {
         }),
     }
     let node = json!({"Node": locks::NODE, "Address": "10.0.0.1"});
-    wait_until(async || {
-        cluster.servers[0]
-            .put("/v1/catalog/register", &node)
-            .await
-            .is_ok()
-    })
-    .await;
+    wait_until(async || cluster.servers[0].put("/v1/catalog/register", &node).await.is_ok()).await;
     let locks = Locks::default();
-    let keys: Vec<_> = (0..KEYS)
-        .map(|number| Keys::new(&format!("key{number}")))
-        .collect();
+    let keys: Vec<_> = (0..KEYS).map(|number| Keys::new(&format!("key{number}"))).collect();
     let duration = Duration::from_secs(seconds);
-    let faults = run(
-        &mut cluster,
-        network.as_ref(),
-        (seed, duration),
-        &keys,
-        &locks,
-    )
-    .await;
+    let faults = run(&mut cluster, network.as_ref(), (seed, duration), &keys, &locks).await;
     read_all(&cluster, &keys).await;
     let counts: OperationCounts = assert_linearizable(&keys);
     locks.assert_linearizable(&cluster.servers[0].http()).await;
@@ -388,11 +357,7 @@ async fn checker_detects_a_stale_read() {
     // One server misses the second write, and later runs alone.
     cluster.servers[isolated].kill();
     record(&cluster.servers[leader], Operation::Register(2)).await;
-    cluster
-        .servers
-        .iter_mut()
-        .filter(|it| it.is_running())
-        .for_each(Server::kill);
+    cluster.servers.iter_mut().filter(|it| it.is_running()).for_each(Server::kill);
     cluster.servers[isolated].start();
     let address = SocketAddr::from((cluster.servers[isolated].ip, 8500)).to_string();
     let http = HttpClient::new(address.parse().unwrap(), None, LONG_TIMEOUT);

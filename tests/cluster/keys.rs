@@ -25,9 +25,7 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
         let has_check = |checks: serde_json::Value| checks[0].is_object();
         wait_until(async || agent.get(&checks_path).await.is_ok_and(has_check)).await;
         let id = create_session(address, json!({"TTL": "1h", "LockDelay": "1m"})).await;
-        let renewed = send(address, &format!("PUT session/renew/{id}"), "")
-            .await
-            .json();
+        let renewed = send(address, &format!("PUT session/renew/{id}"), "").await.json();
         assert_eq!(renewed[0]["Node"], *name);
         wait_until(async || {
             send(address, "GET session/list", "").await.json()[0]["ExpiresIn"].is_string()
@@ -36,21 +34,13 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
 
         // `kv_op` builds an operation on the key `name` with the value `v`, which is `dg==` in
         // base64.
-        let results = transact(address, &[kv_op("set", name), kv_op("get", name)])
-            .await
-            .json();
+        let results = transact(address, &[kv_op("set", name), kv_op("get", name)]).await.json();
         assert_eq!(results["Results"][1]["KV"]["Value"], "dg==");
         // `kv_op` sets no `Index`, so this `cas` may only create the key. It fails, because the key
         // exists.
         assert_eq!(transact(address, &[kv_op("cas", name)]).await.status, 409);
-        assert_eq!(
-            transact(address, &[kv_op("get", name)]).await.json()["KnownLeader"],
-            true
-        );
-        assert_eq!(
-            status_and_text(address, &format!("GET kv/{name}?raw"), "").await,
-            "200 v"
-        );
+        assert_eq!(transact(address, &[kv_op("get", name)]).await.json()["KnownLeader"], true);
+        assert_eq!(status_and_text(address, &format!("GET kv/{name}?raw"), "").await, "200 v");
         assert_eq!(
             status_and_text(address, &format!("GET kv/{name}?keys"), "").await,
             format!(r#"200 ["{name}"]"#)
@@ -58,28 +48,15 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
 
         assert!(try_acquire(address, name, &id).await);
         send(address, &format!("PUT session/destroy/{id}"), "").await;
-        assert_eq!(
-            send(address, &format!("PUT session/renew/{id}"), "")
-                .await
-                .status,
-            404
-        );
+        assert_eq!(send(address, &format!("PUT session/renew/{id}"), "").await.status, 404);
         let rejected = status_and_text(address, &format!("PUT kv/{name}?acquire={id}"), "").await;
-        assert!(
-            rejected.starts_with("500 ") && rejected.contains("invalid session"),
-            "{rejected}"
-        );
+        assert!(rejected.starts_with("500 ") && rejected.contains("invalid session"), "{rejected}");
         // Destroying the holder's session has started a lock delay. When a new session tries to
         // acquire the lock, a response header reports that delay.
-        let acquire_request = format!(
-            "PUT kv/{name}?acquire={}",
-            create_session(address, json!({})).await
-        );
+        let acquire_request =
+            format!("PUT kv/{name}?acquire={}", create_session(address, json!({})).await);
         wait_until(async || {
-            send(address, &acquire_request, "")
-                .await
-                .header("X-Herald-Lock-Delay")
-                .is_some()
+            send(address, &acquire_request, "").await.header("X-Herald-Lock-Delay").is_some()
         })
         .await;
         if agent.name == follower.name {
@@ -101,10 +78,7 @@ async fn followers_and_clients_forward_session_and_txn_requests() {
 async fn new_leader_restarts_session_ttls_and_lock_delays() {
     let mut cluster = TestCluster::empty();
     for number in 1..=3 {
-        cluster.add(
-            number,
-            &["-bootstrap-expect=3", r#"-hcl=session_ttl_min = "1s""#],
-        );
+        cluster.add(number, &["-bootstrap-expect=3", r#"-hcl=session_ttl_min = "1s""#]);
     }
     let leader = cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
@@ -133,22 +107,15 @@ async fn new_leader_restarts_session_ttls_and_lock_delays() {
     cluster.wait_for_leader().await;
     let follower = &cluster.servers[(leader + 1) % 3];
     let expires = async {
-        wait_until(async || {
-            follower
-                .get(&info_path)
-                .await
-                .is_ok_and(|value| value == json!([]))
-        })
-        .await;
+        wait_until(async || follower.get(&info_path).await.is_ok_and(|value| value == json!([])))
+            .await;
         clock::now() - killed_at
     };
     let lock_freed = async {
         let path = format!("/v1/kv/k?acquire={contender}");
         let http = follower.http();
         wait_until(async || {
-            http.put(&path, &json!(1))
-                .await
-                .is_ok_and(|value| value.text() == "true")
+            http.put(&path, &json!(1)).await.is_ok_and(|value| value.text() == "true")
         })
         .await;
         clock::now() - killed_at

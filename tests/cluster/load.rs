@@ -56,16 +56,11 @@ async fn cluster_survives_repeated_leader_kills() {
     load.wait_for_progress(&[0, 1, 2]).await;
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
     for number in 0..kills {
-        cluster
-            .wait_for_addresses(&format!("killed{number}"), &[WEB])
-            .await;
+        cluster.wait_for_addresses(&format!("killed{number}"), &[WEB]).await;
     }
     load.finish(&cluster).await;
     downtimes.sort();
-    let (median, max) = (
-        downtimes[downtimes.len() / 2],
-        downtimes[downtimes.len() - 1],
-    );
+    let (median, max) = (downtimes[downtimes.len() / 2], downtimes[downtimes.len() - 1]);
     eprintln!("{kills} leaders killed: writable again after {median:?} (median), {max:?} (max)");
 }
 
@@ -98,12 +93,7 @@ async fn five_servers_tolerate_two_failures_and_recover_from_a_full_outage() {
         true
     })
     .await;
-    let acknowledged = async || {
-        survivors
-            .iter()
-            .map(|it| load.acknowledged_by(*it))
-            .sum::<u64>()
-    };
+    let acknowledged = async || survivors.iter().map(|it| load.acknowledged_by(*it)).sum::<u64>();
     let initial_count = acknowledged().await;
     // Try the servers concurrently, because each one waits for `rpc_hold_timeout` before it fails a
     // write.

@@ -99,18 +99,13 @@ impl Specification for Lock {
             // The test gives odd-numbered sessions the behaviour `delete`, so invalidating one
             // deletes the key that it holds. Invalidating an even-numbered session only releases
             // the lock.
-            Request::Invalidate(session) if holder == Some(session) => (
-                Outcome::Done,
-                key.filter(|_| session % 2 == 0)
-                    .map(|(value, _)| (value, None)),
-            ),
+            Request::Invalidate(session) if holder == Some(session) => {
+                (Outcome::Done, key.filter(|_| session % 2 == 0).map(|(value, _)| (value, None)))
+            }
             Request::Renew(_) | Request::Invalidate(_) => (Outcome::Done, key),
         };
-        let invalidated_bit = if let Request::Invalidate(session) = call.request {
-            1 << session
-        } else {
-            0
-        };
+        let invalidated_bit =
+            if let Request::Invalidate(session) = call.request { 1 << session } else { 0 };
         (
             call.outcome.is_none_or(|(observed, _)| observed == outcome),
             (key, invalidated | invalidated_bit),
@@ -135,33 +130,24 @@ impl Round {
     fn is_full(&self) -> bool {
         let unknown = self.calls.iter().filter(|call| call.outcome.is_none());
         let counts = [self.calls.len(), unknown.count(), self.sessions.len()];
-        counts
-            .into_iter()
-            .zip(ROUND_LIMITS)
-            .any(|(count, max)| count >= max)
+        counts.into_iter().zip(ROUND_LIMITS).any(|(count, max)| count >= max)
     }
 
     fn is_linearizable(&self) -> bool {
         // Model each session's expiry as a call with an unknown outcome, sent at the earliest time
         // at which the session may expire.
-        let expiries = self
-            .sessions
-            .iter()
-            .enumerate()
-            .map(|(session, (_, renewed))| Call {
-                request: Request::Invalidate(session),
-                sent: *renewed + 2 * TTL,
-                outcome: None,
-            });
+        let expiries = self.sessions.iter().enumerate().map(|(session, (_, renewed))| Call {
+            request: Request::Invalidate(session),
+            sent: *renewed + 2 * TTL,
+            outcome: None,
+        });
         // The sort key is (has no response, time), so that calls without a response complete last.
         let mut actions = Vec::new();
         for (number, call) in self.calls.iter().copied().chain(expiries).enumerate() {
             let completed_at = call.outcome.map(|(_, time)| time);
             actions.push(((false, Some(call.sent)), (number, Action::Call(call))));
-            actions.push((
-                (completed_at.is_none(), completed_at),
-                (number, Action::Response(call)),
-            ));
+            actions
+                .push(((completed_at.is_none(), completed_at), (number, Action::Response(call))));
         }
         actions.sort_by_key(|(time, _)| *time);
         let actions: Vec<_> = actions.into_iter().map(|(_, action)| action).collect();
@@ -179,10 +165,7 @@ impl Locks {
         let mut rounds = self.0.borrow_mut();
         if rounds.last().is_none_or(|round| round.borrow().is_full()) {
             let number = rounds.len();
-            rounds.push(Rc::new(RefCell::new(Round {
-                number,
-                ..Round::default()
-            })));
+            rounds.push(Rc::new(RefCell::new(Round { number, ..Round::default() })));
         }
         Rc::clone(rounds.last().unwrap())
     }
@@ -206,9 +189,8 @@ impl Locks {
             let Some((_, session)) =
                 current_session.filter(|(round_number, _)| *round_number == number)
             else {
-                current_session = create(&http, &round, random.random())
-                    .await
-                    .map(|session| (number, session));
+                current_session =
+                    create(&http, &round, random.random()).await.map(|session| (number, session));
                 continue;
             };
             round.borrow_mut().values += 1;
@@ -234,18 +216,14 @@ impl Locks {
 
     /// Returns whether one acquisition has succeeded and another has failed.
     pub(super) fn has_seen_contention(&self) -> bool {
-        [Outcome::Done, Outcome::Rejected]
-            .into_iter()
-            .all(|expected| {
-                let is_match = |call: &Call| {
-                    matches!(call.request, Request::Acquire(..))
-                        && call.outcome.is_some_and(|(outcome, _)| outcome == expected)
-                };
-                let rounds = self.0.borrow();
-                rounds
-                    .iter()
-                    .any(|it| it.borrow().calls.iter().any(is_match))
-            })
+        [Outcome::Done, Outcome::Rejected].into_iter().all(|expected| {
+            let is_match = |call: &Call| {
+                matches!(call.request, Request::Acquire(..))
+                    && call.outcome.is_some_and(|(outcome, _)| outcome == expected)
+            };
+            let rounds = self.0.borrow();
+            rounds.iter().any(|it| it.borrow().calls.iter().any(is_match))
+        })
     }
 
     /// Reads each key once more, and asserts that every history is linearizable.
@@ -260,14 +238,11 @@ impl Locks {
             assert!(round.is_linearizable(), "not linearizable: {round:#?}");
             for call in round.calls {
                 let variant_name = |text: String| text.split('(').next().unwrap().to_owned();
-                let outcome = call.outcome.map_or("Unknown".to_owned(), |it| {
-                    variant_name(format!("{:?}", it.0))
-                });
+                let outcome = call
+                    .outcome
+                    .map_or("Unknown".to_owned(), |it| variant_name(format!("{:?}", it.0)));
                 *counts
-                    .entry(format!(
-                        "{} {outcome}",
-                        variant_name(format!("{:?}", call.request))
-                    ))
+                    .entry(format!("{} {outcome}", variant_name(format!("{:?}", call.request))))
                     .or_default() += 1;
             }
         }
@@ -311,11 +286,9 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
         Request::Write(value) => (Method::PUT, key, value),
         Request::Read => (Method::GET, key + "?consistent", 0),
         Request::Renew(session) => (Method::PUT, format!("/v1/session/renew/{}", id(session)), 0),
-        Request::Invalidate(session) => (
-            Method::PUT,
-            format!("/v1/session/destroy/{}", id(session)),
-            0,
-        ),
+        Request::Invalidate(session) => {
+            (Method::PUT, format!("/v1/session/destroy/{}", id(session)), 0)
+        }
     };
     let sent = clock::now();
     let reply = http.send(method, &path, value.to_string().into()).await;
@@ -333,10 +306,7 @@ async fn execute(http: &HttpClient, round: &RefCell<Round>, request: Request) ->
             // justified, and do not record the call.
             assert!(
                 clock::now() >= round.sessions[session].1 + 2 * TTL
-                    || round
-                        .calls
-                        .iter()
-                        .any(|it| it.request == Request::Invalidate(session))
+                    || round.calls.iter().any(|it| it.request == Request::Invalidate(session))
             );
             return Some(Outcome::NoSession);
         }
@@ -376,11 +346,7 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
         let call = |&(request, outcome, milliseconds)| {
             let sent = start + Duration::from_millis(milliseconds);
             let outcome = Some((outcome, sent + Duration::from_micros(1)));
-            Call {
-                request,
-                sent,
-                outcome,
-            }
+            Call { request, sent, outcome }
         };
         let round = Round {
             sessions: vec![(String::new(), start); 2],
@@ -397,8 +363,5 @@ fn two_holders_and_lost_or_invented_writes_are_not_linearizable() {
     // The acquired key has been lost.
     assert!(!is_linearizable(&[first, (Read, Saw(None), 2)]));
     // The value 7 was never written.
-    assert!(!is_linearizable(&[
-        first,
-        (Read, Saw(Some((7, Some(0)))), 2)
-    ]));
+    assert!(!is_linearizable(&[first, (Read, Saw(Some((7, Some(0)))), 2)]));
 }

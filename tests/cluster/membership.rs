@@ -38,10 +38,7 @@ async fn rebuilt_server_replaces_its_old_identity() {
     cluster.servers[2].put(path, &old_service).await.unwrap();
     let ip = cluster.servers[2].ip;
     cluster.wait_for_addresses("old", &[ip]).await;
-    let mut lost = cluster
-        .servers
-        .pop()
-        .expect("the cluster has three servers");
+    let mut lost = cluster.servers.pop().expect("the cluster has three servers");
     lost.kill();
     // Start a replacement with the same name and address, but an empty disk.
     cluster.add(3, &["-bootstrap-expect=3"]);
@@ -87,9 +84,7 @@ async fn cluster_survives_a_failure_after_replacing_a_server() {
 #[tokio::test]
 async fn five_servers_survive_three_successive_failures() {
     let mut cluster = TestCluster::start(5).await;
-    cluster
-        .wait_for_voters(&["s1", "s2", "s3", "s4", "s5"])
-        .await;
+    cluster.wait_for_voters(&["s1", "s2", "s3", "s4", "s5"]).await;
     let mut voters: Vec<_> = (1..=5).map(|number| format!("s{number}")).collect();
     for death in 1..=3 {
         // Kill the leader, which is the hardest case.
@@ -108,10 +103,7 @@ async fn five_servers_survive_three_successive_failures() {
         cluster.wait_for_voters(&names).await;
         let leader = cluster.wait_for_leader().await;
         let service = format!("without-{name}");
-        cluster.servers[leader]
-            .register(&service, WEB)
-            .await
-            .unwrap();
+        cluster.servers[leader].register(&service, WEB).await.unwrap();
         cluster.wait_for_addresses(&service, &[WEB]).await;
     }
 }
@@ -144,15 +136,9 @@ async fn cluster_without_quorum_recovers_from_one_server() {
     // The third server never comes back.
     cluster.servers.pop();
     let survivor_output = recover(&cluster.servers[0], &[&survivor_id]);
-    assert!(
-        survivor_output.contains("s1 will continue alone"),
-        "{survivor_output}"
-    );
+    assert!(survivor_output.contains("s1 will continue alone"), "{survivor_output}");
     let joiner_output = recover(&cluster.servers[1], &[&survivor_id]);
-    assert!(
-        joiner_output.contains("will join the cluster of"),
-        "{joiner_output}"
-    );
+    assert!(joiner_output.contains("will join the cluster of"), "{joiner_output}");
     for server in &mut cluster.servers {
         server.start();
     }
@@ -298,11 +284,7 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
         // Only two voters are running, so the leader briefly loses its quorum if either of them
         // stalls. Retry in that case.
         let leader = &cluster.servers[cluster.wait_for_leader().await];
-        let Err(error) = leader
-            .http()
-            .send_json(Method::DELETE, &path, &json!(null))
-            .await
-        else {
+        let Err(error) = leader.http().send_json(Method::DELETE, &path, &json!(null)).await else {
             return true;
         };
         let text = error.to_string();
@@ -314,10 +296,7 @@ async fn failed_server_stays_a_voter_until_an_operator_removes_it() {
         interrupted |= is_transient;
         // The next leader may complete an interrupted removal, in which case the retry gets "not
         // found".
-        assert!(
-            is_transient || interrupted && text.contains("not found"),
-            "{text}"
-        );
+        assert!(is_transient || interrupted && text.contains("not found"), "{text}");
         !is_transient
     })
     .await;

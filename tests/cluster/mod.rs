@@ -68,10 +68,8 @@ impl Member {
     }
 
     async fn from_pools(lan: gossip::Node, wan: Option<gossip::Node>) -> Self {
-        let membership = Membership {
-            lan: lan.pool.clone(),
-            wan: wan.as_ref().map(|wan| wan.pool.clone()),
-        };
+        let membership =
+            Membership { lan: lan.pool.clone(), wan: wan.as_ref().map(|wan| wan.pool.clone()) };
         let api = InProcessApi::with_membership(membership).await;
         Self { api, lan, wan }
     }
@@ -117,9 +115,7 @@ impl Member {
     }
 
     async fn events(&self, name: &str) -> Value {
-        self.get(&format!("/v1/event/list?name={name}"))
-            .await
-            .json()
+        self.get(&format!("/v1/event/list?name={name}")).await.json()
     }
 
     async fn kill(self) {
@@ -132,10 +128,7 @@ impl Member {
 
 #[tokio::test]
 async fn agents_join_fail_and_are_forced_to_leave() {
-    let (server, client) = (
-        Member::server("n1", 1, None).await,
-        Member::client("n2", 2).await,
-    );
+    let (server, client) = (Member::server("n1", 1, None).await, Member::client("n2", 2).await);
     client.join(&server).await;
     server.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
     let listed = client.get("/v1/agent/members?segment=_all").await.json();
@@ -144,10 +137,7 @@ async fn agents_join_fail_and_are_forced_to_leave() {
         (field("Addr"), field("Port")),
         (json!("127.0.77.1"), json!(server.lan.address().port()))
     );
-    assert_eq!(
-        (field("DelegateCur"), field("ProtocolMax")),
-        (json!(4), json!(5))
-    );
+    assert_eq!((field("DelegateCur"), field("ProtocolMax")), (json!(4), json!(5)));
     assert_eq!(server.members("?wan=1").await, [("n1.dc1".to_owned(), 1)]);
     assert_eq!(client.get("/v1/agent/members?wan=1").await.text(), "null");
     let unknown = server.put("/v1/agent/force-leave/n9", "").await;
@@ -166,10 +156,8 @@ async fn agents_join_fail_and_are_forced_to_leave() {
 
 #[tokio::test]
 async fn force_leave_removes_failed_server_from_wan_pool_by_full_name() {
-    let (first, second) = (
-        Member::server("n1", 11, None).await,
-        Member::server("n2", 12, None).await,
-    );
+    let (first, second) =
+        (Member::server("n1", 11, None).await, Member::server("n2", 12, None).await);
     second.join(&first).await;
     let wan = first.wan.as_ref().unwrap();
     let path = format!("/v1/agent/join/{}?wan=1", wan.address());
@@ -226,19 +214,13 @@ async fn failed_join_names_the_address() {
         assert_eq!((reply.status, reply.text().as_str()), (500, text));
     }
     let no_address = client.put("/v1/agent/join/", "").await;
-    assert_eq!(
-        (no_address.status, no_address.text().as_str()),
-        (400, "Missing address to join")
-    );
+    assert_eq!((no_address.status, no_address.text().as_str()), (400, "Missing address to join"));
     client.kill().await;
 }
 
 #[tokio::test]
 async fn leave_endpoint_responds_after_the_leave_completes() {
-    let (remaining, leaving) = (
-        Member::client("n1", 31).await,
-        Member::client("n2", 32).await,
-    );
+    let (remaining, leaving) = (Member::client("n1", 31).await, Member::client("n2", 32).await);
     leaving.join(&remaining).await;
     remaining.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
     let reply = leaving.put("/v1/agent/leave", "").await;
@@ -250,25 +232,16 @@ async fn leave_endpoint_responds_after_the_leave_completes() {
 
 #[tokio::test]
 async fn events_reach_matching_agents() {
-    let (first, second) = (
-        Member::client("n1", 41).await,
-        Member::client("n2", 42).await,
-    );
+    let (first, second) = (Member::client("n1", 41).await, Member::client("n2", 42).await);
     second.join(&first).await;
     first.wait_for_members(&[("n1", 1), ("n2", 1)]).await;
-    let fired = second
-        .put("/v1/event/fire/deploy?node=^n", "v1")
-        .await
-        .json();
+    let fired = second.put("/v1/event/fire/deploy?node=^n", "v1").await.json();
     assert_eq!(fired["Payload"], BASE64.encode(b"v1"));
     assert_eq!(fired["LTime"], 0);
     for member in [&first, &second] {
         eventually(async || member.events("deploy").await != json!([])).await;
         let listed = member.events("deploy").await;
-        assert_eq!(
-            (&listed[0]["ID"], &listed[0]["NodeFilter"]),
-            (&fired["ID"], &json!("^n"))
-        );
+        assert_eq!((&listed[0]["ID"], &listed[0]["NodeFilter"]), (&fired["ID"], &json!("^n")));
         assert!(listed[0]["LTime"].as_u64().unwrap() > 0);
         assert_eq!(listed.as_array().unwrap().len(), 1);
     }
@@ -328,26 +301,17 @@ async fn keys_are_rotated_on_both_pools_through_the_api() {
     assert_eq!(keyring_request("DELETE", b'a').await, success);
     let local = second.get(&format!("{path}?local-only=true")).await.json();
     assert_eq!(local.as_array().unwrap().len(), 1);
-    assert_eq!(
-        (&local[0]["WAN"], &local[0]["Keys"]),
-        (&json!(false), &json!({&new: 2}))
-    );
+    assert_eq!((&local[0]["WAN"], &local[0]["Keys"]), (&json!(false), &json!({&new: 2})));
     let (status, text) = keyring_request("DELETE", b'b').await;
     assert_eq!(status, 500);
-    assert!(
-        text.contains("\t* n1: removing the primary key is not allowed\n"),
-        "{text}"
-    );
+    assert!(text.contains("\t* n1: removing the primary key is not allowed\n"), "{text}");
     first.kill().await;
     second.kill().await;
 }
 
 #[tokio::test]
 async fn keyring_operations_fail_without_encryption_and_on_clients() {
-    let (server, client) = (
-        Member::server("n1", 61, None).await,
-        Member::client("n2", 62).await,
-    );
+    let (server, client) = (Member::server("n1", 61, None).await, Member::client("n2", 62).await);
     let empty = "4 errors occurred:\n\
                  \t* WAN error: 1/1 nodes reported failure\n\
                  \t* n1.dc1: Keyring is empty (encryption not enabled)\n\
@@ -357,14 +321,7 @@ async fn keyring_operations_fail_without_encryption_and_on_clients() {
     assert_eq!((reply.status, reply.text().as_str()), (500, empty));
     let no_keyring = empty.replace("Keyring is empty", "No keyring to modify");
     let address = server.api.address;
-    let reply = request(
-        address,
-        "POST",
-        "/v1/operator/keyring",
-        &[],
-        &key_body(b'a'),
-    )
-    .await;
+    let reply = request(address, "POST", "/v1/operator/keyring", &[], &key_body(b'a')).await;
     assert_eq!((reply.status, reply.text()), (500, no_keyring));
     let reply = client.get("/v1/operator/keyring").await;
     let text = "keyring operations must run against a server node";

@@ -17,9 +17,7 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
 /// Returns the positions in `cluster.servers` of all servers except the one at `index`.
 fn others(cluster: &TestCluster, index: usize) -> Vec<usize> {
-    (0..cluster.servers.len())
-        .filter(|item| *item != index)
-        .collect()
+    (0..cluster.servers.len()).filter(|item| *item != index).collect()
 }
 
 /// Waits until every server other than `cluster.servers[old]` reports a leader, and that leader is
@@ -103,10 +101,7 @@ async fn leader_that_can_send_but_not_receive_is_replaced() {
     network.heal(old_leader);
     cluster.wait_for_leader().await;
     load.wait_for_progress(&[0, 1, 2]).await;
-    assert!(
-        term(&cluster, index).await <= settled_term + 2,
-        "the term must not keep rising"
-    );
+    assert!(term(&cluster, index).await <= settled_term + 2, "the term must not keep rising");
     load.finish(&cluster).await;
 }
 
@@ -130,12 +125,7 @@ async fn leader_partitioned_only_from_gossip_marks_no_node_as_failed() {
     };
     // Member status 4 is failed, and 1 is alive.
     wait_until(async || count_members_with_status(4).await == 2).await;
-    wait_until(async || {
-        partitioned
-            .log()
-            .contains("hears no member of the LAN pool")
-    })
-    .await;
+    wait_until(async || partitioned.log().contains("hears no member of the LAN pool")).await;
     // The partitioned server is still the leader, and has not removed the other servers from DNS.
     partitioned.register("later", WEB).await.unwrap();
     cluster.wait_for_addresses("later", &[WEB]).await;
@@ -172,10 +162,7 @@ async fn follower_that_cannot_receive_does_not_disrupt_the_others() {
     load.wait_for_progress(&others(&cluster, follower)).await;
     for index in others(&cluster, follower) {
         let reported_leader = cluster.servers[index].leader().await;
-        assert_eq!(
-            reported_leader,
-            format!("{}:8300", cluster.servers[leader].ip)
-        );
+        assert_eq!(reported_leader, format!("{}:8300", cluster.servers[leader].ip));
     }
     assert!(term(&cluster, leader).await <= initial_term + 1);
     network.heal(follower);
@@ -193,13 +180,8 @@ async fn client_does_not_trust_negative_answers_from_a_leaderless_server() {
     let client = network.client(4);
     let resolves =
         async |service| client.try_addresses(service).await == Some(vec![WEB.to_string()]);
-    wait_until(async || {
-        client
-            .try_addresses("consul")
-            .await
-            .is_some_and(|item| item.len() == 3)
-    })
-    .await;
+    wait_until(async || client.try_addresses("consul").await.is_some_and(|item| item.len() == 3))
+        .await;
     let leader = cluster.wait_for_leader().await;
     let register = async |service| cluster.servers[leader].register(service, WEB).await.is_ok();
     wait_until(async || register("early").await).await;
@@ -258,13 +240,7 @@ async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     wait_until(async || count_members(failed).await == 3).await;
     // The third server misses a write, and so cannot win the election.
     network.partition_raft(third, &[cluster.servers[old_leader].ip]);
-    wait_until(async || {
-        cluster.servers[old_leader]
-            .register("ahead", WEB)
-            .await
-            .is_ok()
-    })
-    .await;
+    wait_until(async || cluster.servers[old_leader].register("ahead", WEB).await.is_ok()).await;
     cluster.servers[old_leader].kill();
     network.partition(old_leader, Partition::Full);
     network.heal(returning);

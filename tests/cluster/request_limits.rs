@@ -49,25 +49,16 @@ async fn reload(agent: &TestAgent, directory: &Directory, limits: Value) -> Repl
     let config = json!({"limits": {"request_limits": limits}});
     directory.write("limits.json", &config.to_string());
     // The usual address may have used up its writes.
-    send_from(
-        [127, 0, 0, 9],
-        agent.http_address(),
-        "PUT",
-        "/v1/agent/reload",
-    )
-    .await
+    send_from([127, 0, 0, 9], agent.http_address(), "PUT", "/v1/agent/reload").await
 }
 
 /// Returns the number of HTTP requests of this kind that exceeded the limit in this mode.
 async fn exceeded(agent: &TestAgent, kind: &str, mode: &str) -> Option<usize> {
     let path = "/v1/agent/metrics?format=prometheus";
-    let text = send_from([127, 0, 0, 9], agent.http_address(), "GET", path)
-        .await
-        .text();
+    let text = send_from([127, 0, 0, 9], agent.http_address(), "GET", path).await.text();
     let labels = format!(r#"{{port="http",kind="{kind}",mode="{mode}"}} "#);
     let name = format!("herald_requests_rate_limited_total{labels}");
-    text.lines()
-        .find_map(|line| line.strip_prefix(&name)?.parse().ok())
+    text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
 }
 
 #[tokio::test]
@@ -88,19 +79,10 @@ async fn each_address_has_its_own_rates_for_reads_and_writes() {
 
     // The same address may still write, and a rejected write changes nothing.
     let count = std::cell::Cell::new(0);
-    let write = async || {
-        put(
-            address,
-            &format!("{WRITE}{}", count.replace(count.get() + 1)),
-            "",
-        )
-        .await
-    };
+    let write =
+        async || put(address, &format!("{WRITE}{}", count.replace(count.get() + 1)), "").await;
     let (served, reply) = flood(write).await.unwrap();
-    assert!(
-        served >= 10 && reply.text().contains("write_rate"),
-        "{served}"
-    );
+    assert!(served >= 10 && reply.text().contains("write_rate"), "{served}");
     let keys = send_from([127, 0, 0, 2], address, "GET", "/v1/kv/?keys").await;
     assert_eq!(keys.json().as_array().unwrap().len(), served);
 
@@ -113,11 +95,8 @@ async fn each_address_has_its_own_rates_for_reads_and_writes() {
 async fn reload_switches_between_the_modes() {
     let directory = Directory::new();
     let agent = TestAgent::with_config_dir(&directory).await;
-    let is_rejected = async || {
-        flood(async || get(agent.http_address(), READ).await)
-            .await
-            .is_some()
-    };
+    let is_rejected =
+        async || flood(async || get(agent.http_address(), READ).await).await.is_some();
     let configure = async |mode: &str, rate: i32| {
         reload(&agent, &directory, json!({"mode": mode, "read_rate": rate})).await
     };
@@ -130,16 +109,8 @@ async fn reload_switches_between_the_modes() {
     assert!(is_rejected().await);
     // An invalid setting is named, and leaves the limits as they are.
     for (mode, rate, problem) in [
-        (
-            "off",
-            1,
-            "mode: \"off\" is not disabled, permissive or enforcing",
-        ),
-        (
-            "disabled",
-            -2,
-            "read_rate: rate of -2, it must be a whole number from -1 to 1000000",
-        ),
+        ("off", 1, "mode: \"off\" is not disabled, permissive or enforcing"),
+        ("disabled", -2, "read_rate: rate of -2, it must be a whole number from -1 to 1000000"),
     ] {
         let error = configure(mode, rate).await.text();
         assert!(error.contains(problem), "{error}");
@@ -162,30 +133,20 @@ async fn client_agent_over_the_servers_limit_responds_with_429_and_hinders_no_ot
         let send = async |agent| send_from([127, 0, 0, 1], http(agent), method, path).await;
         let (_, reply) = flood(async || send(&busy).await).await.unwrap();
         assert_eq!(reply.header("Retry-After"), Some("1"));
-        let start = format!(
-            "rpc error making call: RPC rate limit exceeded: {} may ",
-            busy.ip
-        );
+        let start = format!("rpc error making call: RPC rate limit exceeded: {} may ", busy.ip);
         let text = reply.text();
         assert!(text.starts_with(&start) && text.contains(setting), "{text}");
         assert_eq!(send(&quiet).await.status, 200);
     }
     // The calls with which an agent monitors its servers have no limit.
-    assert!(
-        flood(async || get(http(&busy), "/v1/status/leader").await)
-            .await
-            .is_none()
-    );
+    assert!(flood(async || get(http(&busy), "/v1/status/leader").await).await.is_none());
 
     // Many rejections make one line in the log.
     let line = format!("rate limit exceeded: {} may send", busy.ip);
     wait_until(async || cluster.servers[0].log().contains(&line)).await;
     let log = cluster.servers[0].log();
     let lines: Vec<_> = log.lines().filter(|it| it.contains(&line)).collect();
-    assert!(
-        matches!(lines[..], [only] if only.contains("limits.request_limits.")),
-        "{log}"
-    );
+    assert!(matches!(lines[..], [only] if only.contains("limits.request_limits.")), "{log}");
 }
 
 #[tokio::test]

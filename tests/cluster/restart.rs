@@ -26,12 +26,7 @@ pub(crate) fn restart_signal() -> Signal {
 /// indexes, so even a brief loss of one of them changes the result.
 async fn state(server: &Server) -> Vec<Value> {
     let mut state = Vec::new();
-    for path in [
-        "kv/p/.lock",
-        "session/list",
-        "catalog/service/web",
-        "health/checks/web",
-    ] {
+    for path in ["kv/p/.lock", "session/list", "catalog/service/web", "health/checks/web"] {
         state.push(server.get(&format!("/v1/{path}")).await.unwrap_or_default());
     }
     // Ignore `ExpiresIn`, which changes as time passes.
@@ -73,10 +68,7 @@ async fn lock_and_service_survive_ten_restarts_but_not_a_stop() {
         // server successfully.
         let mut first_response = None;
         wait_until(async || {
-            let response = client
-                .http()
-                .send(Method::GET, "/v1/kv/p/.lock", Bytes::new())
-                .await;
+            let response = client.http().send(Method::GET, "/v1/kv/p/.lock", Bytes::new()).await;
             first_response = response.ok();
             first_response.is_some()
         })

@@ -38,9 +38,7 @@ async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_resta
     let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
     register(&first, "web").await;
     register(&second, "web").await;
-    cluster
-        .wait_for_addresses("web", &[first.ip, second.ip])
-        .await;
+    cluster.wait_for_addresses("web", &[first.ip, second.ip]).await;
     wait_until(async || second.addresses("web").await.len() == 2).await;
 
     let started = clock::now();
@@ -66,9 +64,7 @@ async fn dead_agent_is_excluded_before_gossip_notices_and_included_after_a_resta
     assert_eq!(server.metric(UNREACHABLE_METRIC).await, Some(1));
 
     first.start();
-    cluster
-        .wait_for_addresses("web", &[first.ip, second.ip])
-        .await;
+    cluster.wait_for_addresses("web", &[first.ip, second.ip]).await;
     wait_until(async || server.metric(UNREACHABLE_METRIC).await == Some(0)).await;
 }
 
@@ -102,16 +98,12 @@ async fn frozen_agent_is_excluded_from_answers_once_most_servers_cannot_reach_it
     let second = cluster.client_with("c2", 12, &[SLOW_SUSPICION]);
     register(&first, "web").await;
     register(&second, "web").await;
-    cluster
-        .wait_for_addresses("web", &[first.ip, second.ip])
-        .await;
+    cluster.wait_for_addresses("web", &[first.ip, second.ip]).await;
     // Only the process is frozen. Its kernel still accepts TCP connections, for example.
     first.signal(Signal::SIGSTOP);
     cluster.wait_for_addresses("web", &[second.ip]).await;
     first.signal(Signal::SIGCONT);
-    cluster
-        .wait_for_addresses("web", &[first.ip, second.ip])
-        .await;
+    cluster.wait_for_addresses("web", &[first.ip, second.ip]).await;
 }
 
 /// Starts servers on machines 1 to 3, and a client agent with an instance of `web` on each machine
@@ -123,9 +115,7 @@ async fn start_datacenter(network: &Network, machines: u8) -> (TestCluster, Vec<
     for client in &clients {
         register(client, "web").await;
     }
-    cluster
-        .wait_for_addresses("web", &addresses(&clients))
-        .await;
+    cluster.wait_for_addresses("web", &addresses(&clients)).await;
     (cluster, clients)
 }
 
@@ -136,11 +126,7 @@ fn addresses(agents: &[Server]) -> Vec<Ipv4Addr> {
 /// Returns whether `agent` considers all members alive.
 async fn sees_all_alive(agent: &Server) -> bool {
     let members = agent.get("/v1/agent/members").await.unwrap();
-    members
-        .as_array()
-        .unwrap()
-        .iter()
-        .all(|member| member["Status"] == 1)
+    members.as_array().unwrap().iter().all(|member| member["Status"] == 1)
 }
 
 #[tokio::test]
@@ -155,9 +141,7 @@ async fn machine_is_excluded_from_answers_while_its_packets_are_dropped() {
     wait_until(async || clients[1].addresses("web").await.len() == 1).await;
     assert!(sees_all_alive(&cluster.servers[0]).await);
     network.heal(3);
-    cluster
-        .wait_for_addresses("web", &addresses(&clients))
-        .await;
+    cluster.wait_for_addresses("web", &addresses(&clients)).await;
 }
 
 #[tokio::test]
@@ -191,9 +175,7 @@ async fn instances_in_a_lost_rack_are_excluded_unless_their_service_has_no_other
     for index in indexes {
         network.heal(index);
     }
-    cluster
-        .wait_for_addresses("web", &addresses(&clients))
-        .await;
+    cluster.wait_for_addresses("web", &addresses(&clients)).await;
 }
 
 #[tokio::test]
@@ -210,9 +192,7 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
         for client in &clients {
             register(client, "web").await;
         }
-        cluster
-            .wait_for_addresses("web", &addresses(&clients))
-            .await;
+        cluster.wait_for_addresses("web", &addresses(&clients)).await;
         let log_length = isolated.log().len();
         network.partition(leader, partition);
         // Wait until gossip has declared the four other members dead. By then the server's fast
@@ -225,9 +205,6 @@ async fn partitioned_server_marks_nobody_unreachable_and_keeps_its_answers() {
             members.filter(|member| member["Status"] == 1).count() == 1
         })
         .await;
-        assert!(
-            !isolated.log()[log_length..].contains("is marked unreachable"),
-            "{partition:?}"
-        );
+        assert!(!isolated.log()[log_length..].contains("is marked unreachable"), "{partition:?}");
     }
 }

@@ -104,21 +104,14 @@ impl Watchers {
                 let sent = clock::now();
                 let result = read(ip, mode, index).await;
                 let ended = clock::now();
-                self.queries.borrow_mut().push(Query {
-                    ip,
-                    index,
-                    sent,
-                    ended,
-                });
+                self.queries.borrow_mut().push(Query { ip, index, sent, ended });
                 match result {
                     Ok(newer) => index = newer,
                     Err(_) => sleep(INTERVAL).await,
                 }
             }
         };
-        let watchers = ips
-            .iter()
-            .flat_map(|ip| ["", "consistent"].map(|mode| watch(*ip, mode)));
+        let watchers = ips.iter().flat_map(|ip| ["", "consistent"].map(|mode| watch(*ip, mode)));
         tokio::join!(writer, join_all(watchers));
     }
 
@@ -163,9 +156,7 @@ fn with_fault<T>(
         };
         match early {
             Some(results) => results,
-            None => timeout(MAX_LAG, queries)
-                .await
-                .expect("the queries return after the fault"),
+            None => timeout(MAX_LAG, queries).await.expect("the queries return after the fault"),
         }
     }
 }
@@ -183,10 +174,7 @@ async fn blocking_queries_fail_when_their_server_loses_quorum() {
         let index = write_eventually(&survivor).await;
         let stale = async {
             let path = format!("{KEY}?stale&index={index}&wait=60s");
-            let result = survivor
-                .http()
-                .send_and_decode::<Value>(Method::GET, &path, "")
-                .await;
+            let result = survivor.http().send_and_decode::<Value>(Method::GET, &path, "").await;
             result.unwrap().0["x-consul-knownleader"].clone()
         };
         let (ip, others) = (survivor.client, cluster.servers.iter());
@@ -228,10 +216,7 @@ async fn reads_fail_quickly_on_a_client_that_reaches_no_server() {
     let client = cluster.client_with("c", 9, &[SLOW_SUSPICION]);
     let index = write_eventually(&client).await;
     let signal = |signal| {
-        cluster
-            .servers
-            .iter()
-            .for_each(|server| server.signal(signal));
+        cluster.servers.iter().for_each(|server| server.signal(signal));
     };
     let (query, freeze) = (read(client.client, "", index), async {
         signal(Signal::SIGSTOP);

@@ -8,20 +8,12 @@ use super::*;
 
 /// Sends a read that must succeed, and returns `X-Cache`, `Age`, `X-Consul-Index` and the body.
 async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) {
-    let (headers, body): (_, Value) = agent
-        .http()
-        .send_and_decode(Method::GET, path, "")
-        .await
-        .expect(path);
+    let (headers, body): (_, Value) =
+        agent.http().send_and_decode(Method::GET, path, "").await.expect(path);
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
     let number = |name: &str| header(name).map(|value| value.parse::<u64>().unwrap());
     let cache = header("x-cache").unwrap().to_owned();
-    (
-        cache,
-        number("age"),
-        number("x-consul-index").unwrap(),
-        body.to_string(),
-    )
+    (cache, number("age"), number("x-consul-index").unwrap(), body.to_string())
 }
 
 #[tokio::test]
@@ -34,30 +26,19 @@ async fn cached_reads_track_changes_and_outlive_the_servers() {
     for (server, number) in [(&dc1.servers[0], 1), (&dc2.servers[0], 2)] {
         put_web(server, number, "critical", Value::Null).await;
         let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
-        let created = server
-            .http()
-            .send_and_decode::<Value>(Method::POST, "/v1/query", query)
-            .await;
+        let created =
+            server.http().send_and_decode::<Value>(Method::POST, "/v1/query", query).await;
         created.unwrap();
     }
     let paths = |datacenter: &str| {
-        [
-            "health/service/web",
-            "catalog/service/web",
-            "catalog/services",
-            "query/q/execute",
-        ]
-        .map(|path| format!("/v1/{path}?cached&dc={datacenter}"))
+        ["health/service/web", "catalog/service/web", "catalog/services", "query/q/execute"]
+            .map(|path| format!("/v1/{path}?cached&dc={datacenter}"))
     };
     for (agent, datacenter) in [(&client, "dc1"), (&client, "dc2"), (&dc1.servers[0], "dc2")] {
         for path in paths(datacenter) {
             let (first, second) = (read(agent, &path).await, read(agent, &path).await);
             // The first read is a miss without an `Age` header, and the second is a hit.
-            assert_eq!(
-                (&*first.0, first.1, &*second.0),
-                ("MISS", None, "HIT"),
-                "{path}"
-            );
+            assert_eq!((&*first.0, first.1, &*second.0), ("MISS", None, "HIT"), "{path}");
         }
     }
 
@@ -95,9 +76,7 @@ async fn cached_blocking_query_evicts_nothing_and_does_not_wait_for_a_future_ind
     let path = |number| format!("/v1/health/service/s{number}?cached");
     let future_index = format!("{}&index=999999", path(0));
     let response = tokio::time::timeout(Duration::from_secs(15), read(&client, &future_index));
-    response
-        .await
-        .expect("the query returns after about a second");
+    response.await.expect("the query returns after about a second");
 
     // Fill the cache, which holds 500 responses per datacenter.
     for number in 0..500 {

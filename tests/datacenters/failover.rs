@@ -21,11 +21,7 @@ async fn wait_for_failover_to(agents: [&Server; 2], number: u8) {
     for agent in agents {
         wait_until(async || {
             let answer = query_summary(agent, "web.service.consul A").await;
-            assert!(
-                answer.starts_with("NOERROR 10."),
-                "{}: {answer}",
-                agent.name
-            );
+            assert!(answer.starts_with("NOERROR 10."), "{}: {answer}", agent.name);
             answer == format!("NOERROR 10.{number}.0.1")
         })
         .await;
@@ -52,51 +48,26 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     for agent in agents {
         let address = format!("-http-addr={}:8500", agent.client);
         let status = crate::cli::herald(&["status", &address]).await.out;
-        assert!(
-            status.starts_with("web is down here; dc2 answers for web\n"),
-            "{status}"
-        );
-        assert!(
-            status.ends_with("web           dc2          dc9,dc2,dc3\n"),
-            "{status}"
-        );
+        assert!(status.starts_with("web is down here; dc2 answers for web\n"), "{status}");
+        assert!(status.ends_with("web           dc2          dc9,dc2,dc3\n"), "{status}");
         assert_eq!(
             query_summary(agent, "_web._v1.service.consul SRV").await,
             "NOERROR 1 1 80 vm2.node.dc2.consul."
         );
         // A name with an explicit datacenter does not fail over. The answer is empty, and extended
         // DNS error 0 (`EDE0`) carries the reason.
-        assert_eq!(
-            query_summary(agent, "web.service.dc1.consul A").await,
-            "NOERROR EDE0"
-        );
-        assert_eq!(
-            query_summary(agent, "v2.web.service.consul A").await,
-            "NXDOMAIN"
-        );
-        let explained = agent
-            .get("/v1/dns/explain?name=web.service.consul")
-            .await
-            .unwrap();
-        assert!(
-            explained["Notes"]
-                .to_string()
-                .contains("has failed over to dc2"),
-            "{explained}"
-        );
-        let counted = agent
-            .metric("herald_dns_failover_answers_total{transport=\"udp\"}")
-            .await;
+        assert_eq!(query_summary(agent, "web.service.dc1.consul A").await, "NOERROR EDE0");
+        assert_eq!(query_summary(agent, "v2.web.service.consul A").await, "NXDOMAIN");
+        let explained = agent.get("/v1/dns/explain?name=web.service.consul").await.unwrap();
+        assert!(explained["Notes"].to_string().contains("has failed over to dc2"), "{explained}");
+        let counted = agent.metric("herald_dns_failover_answers_total{transport=\"udp\"}").await;
         assert!(counted >= Some(3), "{counted:?}");
     }
     put_web(server, 1, "passing", meta()).await;
     wait_for_failover_to(agents, 1).await;
 
     // The service keeps its `dns-failover` value after its last instance is gone.
-    server
-        .put("/v1/catalog/deregister", &json!({"Node": "vm1"}))
-        .await
-        .unwrap();
+    server.put("/v1/catalog/deregister", &json!({"Node": "vm1"})).await.unwrap();
     wait_for_failover_to(agents, 2).await;
     let overview = client.get("/v1/internal/ui/overview").await.unwrap();
     assert_eq!(
@@ -120,20 +91,14 @@ async fn malformed_failover_meta_is_rejected() {
     let server = &dc1.servers[0];
     let meta = json!({"dns-failover": "dc2 dc3"});
     for (path, body) in [
-        (
-            "/v1/agent/service/register",
-            json!({"Name": "db", "Meta": meta}),
-        ),
+        ("/v1/agent/service/register", json!({"Name": "db", "Meta": meta})),
         (
             "/v1/catalog/register",
             json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "db", "Meta": meta}}),
         ),
     ] {
         let error = server.put(path, &body).await.unwrap_err().to_string();
-        assert!(
-            error.contains("400") && error.contains("Invalid meta dns-failover"),
-            "{error}"
-        );
+        assert!(error.contains("400") && error.contains("Invalid meta dns-failover"), "{error}");
     }
 }
 
@@ -145,11 +110,7 @@ async fn prepared_query_tries_datacenters_in_order() {
     // to fail over to.
     let failover = json!({"Datacenters": ["dc9", "dc1", "dc2", "dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
-    client
-        .http()
-        .send_json(Method::POST, "/v1/query", &query)
-        .await
-        .unwrap();
+    client.http().send_json(Method::POST, "/v1/query", &query).await.unwrap();
     // This closure executes the prepared query, and returns a summary of the form "{number of
     // instances} in {datacenter} after {number of failovers}".
     let execute_query = async || {
@@ -184,11 +145,8 @@ async fn prepared_query_tries_datacenters_in_order() {
 #[tokio::test]
 async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
     let strict = ["-hcl=dns_config { allow_stale = false }"];
-    let clusters = tokio::join!(
-        datacenter(1, 1, &strict),
-        datacenter(2, 1, &[]),
-        datacenter(3, 1, &[])
-    );
+    let clusters =
+        tokio::join!(datacenter(1, 1, &strict), datacenter(2, 1, &[]), datacenter(3, 1, &[]));
     let (dc1, mut dc2, dc3) = clusters;
     join(&[&dc1, &dc2, &dc3]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &strict).await);
@@ -198,9 +156,7 @@ async fn failover_skips_a_datacenter_that_just_failed_if_allow_stale_is_off() {
     let failover = json!({"Datacenters": ["dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
     let http = server.http();
-    http.send_json(Method::POST, "/v1/query", &query)
-        .await
-        .unwrap();
+    http.send_json(Method::POST, "/v1/query", &query).await.unwrap();
     let (name, query) = ("web.service.consul A", "q.query.consul A");
     for agent in [server, &client] {
         wait_until(async || query_summary(agent, name).await == "NOERROR 10.2.0.1").await;

@@ -15,16 +15,9 @@ async fn remote_read_retries_on_the_next_server() {
     join(&[&dc1, &dc2]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
     // The test does not know which server of dc2 is in use, so kill or freeze each one in turn.
-    for (position, signal) in [
-        (0, Signal::SIGKILL),
-        (1, Signal::SIGSTOP),
-        (2, Signal::SIGKILL),
-    ] {
+    for (position, signal) in [(0, Signal::SIGKILL), (1, Signal::SIGSTOP), (2, Signal::SIGKILL)] {
         let other = (position + 1) % 3;
-        dc2.servers[other]
-            .put("/v1/kv/k", &json!(position))
-            .await
-            .unwrap();
+        dc2.servers[other].put("/v1/kv/k", &json!(position)).await.unwrap();
         dc2.wait_for_same_catalog().await;
         let index = &client.get("/v1/kv/k?dc=dc2").await.unwrap()[0]["ModifyIndex"];
         let path = format!("/v1/kv/k?dc=dc2&stale&index={index}");
@@ -33,13 +26,8 @@ async fn remote_read_retries_on_the_next_server() {
                 .await;
             dc2.servers[position].signal(signal);
             server.get("/v1/catalog/nodes?dc=dc2&stale").await.unwrap();
-            wait_until(async || {
-                dc2.servers[other]
-                    .put("/v1/kv/k", &json!("new"))
-                    .await
-                    .is_ok()
-            })
-            .await;
+            wait_until(async || dc2.servers[other].put("/v1/kv/k", &json!("new")).await.is_ok())
+                .await;
         };
         let (woken, ()) = tokio::join!(client.get(&path), fail_and_write);
         // The JSON string "new", in base64.
@@ -62,32 +50,15 @@ async fn forwarded_write_does_not_loop_if_the_remote_address_now_belongs_to_anot
     let successor = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
     let successor = &successor.servers[0];
     successor
-        .put(
-            &format!("/v1/agent/join/{}:8302?wan=1", dc1.servers[0].ip),
-            &Value::Null,
-        )
+        .put(&format!("/v1/agent/join/{}:8302?wan=1", dc1.servers[0].ip), &Value::Null)
         .await
         .unwrap();
     wait_until(async || {
-        successor
-            .get("/v1/catalog/datacenters")
-            .await
-            .unwrap()
-            .as_array()
-            .unwrap()
-            .len()
-            == 3
+        successor.get("/v1/catalog/datacenters").await.unwrap().as_array().unwrap().len() == 3
     })
     .await;
-    let error = successor
-        .put("/v1/kv/k?dc=dc2", &json!(1))
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.contains("the server at that address belongs to dc4"),
-        "{error}"
-    );
+    let error = successor.put("/v1/kv/k?dc=dc2", &json!(1)).await.unwrap_err().to_string();
+    assert!(error.contains("the server at that address belongs to dc4"), "{error}");
 }
 
 #[tokio::test]
@@ -103,22 +74,13 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
     let gone = json!({"Node": "vm", "Address": "10.1.0.1",
         "Service": {"Service": "gone", "Meta": {"dns-failover": "dc2"}}});
     client.put("/v1/catalog/register", &gone).await.unwrap();
-    client
-        .put("/v1/catalog/deregister", &json!({"Node": "vm"}))
-        .await
-        .unwrap();
+    client.put("/v1/catalog/deregister", &json!({"Node": "vm"})).await.unwrap();
     let query_both = async |agent: &Server| {
-        [
-            query_summary(agent, NAMES[0]).await,
-            query_summary(agent, NAMES[1]).await,
-        ]
+        [query_summary(agent, NAMES[0]).await, query_summary(agent, NAMES[1]).await]
     };
     for agent in [&dc1.servers[0], &client] {
         assert_eq!(query_both(agent).await, ["NOERROR 10.2.0.1", "NXDOMAIN"]);
-        assert_eq!(
-            query_summary(agent, "gone.service.consul A").await,
-            "NXDOMAIN"
-        );
+        assert_eq!(query_summary(agent, "gone.service.consul A").await, "NXDOMAIN");
     }
     // `EDE` marks an extended DNS error: 3 is "Stale Answer", 19 is "Stale NXDOMAIN Answer", and 22
     // is "No Reachable Authority".
@@ -126,15 +88,8 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
     for agent in [&dc1.servers[0], &client] {
         wait_until(async || query_summary(agent, NAMES[0]).await == "NOERROR 10.2.0.1 EDE3").await;
         assert_eq!(query_summary(agent, NAMES[1]).await, "SERVFAIL EDE22");
-        assert_eq!(
-            query_summary(agent, "gone.service.consul A").await,
-            "NXDOMAIN EDE19"
-        );
-        assert!(
-            read_error(agent, "/v1/catalog/nodes?dc=dc2")
-                .await
-                .contains("connection refused")
-        );
+        assert_eq!(query_summary(agent, "gone.service.consul A").await, "NXDOMAIN EDE19");
+        assert!(read_error(agent, "/v1/catalog/nodes?dc=dc2").await.contains("connection refused"));
         assert_eq!(
             query_summary(agent, "s11.node.consul A").await,
             format!("NOERROR {}", dc1.servers[0].ip)
@@ -150,10 +105,7 @@ async fn during_a_remote_outage_cached_names_resolve_and_other_names_get_servfai
     dc1.servers[0].terminate().await;
     dc1.servers[0].start();
     dc1.wait_for_leader().await;
-    assert_eq!(
-        query_summary(&dc1.servers[0], NAMES[0]).await,
-        "SERVFAIL EDE22"
-    );
+    assert_eq!(query_summary(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
 }
 
 /// Returns the WAN members that `server` considers failed.
@@ -162,9 +114,7 @@ async fn failed_wan_members(server: &Server) -> Vec<String> {
     let members = members.as_array().unwrap().iter();
     // Member status 4 is failed.
     let failed = members.filter(|member| member["Status"] == 4);
-    failed
-        .map(|it| it["Name"].as_str().unwrap().to_owned())
-        .collect()
+    failed.map(|it| it["Name"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Restarts the cluster's only server, and waits for a leader.
@@ -177,10 +127,8 @@ async fn restart(cluster: &mut TestCluster) {
 /// Starts two datacenters, stops the second, and waits until the first considers it failed.
 async fn one_of_two_failed() -> (TestCluster, TestCluster) {
     let fast_probes = [r#"-hcl=gossip_wan { probe_interval = "200ms" probe_timeout = "100ms" }"#];
-    let (dc1, mut dc2) = tokio::join!(
-        datacenter(1, 1, &fast_probes),
-        datacenter(2, 1, &fast_probes)
-    );
+    let (dc1, mut dc2) =
+        tokio::join!(datacenter(1, 1, &fast_probes), datacenter(2, 1, &fast_probes));
     join(&[&dc1, &dc2]).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     dc2.servers[0].terminate().await;
@@ -193,17 +141,11 @@ async fn failed_datacenter_is_remembered_across_restarts_until_force_leave() {
     let (mut dc1, _dc2) = one_of_two_failed().await;
     for _ in 0..2 {
         restart(&mut dc1).await;
-        assert_eq!(
-            query_summary(&dc1.servers[0], NAMES[0]).await,
-            "SERVFAIL EDE22"
-        );
+        assert_eq!(query_summary(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
         assert_eq!(failed_wan_members(&dc1.servers[0]).await, ["s21.dc2"]);
     }
     let force_leave_path = "/v1/agent/force-leave/s21.dc2?wan=1";
-    dc1.servers[0]
-        .put(force_leave_path, &Value::Null)
-        .await
-        .unwrap();
+    dc1.servers[0].put(force_leave_path, &Value::Null).await.unwrap();
     restart(&mut dc1).await;
     // Retry, because just after the election the answer still carries the extended error for stale
     // data.
@@ -244,17 +186,12 @@ async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_t
         // name.
         "alive: s.bare 127.0.0.1:1\n".to_owned(),
     ];
-    server
-        .directory
-        .write("data/serf/remote.snapshot", &lines.concat());
+    server.directory.write("data/serf/remote.snapshot", &lines.concat());
     server.start();
     dc1.wait_for_leader().await;
     let server = &dc1.servers[0];
     wait_until(async || failed_wan_members(server).await == ["s.bare", "s.recent"]).await;
     let error = read_error(server, "/v1/catalog/nodes?dc=bare").await;
     assert!(error.contains("no server currently reachable"), "{error}");
-    assert_eq!(
-        query_summary(server, "web.service.bare.consul A").await,
-        "SERVFAIL EDE22"
-    );
+    assert_eq!(query_summary(server, "web.service.bare.consul A").await, "SERVFAIL EDE22");
 }

@@ -17,10 +17,8 @@ use crate::support::cluster::{Server, TestCluster, wait_until};
 /// numbers start at `10 * number + 1`: those of dc2 are s21, s22 and so on.
 pub(crate) async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
-    let datacenter_flags = [
-        format!("-datacenter=dc{number}"),
-        format!("-bootstrap-expect={count}"),
-    ];
+    let datacenter_flags =
+        [format!("-datacenter=dc{number}"), format!("-bootstrap-expect={count}")];
     for server in 1..=count {
         cluster.add(
             10 * number + server,
@@ -35,10 +33,7 @@ pub(crate) async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestClu
 async fn join(clusters: &[&TestCluster]) {
     for other in &clusters[1..] {
         let path = format!("/v1/agent/join/{}?wan=1", other.servers[0].ip);
-        clusters[0].servers[0]
-            .put(&path, &Value::Null)
-            .await
-            .unwrap();
+        clusters[0].servers[0].put(&path, &Value::Null).await.unwrap();
     }
     let servers = || clusters.iter().flat_map(|cluster| &cluster.servers);
     for server in servers() {
@@ -71,10 +66,7 @@ async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
 fn summary(answer: &Answer) -> String {
     let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
     let errors = errors.map(|(code, _)| format!("EDE{code}"));
-    let parts = [dig::mnemonic(answer.code())]
-        .into_iter()
-        .chain(answer.data())
-        .chain(errors);
+    let parts = [dig::mnemonic(answer.code())].into_iter().chain(answer.data()).chain(errors);
     parts.collect::<Vec<_>>().join(" ")
 }
 

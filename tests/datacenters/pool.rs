@@ -20,28 +20,15 @@ async fn duplicate_datacenter_name_is_rejected_and_a_dead_datacenter_can_be_remo
     );
     let server = &dc1.servers[0];
     let path = format!("/v1/agent/join/{}?wan=1", duplicate.servers[0].ip);
-    let error = server
-        .put(&path, &Value::Null)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(
-        error.contains("also uses the datacenter name 'dc1': 's31.dc1' at"),
-        "{error}"
-    );
+    let error = server.put(&path, &Value::Null).await.unwrap_err().to_string();
+    assert!(error.contains("also uses the datacenter name 'dc1': 's31.dc1' at"), "{error}");
 
     join(&[&dc1, &dc2]).await;
     // `put_web(server, 2, ..)` registers `web` on the node `vm2`, at 10.2.0.1.
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
-    assert_eq!(
-        query_summary(server, "web.service.dc2.consul A").await,
-        "NOERROR 10.2.0.1"
-    );
+    assert_eq!(query_summary(server, "web.service.dc2.consul A").await, "NOERROR 10.2.0.1");
     dc2.servers[0].kill();
-    server
-        .put("/v1/agent/force-leave/s21.dc2?wan=1&prune=1", &Value::Null)
-        .await
-        .unwrap();
+    server.put("/v1/agent/force-leave/s21.dc2?wan=1&prune=1", &Value::Null).await.unwrap();
     wait_until(async || server.get("/v1/catalog/datacenters").await.unwrap() == json!(["dc1"]))
         .await;
     wait_until(async || query_summary(server, "web.service.dc2.consul A").await == "NXDOMAIN")
@@ -73,11 +60,7 @@ async fn encrypted(authority: Option<&TestCa>) -> [TestCluster; 2] {
 async fn pools(server: &Server) -> Vec<String> {
     let pools = server.get(KEYRING).await.unwrap();
     let line = |pool: &Value| {
-        let name = if pool["WAN"] == true {
-            "WAN"
-        } else {
-            pool["Datacenter"].as_str().unwrap()
-        };
+        let name = if pool["WAN"] == true { "WAN" } else { pool["Datacenter"].as_str().unwrap() };
         let keys = pool["Keys"].as_object().unwrap().len().to_string();
         format!("{name}: {}", pool["Error"].as_str().unwrap_or(&keys))
     };
@@ -89,11 +72,7 @@ async fn keys_reach_a_remote_datacenter_over_verified_tls() {
     let authority = TestCa::new();
     let [dc1, dc2] = encrypted(Some(&authority)).await;
     let server = &dc1.servers[0];
-    server
-        .http()
-        .send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
-        .await
-        .unwrap();
+    server.http().send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]})).await.unwrap();
     assert_eq!(pools(server).await, ["WAN: 2", "dc1: 2", "dc2: 2"]);
     assert_eq!(pools(&dc2.servers[0]).await, ["WAN: 2", "dc2: 2", "dc1: 2"]);
 }
@@ -101,10 +80,8 @@ async fn keys_reach_a_remote_datacenter_over_verified_tls() {
 #[tokio::test]
 async fn keyring_operations_skip_remote_datacenters_if_there_is_no_tls() {
     let [dc1, dc2] = encrypted(None).await;
-    let installed = dc1.servers[0]
-        .http()
-        .send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
-        .await;
+    let installed =
+        dc1.servers[0].http().send_json(Method::POST, KEYRING, &json!({"Key": KEYS[1]})).await;
     let text = installed.unwrap_err().to_string();
     assert!(
         text.contains("dc2 (LAN) error: not queried")

@@ -37,9 +37,7 @@ async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
     config["zones_dir"] = json!(zones.0);
     let agent = TestAgent::with_config(&config.to_string()).await;
     for (name, host) in [("web", "10.0.0.1")].iter().chain(hosts) {
-        agent
-            .register(json!({"Name": name, "Address": host, "Port": 80}))
-            .await;
+        agent.register(json!({"Name": name, "Address": host, "Port": 80})).await;
     }
     let query = json!({"Name": "web", "Service": {"Service": "web"}}).to_string();
     let created = request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
@@ -59,10 +57,7 @@ async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
 fn summary(answer: &Answer) -> String {
     let (records, message) = (answer.data(), &answer.message);
     let cname_count = message.answers.len() - records.len();
-    let owners = message
-        .authorities
-        .iter()
-        .map(|record| record.name.to_ascii());
+    let owners = message.authorities.iter().map(|record| record.name.to_ascii());
     let head = [dig::mnemonic(answer.code()), cname_count.to_string()];
     head.into_iter().chain(records).chain(owners).join(" ")
 }
@@ -156,19 +151,11 @@ async fn srv_target_is_the_nodes_host_name() {
 #[tokio::test]
 async fn long_cname_chain_resolves_completely_or_fails() {
     let agent = agent(json!({}), &[]).await;
-    let cases = [
-        ("c9.corp A", "NOERROR 10 192.0.2.80"),
-        ("c39.corp A", "SERVFAIL 0"),
-    ];
+    let cases = [("c9.corp A", "NOERROR 10 192.0.2.80"), ("c39.corp A", "SERVFAIL 0")];
     assert_answers(&agent, &cases).await;
     // 31 CNAME records leave no room for the address in a 512-byte response.
-    let truncated = agent
-        .query_over(Transport::Udp, "c30.corp A".parse().unwrap())
-        .await;
-    assert!(
-        truncated.message.truncation && truncated.bytes <= 512,
-        "{truncated}"
-    );
+    let truncated = agent.query_over(Transport::Udp, "c30.corp A".parse().unwrap()).await;
+    assert!(truncated.message.truncation && truncated.bytes <= 512, "{truncated}");
     agent.stop().await;
 }
 
@@ -189,10 +176,7 @@ async fn limits_on_the_number_of_records_apply_to_a_service_behind_a_cname() {
         (Transport::Tcp, plain, 40),
     ] {
         let answer = agent.query_over(transport, question).await;
-        assert_eq!(
-            (answer.data().len(), answer.message.truncation),
-            (records, false)
-        );
+        assert_eq!((answer.data().len(), answer.message.truncation), (records, false));
     }
     agent.stop().await;
 }
@@ -209,11 +193,7 @@ async fn cname_chain_may_lead_to_a_recursor_or_from_a_recursor_into_the_catalog(
         // target, so it returns the CNAME with NXDOMAIN.
         let mut response = nxdomain(query);
         let target = RData::CNAME(CNAME("web.service.consul.".parse().unwrap()));
-        response.add_answer(Record::from_rdata(
-            query.queries[0].name.clone(),
-            DAY,
-            target,
-        ));
+        response.add_answer(Record::from_rdata(query.queries[0].name.clone(), DAY, target));
         Some(response)
     });
     let agent = with_recursors(&[recursor.await], "2s").await;

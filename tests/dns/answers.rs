@@ -16,11 +16,9 @@ use crate::support::eventually;
 async fn register_web(agent: &TestAgent) {
     for number in 1..=3 {
         agent
-            .register(
-                json!({"ID": format!("web-{number}"), "Name": "web", "Tags": ["v1"],
+            .register(json!({"ID": format!("web-{number}"), "Name": "web", "Tags": ["v1"],
                 "Address": format!("10.0.0.{number}"), "Port": 8000 + number,
-                "Check": {"TTL": "1h", "Status": "passing"}}),
-            )
+                "Check": {"TTL": "1h", "Status": "passing"}}))
             .await;
     }
 }
@@ -57,10 +55,7 @@ async fn registration_is_visible_in_dns_immediately() {
     assert!(answer.message.metadata.authoritative);
     for target in answer.targets() {
         let glue = answer.glue(&target).map(|address| address.to_string());
-        assert!(
-            glue.is_some_and(|address| address.starts_with("10.0.0.")),
-            "{target}"
-        );
+        assert!(glue.is_some_and(|address| address.starts_with("10.0.0.")), "{target}");
     }
     let answer = agent.query("v1.web.service.dc1.consul A").await;
     assert_eq!(answer.data(), ["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
@@ -73,28 +68,16 @@ async fn registration_is_visible_in_dns_immediately() {
 async fn instance_is_omitted_while_critical_or_in_maintenance() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
-    agent
-        .put("/v1/agent/check/fail/service:web-1", Value::Null)
-        .await;
+    agent.put("/v1/agent/check/fail/service:web-1", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
-    agent
-        .put("/v1/agent/check/warn/service:web-1", Value::Null)
-        .await;
+    agent.put("/v1/agent/check/warn/service:web-1", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
-    assert_eq!(
-        answer.ports(),
-        [8001, 8002, 8003],
-        "a warning instance is still returned"
-    );
-    agent
-        .put("/v1/agent/maintenance?enable=true", Value::Null)
-        .await;
+    assert_eq!(answer.ports(), [8001, 8002, 8003], "a warning instance is still returned");
+    agent.put("/v1/agent/maintenance?enable=true", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
-    agent
-        .put("/v1/agent/maintenance?enable=false", Value::Null)
-        .await;
+    agent.put("/v1/agent/maintenance?enable=false", Value::Null).await;
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.ports().len(), 3);
     agent.stop().await;
@@ -104,13 +87,9 @@ async fn instance_is_omitted_while_critical_or_in_maintenance() {
 async fn expired_ttl_check_removes_its_instance() {
     let agent = TestAgent::start().await;
     let check = json!({"TTL": "200ms", "Status": "passing"});
-    agent
-        .register(json!({"Name": "web", "Port": 80, "Check": check}))
-        .await;
+    agent.register(json!({"Name": "web", "Port": 80, "Check": check})).await;
     eventually(async || is_nodata(&agent.query("web.service.consul SRV").await)).await;
-    agent
-        .put("/v1/agent/service/deregister/web", Value::Null)
-        .await;
+    agent.put("/v1/agent/service/deregister/web", Value::Null).await;
     assert!(is_nxdomain(&agent.query("web.service.consul SRV").await));
     agent.stop().await;
 }
@@ -119,14 +98,8 @@ async fn expired_ttl_check_removes_its_instance() {
 async fn ipv6_addresses_are_answered_as_aaaa() {
     let agent = TestAgent::start().await;
     register_dual(&agent).await;
-    assert_eq!(
-        agent.query("db.service.consul AAAA").await.data(),
-        ["2001:db8::2"]
-    );
-    assert_eq!(
-        agent.query("dual.node.consul AAAA").await.data(),
-        ["2001:db8::1"]
-    );
+    assert_eq!(agent.query("db.service.consul AAAA").await.data(), ["2001:db8::2"]);
+    assert_eq!(agent.query("dual.node.consul AAAA").await.data(), ["2001:db8::1"]);
     let answer = agent.query("db.service.consul A").await;
     assert!(is_nodata(&answer) && answer.has_soa(), "{answer}");
     let answer = agent.query("db.service.consul SRV").await;
@@ -178,21 +151,11 @@ mod rfc2308 {
             "web.service.dc9.consul SRV",
         ] {
             let answer = agent.query(question).await;
-            assert!(
-                is_nxdomain(&answer) && answer.has_soa(),
-                "{question}: {answer}"
-            );
+            assert!(is_nxdomain(&answer) && answer.has_soa(), "{question}: {answer}");
         }
-        for question in [
-            "web.service.consul AAAA",
-            "web.service.consul MX",
-            "n1.node.consul SRV",
-        ] {
+        for question in ["web.service.consul AAAA", "web.service.consul MX", "n1.node.consul SRV"] {
             let answer = agent.query(question).await;
-            assert!(
-                is_nodata(&answer) && answer.has_soa(),
-                "{question}: {answer}"
-            );
+            assert!(is_nodata(&answer) && answer.has_soa(), "{question}: {answer}");
         }
         agent.stop().await;
     }
@@ -205,13 +168,8 @@ mod rfc8020 {
     async fn every_ancestor_of_an_answered_name_exists() {
         let agent = TestAgent::start().await;
         register_web(&agent).await;
-        for name in [
-            "consul",
-            "service.consul",
-            "node.consul",
-            "dc1.consul",
-            "service.dc1.consul",
-        ] {
+        for name in ["consul", "service.consul", "node.consul", "dc1.consul", "service.dc1.consul"]
+        {
             let answer = agent.query(&format!("{name} A")).await;
             assert!(is_nodata(&answer) && answer.has_soa(), "{name}: {answer}");
         }
@@ -281,9 +239,7 @@ async fn datacenter_name_may_be_followed_by_a_dc_label() {
         let actual = (answer.code(), answer.data().len());
         assert_eq!(actual, (ResponseCode::NoError, records), "{answer}");
     }
-    assert!(is_nxdomain(
-        &agent.query("web.service.dc9.dc.consul A").await
-    ));
+    assert!(is_nxdomain(&agent.query("web.service.dc9.dc.consul A").await));
     agent.stop().await;
 }
 
@@ -292,18 +248,10 @@ async fn the_apex_has_soa_and_ns_and_every_ns_resolves() {
     let agent = TestAgent::start().await;
     eventually(async || !agent.query("consul NS").await.data().is_empty()).await;
     let soa = agent.query("consul SOA").await.data();
-    assert!(
-        soa.first()
-            .unwrap()
-            .starts_with("ns.consul. hostmaster.consul. "),
-        "{soa:?}"
-    );
+    assert!(soa.first().unwrap().starts_with("ns.consul. hostmaster.consul. "), "{soa:?}");
     let servers = agent.query("consul NS").await.data();
     assert_eq!(servers, ["n1.node.dc1.consul."]);
-    assert_eq!(
-        agent.query("n1.node.dc1.consul A").await.data(),
-        ["127.0.0.1"]
-    );
+    assert_eq!(agent.query("n1.node.dc1.consul A").await.data(), ["127.0.0.1"]);
     assert!(!agent.query("ns.consul A").await.data().is_empty());
     agent.stop().await;
 }
@@ -324,10 +272,7 @@ async fn response_preserves_the_letter_case_of_the_question() {
     let agent = TestAgent::start().await;
     register_web(&agent).await;
     let answer = agent.query("WeB.sErViCe.CONSUL A").await;
-    assert_eq!(
-        answer.message.queries[0].name.to_ascii(),
-        "WeB.sErViCe.CONSUL."
-    );
+    assert_eq!(answer.message.queries[0].name.to_ascii(), "WeB.sErViCe.CONSUL.");
     assert_eq!(answer.data().len(), 3);
     agent.stop().await;
 }
@@ -349,22 +294,13 @@ mod rfc6891 {
         for bytes in [512, 513, 600, 1024, 1232, 4096] {
             let question = plain("big.service.consul SRV").with_edns(bytes);
             let answer = agent.query_over(Transport::Udp, question).await;
-            assert!(
-                answer.bytes <= usize::from(bytes),
-                "{} in {bytes}",
-                answer.bytes
-            );
+            assert!(answer.bytes <= usize::from(bytes), "{} in {bytes}", answer.bytes);
             assert!(answer.message.edns.is_some());
             let count = answer.ports().len();
-            assert!(
-                count >= previous_count && count > 0,
-                "{count} after {previous_count}"
-            );
+            assert!(count >= previous_count && count > 0, "{count} after {previous_count}");
             previous_count = count;
         }
-        let answer = agent
-            .query_over(Transport::Tcp, plain("big.service.consul SRV"))
-            .await;
+        let answer = agent.query_over(Transport::Tcp, plain("big.service.consul SRV")).await;
         assert_eq!(answer.ports().len(), 60);
         agent.stop().await;
     }
@@ -377,15 +313,10 @@ mod rfc6891 {
                 .register(json!({"ID": format!("w{number}"), "Name": "many", "Port": number}))
                 .await;
         }
-        let answer = agent
-            .query_over(Transport::Udp, plain("many.service.consul SRV"))
-            .await;
+        let answer = agent.query_over(Transport::Udp, plain("many.service.consul SRV")).await;
         assert_eq!(answer.ports().len(), 3);
         assert!(answer.bytes <= 512 && answer.message.edns.is_none());
-        assert!(
-            !answer.message.metadata.truncation,
-            "HAProxy needs the TC bit unset"
-        );
+        assert!(!answer.message.metadata.truncation, "HAProxy needs the TC bit unset");
         agent.stop().await;
     }
 }
@@ -394,13 +325,9 @@ mod rfc6891 {
 async fn enable_truncate_sets_the_tc_bit() {
     let agent = TestAgent::with_config(r#"{"dns_config": {"enable_truncate": true}}"#).await;
     for number in 1..=10 {
-        agent
-            .register(json!({"ID": format!("w{number}"), "Name": "many", "Port": number}))
-            .await;
+        agent.register(json!({"ID": format!("w{number}"), "Name": "many", "Port": number})).await;
     }
-    let answer = agent
-        .query_over(Transport::Udp, plain("many.service.consul SRV"))
-        .await;
+    let answer = agent.query_over(Transport::Udp, plain("many.service.consul SRV")).await;
     assert!(answer.message.metadata.truncation);
     agent.stop().await;
 }
@@ -411,25 +338,14 @@ async fn pipelined_questions_over_tcp_are_all_answered() {
     register_web(&agent).await;
     let kinds = ["SRV", "A", "AAAA", "TXT", "MX"];
     let questions: Vec<Question> = (0..50)
-        .map(|number| {
-            plain(&format!(
-                "web.service.consul {}",
-                kinds[number % kinds.len()]
-            ))
-        })
+        .map(|number| plain(&format!("web.service.consul {}", kinds[number % kinds.len()])))
         .collect();
-    let answers = send_pipelined(agent.dns(), &questions, TIMEOUT)
-        .await
-        .unwrap();
+    let answers = send_pipelined(agent.dns(), &questions, TIMEOUT).await.unwrap();
     assert_eq!(answers.len(), questions.len());
     for (number, answer) in answers.iter().enumerate() {
         let kind = answer.message.queries[0].query_type.to_string();
         assert_eq!(kind, kinds[number % kinds.len()]);
-        let expected = if matches!(kind.as_str(), "SRV" | "A") {
-            3
-        } else {
-            0
-        };
+        let expected = if matches!(kind.as_str(), "SRV" | "A") { 3 } else { 0 };
         assert_eq!(answer.data().len(), expected, "{answer}");
     }
     agent.stop().await;
@@ -446,10 +362,7 @@ async fn dns_config_settings_affect_responses() {
     register_web(&agent).await;
     let answer = agent.query("web.service.one.example A").await;
     // `a_record_limit` allows one record, and `service_ttl` gives `web` 23 s.
-    assert_eq!(
-        (answer.data().len(), answer.message.answers[0].ttl),
-        (1, 23)
-    );
+    assert_eq!((answer.data().len(), answer.message.answers[0].ttl), (1, 23));
     let answer = agent.query("n1.node.two.example A").await;
     assert_eq!(answer.message.answers[0].ttl, 11);
     let answer = agent.query("none.service.two.example A").await;
@@ -457,16 +370,11 @@ async fn dns_config_settings_affect_responses() {
     let owner = soa.name.to_ascii();
     assert_eq!((soa.ttl, &*owner), (7, "service.two.example."));
     // With `only_passing`, an instance in the warning state is omitted.
-    agent
-        .put("/v1/agent/check/warn/service:web-1", Value::Null)
-        .await;
+    agent.put("/v1/agent/check/warn/service:web-1", Value::Null).await;
     let answer = agent.query("web.service.one.example SRV").await;
     assert_eq!(answer.ports(), [8002, 8003]);
     // The default domain is no longer served.
-    assert_eq!(
-        agent.query("web.service.consul A").await.code(),
-        ResponseCode::Refused
-    );
+    assert_eq!(agent.query("web.service.consul A").await.code(), ResponseCode::Refused);
     agent.stop().await;
 }
 
@@ -478,9 +386,7 @@ async fn wildcard_listener_replies_from_the_queried_address() {
     let server = SocketAddr::from(([127, 0, 0, 5], agent.dns().port()));
     for transport in [Transport::Udp, Transport::Tcp] {
         let question = plain("web.service.consul A");
-        let answer = send_query(server, transport, &question, TIMEOUT)
-            .await
-            .unwrap();
+        let answer = send_query(server, transport, &question, TIMEOUT).await.unwrap();
         assert_eq!(answer.data().len(), 3);
     }
     agent.stop().await;
@@ -492,9 +398,7 @@ async fn dns_listens_on_several_addresses() {
     register_web(&agent).await;
     let server = SocketAddr::from(([127, 0, 0, 7], agent.dns().port()));
     let question = plain("web.service.consul A");
-    let answer = send_query(server, Transport::Udp, &question, TIMEOUT)
-        .await
-        .unwrap();
+    let answer = send_query(server, Transport::Udp, &question, TIMEOUT).await.unwrap();
     assert_eq!(answer.data().len(), 3);
     agent.stop().await;
 }
@@ -504,15 +408,10 @@ async fn port_conflict_error_names_the_address() {
     let first = TestAgent::start().await;
     let port = first.dns().port();
     let second = TestAgent::try_with_config(&format!("{{\"ports\": {{\"dns\": {port}}}}}")).await;
-    let Err(error) = second else {
-        panic!("a second agent started on the same port")
-    };
+    let Err(error) = second else { panic!("a second agent started on the same port") };
     let text = error.to_string();
     assert!(matches!(error, StartError::Dns(_)), "{text}");
-    assert!(
-        text.contains("127.0.0.1") && text.contains(&port.to_string()),
-        "{text}"
-    );
+    assert!(text.contains("127.0.0.1") && text.contains(&port.to_string()), "{text}");
     // The first agent is unaffected.
     register_web(&first).await;
     assert_eq!(first.query("web.service.consul A").await.data().len(), 3);
@@ -530,10 +429,7 @@ async fn agent_serves_both_static_zones_and_the_catalog() {
     let path = zones.0.display();
     let agent = TestAgent::with_config(&format!("{{\"zones_dir\": \"{path}\"}}")).await;
     register_web(&agent).await;
-    assert_eq!(
-        agent.query("mail.corp.example A").await.data(),
-        ["192.0.2.25"]
-    );
+    assert_eq!(agent.query("mail.corp.example A").await.data(), ["192.0.2.25"]);
     assert_eq!(agent.query("web.service.consul A").await.data().len(), 3);
     agent.stop().await;
 }
@@ -546,19 +442,12 @@ async fn dns_worker_threads_get_higher_priority_where_permitted() {
         let stat = std::fs::read_to_string(task.join("stat")).ok()?;
         // The thread's name is in parentheses, and the nice value is the 17th field after it.
         let (name, fields) = stat.rsplit_once(')')?;
-        Some((
-            name.contains("(dns-"),
-            fields.split(' ').nth(17)?.parse::<i32>().ok()?,
-        ))
+        Some((name.contains("(dns-"), fields.split(' ').nth(17)?.parse::<i32>().ok()?))
     };
     let base_niceness = niceness("/proc/thread-self".into()).unwrap().1;
     // Find out on a throwaway thread whether this process may raise its priority.
     let probe = std::thread::spawn(|| rustix::process::nice(-3).is_ok());
-    let expected = if probe.join().unwrap() {
-        (base_niceness - 3).max(-20)
-    } else {
-        base_niceness
-    };
+    let expected = if probe.join().unwrap() { (base_niceness - 3).max(-20) } else { base_niceness };
     // Other tests run agents in this process too, but none of them sets a `worker_priority` of 3.
     // So a thread with the raised priority belongs to this agent.
     let agent = TestAgent::with_config(r#"{"dns_config": {"worker_priority": 3}}"#).await;
@@ -567,9 +456,6 @@ async fn dns_worker_threads_get_higher_priority_where_permitted() {
         tasks.any(|task| niceness(task.path()) == Some((true, expected)))
     })
     .await;
-    assert_eq!(
-        niceness("/proc/thread-self".into()).unwrap().1,
-        base_niceness
-    );
+    assert_eq!(niceness("/proc/thread-self".into()).unwrap().1, base_niceness);
     agent.stop().await;
 }

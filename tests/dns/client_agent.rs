@@ -76,10 +76,7 @@ impl Pair {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = get(self.client.http_address(), path).await.text();
         let line = text.lines().find_map(|line| line.strip_prefix(name));
-        line.unwrap_or_else(|| panic!("no {name} in {text}"))
-            .trim()
-            .parse()
-            .unwrap()
+        line.unwrap_or_else(|| panic!("no {name} in {text}")).trim().parse().unwrap()
     }
 
     pub(super) async fn stop(self) {
@@ -153,11 +150,8 @@ async fn client_answers_uncached_names_exactly_as_the_server_does() {
         let comparable = |answer: &Answer| {
             // The SOA serial is a timestamp, so compare only the record count.
             let data = answer.data();
-            let mut data: Vec<_> = if question.ends_with("SOA") {
-                vec![data.len().to_string()]
-            } else {
-                data
-            };
+            let mut data: Vec<_> =
+                if question.ends_with("SOA") { vec![data.len().to_string()] } else { data };
             data.sort();
             data
         };
@@ -170,8 +164,7 @@ async fn client_answers_uncached_names_exactly_as_the_server_does() {
 #[tokio::test]
 async fn concurrent_first_queries_share_one_read() {
     let pair = Pair::start().await;
-    pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
-        .await;
+    pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     // This metric counts the reads that the client sends to a server to fill its cache.
     let before = pair.metric("herald_views_reads_total").await;
     let queries = (0..100).map(|_| pair.client.query("web.service.consul A"));
@@ -188,13 +181,10 @@ async fn client_sees_changes_made_at_the_server() {
     let pair = Pair::start().await;
     let question = "web.service.consul A";
     assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
-    pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
-        .await;
+    pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     pair.wait_for_records(question, &["10.0.0.1"]).await;
-    pair.register("web2", "10.0.0.2", json!({"Service": "web"}))
-        .await;
-    pair.wait_for_records(question, &["10.0.0.1", "10.0.0.2"])
-        .await;
+    pair.register("web2", "10.0.0.2", json!({"Service": "web"})).await;
+    pair.wait_for_records(question, &["10.0.0.1", "10.0.0.2"]).await;
     let check = json!({"Node": "web1", "Address": "10.0.0.1",
         "Check": {"Name": "up", "ServiceID": "web", "Status": "critical"}});
     pair.server.register_in_catalog(check).await;
@@ -203,19 +193,12 @@ async fn client_sees_changes_made_at_the_server() {
     pair.server.register_in_catalog(moved).await;
     pair.wait_for_records(question, &["10.0.0.3"]).await;
     let deregistration = json!({"Node": "web2"});
-    pair.server
-        .put("/v1/catalog/deregister", deregistration)
-        .await;
+    pair.server.put("/v1/catalog/deregister", deregistration).await;
     pair.wait_for_records(question, &[]).await;
     // The only remaining instance is critical, so the answer is empty and has an extended error.
     let answer = pair.client.query(question).await;
-    assert_eq!(
-        (code(&answer).as_str(), errors(&answer)),
-        ("NOERROR", vec![0])
-    );
-    pair.server
-        .put("/v1/catalog/deregister", json!({"Node": "web1"}))
-        .await;
+    assert_eq!((code(&answer).as_str(), errors(&answer)), ("NOERROR", vec![0]));
+    pair.server.put("/v1/catalog/deregister", json!({"Node": "web1"})).await;
     eventually(async || code(&pair.client.query(question).await) == "NXDOMAIN").await;
     pair.stop().await;
 }
@@ -223,18 +206,9 @@ async fn client_sees_changes_made_at_the_server() {
 #[tokio::test]
 async fn cached_names_are_served_stale_without_servers() {
     let pair = Pair::start().await;
-    pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": 80}))
-        .await;
-    for question in [
-        "web.service.consul A",
-        "1.0.0.10.in-addr.arpa PTR",
-        "web1.node.consul A",
-    ] {
-        assert_eq!(
-            pair.client.query(question).await.data().len(),
-            1,
-            "{question}"
-        );
+    pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": 80})).await;
+    for question in ["web.service.consul A", "1.0.0.10.in-addr.arpa PTR", "web1.node.consul A"] {
+        assert_eq!(pair.client.query(question).await.data().len(), 1, "{question}");
     }
     let Pair { server, client } = pair;
     server.stop().await;
@@ -244,24 +218,12 @@ async fn cached_names_are_served_stale_without_servers() {
         errors(&answer) == [3]
     })
     .await;
-    for question in [
-        "1.0.0.10.in-addr.arpa PTR",
-        "web1.node.consul A",
-        "web.service.consul SRV",
-    ] {
+    for question in ["1.0.0.10.in-addr.arpa PTR", "web1.node.consul A", "web.service.consul SRV"] {
         let answer = client.query(question).await;
-        assert_eq!(
-            (answer.data().len(), errors(&answer)),
-            (1, vec![3]),
-            "{question}"
-        );
+        assert_eq!((answer.data().len(), errors(&answer)), (1, vec![3]), "{question}");
     }
     // A name that was never cached may exist, so it must not be NXDOMAIN.
-    for question in [
-        "other.service.consul A",
-        "other.node.consul A",
-        "9.0.0.10.in-addr.arpa PTR",
-    ] {
+    for question in ["other.service.consul A", "other.node.consul A", "9.0.0.10.in-addr.arpa PTR"] {
         let answer = client.query(question).await;
         let actual = (code(&answer), errors(&answer));
         assert_eq!(actual, ("SERVFAIL".to_owned(), vec![14]), "{question}");
@@ -272,17 +234,15 @@ async fn cached_names_are_served_stale_without_servers() {
 #[tokio::test]
 async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
     let pair = Pair::start().await;
-    pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
-        .await;
+    pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
     // Flood until there have been more NXDOMAIN responses than the negative cache holds. The agent
     // looks up at most 500 new names per second, so this takes a certain time rather than a certain
     // number of queries.
     let (start, mut nxdomain_count) = (clock::monotonic(), 0);
     for batch in (0_u32..).take_while(|_| start.elapsed() < Duration::from_secs(120)) {
-        let names: Vec<_> = (0..40)
-            .map(|number| format!("x{batch}-{number}.service.consul A"))
-            .collect();
+        let names: Vec<_> =
+            (0..40).map(|number| format!("x{batch}-{number}.service.consul A")).collect();
         let answers = join_all(names.iter().map(|name| pair.client.query(name))).await;
         for code in answers.iter().map(code) {
             assert!(["NXDOMAIN", "SERVFAIL"].contains(&code.as_str()));
@@ -306,8 +266,7 @@ async fn flood_of_nonexistent_names_does_not_evict_an_existing_name() {
 async fn every_answer_is_current_if_allow_stale_is_off() {
     let pair = Pair::with_dns_config(json!({"allow_stale": false})).await;
     for port in 1_000..1_030 {
-        pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": port}))
-            .await;
+        pair.register("web1", "10.0.0.1", json!({"Service": "web", "Port": port})).await;
         let answer = pair.client.query("web.service.consul SRV").await;
         assert_eq!((answer.ports(), errors(&answer)), (vec![port], vec![]));
     }
@@ -322,8 +281,7 @@ async fn every_answer_is_current_if_allow_stale_is_off() {
 #[tokio::test]
 async fn explain_on_a_client_fetches_from_a_server() {
     let pair = Pair::start().await;
-    pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
-        .await;
+    pair.register("web1", "10.0.0.1", json!({"Service": "web"})).await;
     let path = "/v1/dns/explain?name=web.service.consul&type=A";
     let explained = get(pair.client.http_address(), path).await.json();
     assert_eq!(explained["Rule"], "service", "{explained}");
@@ -342,15 +300,12 @@ async fn negative_cache_entry_expires_quickly() {
     let pair = Pair::start().await;
     let question = "late.service.consul A";
     assert_eq!(code(&pair.client.query(question).await), "NXDOMAIN");
-    pair.register("web1", "10.0.0.1", json!({"Service": "late"}))
-        .await;
+    pair.register("web1", "10.0.0.1", json!({"Service": "late"})).await;
     let wait_for_record = tokio::time::timeout(Duration::from_secs(8), async {
         while pair.data(question).await.is_empty() {
             tokio::task::yield_now().await;
         }
     });
-    wait_for_record
-        .await
-        .expect("a negative result is cached for only a second");
+    wait_for_record.await.expect("a negative result is cached for only a second");
     pair.stop().await;
 }

@@ -58,16 +58,12 @@ async fn assert_dig_output(cases: &[(&str, &[&str])]) {
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .collect();
         for line in *expected {
-            let found = normalized
-                .iter()
-                .any(|output_line| output_line.contains(line));
+            let found = normalized.iter().any(|output_line| output_line.contains(line));
             assert!(found, "dig {arguments}: {line:?} is missing in\n{output}");
         }
         // `dig` requests recursion by default, and warns that it is not available. Any other
         // warning is a bug in herald.
-        let has_warning = output
-            .replace("WARNING: recursion requested", "")
-            .contains("WARNING");
+        let has_warning = output.replace("WARNING: recursion requested", "").contains("WARNING");
         assert!(
             !has_warning,
             "dig {arguments} prints a warning:
@@ -91,14 +87,8 @@ async fn services_are_answered() {
                 "0a000003.addr.dc1.consul. 0 IN A 10.0.0.3",
             ],
         ),
-        (
-            "web.service.consul A",
-            &["web.service.consul. 0 IN A 10.0.0.1", "ANSWER: 3"],
-        ),
-        (
-            "+tcp web.service.consul A",
-            &["web.service.consul. 0 IN A 10.0.0.2", "(TCP)"],
-        ),
+        ("web.service.consul A", &["web.service.consul. 0 IN A 10.0.0.1", "ANSWER: 3"]),
+        ("+tcp web.service.consul A", &["web.service.consul. 0 IN A 10.0.0.2", "(TCP)"]),
     ])
     .await;
 }
@@ -107,19 +97,10 @@ async fn services_are_answered() {
 #[ignore = "needs dig"]
 async fn nodes_are_answered() {
     assert_dig_output(&[
-        (
-            "six.node.consul AAAA",
-            &["six.node.consul. 0 IN AAAA 2001:db8::6"],
-        ),
-        (
-            "six.node.consul TXT",
-            &["six.node.consul. 0 IN TXT \"rack=7\""],
-        ),
+        ("six.node.consul AAAA", &["six.node.consul. 0 IN AAAA 2001:db8::6"]),
+        ("six.node.consul TXT", &["six.node.consul. 0 IN TXT \"rack=7\""]),
         ("-x 2001:db8::6", &["IN PTR six.node.dc1.consul."]),
-        (
-            "-x 10.0.0.2",
-            &["2.0.0.10.in-addr.arpa. 0 IN PTR web.service.dc1.consul."],
-        ),
+        ("-x 10.0.0.2", &["2.0.0.10.in-addr.arpa. 0 IN PTR web.service.dc1.consul."]),
     ])
     .await;
 }
@@ -128,17 +109,8 @@ async fn nodes_are_answered() {
 #[ignore = "needs dig"]
 async fn apex_has_soa_and_ns() {
     assert_dig_output(&[
-        (
-            "consul SOA",
-            &["consul. 0 IN SOA ns.consul. hostmaster.consul."],
-        ),
-        (
-            "consul NS",
-            &[
-                "consul. 0 IN NS n1.node.dc1.consul.",
-                "n1.node.dc1.consul. 0 IN A",
-            ],
-        ),
+        ("consul SOA", &["consul. 0 IN SOA ns.consul. hostmaster.consul."]),
+        ("consul NS", &["consul. 0 IN NS n1.node.dc1.consul.", "n1.node.dc1.consul. 0 IN A"]),
     ])
     .await;
 }
@@ -149,19 +121,11 @@ async fn negative_answers_have_the_right_rcode_and_soa() {
     assert_dig_output(&[
         (
             "none.service.consul A",
-            &[
-                "status: NXDOMAIN",
-                "service.consul. 0 IN SOA ns.consul.",
-                "AUTHORITY: 1",
-            ],
+            &["status: NXDOMAIN", "service.consul. 0 IN SOA ns.consul.", "AUTHORITY: 1"],
         ),
         (
             "web.service.consul AAAA",
-            &[
-                "status: NOERROR",
-                "ANSWER: 0, AUTHORITY: 1",
-                "service.consul. 0 IN SOA ns.consul.",
-            ],
+            &["status: NOERROR", "ANSWER: 0, AUTHORITY: 1", "service.consul. 0 IN SOA ns.consul."],
         ),
         ("example.com A", &["status: REFUSED"]),
         ("web.service.consul A -c CH", &["status: REFUSED"]),
@@ -174,18 +138,9 @@ async fn negative_answers_have_the_right_rcode_and_soa() {
 async fn edns_options_are_honoured() {
     assert_dig_output(&[
         ("+noedns web.service.consul A", &["ADDITIONAL: 0"]),
-        (
-            "+bufsize=600 web.service.consul SRV",
-            &["; EDNS: version: 0, flags:; udp: 1232"],
-        ),
-        (
-            "+edns=1 +noednsneg web.service.consul A",
-            &["status: BADVERS"],
-        ),
-        (
-            "+dnssec web.service.consul A",
-            &["; EDNS: version: 0, flags:; udp: 1232"],
-        ),
+        ("+bufsize=600 web.service.consul SRV", &["; EDNS: version: 0, flags:; udp: 1232"]),
+        ("+edns=1 +noednsneg web.service.consul A", &["status: BADVERS"]),
+        ("+dnssec web.service.consul A", &["; EDNS: version: 0, flags:; udp: 1232"]),
     ])
     .await;
 }

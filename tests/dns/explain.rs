@@ -50,10 +50,7 @@ fn web(id: &str, tags: &[&str], address: &str) -> Service {
         address: Address::from_text(address),
         port: 80,
         meta: Meta::default(),
-        weights: Weights {
-            passing: 5,
-            warning: 2,
-        },
+        weights: Weights { passing: 5, warning: 2 },
         enable_tag_override: false,
         tagged_addresses: None,
         passthrough: None,
@@ -104,12 +101,8 @@ impl Fixture {
     }
 
     fn register(&mut self, node: Node, service: Service, checks: Vec<Check>) {
-        let registration = Registration {
-            node,
-            skip_node_update: false,
-            service: Some(service),
-            checks,
-        };
+        let registration =
+            Registration { node, skip_node_update: false, service: Some(service), checks };
         let command = Command::new(0, vec![Operation::Register(Box::new(registration))]);
         let index = self.writer.applied().next();
         self.writer.apply(vec![(index, command)]).unwrap();
@@ -136,16 +129,11 @@ impl Fixture {
     async fn instances(&self, question: &str) -> (Vec<String>, Vec<String>) {
         let explanation = self.explain(question).await;
         let instances = explanation.instances.unwrap();
-        let (included, excluded): (Vec<InstanceReport>, Vec<_>) = instances
-            .shown
-            .into_iter()
-            .partition(|instance| instance.included);
+        let (included, excluded): (Vec<InstanceReport>, Vec<_>) =
+            instances.shown.into_iter().partition(|instance| instance.included);
         (
             included.into_iter().map(|instance| instance.id).collect(),
-            excluded
-                .into_iter()
-                .map(|instance| instance.reason)
-                .collect(),
+            excluded.into_iter().map(|instance| instance.reason).collect(),
         )
     }
 }
@@ -179,27 +167,16 @@ mod reasons {
     #[tokio::test]
     async fn instance_without_the_named_port_is_excluded() {
         let mut fixture = Fixture::new();
-        let ports = vec![ServicePort {
-            name: "grpc".into(),
-            port: 9090,
-            is_default: true,
-        }];
+        let ports = vec![ServicePort { name: "grpc".into(), port: 9090, is_default: true }];
         let row = NodeService {
             service: "web".into(),
             id: "named".into(),
             ports,
             ..NodeService::default()
         };
-        fixture.register(
-            node("n1", "10.0.0.1"),
-            row.into_model().unwrap(),
-            Vec::new(),
-        );
+        fixture.register(node("n1", "10.0.0.1"), row.into_model().unwrap(), Vec::new());
         fixture.register(node("n2", "10.0.0.2"), web("plain", &[], ""), Vec::new());
-        for question in [
-            "web.service.grpc.port.consul SRV",
-            "_grpc._tcp.web.service.consul SRV",
-        ] {
+        for question in ["web.service.grpc.port.consul SRV", "_grpc._tcp.web.service.consul SRV"] {
             let (included, excluded) = fixture.instances(question).await;
             assert_eq!(included, ["named"], "{question}");
             assert_eq!(excluded, ["port: none is named grpc"], "{question}");
@@ -214,24 +191,15 @@ mod reasons {
             (0..count).map(critical_check).collect()
         };
         // A reason names at most 8 checks.
+        assert!(exclusion_reason(checks(8)).await.ends_with(", check c07 (as of index 1)"));
         assert!(
-            exclusion_reason(checks(8))
-                .await
-                .ends_with(", check c07 (as of index 1)")
-        );
-        assert!(
-            exclusion_reason(checks(10))
-                .await
-                .ends_with("check c07 (as of index 1), and 2 more")
+            exclusion_reason(checks(10)).await.ends_with("check c07 (as of index 1), and 2 more")
         );
         let id = format!("{SERVICE_MAINTENANCE}web");
         let mut maintenance = check(&id, Status::Critical, Some("web"));
         maintenance.notes = "é".repeat(10_000).into();
         // The reason is cut to 512 characters, and one more character marks the cut.
-        assert_eq!(
-            exclusion_reason(vec![maintenance]).await.chars().count(),
-            513
-        );
+        assert_eq!(exclusion_reason(vec![maintenance]).await.chars().count(), 513);
     }
 
     #[tokio::test]
@@ -243,10 +211,7 @@ mod reasons {
         let text = exclusion_reason(vec![failed, maintenance]).await;
         assert_eq!(text, "in maintenance: upgrade");
         let node_check = check(NODE_MAINTENANCE, Status::Critical, None);
-        assert_eq!(
-            exclusion_reason(vec![node_check]).await,
-            "node in maintenance"
-        );
+        assert_eq!(exclusion_reason(vec![node_check]).await, "node in maintenance");
     }
 
     #[tokio::test]
@@ -273,19 +238,12 @@ mod reasons {
     #[tokio::test]
     async fn tags_that_are_missing_are_named() {
         let mut fixture = Fixture::new();
-        fixture.register(
-            node("n1", "10.0.0.1"),
-            web("both", &["v1", "Blue"], ""),
-            Vec::new(),
-        );
+        fixture.register(node("n1", "10.0.0.1"), web("both", &["v1", "Blue"], ""), Vec::new());
         fixture.register(node("n2", "10.0.0.2"), web("one", &["v1"], ""), Vec::new());
         fixture.register(node("n3", "10.0.0.3"), web("none", &[], ""), Vec::new());
         let (included, excluded) = fixture.instances("v1.blue.web.service.consul A").await;
         assert_eq!(included, ["both"]);
-        assert_eq!(
-            excluded,
-            ["tag: no blue among v1", "tag: no v1, it has no tags"]
-        );
+        assert_eq!(excluded, ["tag: no blue among v1", "tag: no v1, it has no tags"]);
         let explanation = fixture.explain("v1.blue.web.service.consul A").await;
         assert_eq!(
             (explanation.rule.as_str(), explanation.tags),
@@ -299,16 +257,8 @@ mod reasons {
     async fn address_family_must_match_the_record_type() {
         let mut fixture = Fixture::new();
         fixture.register(node("n1", "10.0.0.1"), web("four", &[], ""), Vec::new());
-        fixture.register(
-            node("n2", "10.0.0.2"),
-            web("six", &[], "2001:db8::1"),
-            Vec::new(),
-        );
-        fixture.register(
-            node("n3", "10.0.0.3"),
-            web("host", &[], "db.example.net"),
-            Vec::new(),
-        );
+        fixture.register(node("n2", "10.0.0.2"), web("six", &[], "2001:db8::1"), Vec::new());
+        fixture.register(node("n3", "10.0.0.3"), web("host", &[], "db.example.net"), Vec::new());
         let host = "address is the host name db.example.net, and others have addresses \
                     (RFC 2181 section 10.1)";
         let (included, excluded) = fixture.instances("web.service.consul A").await;
@@ -360,12 +310,7 @@ mod reasons {
         let long = format!("{}.example", "x".repeat(64));
         fixture.register(node("n1", "10.0.0.1"), web("long", &[], &long), Vec::new());
         let (_, excluded) = fixture.instances("web.service.consul A").await;
-        assert_eq!(
-            excluded,
-            [format!(
-                "not encodable: address {long:?} is not a valid host name"
-            )]
-        );
+        assert_eq!(excluded, [format!("not encodable: address {long:?} is not a valid host name")]);
     }
 }
 
@@ -429,11 +374,7 @@ mod limits {
             let node = node(&format!("n{number:04}"), &address);
             fixture.register(node, web("web", &[], ""), Vec::new());
         }
-        let instances = fixture
-            .explain("web.service.consul A")
-            .await
-            .instances
-            .unwrap();
+        let instances = fixture.explain("web.service.consul A").await.instances.unwrap();
         assert_eq!((instances.registered, instances.included), (1_001, 1_001));
         assert_eq!(instances.shown.len(), 1_000);
     }
@@ -483,37 +424,17 @@ www.example A | static zone | SERVFAIL | zone example.
             options.static_zones = vec!["example.".to_owned()];
         });
         fixture.sources.datacenters.set(["dc2".parse().unwrap()]);
-        fixture.register(
-            node("n1", "10.0.0.1"),
-            web("web", &["v1"], "10.1.0.1"),
-            Vec::new(),
-        );
-        fixture.register(
-            node("a.b", "10.0.0.2"),
-            web("web2", &["x.y"], ""),
-            Vec::new(),
-        );
+        fixture.register(node("n1", "10.0.0.1"), web("web", &["v1"], "10.1.0.1"), Vec::new());
+        fixture.register(node("a.b", "10.0.0.2"), web("web2", &["x.y"], ""), Vec::new());
         for line in RULES.trim().lines() {
             let fields: Vec<&str> = line.split(" | ").collect();
             let &[question, rule, status, meaning] = fields.as_slice() else {
                 panic!("{line}");
             };
             let explanation = fixture.explain(question).await;
-            let actual = (
-                explanation.rule.as_str(),
-                explanation.answers[1].status.as_str(),
-            );
-            assert_eq!(
-                actual,
-                (rule, status),
-                "{question}: {}",
-                explanation.meaning
-            );
-            assert!(
-                explanation.meaning.contains(meaning),
-                "{question}: {}",
-                explanation.meaning
-            );
+            let actual = (explanation.rule.as_str(), explanation.answers[1].status.as_str());
+            assert_eq!(actual, (rule, status), "{question}: {}", explanation.meaning);
+            assert!(explanation.meaning.contains(meaning), "{question}: {}", explanation.meaning);
         }
     }
 
@@ -531,11 +452,7 @@ www.example A | static zone | SERVFAIL | zone example.
         fixture.register(node("n1", "10.0.0.1"), other, Vec::new());
         for (question, seconds, source) in [
             ("web.service.consul A", 5, r#"dns_config.service_ttl["w*"]"#),
-            (
-                "other.service.consul A",
-                0,
-                "default, dns_config.service_ttl has no key for it",
-            ),
+            ("other.service.consul A", 0, "default, dns_config.service_ttl has no key for it"),
             ("n1.node.consul A", 9, "dns_config.node_ttl"),
             ("n1.node.consul AAAA", 3, "dns_config.soa.min_ttl"),
             ("web.service.consul AAAA", 3, "dns_config.soa.min_ttl"),
@@ -543,11 +460,7 @@ www.example A | static zone | SERVFAIL | zone example.
         ] {
             let explanation = fixture.explain(question).await;
             let ttl = explanation.ttl.unwrap();
-            assert_eq!(
-                (ttl.seconds, ttl.source.as_str()),
-                (seconds, source),
-                "{question}"
-            );
+            assert_eq!((ttl.seconds, ttl.source.as_str()), (seconds, source), "{question}");
             let records = &explanation.records;
             let mut lines = records.answer.iter().chain(&records.authority);
             // The second field of a printed record is its TTL.
@@ -564,20 +477,14 @@ www.example A | static zone | SERVFAIL | zone example.
         let explanation = fixture.explain("web.service.consul A").await;
         // The text is the extended error's code (0, "Other") and its message.
         assert_eq!(explanation.answers[1].errors, ["0: 1 instance: 1 critical"]);
-        assert_eq!(
-            explanation.answers[0].errors, [""; 0],
-            "an extended error needs EDNS"
-        );
+        assert_eq!(explanation.answers[0].errors, [""; 0], "an extended error needs EDNS");
     }
 
     #[tokio::test]
     async fn stale_state_is_noted() {
         let mut fixture = Fixture::new();
         fixture.populate(1);
-        fixture
-            .sources
-            .freshness
-            .set_last_contact(Duration::from_secs(60));
+        fixture.sources.freshness.set_last_contact(Duration::from_secs(60));
         let explanation = fixture.explain("web.service.consul A").await;
         assert_eq!(explanation.notes.len(), 1);
         assert!(explanation.notes[0].starts_with("the leader was last heard from 60"));
@@ -670,11 +577,7 @@ async fn explanations_agree_with_what_dns_answers() {
         let edns_answer = &explained["Answers"][1];
         let code = herald_client::dig::mnemonic(answer.code());
         assert_eq!(edns_answer["Status"], json!(code), "{question}");
-        assert_eq!(
-            edns_answer["Records"],
-            json!(answer.message.answers.len()),
-            "{question}"
-        );
+        assert_eq!(edns_answer["Records"], json!(answer.message.answers.len()), "{question}");
         if let Some(included) = explained["Instances"]["Included"].as_u64() {
             let records = u64::try_from(answer.message.answers.len()).unwrap();
             assert_eq!(included, records, "{question}: {explained}");
@@ -712,14 +615,8 @@ async fn explain_endpoint_returns_every_field() {
 async fn invalid_parameter_is_rejected_and_quoted_in_the_error() {
     let agent = TestAgent::start().await;
     for (query, text) in [
-        (
-            "",
-            "query parameter name is empty, a domain name like web.service.consul is needed",
-        ),
-        (
-            "name=a..b",
-            "query parameter name \"a..b\" has a label of 0 bytes, 1 to 63 are allowed",
-        ),
+        ("", "query parameter name is empty, a domain name like web.service.consul is needed"),
+        ("name=a..b", "query parameter name \"a..b\" has a label of 0 bytes, 1 to 63 are allowed"),
         (
             "name=a&type=NOPE",
             "query parameter type \"NOPE\" is not a record type, one like A, AAAA, SRV, TXT or ANY is \
@@ -728,29 +625,13 @@ async fn invalid_parameter_is_rejected_and_quoted_in_the_error() {
         ("name=a&dc=dc9", "No path to datacenter"),
     ] {
         let reply = get(agent.http_address(), &format!("/v1/dns/explain?{query}")).await;
-        assert_eq!(
-            (reply.status, reply.text().as_str()),
-            (400, text),
-            "{query}"
-        );
+        assert_eq!((reply.status, reply.text().as_str()), (400, text), "{query}");
     }
     let name = "x.".repeat(200);
-    let reply = get(
-        agent.http_address(),
-        &format!("/v1/dns/explain?name={name}"),
-    )
-    .await;
+    let reply = get(agent.http_address(), &format!("/v1/dns/explain?name={name}")).await;
     assert_eq!(reply.status, 400);
-    assert!(
-        reply
-            .text()
-            .ends_with("takes 401 bytes, at most 255 are allowed")
-    );
-    let reply = get(
-        agent.http_address(),
-        "/v1/dns/explain?name=consul&type=TYPE65",
-    )
-    .await;
+    assert!(reply.text().ends_with("takes 401 bytes, at most 255 are allowed"));
+    let reply = get(agent.http_address(), "/v1/dns/explain?name=consul&type=TYPE65").await;
     assert_eq!(reply.json()["Type"], json!("HTTPS"));
     agent.stop().await;
 }
@@ -774,10 +655,7 @@ async fn name_in_a_static_zone_is_explained_from_its_zone_file() {
     let agent = TestAgent::with_config(&content.to_string()).await;
     let explained = explain(&agent, "ns.example A").await;
     assert_eq!(explained["Rule"], json!("static zone"));
-    assert_eq!(
-        explained["Records"]["Answer"],
-        json!(["ns.example.\t\t60\tIN\tA\t10.9.9.9"])
-    );
+    assert_eq!(explained["Records"]["Answer"], json!(["ns.example.\t\t60\tIN\tA\t10.9.9.9"]));
     agent.stop().await;
 }
 
@@ -866,18 +744,9 @@ async fn explain_command_prints_json_and_errors() {
     let printed: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(printed["Rule"], json!("service"));
     for (arguments, expected) in [
-        (
-            &[][..],
-            "A name is required, for example: herald explain web.service.consul SRV\n",
-        ),
-        (
-            &["a", "A", "B"],
-            "Expected a name and an optional type, got 3 arguments\n",
-        ),
-        (
-            &["-format=xml", "a"],
-            "-format \"xml\" must be text or json\n",
-        ),
+        (&[][..], "A name is required, for example: herald explain web.service.consul SRV\n"),
+        (&["a", "A", "B"], "Expected a name and an optional type, got 3 arguments\n"),
+        (&["-format=xml", "a"], "-format \"xml\" must be text or json\n"),
         (
             &["a..b"],
             "Error explaining: Unexpected response code: 400 (query parameter name \"a..b\" has a \
@@ -916,9 +785,6 @@ mod without_a_catalog {
             assert_eq!(explanation.ttl, None);
         }
         let apex = fixture.explain("consul SOA").await;
-        assert_eq!(
-            (apex.rule.as_str(), apex.answers[0].status.as_str()),
-            ("apex", "NOERROR")
-        );
+        assert_eq!((apex.rule.as_str(), apex.answers[0].status.as_str()), ("apex", "NOERROR"));
     }
 }

@@ -11,9 +11,7 @@ async fn named_port_is_served_until_it_is_removed() {
     let pair = Pair::alike(json!({})).await;
     let ports =
         json!([{"Name": "http", "Port": 8080, "Default": true}, {"Name": "grpc", "Port": 9090}]);
-    pair.client
-        .register(json!({"Name": "api", "Ports": ports}))
-        .await;
+    pair.client.register(json!({"Name": "api", "Ports": ports})).await;
 
     for agent in pair.both() {
         for (name, port) in [
@@ -26,9 +24,7 @@ async fn named_port_is_served_until_it_is_removed() {
         }
     }
 
-    pair.client
-        .register(json!({"Name": "api", "Port": 8080}))
-        .await;
+    pair.client.register(json!({"Name": "api", "Port": 8080})).await;
 
     for agent in pair.both() {
         let question = "_grpc._tcp.api.service.consul SRV";
@@ -42,8 +38,7 @@ async fn named_ports_are_returned_and_can_be_sent_again() {
     let pair = Pair::alike(json!({})).await;
     let address = pair.client.http_address();
     let ports = json!([{"Name": "grpc", "Port": 9090, "Default": false}, {"Name": "http", "Port": 8080, "Default": true}]);
-    pair.register("x", "10.0.0.1", json!({"Service": "api", "Ports": ports}))
-        .await;
+    pair.register("x", "10.0.0.1", json!({"Service": "api", "Ports": ports})).await;
 
     let row = get(address, "/v1/catalog/service/api").await.json()[0].take();
     assert_eq!(row["ServicePort"], 8080);

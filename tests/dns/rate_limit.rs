@@ -48,16 +48,10 @@ async fn ask(agent: &TestAgent, source: &str, name: &str) -> (Message, usize) {
     query.edns.insert(Edns::new()).set_max_payload(4_096);
     let (query, mut buffer) = (query.to_vec().unwrap(), vec![0; 4_096]);
     let socket = UdpSocket::bind((source, 0)).await.unwrap();
-    socket
-        .send_to(&query, ("127.0.0.1", agent.dns().port()))
-        .await
-        .unwrap();
+    socket.send_to(&query, ("127.0.0.1", agent.dns().port())).await.unwrap();
     let received = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer)).await;
     let length = received.expect("no answer is dropped").unwrap();
-    (
-        Message::from_vec(&buffer[..length]).unwrap(),
-        length - query.len(),
-    )
+    (Message::from_vec(&buffer[..length]).unwrap(), length - query.len())
 }
 
 /// Sends 200 queries, and returns how many answers the rate limit has reduced to one address.
@@ -66,10 +60,7 @@ async fn count_limited(agent: &TestAgent, source: &str, name: &str) -> usize {
     for _ in 0..200 {
         let (answer, growth) = ask(agent, source, name).await;
         if answer.answers.len() <= 1 {
-            assert_eq!(
-                (answer.truncation, answer.answers.len(), growth),
-                (true, 1, 16)
-            );
+            assert_eq!((answer.truncation, answer.answers.len(), growth), (true, 1, 16));
             limited += 1;
         }
     }
@@ -77,16 +68,8 @@ async fn count_limited(agent: &TestAgent, source: &str, name: &str) -> usize {
 }
 
 async fn set_limit(agent: &TestAgent, directory: &Directory, limit: serde_json::Value) {
-    directory.write(
-        "limit.json",
-        &json!({"dns_config": {"rate_limit": limit}}).to_string(),
-    );
-    assert_eq!(
-        put(agent.http_address(), "/v1/agent/reload", "")
-            .await
-            .status,
-        200
-    );
+    directory.write("limit.json", &json!({"dns_config": {"rate_limit": limit}}).to_string());
+    assert_eq!(put(agent.http_address(), "/v1/agent/reload", "").await.status, 200);
 }
 
 #[tokio::test]
@@ -109,10 +92,7 @@ async fn answers_over_the_rate_limit_are_truncated_and_none_is_dropped() {
 
     // A connection to a local address comes from that address, and TCP has no limit.
     for _ in 0..10 {
-        let server = (
-            "198.51.100.7".parse::<std::net::IpAddr>().unwrap(),
-            agent.dns().port(),
-        );
+        let server = ("198.51.100.7".parse::<std::net::IpAddr>().unwrap(), agent.dns().port());
         let question = "web.service.consul A".parse().unwrap();
         let answer = send_query(server.into(), Transport::Tcp, &question, TIMEOUT).await;
         assert_eq!(answer.unwrap().data().len(), ADDRESSES);
@@ -130,10 +110,7 @@ async fn answers_to_other_networks_fit_1232_bytes_even_from_static_zones() {
     let (_network, directory) = (Network::with_foreign_addresses("size"), Directory::new());
     let agent = start(&directory).await;
     for name in NAMES {
-        assert_eq!(
-            ask(&agent, "127.0.0.1", name).await.0.answers.len(),
-            ADDRESSES
-        );
+        assert_eq!(ask(&agent, "127.0.0.1", name).await.0.answers.len(), ADDRESSES);
         let count = ask(&agent, "198.51.100.7", name).await.0.answers.len();
         // An address takes 16 bytes.
         assert!((70..=1_232 / 16).contains(&count), "{name}: {count}");

@@ -78,15 +78,9 @@ async fn recursor_is_still_tried_first_after_one_timeout() {
         (!name_starts_with(query, "lost.")).then(|| addresses(query, &INTERNAL_ADDRESS))
     });
     let agent = agent_with_recursors(&[first.await, public_recursor().await], json!({})).await;
-    let lost = agent
-        .query_over(Transport::Tcp, plain("lost.example A"))
-        .await;
+    let lost = agent.query_over(Transport::Tcp, plain("lost.example A")).await;
     assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
-    assert_eq!(
-        negative_ttl(&lost),
-        5,
-        "NXDOMAIN from a fallback recursor has a short TTL"
-    );
+    assert_eq!(negative_ttl(&lost), 5, "NXDOMAIN from a fallback recursor has a short TTL");
     agent.stop().await;
 }
 
@@ -108,9 +102,7 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     let is_up = Arc::new(AtomicBool::new(false));
     let shared_is_up = Arc::clone(&is_up);
     let first = scripted(move |query| {
-        shared_is_up
-            .load(Relaxed)
-            .then(|| addresses(query, &INTERNAL_ADDRESS))
+        shared_is_up.load(Relaxed).then(|| addresses(query, &INTERNAL_ADDRESS))
     })
     .await;
     let flags = [first, public_recursor().await].map(|address| format!("-recursor={address}"));
@@ -120,19 +112,9 @@ async fn unresponsive_recursor_is_probed_and_its_state_changes_are_logged() {
     let dns = SocketAddr::from((agent.ip, 8_600));
     // This query times out at the first recursor. Its result does not matter.
     drop(send_query(dns, Transport::Tcp, &plain("a.example A"), TIMEOUT).await);
-    wait_until(async || {
-        agent
-            .log()
-            .contains(&format!("recursor {first} is not responding"))
-    })
-    .await;
+    wait_until(async || agent.log().contains(&format!("recursor {first} is not responding"))).await;
     is_up.store(true, Relaxed);
-    wait_until(async || {
-        agent
-            .log()
-            .contains(&format!("recursor {first} responds again"))
-    })
-    .await;
+    wait_until(async || agent.log().contains(&format!("recursor {first} responds again"))).await;
     assert_eq!(agent.query("b.example A").await.data(), INTERNAL_ADDRESS);
 }
 
@@ -149,10 +131,7 @@ async fn closed_port_fails_over_without_waiting() {
         )
         .await;
         assert_eq!(
-            agent
-                .query_over(transport, plain("db.example A"))
-                .await
-                .data(),
+            agent.query_over(transport, plain("db.example A")).await.data(),
             INTERNAL_ADDRESS
         );
         agent.stop().await;
@@ -180,17 +159,11 @@ async fn legacy_recursor_quirks_are_tolerated() {
             Some(reject_if_edns(query, response, ResponseCode::ServFail))
         }),
         ("two OPT records", |_, mut response| {
-            response
-                .additionals
-                .extend(response.edns.as_ref().map(Record::from));
+            response.additionals.extend(response.edns.as_ref().map(Record::from));
             Some(response)
         }),
-        ("drops EDNS", |query, response| {
-            query.edns.is_none().then_some(response)
-        }),
-        ("drops AD", |query, response| {
-            (!query.authentic_data).then_some(response)
-        }),
+        ("drops EDNS", |query, response| query.edns.is_none().then_some(response)),
+        ("drops AD", |query, response| (!query.authentic_data).then_some(response)),
         ("no question", |_, mut response| {
             response.queries.clear();
             Some(response)
@@ -214,14 +187,10 @@ async fn legacy_recursor_quirks_are_tolerated() {
 
 #[tokio::test]
 async fn tcp_client_reaches_a_tcp_only_recursor() {
-    let listener = tokio::net::TcpListener::bind((loopback(1), 0))
-        .await
-        .unwrap();
-    let agent = agent_with_recursors(
-        &[listener.local_addr().unwrap(), public_recursor().await],
-        json!({}),
-    )
-    .await;
+    let listener = tokio::net::TcpListener::bind((loopback(1), 0)).await.unwrap();
+    let agent =
+        agent_with_recursors(&[listener.local_addr().unwrap(), public_recursor().await], json!({}))
+            .await;
     herald_base::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -234,11 +203,7 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
         }
     });
     let is_internal = async |question| {
-        agent
-            .query_over(Transport::Tcp, plain(question))
-            .await
-            .data()
-            == INTERNAL_ADDRESS
+        agent.query_over(Transport::Tcp, plain(question)).await.data() == INTERNAL_ADDRESS
     };
     assert!(is_internal("db.example A").await);
     // A UDP query makes the agent mark the TCP-only recursor as unresponsive. The agent must use
@@ -281,10 +246,7 @@ async fn a_response_to_another_query_is_ignored() {
         Some(response)
     });
     let agent = agent_with_recursors(&[forged.await], json!({"recursor_timeout": "300ms"})).await;
-    assert_eq!(
-        agent.query("db.example A").await.code(),
-        ResponseCode::ServFail
-    );
+    assert_eq!(agent.query("db.example A").await.code(), ResponseCode::ServFail);
     agent.stop().await;
 }
 
@@ -298,14 +260,8 @@ async fn identical_queries_share_one_lookup() {
     });
     let agent = agent_with_recursors(&[recursor.await], json!({"recursor_timeout": "60s"})).await;
     let questions = vec![plain("db.example A"); 20];
-    let answers = send_pipelined(agent.dns(), &questions, TIMEOUT)
-        .await
-        .unwrap();
-    assert!(
-        answers
-            .iter()
-            .all(|response| response.data() == INTERNAL_ADDRESS)
-    );
+    let answers = send_pipelined(agent.dns(), &questions, TIMEOUT).await.unwrap();
+    assert!(answers.iter().all(|response| response.data() == INTERNAL_ADDRESS));
     assert_eq!(lookups.load(Relaxed), 1);
     agent.stop().await;
 }
@@ -349,10 +305,7 @@ async fn a_reload_empties_the_cache() {
     // Cache the NXDOMAIN response, and then let the name exist.
     agent.query("db.example A").await;
     exists.store(true, Relaxed);
-    assert_eq!(
-        agent.query("db.example A").await.code(),
-        ResponseCode::NXDomain
-    );
+    assert_eq!(agent.query("db.example A").await.code(), ResponseCode::NXDomain);
     agent.put("/v1/agent/reload", Value::Null).await;
     assert_eq!(agent.query("db.example A").await.data(), INTERNAL_ADDRESS);
     agent.stop().await;
@@ -362,15 +315,10 @@ async fn a_reload_empties_the_cache() {
 async fn the_cache_can_be_turned_off() {
     let (recursor, exists) = switchable_recursor().await;
     let agent = agent_with_recursors(&[recursor], json!({"recursor_cache_entries": 0})).await;
-    agent
-        .query_over(Transport::Tcp, plain("db.example A"))
-        .await;
+    agent.query_over(Transport::Tcp, plain("db.example A")).await;
     exists.store(true, Relaxed);
     assert_eq!(
-        agent
-            .query_over(Transport::Tcp, plain("db.example A"))
-            .await
-            .data(),
+        agent.query_over(Transport::Tcp, plain("db.example A")).await.data(),
         INTERNAL_ADDRESS
     );
     agent.stop().await;
@@ -379,16 +327,11 @@ async fn the_cache_can_be_turned_off() {
 #[tokio::test]
 async fn cached_addresses_are_rotated() {
     let recursor = scripted(|query| Some(addresses(query, &["10.0.0.1", "10.0.0.2"]))).await;
-    let (agent, mut first_addresses) = (
-        agent_with_recursors(&[recursor], json!({})).await,
-        BTreeSet::new(),
-    );
+    let (agent, mut first_addresses) =
+        (agent_with_recursors(&[recursor], json!({})).await, BTreeSet::new());
     for _ in 0..40 {
-        first_addresses.insert(
-            agent.query("db.example A").await.message.answers[0]
-                .data
-                .to_string(),
-        );
+        first_addresses
+            .insert(agent.query("db.example A").await.message.answers[0].data.to_string());
     }
     assert_eq!(first_addresses.len(), 2);
     agent.stop().await;
@@ -408,16 +351,9 @@ async fn extended_error_from_a_recursor_is_forwarded() {
         Some(response)
     });
     let agent = agent_with_recursors(&[recursor.await], json!({})).await;
-    agent
-        .register(json!({"Name": "db", "Address": "bogus.example"}))
-        .await;
+    agent.register(json!({"Name": "db", "Address": "bogus.example"})).await;
     // The second query for `blocked.example` is answered from the cache.
-    for name in [
-        "bogus.example",
-        "blocked.example",
-        "blocked.example",
-        "db.service.consul",
-    ] {
+    for name in ["bogus.example", "blocked.example", "blocked.example", "db.service.consul"] {
         let answer = agent.query(&format!("{name} A")).await;
         let errors = dig::extended_errors(answer.message.edns.as_ref().unwrap());
         assert_eq!(errors, [(6, "why".to_owned())], "{name}");

@@ -28,10 +28,7 @@ async fn recursor(address: &str) -> TestAgent {
     (0..3).for_each(|host| writeln!(zone, "*.few A 10.2.0.{host}").unwrap());
     zone += "*.one A 10.3.0.1\n*.alias CNAME www\n";
     zones.write("example.zone", &zone);
-    zones.write(
-        "2.0.192.in-addr.arpa.zone",
-        &format!("{APEX}7 PTR www.example.\n"),
-    );
+    zones.write("2.0.192.in-addr.arpa.zone", &format!("{APEX}7 PTR www.example.\n"));
     TestAgent::with_config(&json!({"zones_dir": zones.0}).to_string()).await
 }
 
@@ -45,34 +42,21 @@ fn silent() -> (UdpSocket, SocketAddr) {
 async fn agent_with_recursors(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
     let config = json!({"recursors": recursors, "dns_config": dns_config});
     let agent = TestAgent::with_config(&config.to_string()).await;
-    agent
-        .register(json!({"Name": "web", "Address": "10.0.0.1"}))
-        .await;
+    agent.register(json!({"Name": "web", "Address": "10.0.0.1"})).await;
     agent
 }
 
 /// Returns the sum of all Prometheus samples whose line contains `metric`.
 async fn metric_sum(agent: &TestAgent, metric: &str) -> u64 {
-    let text = get(agent.http_address(), "/v1/agent/metrics?format=prometheus")
-        .await
-        .text();
-    let lines = text
-        .lines()
-        .filter(|line| !line.starts_with('#') && line.contains(metric));
-    lines
-        .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
-        .sum()
+    let text = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await.text();
+    let lines = text.lines().filter(|line| !line.starts_with('#') && line.contains(metric));
+    lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
 
 /// Creates a prepared query with the same name as its service.
 async fn prepare_query(agent: &TestAgent, service: &str) {
     let body = json!({"Name": service, "Service": {"Service": service}}).to_string();
-    assert_eq!(
-        request(agent.http_address(), "POST", "/v1/query", &[], &body)
-            .await
-            .status,
-        200
-    );
+    assert_eq!(request(agent.http_address(), "POST", "/v1/query", &[], &body).await.status, 200);
 }
 
 /// Parses `question`, such as `www.example A`, into a query without EDNS.
@@ -82,12 +66,7 @@ fn plain(question: &str) -> Question {
 
 /// Returns the record types in the answer section, in order.
 fn types(answer: &Answer) -> Vec<RecordType> {
-    answer
-        .message
-        .answers
-        .iter()
-        .map(hickory_proto::rr::Record::record_type)
-        .collect()
+    answer.message.answers.iter().map(hickory_proto::rr::Record::record_type).collect()
 }
 
 #[tokio::test]
@@ -100,11 +79,7 @@ async fn positive_and_negative_answers_are_relayed_then_cached() {
             ("alias.example A", ResponseCode::NoError, &["192.0.2.7"]),
             ("www.example AAAA", ResponseCode::NoError, &[]),
             ("none.example A", ResponseCode::NXDomain, &[]),
-            (
-                "7.2.0.192.in-addr.arpa PTR",
-                ResponseCode::NoError,
-                &["www.example."],
-            ),
+            ("7.2.0.192.in-addr.arpa PTR", ResponseCode::NoError, &["www.example."]),
             ("8.2.0.192.in-addr.arpa PTR", ResponseCode::NXDomain, &[]),
         ] {
             let answer = agent.query_over(transport, plain(question)).await;
@@ -122,10 +97,7 @@ async fn positive_and_negative_answers_are_relayed_then_cached() {
         }
     }
     // The six TCP queries were answered from the cache that the UDP queries had filled.
-    assert_eq!(
-        metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
-        6
-    );
+    assert_eq!(metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await, 6);
     // Once the recursor is gone, only answers with a nonzero TTL remain available.
     assert_eq!(agent.query("brief.example A").await.data(), ["192.0.2.7"]);
     upstream.stop().await;
@@ -145,29 +117,18 @@ async fn worker_answers_a_cached_name_as_the_slow_path_did() {
     let exchange = async |query: &Message| {
         let mut buffer = [0; 4_096];
         socket.send(&query.to_vec().unwrap()).await.unwrap();
-        let length = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer))
-            .await
-            .unwrap()
-            .unwrap();
+        let length =
+            tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
         let mut response = Message::from_vec(&buffer[..length]).unwrap();
         response.answers.sort();
         // The comparison of records ignores the TTL, and that of names the case.
-        assert!(
-            response
-                .all_sections()
-                .all(|it| (1..=300).contains(&it.ttl))
-        );
+        assert!(response.all_sections().all(|it| (1..=300).contains(&it.ttl)));
         (response.queries[0].name.to_ascii(), response)
     };
     for flags in 0..32 {
         // Each name is new, so that its first answer comes from the slow path.
-        for name in [
-            "oNe.Example",
-            "alias.example",
-            "few.example",
-            "none.example",
-        ]
-        .map(|it| format!("n{flags}.{it}."))
+        for name in ["oNe.Example", "alias.example", "few.example", "none.example"]
+            .map(|it| format!("n{flags}.{it}."))
         {
             let is_set = |bit: u8| flags >> bit & 1 == 1;
             let mut query = Message::query();
@@ -179,26 +140,16 @@ async fn worker_answers_a_cached_name_as_the_slow_path_did() {
             query.metadata.authentic_data = is_set(1);
             query.metadata.checking_disabled = is_set(2);
             if is_set(3) {
-                query
-                    .edns
-                    .insert(hickory_proto::op::Edns::new())
-                    .set_dnssec_ok(is_set(4));
+                query.edns.insert(hickory_proto::op::Edns::new()).set_dnssec_ok(is_set(4));
             }
             assert_eq!(exchange(&query).await, exchange(&query).await, "{query}");
         }
     }
-    assert_eq!(
-        metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
-        128
-    );
+    assert_eq!(metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await, 128);
     // Each address comes first now and then.
     let mut firsts = std::collections::BTreeSet::new();
     eventually(async || {
-        firsts.insert(
-            agent.query("a.few.example A").await.message.answers[0]
-                .data
-                .ip_addr(),
-        );
+        firsts.insert(agent.query("a.few.example A").await.message.answers[0].data.ip_addr());
         firsts.len() == 3
     })
     .await;
@@ -210,20 +161,11 @@ async fn worker_answers_a_cached_name_as_the_slow_path_did() {
 async fn catalog_names_and_zone_transfers_never_reach_a_recursor() {
     let (socket, address) = silent();
     let agent = agent_with_recursors(&[address], json!({})).await;
-    assert_eq!(
-        agent.query("none.service.consul A").await.code(),
-        ResponseCode::NXDomain
-    );
-    assert_eq!(
-        agent.query("1.0.0.10.in-addr.arpa PTR").await.data(),
-        ["web.service.dc1.consul."]
-    );
+    assert_eq!(agent.query("none.service.consul A").await.code(), ResponseCode::NXDomain);
+    assert_eq!(agent.query("1.0.0.10.in-addr.arpa PTR").await.data(), ["web.service.dc1.consul."]);
     for question in ["example AXFR", "7.2.0.192.in-addr.arpa AXFR"] {
         assert_eq!(
-            agent
-                .query_over(Transport::Tcp, plain(question))
-                .await
-                .code(),
+            agent.query_over(Transport::Tcp, plain(question)).await.code(),
             ResponseCode::Refused
         );
     }
@@ -237,22 +179,14 @@ async fn catalog_names_and_zone_transfers_never_reach_a_recursor() {
 async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let upstream = recursor("192.0.2.7").await;
     let agent = agent_with_recursors(&[upstream.dns()], json!({})).await;
-    for (question, max_bytes) in [
-        (plain("many.example A"), 512),
-        (plain("many.example A").with_edns(1232), 1232),
-    ] {
+    for (question, max_bytes) in
+        [(plain("many.example A"), 512), (plain("many.example A").with_edns(1232), 1232)]
+    {
         let answer = agent.query_over(Transport::Udp, question).await;
         assert!(answer.message.truncation && answer.bytes <= max_bytes && answer.data().len() > 10);
         assert_eq!(answer.message.edns.is_some(), max_bytes > 512);
     }
-    assert_eq!(
-        agent
-            .query_over(Transport::Tcp, plain("many.example A"))
-            .await
-            .data()
-            .len(),
-        200
-    );
+    assert_eq!(agent.query_over(Transport::Tcp, plain("many.example A")).await.data().len(), 200);
     let cached = metric_sum(&agent, "recursor_lookups_total{outcome=\"cached\"}").await;
     assert_eq!(cached, 0, "long responses are not cached");
     agent.stop().await;
@@ -271,10 +205,7 @@ async fn query_fails_over_from_silent_and_refusing_recursors() {
     .await;
     for _ in 0..3 {
         assert_eq!(
-            agent
-                .query_over(Transport::Tcp, plain("brief.example A"))
-                .await
-                .data(),
+            agent.query_over(Transport::Tcp, plain("brief.example A")).await.data(),
             ["192.0.2.7"]
         );
     }
@@ -317,31 +248,20 @@ async fn cname_to_an_external_name_includes_its_address() {
     let upstream = recursor("192.0.2.7").await;
     for compression in [json!({}), json!({"disable_compression": true})] {
         let agent = agent_with_recursors(&[upstream.dns()], compression).await;
-        for (name, host) in [
-            ("db", "alias.example"),
-            ("lost", "none.example"),
-            ("inner", "web.service.consul"),
-        ] {
+        for (name, host) in
+            [("db", "alias.example"), ("lost", "none.example"), ("inner", "web.service.consul")]
+        {
             agent.register(json!({"Name": name, "Address": host})).await;
         }
         prepare_query(&agent, "db").await;
         for question in ["db.service.consul A", "db.query.consul A"] {
             let answer = agent.query(question).await;
-            assert_eq!(
-                types(&answer),
-                [RecordType::CNAME, RecordType::CNAME, RecordType::A]
-            );
+            assert_eq!(types(&answer), [RecordType::CNAME, RecordType::CNAME, RecordType::A]);
             assert!(answer.data() == ["192.0.2.7"] && answer.message.authoritative);
         }
         let lost = agent.query("lost.service.consul A").await;
-        assert_eq!(
-            (lost.code(), types(&lost)),
-            (ResponseCode::NXDomain, vec![RecordType::CNAME])
-        );
-        assert_eq!(
-            agent.query("inner.service.consul A").await.data(),
-            ["10.0.0.1"]
-        );
+        assert_eq!((lost.code(), types(&lost)), (ResponseCode::NXDomain, vec![RecordType::CNAME]));
+        assert_eq!(agent.query("inner.service.consul A").await.data(), ["10.0.0.1"]);
         agent.stop().await;
     }
     upstream.stop().await;
@@ -363,19 +283,13 @@ async fn queries_waiting_for_a_dead_recursor_are_bounded_and_do_not_block_local_
         message.add_query(Query::query(name.parse().unwrap(), RecordType::A));
         let bytes = message.to_vec().unwrap();
         let length = u16::try_from(bytes.len()).unwrap().to_be_bytes();
-        stream
-            .write_all(&[&length[..], &bytes].concat())
-            .await
-            .unwrap();
+        stream.write_all(&[&length[..], &bytes].concat()).await.unwrap();
     }
     let (mut answered, mut failed) = (0, 0);
     // 256 queries may wait for the recursor. The other external names must fail immediately, and
     // both local names must be answered.
     while answered < 2 || failed < 1_500 - 256 {
-        let length = tokio::time::timeout(TIMEOUT, stream.read_u16())
-            .await
-            .unwrap()
-            .unwrap();
+        let length = tokio::time::timeout(TIMEOUT, stream.read_u16()).await.unwrap().unwrap();
         let mut bytes = vec![0; length.into()];
         stream.read_exact(&mut bytes).await.unwrap();
         match Message::from_vec(&bytes).unwrap().response_code {
@@ -395,16 +309,12 @@ async fn client_agent_uses_recursors_before_joining_and_forwards_reverse_names_a
     assert_eq!(client.query("www.example A").await.data(), ["192.0.2.7"]);
     // The client agent must ask a server whether an address is in the catalog before it forwards a
     // reverse name. The agent that acts as the recursor is also a server, so join it.
-    client
-        .put(&format!("/v1/agent/join/{}", upstream.lan()), Value::Null)
-        .await;
+    client.put(&format!("/v1/agent/join/{}", upstream.lan()), Value::Null).await;
     eventually(async || {
         client.query("7.2.0.192.in-addr.arpa PTR").await.data() == ["www.example."]
     })
     .await;
-    let answer = client
-        .query_over(Transport::Tcp, plain("8.2.0.192.in-addr.arpa PTR"))
-        .await;
+    let answer = client.query_over(Transport::Tcp, plain("8.2.0.192.in-addr.arpa PTR")).await;
     assert!(answer.code() == ResponseCode::NXDomain && !answer.message.authoritative);
     client.stop().await;
     upstream.stop().await;
@@ -416,21 +326,14 @@ async fn recursors_can_be_added_changed_and_removed_by_a_reload() {
     let directory = Directory::new();
     directory.write("c.json", "{}");
     let agent = TestAgent::with_config_dir(&directory).await;
-    for (recursors, data) in [
-        (vec![first.dns()], "192.0.2.1"),
-        (vec![second.dns()], "192.0.2.2"),
-        (vec![], ""),
-    ] {
+    for (recursors, data) in
+        [(vec![first.dns()], "192.0.2.1"), (vec![second.dns()], "192.0.2.2"), (vec![], "")]
+    {
         directory.write("c.json", &json!({"recursors": recursors}).to_string());
         agent.put("/v1/agent/reload", Value::Null).await;
-        let answer = send_query(
-            agent.dns(),
-            Transport::Udp,
-            &plain("www.example A"),
-            TIMEOUT,
-        )
-        .await
-        .unwrap();
+        let answer = send_query(agent.dns(), Transport::Udp, &plain("www.example A"), TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(answer.data().concat(), data);
         assert_eq!(answer.code() == ResponseCode::Refused, data.is_empty());
     }

@@ -25,11 +25,7 @@ const ALL: [u8; 9] = [11, 12, 13, 21, 22, 23, 31, 32, 33];
 /// Registers instances of `web` with this status and metadata. The first of each zone has the tag `first`.
 async fn register(agent: &TestAgent, instances: &[u8], status: &str, meta: &Value) {
     for (zone, number) in instances.iter().map(|it| (it / 10, it % 10)) {
-        let tags = if number == 1 {
-            ["any", "first"]
-        } else {
-            ["any", "other"]
-        };
+        let tags = if number == 1 { ["any", "first"] } else { ["any", "other"] };
         agent.register_in_catalog(json!({
             "Node": format!("n{zone}{number}"),
             "Address": format!("10.{zone}.0.{number}"),
@@ -41,14 +37,8 @@ async fn register(agent: &TestAgent, instances: &[u8], status: &str, meta: &Valu
 }
 
 async fn create_query(pair: &Pair, query: Value) {
-    let reply = request(
-        pair.server.http_address(),
-        "POST",
-        "/v1/query",
-        &[],
-        &query.to_string(),
-    )
-    .await;
+    let reply =
+        request(pair.server.http_address(), "POST", "/v1/query", &[], &query.to_string()).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
 }
 
@@ -69,38 +59,25 @@ async fn ask(
     let (mut query, mut edns) = (Message::query(), Edns::new());
     edns.set_max_payload(1232);
     if let Some(subnet) = subnet {
-        edns.options_mut()
-            .insert(EdnsOption::Subnet(ClientSubnet::new(
-                subnet.parse().unwrap(),
-                24,
-                0,
-            )));
+        edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new(
+            subnet.parse().unwrap(),
+            24,
+            0,
+        )));
     }
     query
-        .add_query(Query::query(
-            Name::from_ascii(format!("{name}.")).unwrap(),
-            kind,
-        ))
+        .add_query(Query::query(Name::from_ascii(format!("{name}.")).unwrap(), kind))
         .set_edns(edns);
     let (socket, mut buffer) = (UdpSocket::bind((source, 0)).await.unwrap(), [0; 1232]);
-    socket
-        .send_to(&query.to_vec().unwrap(), agent.dns())
-        .await
-        .unwrap();
-    let length = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer))
-        .await
-        .unwrap()
-        .unwrap();
+    socket.send_to(&query.to_vec().unwrap(), agent.dns()).await.unwrap();
+    let length = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     Message::from_vec(&buffer[..length]).unwrap()
 }
 
 /// Returns the instances whose addresses are in any section of `message`.
 fn instances(message: &Message) -> Vec<u8> {
-    let addresses = message
-        .answers
-        .iter()
-        .chain(&message.additionals)
-        .filter_map(|it| it.data.ip_addr());
+    let addresses =
+        message.answers.iter().chain(&message.additionals).filter_map(|it| it.data.ip_addr());
     let number = |ip| match ip {
         IpAddr::V4(ip) => 10 * ip.octets()[1] + ip.octets()[3],
         IpAddr::V6(_) => 0,
@@ -126,16 +103,9 @@ async fn expect_ttl(pair: &Pair, questions: &[&str], seconds: u32) {
     for (agent, question) in itertools::iproduct!(pair.both(), questions) {
         eventually(async || {
             let message = agent.query(question).await.message;
-            let addresses = message
-                .additionals
-                .iter()
-                .filter(|it| it.data.ip_addr().is_some());
+            let addresses = message.additionals.iter().filter(|it| it.data.ip_addr().is_some());
             !message.answers.is_empty()
-                && message
-                    .answers
-                    .iter()
-                    .chain(addresses)
-                    .all(|it| it.ttl == seconds)
+                && message.answers.iter().chain(addresses).all(|it| it.ttl == seconds)
         })
         .await;
     }
@@ -152,11 +122,7 @@ async fn shortest_stated_ttl_applies_to_every_name_of_the_service() {
         "_web._tcp.service.consul SRV",
         "plain.query.consul A",
     ];
-    create_query(
-        &pair,
-        json!({"Name": "plain", "Service": {"Service": "web"}}),
-    )
-    .await;
+    create_query(&pair, json!({"Name": "plain", "Service": {"Service": "web"}})).await;
     let expect_transferred = async |seconds| {
         eventually(async || {
             let zone = pair
@@ -184,9 +150,7 @@ async fn shortest_stated_ttl_applies_to_every_name_of_the_service() {
     register(&pair.server, &[13], "critical", &json!({"dns-ttl": "5s"})).await;
     expect_ttl(&pair, &names, 5).await;
     expect_transferred(5).await;
-    pair.server
-        .put("/v1/catalog/deregister", json!({"Node": "n13"}))
-        .await;
+    pair.server.put("/v1/catalog/deregister", json!({"Node": "n13"})).await;
     expect_ttl(&pair, &names, 30).await;
     pair.stop().await;
 }
@@ -195,12 +159,7 @@ async fn shortest_stated_ttl_applies_to_every_name_of_the_service() {
 async fn operator_overrides_and_limits_a_stated_ttl() {
     let pair = Pair::alike(json!({"service_ttl": {"db": "2s"}, "service_ttl_max": "1m"})).await;
     for name in ["web", "db"] {
-        pair.register(
-            "n2",
-            "10.0.0.2",
-            json!({"Service": name, "Meta": {"dns-ttl": "2h"}}),
-        )
-        .await;
+        pair.register("n2", "10.0.0.2", json!({"Service": name, "Meta": {"dns-ttl": "2h"}})).await;
     }
     let query = json!({"Name": "own", "Service": {"Service": "web"}, "DNS": {"TTL": "7s"}});
     create_query(&pair, query).await;
@@ -222,11 +181,7 @@ async fn invalid_hints_are_ignored_and_explained() {
     expect_ttl(&pair, &["web.service.consul A"], 0).await;
     for agent in pair.both() {
         let out = run_cli(agent, "explain web.service.consul").await.out;
-        assert_eq!(
-            out.matches("is ignored, because it is not").count(),
-            3,
-            "{out}"
-        );
+        assert_eq!(out.matches("is ignored, because it is not").count(), 3, "{out}");
     }
     pair.stop().await;
 }
@@ -242,9 +197,7 @@ async fn answer_widens_from_the_zone_to_the_region_to_all_and_back() {
     register(&pair.server, &[11], "critical", &meta).await;
     expect(&pair, WEB, 1, &[12, 13, 21, 22, 23]).await;
     expect(&pair, WEB, 2, &[21, 22, 23]).await;
-    let out = run_cli(&pair.client, "explain -client 127.1.0.9 web.service.consul")
-        .await
-        .out;
+    let out = run_cli(&pair.client, "explain -client 127.1.0.9 web.service.consul").await.out;
     assert!(
         out.contains("is in eu/z1, and gets the instances of its region")
             && out.contains("locality: us/z3"),
@@ -286,11 +239,7 @@ async fn locality_applies_after_tags_and_never_empties_an_answer() {
     expect(&pair, "first.web.service.consul", 3, &[11, 21, 31]).await;
     for agent in pair.both() {
         eventually(async || {
-            ask(agent, (WEB, RecordType::AAAA), "127.1.0.9", None)
-                .await
-                .answers
-                .len()
-                == 1
+            ask(agent, (WEB, RecordType::AAAA), "127.1.0.9", None).await.answers.len() == 1
         })
         .await;
     }
@@ -301,13 +250,7 @@ async fn locality_applies_after_tags_and_never_empties_an_answer() {
 async fn srv_records_are_zone_aware_only_on_request() {
     let pair = with_zones(json!({})).await;
     for (mode, expected) in [("zone", &ALL[..]), ("zone+srv", &ALL[..3])] {
-        register(
-            &pair.server,
-            &ALL,
-            "passing",
-            &json!({"dns-locality": mode}),
-        )
-        .await;
+        register(&pair.server, &ALL, "passing", &json!({"dns-locality": mode})).await;
         for agent in pair.both() {
             eventually(async || {
                 instances(&ask(agent, (WEB, RecordType::SRV), "127.1.0.9", None).await) == expected
@@ -331,27 +274,15 @@ async fn client_subnet_counts_from_trusted_resolvers_and_is_echoed_with_its_scop
         (instances(&message), echoed.scope_prefix())
     };
     register(&pair.server, &ALL, "passing", &json!({})).await;
-    assert_eq!(
-        through(&pair.server, "127.2.0.53", "127.1.0.0").await,
-        (ALL.to_vec(), 0)
-    );
+    assert_eq!(through(&pair.server, "127.2.0.53", "127.1.0.0").await, (ALL.to_vec(), 0));
 
     register(&pair.server, &[33], "passing", &meta).await;
     expect(&pair, WEB, 1, &[11, 12, 13]).await;
     for agent in pair.both() {
-        assert_eq!(
-            through(agent, "127.2.0.53", "127.1.0.0").await,
-            (vec![11, 12, 13], 24)
-        );
+        assert_eq!(through(agent, "127.2.0.53", "127.1.0.0").await, (vec![11, 12, 13], 24));
         // An answer with all instances is not the one for other subnets either.
-        assert_eq!(
-            through(agent, "127.2.0.53", "192.0.2.0").await,
-            (ALL.to_vec(), 24)
-        );
-        assert_eq!(
-            through(agent, "127.2.0.54", "127.1.0.0").await,
-            (vec![21, 22, 23], 0)
-        );
+        assert_eq!(through(agent, "127.2.0.53", "192.0.2.0").await, (ALL.to_vec(), 24));
+        assert_eq!(through(agent, "127.2.0.54", "127.1.0.0").await, (vec![21, 22, 23], 0));
     }
     pair.stop().await;
 }
@@ -360,13 +291,7 @@ async fn client_subnet_counts_from_trusted_resolvers_and_is_echoed_with_its_scop
 async fn client_is_located_by_the_catalog_or_by_its_agent() {
     let located = |zone| json!({"locality": {"region": "eu", "zone": zone}});
     let pair = Pair::with_configs(located("z2"), located("z1")).await;
-    register(
-        &pair.server,
-        &ALL,
-        "passing",
-        &json!({"dns-locality": "zone"}),
-    )
-    .await;
+    register(&pair.server, &ALL, "passing", &json!({"dns-locality": "zone"})).await;
     let caller = json!({"Node": "caller", "Address": "127.7.0.1", "NodeMeta": {"region": "us", "zone": "z3"}});
     pair.server.register_in_catalog(caller).await;
 
@@ -387,10 +312,7 @@ async fn client_is_located_by_the_catalog_or_by_its_agent() {
 
 #[tokio::test]
 async fn guard_keeps_the_last_instances_to_fail() {
-    let (pair, meta) = (
-        Pair::alike(json!({})).await,
-        json!({"dns-min-healthy": "50%"}),
-    );
+    let (pair, meta) = (Pair::alike(json!({})).await, json!({"dns-min-healthy": "50%"}));
     // The last of these was never healthy.
     register(&pair.server, &[11, 12, 13], "passing", &meta).await;
     register(&pair.server, &[14], "critical", &meta).await;
@@ -411,18 +333,9 @@ async fn guard_keeps_the_last_instances_to_fail() {
     }
 
     for agent in pair.both() {
-        let errors = dig::extended_errors(
-            &agent
-                .query("web.service.consul A")
-                .await
-                .message
-                .edns
-                .unwrap(),
-        );
-        assert_eq!(
-            errors,
-            [(0, "guard: 4 of 4 instances are critical".to_owned())]
-        );
+        let errors =
+            dig::extended_errors(&agent.query("web.service.consul A").await.message.edns.unwrap());
+        assert_eq!(errors, [(0, "guard: 4 of 4 instances are critical".to_owned())]);
         assert_eq!(
             run_cli(agent, "explain web.service.consul")
                 .await
@@ -432,51 +345,31 @@ async fn guard_keeps_the_last_instances_to_fail() {
             2
         );
         let status = run_cli(agent, "status").await;
-        assert!(
-            status
-                .out
-                .contains("Guard: web: 4 of 4 instances are critical"),
-            "{}",
-            status.out
-        );
+        assert!(status.out.contains("Guard: web: 4 of 4 instances are critical"), "{}", status.out);
         assert_eq!(
-            agent
-                .http
-                .get::<Value>("/v1/health/service/web?passing")
-                .await
-                .unwrap(),
+            agent.http.get::<Value>("/v1/health/service/web?passing").await.unwrap(),
             json!([])
         );
     }
     assert!(
         pair.metric("herald_dns_guarded_services").await > 0.0
-            && pair
-                .metric(r#"herald_dns_guarded_answers_total{transport="udp"}"#)
-                .await
-                > 0.0
+            && pair.metric(r#"herald_dns_guarded_answers_total{transport="udp"}"#).await > 0.0
     );
-    pair.server
-        .put("/v1/catalog/deregister", json!({"Node": "n12"}))
-        .await;
+    pair.server.put("/v1/catalog/deregister", json!({"Node": "n12"})).await;
     expect(&pair, WEB, 1, &[11, 13]).await;
     pair.stop().await;
 }
 
 #[tokio::test]
 async fn guard_ends_with_its_hold() {
-    let (pair, meta) = (
-        Pair::alike(json!({"guard": {"hold": "3s"}})).await,
-        json!({"dns-min-healthy": "2"}),
-    );
+    let (pair, meta) =
+        (Pair::alike(json!({"guard": {"hold": "3s"}})).await, json!({"dns-min-healthy": "2"}));
     register(&pair.server, &[11, 12], "passing", &meta).await;
     expect(&pair, WEB, 1, &[11, 12]).await;
 
     register(&pair.server, &[11, 12], "critical", &meta).await;
 
-    assert_eq!(
-        pair.server.query("web.service.consul A").await.data().len(),
-        2
-    );
+    assert_eq!(pair.server.query("web.service.consul A").await.data().len(), 2);
     expect(&pair, WEB, 1, &[]).await;
     pair.stop().await;
 }
@@ -487,21 +380,13 @@ async fn guard_keeps_no_instance_in_maintenance() {
     let check = json!({"TTL": "1h", "Status": "passing"});
     pair.client.register(json!({"Name": "web", "Address": "10.1.0.1", "Meta": {"dns-min-healthy": "100%"}, "Check": check})).await;
     expect(&pair, WEB, 1, &[11]).await;
-    pair.client
-        .put("/v1/agent/check/fail/service:web", Value::Null)
-        .await;
+    pair.client.put("/v1/agent/check/fail/service:web", Value::Null).await;
     eventually(async || {
-        pair.server
-            .query("web.service.consul A")
-            .await
-            .to_string()
-            .contains("guard")
+        pair.server.query("web.service.consul A").await.to_string().contains("guard")
     })
     .await;
 
-    pair.client
-        .put("/v1/agent/service/maintenance/web?enable=true", Value::Null)
-        .await;
+    pair.client.put("/v1/agent/service/maintenance/web?enable=true", Value::Null).await;
 
     expect(&pair, WEB, 1, &[]).await;
     pair.stop().await;
@@ -509,10 +394,8 @@ async fn guard_keeps_no_instance_in_maintenance() {
 
 #[tokio::test]
 async fn guarded_instances_count_as_unhealthy_for_their_zone() {
-    let (pair, meta) = (
-        with_zones(json!({})).await,
-        json!({"dns-locality": "zone", "dns-min-healthy": "100%"}),
-    );
+    let (pair, meta) =
+        (with_zones(json!({})).await, json!({"dns-locality": "zone", "dns-min-healthy": "100%"}));
     register(&pair.server, &ALL, "passing", &meta).await;
     expect(&pair, WEB, 1, &[11, 12, 13]).await;
 
@@ -525,10 +408,7 @@ async fn guarded_instances_count_as_unhealthy_for_their_zone() {
 
 #[tokio::test]
 async fn guard_works_at_a_client_agent_that_missed_the_failure() {
-    let (pair, meta) = (
-        Pair::alike(json!({})).await,
-        json!({"dns-min-healthy": "1"}),
-    );
+    let (pair, meta) = (Pair::alike(json!({})).await, json!({"dns-min-healthy": "1"}));
     let service = json!({"Service": "web", "Address": "10.1.0.1", "Meta": meta});
     for status in ["passing", "critical"] {
         let check = json!({"CheckID": "web", "Name": "web", "ServiceID": "web", "Status": status});
@@ -593,9 +473,7 @@ async fn guard_keeps_an_instance_on_a_dead_machine_only_if_there_is_no_other() {
         .await;
     expect(&pair, WEB, 1, &[11]).await;
 
-    pair.server
-        .put("/v1/catalog/deregister", json!({"Node": "n11"}))
-        .await;
+    pair.server.put("/v1/catalog/deregister", json!({"Node": "n11"})).await;
     expect(&pair, WEB, 1, &[12]).await;
     pair.stop().await;
 }
@@ -607,23 +485,12 @@ async fn guard_reveals_no_hidden_node_and_keeps_no_instance_that_was_not_served(
         &json!({"acl": acl, "dns_config": {"only_passing": true}}).to_string(),
     )
     .await;
-    let (meta, secret) = (
-        json!({"dns-min-healthy": "100%"}),
-        "5d0c7a52-3d1e-4b86-9c47-2e8b6a1d0f93",
-    );
+    let (meta, secret) =
+        (json!({"dns-min-healthy": "100%"}), "5d0c7a52-3d1e-4b86-9c47-2e8b6a1d0f93");
     let rules = r#"service_prefix "" { policy = "read" } node_prefix "n1" { policy = "read" }"#;
-    agent
-        .put("/v1/acl/policy", json!({"Name": "dns", "Rules": rules}))
-        .await;
-    agent
-        .put(
-            "/v1/acl/token",
-            json!({"SecretID": secret, "Policies": [{"Name": "dns"}]}),
-        )
-        .await;
-    agent
-        .put("/v1/agent/token/dns", json!({"Token": secret}))
-        .await;
+    agent.put("/v1/acl/policy", json!({"Name": "dns", "Rules": rules})).await;
+    agent.put("/v1/acl/token", json!({"SecretID": secret, "Policies": [{"Name": "dns"}]})).await;
+    agent.put("/v1/agent/token/dns", json!({"Token": secret})).await;
     register(&agent, &[11, 12, 21], "passing", &meta).await;
     register(&agent, &[13], "warning", &meta).await;
     eventually(async || instances(&agent.query("web.service.consul A").await.message) == [11, 12])
@@ -631,10 +498,7 @@ async fn guard_reveals_no_hidden_node_and_keeps_no_instance_that_was_not_served(
 
     register(&agent, &[12, 13, 21], "critical", &meta).await;
 
-    assert_eq!(
-        instances(&agent.query("web.service.consul A").await.message),
-        [11, 12]
-    );
+    assert_eq!(instances(&agent.query("web.service.consul A").await.message), [11, 12]);
     agent.stop().await;
 }
 
@@ -651,17 +515,9 @@ async fn instances_with_host_names_are_zone_aware() {
     }
 
     for zone in [1, 2].repeat(10) {
-        let message = ask(
-            &pair.server,
-            (WEB, RecordType::A),
-            &format!("127.{zone}.0.9"),
-            None,
-        )
-        .await;
-        assert_eq!(
-            message.answers[0].data.to_string(),
-            format!("z{zone}.example.")
-        );
+        let message =
+            ask(&pair.server, (WEB, RecordType::A), &format!("127.{zone}.0.9"), None).await;
+        assert_eq!(message.answers[0].data.to_string(), format!("z{zone}.example."));
     }
     pair.stop().await;
 }

@@ -73,22 +73,14 @@ async fn serve(zones: &Directory) -> TestAgent {
 
 /// Formats `records` as sorted lowercase lines, for comparison.
 fn lines(records: &[Record]) -> Vec<String> {
-    let line = |record| {
-        dig::format_record(record)
-            .split_whitespace()
-            .join(" ")
-            .to_lowercase()
-    };
+    let line = |record| dig::format_record(record).split_whitespace().join(" ").to_lowercase();
     records.iter().map(line).sorted().collect()
 }
 
 #[tokio::test]
 async fn wildcard_applies_to_every_type_but_only_to_nonexistent_names() {
     let agent = serve(&Directory::new()).await;
-    assert_eq!(
-        agent.query("a.b.wild.example A").await.data(),
-        ["192.0.2.1"]
-    );
+    assert_eq!(agent.query("a.b.wild.example A").await.data(), ["192.0.2.1"]);
     for (question, code) in [
         ("any.wild.example AAAA", ResponseCode::NoError),
         ("host.wild.example A", ResponseCode::NoError),
@@ -106,11 +98,7 @@ async fn wildcard_applies_to_every_type_but_only_to_nonexistent_names() {
 #[tokio::test]
 async fn soa_in_a_negative_answer_has_the_negative_ttl() {
     let agent = serve(&Directory::new()).await;
-    for question in [
-        "missing.example A",
-        "www.example MX",
-        "to-missing.example A",
-    ] {
+    for question in ["missing.example A", "www.example MX", "to-missing.example A"] {
         // The negative TTL is the minimum field of the zone's SOA record, which is 60. The record's
         // own TTL is 300.
         assert_eq!(agent.query(question).await.message.authorities[0].ttl, 60);
@@ -126,10 +114,7 @@ async fn a_delegation_has_glue_and_is_not_authoritative() {
         let message = agent.query(question).await.message;
         assert!(!message.authoritative && message.answers.is_empty());
         // The three NS records of `child`, and the A and AAAA records of `ns` and `ns.child`.
-        assert_eq!(
-            (message.authorities.len(), message.additionals.len()),
-            (3, 4)
-        );
+        assert_eq!((message.authorities.len(), message.additionals.len()), (3, 4));
     }
     // The DS record belongs to the parent zone, so that query is not delegated.
     let parent = agent.query("child.example DS").await;
@@ -143,9 +128,7 @@ async fn truncated_answer_has_its_opt_record_and_no_trailing_bytes() {
     let question: Question = "many.example A".parse().unwrap();
     // An A record takes 16 bytes, so these sizes cover every possible amount of unused space.
     for size in 600..620 {
-        let answer = agent
-            .query_over(Transport::Udp, question.clone().with_edns(size))
-            .await;
+        let answer = agent.query_over(Transport::Udp, question.clone().with_edns(size)).await;
         assert!(answer.message.truncation && answer.message.edns.is_some());
         assert_eq!(answer.bytes, answer.message.to_vec().unwrap().len());
         assert!(answer.bytes <= size.into());
@@ -157,11 +140,8 @@ async fn truncated_answer_has_its_opt_record_and_no_trailing_bytes() {
 async fn addresses_are_rotated() {
     let (agent, mut first_addresses) = (serve(&Directory::new()).await, BTreeSet::new());
     for _ in 0..40 {
-        first_addresses.insert(
-            agent.query("www.example A").await.message.answers[0]
-                .data
-                .to_string(),
-        );
+        first_addresses
+            .insert(agent.query("www.example A").await.message.answers[0].data.to_string());
     }
     assert_eq!(first_addresses.len(), 2);
     agent.stop().await;
@@ -173,17 +153,12 @@ async fn catalog_domain_takes_precedence_over_an_enclosing_static_zone() {
     zones.write("example.zone", ZONE);
     let config = json!({"zones_dir": zones.0, "domain": "consul.example"});
     let agent = TestAgent::with_config(&config.to_string()).await;
-    agent
-        .register(json!({"Name": "web", "Address": "10.0.0.1"}))
-        .await;
+    agent.register(json!({"Name": "web", "Address": "10.0.0.1"})).await;
     // Use a prepared query, because it is resolved on the same asynchronous code path as the names
     // of static zones.
     let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
     request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
-    assert_eq!(
-        agent.query("q.query.consul.example A").await.data(),
-        ["10.0.0.1"]
-    );
+    assert_eq!(agent.query("q.query.consul.example A").await.data(), ["10.0.0.1"]);
     agent.stop().await;
 }
 
@@ -200,15 +175,9 @@ fn normalised(answer: Answer) -> String {
     let is_apex_ns = |record: &Record| {
         record.record_type() == RecordType::NS && record.name.to_ascii() == "example."
     };
-    if message
-        .authorities
-        .iter()
-        .any(|record| is_apex_ns(&lower(record)))
-    {
+    if message.authorities.iter().any(|record| is_apex_ns(&lower(record))) {
         message.authorities.clear();
-        message
-            .additionals
-            .retain(|record| lower(record).name.to_ascii() != "ns.example.");
+        message.additionals.retain(|record| lower(record).name.to_ascii() != "ns.example.");
     }
     let sections = [&message.answers, &message.authorities, &message.additionals];
     format!(
@@ -240,17 +209,10 @@ async fn answers_match_nsd() {
         nsd.port(),
     );
     let mut start = command("nsd");
-    start
-        .args(["-d", "-c"])
-        .arg(zones.write("nsd.conf", &config));
+    start.args(["-d", "-c"]).arg(zones.write("nsd.conf", &config));
     let mut process = Process::start(start, &zones.0.join("nsd.log")).unwrap();
     let apex: Question = "example SOA".parse().unwrap();
-    eventually(async || {
-        send_query(nsd, Transport::Tcp, &apex, TIMEOUT)
-            .await
-            .is_ok()
-    })
-    .await;
+    eventually(async || send_query(nsd, Transport::Tcp, &apex, TIMEOUT).await.is_ok()).await;
 
     let names = NAMES.split(' ').map(|name| format!("{name}.example"));
     let types = ["A", "AAAA", "CNAME", "DS", "MX", "NS", "SOA", "SRV", "TXT"];
@@ -262,26 +224,18 @@ async fn answers_match_nsd() {
             (Transport::Udp, plain.clone().with_edns(1232)),
             (Transport::Tcp, plain),
         ] {
-            let from_nsd = normalised(
-                send_query(nsd, transport, &question, TIMEOUT)
-                    .await
-                    .unwrap(),
-            );
+            let from_nsd =
+                normalised(send_query(nsd, transport, &question, TIMEOUT).await.unwrap());
             let from_herald = normalised(agent.query_over(transport, question).await);
             if from_herald != from_nsd {
-                differences.push(format!(
-                    "{name} {kind}\n  herald: {from_herald}\n  NSD:    {from_nsd}"
-                ));
+                differences
+                    .push(format!("{name} {kind}\n  herald: {from_herald}\n  NSD:    {from_nsd}"));
             }
         }
     }
     // Stop NSD with SIGTERM, because SIGKILL would leave its child processes running.
     process.signal(Signal::SIGTERM).unwrap();
     eventually(async || process.exit_status().unwrap().is_some()).await;
-    assert!(
-        differences.is_empty(),
-        "{}",
-        differences.iter().dedup().join("\n")
-    );
+    assert!(differences.is_empty(), "{}", differences.iter().dedup().join("\n"));
     agent.stop().await;
 }

@@ -25,22 +25,13 @@ impl Tail {
             format!("GET /v1/agent/dns/queries?{filter} HTTP/1.0\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut lines = BufReader::new(stream).lines();
-        assert!(
-            lines
-                .next_line()
-                .await
-                .unwrap()
-                .unwrap()
-                .ends_with("200 OK")
-        );
+        assert!(lines.next_line().await.unwrap().unwrap().ends_with("200 OK"));
         while !lines.next_line().await.unwrap().unwrap().is_empty() {}
         Self(lines)
     }
 
     async fn next(&mut self) -> Value {
-        let line = tokio::time::timeout(TIMEOUT, self.0.next_line())
-            .await
-            .unwrap();
+        let line = tokio::time::timeout(TIMEOUT, self.0.next_line()).await.unwrap();
         serde_json::from_str(&line.unwrap().unwrap()).unwrap()
     }
 }
@@ -55,17 +46,12 @@ async fn ask_from(agent: &TestAgent, source: &str, labels: &[&[u8]]) {
     query.extend([0, 1, 0, 1]);
     let socket = UdpSocket::bind((source, 0)).await.unwrap();
     socket.send_to(&query, agent.dns()).await.unwrap();
-    tokio::time::timeout(TIMEOUT, socket.recv(&mut [0; 512]))
-        .await
-        .unwrap()
-        .unwrap();
+    tokio::time::timeout(TIMEOUT, socket.recv(&mut [0; 512])).await.unwrap().unwrap();
 }
 
 /// Returns the name, the client, the node, the services and the count of each caller.
 async fn callers(agent: &TestAgent, query: &str) -> Vec<String> {
-    let list = get(agent.http_address(), &format!("/v1/dns/callers?{query}"))
-        .await
-        .json();
+    let list = get(agent.http_address(), &format!("/v1/dns/callers?{query}")).await.json();
     let describe = |it: &Value| {
         ["Name", "Client", "Node", "Services", "Queries"]
             .map(|key| it[key].to_string())
@@ -87,15 +73,13 @@ async fn callers(agent: &TestAgent, query: &str) -> Vec<String> {
 #[tokio::test]
 async fn tail_describes_the_answers_of_every_path() {
     let pair = Pair::alike(json!({})).await;
-    pair.register("n2", "10.0.0.2", json!({"Service": "web"}))
-        .await;
+    pair.register("n2", "10.0.0.2", json!({"Service": "web"})).await;
     for agent in pair.both() {
         let mut tail = Tail::open(agent, "").await;
         // A client agent answers the first of these on its slow path.
         for transport in [Transport::Udp, Transport::Udp, Transport::Tcp] {
-            let answer = agent
-                .query_over(transport, "WEB.service.consul SRV".parse().unwrap())
-                .await;
+            let answer =
+                agent.query_over(transport, "WEB.service.consul SRV".parse().unwrap()).await;
 
             let mut line = tail.next().await;
             assert!(
@@ -139,12 +123,7 @@ async fn each_tail_has_its_own_filter_and_names_are_escaped() {
         &format!("name={}", "a".repeat(256)),
     ] {
         assert_eq!(
-            get(
-                agent.http_address(),
-                &format!("/v1/agent/dns/queries?{filter}")
-            )
-            .await
-            .status,
+            get(agent.http_address(), &format!("/v1/agent/dns/queries?{filter}")).await.status,
             400
         );
     }
@@ -176,27 +155,16 @@ async fn query_log_is_sampled_and_survives_rotation() {
     agent.stop().await;
 
     let config = json!({"dns_config": {"query_log": {"file": directory.0.join("missing/log")}}});
-    let error = TestAgent::try_with_config(&config.to_string())
-        .await
-        .err()
-        .unwrap()
-        .to_string();
+    let error = TestAgent::try_with_config(&config.to_string()).await.err().unwrap().to_string();
     assert!(error.contains("dns_config.query_log.file"), "{error}");
 }
 
 #[tokio::test]
 async fn callers_are_added_up_across_agents_and_named() {
     let pair = Pair::alike(json!({"callers": {"enabled": true, "report_interval": "100ms"}})).await;
-    pair.register("n2", "10.0.0.2", json!({"Service": "web", "Tags": ["v1"]}))
-        .await;
-    pair.register("shop-1", "127.4.0.1", json!({"Service": "shop"}))
-        .await;
-    pair.register(
-        "docker-1",
-        "10.0.0.3",
-        json!({"Service": "cart", "Address": "127.4.0.2"}),
-    )
-    .await;
+    pair.register("n2", "10.0.0.2", json!({"Service": "web", "Tags": ["v1"]})).await;
+    pair.register("shop-1", "127.4.0.1", json!({"Service": "shop"})).await;
+    pair.register("docker-1", "10.0.0.3", json!({"Service": "cart", "Address": "127.4.0.2"})).await;
 
     for agent in pair.both() {
         ask_from(agent, "127.4.0.1", &[b"web"]).await;
@@ -207,10 +175,7 @@ async fn callers_are_added_up_across_agents_and_named() {
     ask_from(&pair.client, "127.4.0.2", &[b"_web", b"_tcp"]).await;
 
     for agent in pair.both() {
-        let expected = [
-            "web 127.4.0.1 shop-1 [shop] 4",
-            "web 127.4.0.2 docker-1 [cart] 1",
-        ];
+        let expected = ["web 127.4.0.1 shop-1 [shop] 4", "web 127.4.0.2 docker-1 [cart] 1"];
         eventually(async || callers(agent, "service=web").await == expected).await;
         eventually(async || {
             callers(agent, "missing").await == ["wbe.service.consul 127.4.0.1 shop-1 [shop] 2"]
@@ -244,20 +209,12 @@ async fn flood_of_missing_names_displaces_no_caller() {
         callers(&agent, "service=consul").await == ["consul 127.4.0.1 n1 [consul] 1"]
     })
     .await;
-    assert!(
-        !run_cli(&agent, "dns callers")
-            .await
-            .out
-            .contains("Callers may be missing")
-    );
+    assert!(!run_cli(&agent, "dns callers").await.out.contains("Callers may be missing"));
     for number in 0..40 {
         ask_from(&agent, &format!("127.5.0.{number}"), &[b"consul"]).await;
     }
     eventually(async || {
-        run_cli(&agent, "dns callers")
-            .await
-            .out
-            .contains("Callers may be missing")
+        run_cli(&agent, "dns callers").await.out.contains("Callers may be missing")
     })
     .await;
     assert!((1..=16).contains(&callers(&agent, "missing").await.len()));
@@ -269,20 +226,13 @@ async fn callers_are_those_of_the_agents_whose_log_the_token_may_read() {
     let acl = json!({"enabled": true, "default_policy": "deny", "down_policy": "allow", "tokens": {"initial_management": "root", "default": "root"}});
     let config = json!({"acl": acl, "dns_config": {"callers": {"enabled": true, "report_interval": "100ms"}}});
     let pair = Pair::with_configs(config.clone(), config).await;
-    pair.register("shop-1", "127.4.0.1", json!({"Service": "shop"}))
-        .await;
+    pair.register("shop-1", "127.4.0.1", json!({"Service": "shop"})).await;
     pair.server
-        .put(
-            "/v1/acl/policy",
-            json!({"Name": "own", "Rules": r#"agent "c1" { policy = "read" }"#}),
-        )
+        .put("/v1/acl/policy", json!({"Name": "own", "Rules": r#"agent "c1" { policy = "read" }"#}))
         .await;
     let secret = "5d0c7a52-3d1e-4b86-9c47-2e8b6a1d0f93";
     pair.server
-        .put(
-            "/v1/acl/token",
-            json!({"SecretID": secret, "Policies": [{"Name": "own"}]}),
-        )
+        .put("/v1/acl/token", json!({"SecretID": secret, "Policies": [{"Name": "own"}]}))
         .await;
 
     for agent in pair.both() {

@@ -21,9 +21,7 @@ async fn serial(agent: &TestAgent) -> u32 {
 
 /// Returns the first message of a transfer, which holds the whole of a small zone.
 async fn transfer(agent: &TestAgent) -> herald_client::dns::Answer {
-    agent
-        .query_over(Transport::Tcp, "consul AXFR".parse().unwrap())
-        .await
+    agent.query_over(Transport::Tcp, "consul AXFR".parse().unwrap()).await
 }
 
 /// Starts a server with `transfer_config` as its `dns_config.transfer`, and waits until it can
@@ -40,10 +38,8 @@ async fn primary(transfer_config: Value) -> TestAgent {
 /// Receives a NOTIFY, and returns it with its serial and its sender.
 async fn receive_notify(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
     let mut buffer = [0; 512];
-    let (length, sender) = tokio::time::timeout(TIMEOUT, socket.recv_from(&mut buffer))
-        .await
-        .unwrap()
-        .unwrap();
+    let (length, sender) =
+        tokio::time::timeout(TIMEOUT, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
     let message = Message::from_vec(&buffer[..length]).unwrap();
     assert!(message.op_code == OpCode::Notify && message.authoritative);
     let RData::SOA(soa) = &message.answers[0].data else {
@@ -65,10 +61,7 @@ async fn serial_starts_at_the_current_time_and_counts_zone_changes() {
     agent.register_in_catalog(web.clone()).await;
     agent.register_in_catalog(web).await;
     let zone = transfer(&agent).await;
-    assert_eq!(
-        (serial(&agent).await, zone.serial()),
-        (first + 1, Some(first + 1))
-    );
+    assert_eq!((serial(&agent).await, zone.serial()), (first + 1, Some(first + 1)));
     assert!(zone.to_string().contains("web.service.consul."), "{zone}");
     agent.stop().await;
 }
@@ -144,10 +137,7 @@ async fn notify_is_retried_until_acknowledged_and_coalesces_changes() {
     let acknowledge = async {
         loop {
             let (message, serial, sender) = receive_notify(&socket).await;
-            socket
-                .send_to(&message.into_response().to_vec().unwrap(), sender)
-                .await
-                .unwrap();
+            socket.send_to(&message.into_response().to_vec().unwrap(), sender).await.unwrap();
             count += 1;
             if serial == current + 50 {
                 return;
@@ -169,24 +159,16 @@ async fn zone_has_only_what_the_dns_token_may_read() {
     let acl = json!({"enabled": true, "default_policy": "deny", "tokens": {"initial_management": "root", "default": "root"}});
     let config = json!({"acl": acl, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}});
     let agent = TestAgent::with_config(&config.to_string()).await;
-    for (node, address, service) in [
-        ("a", "10.0.0.1", "web"),
-        ("b", "10.0.0.2", "web"),
-        ("a", "10.0.0.1", "vault"),
-    ] {
+    for (node, address, service) in
+        [("a", "10.0.0.1", "web"), ("b", "10.0.0.2", "web"), ("a", "10.0.0.1", "vault")]
+    {
         agent
             .register_in_catalog(
                 json!({"Node": node, "Address": address, "Service": {"Service": service}}),
             )
             .await;
     }
-    let names = [
-        "web.service",
-        "10.0.0.1",
-        "vault.service",
-        "b.node",
-        "10.0.0.2",
-    ];
+    let names = ["web.service", "10.0.0.1", "vault.service", "b.node", "10.0.0.2"];
     let shown = async || {
         let zone = transfer(&agent).await.to_string();
         names.map(|name| zone.contains(name))
@@ -194,19 +176,10 @@ async fn zone_has_only_what_the_dns_token_may_read() {
     eventually(async || shown().await == [true; 5]).await;
     let before = serial(&agent).await;
     let rules = r#"service "web" { policy = "read" } node "a" { policy = "read" }"#;
-    agent
-        .put("/v1/acl/policy", json!({"Name": "dns", "Rules": rules}))
-        .await;
+    agent.put("/v1/acl/policy", json!({"Name": "dns", "Rules": rules})).await;
     let secret = herald_acl::object::new_id();
-    agent
-        .put(
-            "/v1/acl/token",
-            json!({"SecretID": secret, "Policies": [{"Name": "dns"}]}),
-        )
-        .await;
-    agent
-        .put("/v1/agent/token/dns", json!({"Token": secret}))
-        .await;
+    agent.put("/v1/acl/token", json!({"SecretID": secret, "Policies": [{"Name": "dns"}]})).await;
+    agent.put("/v1/agent/token/dns", json!({"Token": secret})).await;
     eventually(async || shown().await == [true, true, false, false, false]).await;
     // Without a new serial, secondaries would keep the hidden names.
     assert!(serial(&agent).await > before);

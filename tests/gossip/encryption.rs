@@ -32,10 +32,7 @@ async fn key_operation(node: &Node, operation: KeyOperation) -> KeyReport {
 fn all_succeeded(report: &KeyReport, members: usize) -> bool {
     report.members == members
         && report.responses.len() == members
-        && report
-            .responses
-            .iter()
-            .all(|(_, response)| response.success)
+        && report.responses.iter().all(|(_, response)| response.success)
 }
 
 #[tokio::test]
@@ -48,10 +45,7 @@ async fn only_members_with_the_key_can_join() {
     connect(&nodes).await;
     assert!(nodes[0].pool.is_encrypted());
     let target = [nodes[0].address().to_string()];
-    for outsider in [
-        setup("c", 82).with_keyring(ring(2)).start(),
-        setup("d", 83).start(),
-    ] {
+    for outsider in [setup("c", 82).with_keyring(ring(2)).start(), setup("d", 83).start()] {
         let joined = outsider.pool.join(&target, false).await;
         assert_eq!(joined.reached, 0, "{joined:?}");
         assert_eq!(outsider.alive().len(), 1);
@@ -82,11 +76,9 @@ async fn keys_are_rotated_on_all_members_and_persisted() {
         assert!(!response.success);
         assert_eq!(response.message, "requested key is not in the keyring");
     }
-    for operation in [
-        KeyOperation::Install(key(2)),
-        KeyOperation::Use(key(2)),
-        KeyOperation::Remove(key(1)),
-    ] {
+    for operation in
+        [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))]
+    {
         let report = key_operation(&nodes[1], operation).await;
         assert!(all_succeeded(&report, 3), "{report:?}");
     }
@@ -116,10 +108,7 @@ async fn key_operation_fails_on_an_unencrypted_pool() {
     assert_eq!((report.members, report.responses.len()), (2, 2));
     for (_, response) in report.responses {
         assert!(!response.success);
-        assert_eq!(
-            response.message,
-            "No keyring to modify (encryption not enabled)"
-        );
+        assert_eq!(response.message, "No keyring to modify (encryption not enabled)");
     }
     for node in nodes {
         node.kill().await;

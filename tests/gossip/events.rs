@@ -14,17 +14,10 @@ async fn next_event(events: &mut tokio::sync::broadcast::Receiver<UserEvent>) ->
 async fn events_reach_all_members_in_both_directions_once() {
     // The three nodes listen on 127.0.21.70 and the following addresses.
     let nodes = Node::cluster(["a", "b", "c"], 70).await;
-    let mut subscribers: Vec<_> = nodes
-        .iter()
-        .map(|node| node.pool.subscribe_events())
-        .collect();
+    let mut subscribers: Vec<_> = nodes.iter().map(|node| node.pool.subscribe_events()).collect();
     // The last argument of `fire_event` is the event's `coalesce` flag. The result is the event's
     // Lamport time.
-    let first = nodes[0]
-        .pool
-        .fire_event("deploy", b"v1", false)
-        .await
-        .unwrap();
+    let first = nodes[0].pool.fire_event("deploy", b"v1", false).await.unwrap();
     for subscriber in &mut subscribers {
         let event = next_event(subscriber).await;
         let expected = UserEvent {
@@ -35,11 +28,7 @@ async fn events_reach_all_members_in_both_directions_once() {
         };
         assert_eq!(event, expected);
     }
-    let second = nodes[2]
-        .pool
-        .fire_event("deploy", b"v2", true)
-        .await
-        .unwrap();
+    let second = nodes[2].pool.fire_event("deploy", b"v2", true).await.unwrap();
     assert!(second > first);
     for subscriber in &mut subscribers {
         let event = next_event(subscriber).await;
@@ -48,18 +37,9 @@ async fn events_reach_all_members_in_both_directions_once() {
     }
     // User events are limited to 512 bytes.
     let oversized_payload = vec![0; 600];
-    assert!(
-        nodes[0]
-            .pool
-            .fire_event("long", &oversized_payload, false)
-            .await
-            .is_err()
-    );
+    assert!(nodes[0].pool.fire_event("long", &oversized_payload, false).await.is_err());
     for subscriber in &mut subscribers {
-        assert!(
-            subscriber.try_recv().is_err(),
-            "each event is delivered once"
-        );
+        assert!(subscriber.try_recv().is_err(), "each event is delivered once");
     }
     for node in nodes {
         node.kill().await;
@@ -69,11 +49,7 @@ async fn events_reach_all_members_in_both_directions_once() {
 #[tokio::test]
 async fn late_joiner_receives_earlier_events_unless_it_ignores_them() {
     let [founder] = Node::cluster(["a"], 75).await;
-    founder
-        .pool
-        .fire_event("before", b"1", false)
-        .await
-        .unwrap();
+    founder.pool.fire_event("before", b"1", false).await.unwrap();
     let target = [founder.address().to_string()];
     let late_joiner = super::setup("b", 76).start();
     let mut late_joiner_events = late_joiner.pool.subscribe_events();

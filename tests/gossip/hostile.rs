@@ -48,9 +48,7 @@ async fn connect_from(ip: [u8; 4], to: SocketAddr) -> std::io::Result<TcpStream>
 async fn is_closed(stream: &mut TcpStream) -> bool {
     let mut rest = Vec::new();
     let read = stream.read_to_end(&mut rest);
-    tokio::time::timeout(Duration::from_secs(10), read)
-        .await
-        .is_ok()
+    tokio::time::timeout(Duration::from_secs(10), read).await.is_ok()
 }
 
 #[tokio::test]
@@ -73,9 +71,7 @@ async fn random_packets_and_streams_change_nothing() {
         }
     }
     for _ in 0..200 {
-        let mut stream = connect_from([127, 0, 21, 112], nodes[0].address())
-            .await
-            .unwrap();
+        let mut stream = connect_from([127, 0, 21, 112], nodes[0].address()).await.unwrap();
         let bytes = noise.message();
         // The node may close the stream before it has read everything.
         let _ = stream.write_all(&bytes).await;
@@ -83,11 +79,7 @@ async fn random_packets_and_streams_change_nothing() {
         assert!(is_closed(&mut stream).await, "seed {seed}");
     }
     // The node still accepts commands.
-    nodes[0]
-        .pool
-        .fire_event("still there", b"", false)
-        .await
-        .unwrap();
+    nodes[0].pool.fire_event("still there", b"", false).await.unwrap();
     assert_eq!(nodes[0].pool.members(), before);
     assert_eq!(nodes[1].pool.members(), before);
     let malformed = "herald_gossip_dropped_total{pool=\"lan\",reason=\"malformed\"}";
@@ -138,15 +130,11 @@ async fn streams_are_limited_to_128_in_total_and_8_per_address() {
             open.push(stream.unwrap());
         }
         if host == 130 {
-            let mut ninth = connect_from([127, 0, 21, host], node.address())
-                .await
-                .unwrap();
+            let mut ninth = connect_from([127, 0, 21, host], node.address()).await.unwrap();
             assert!(is_closed(&mut ninth).await);
         }
     }
-    let mut extra = connect_from([127, 0, 21, 147], node.address())
-        .await
-        .unwrap();
+    let mut extra = connect_from([127, 0, 21, 147], node.address()).await.unwrap();
     assert!(is_closed(&mut extra).await);
     // The ninth stream of the first address and the 129th stream overall were rejected.
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";

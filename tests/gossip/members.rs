@@ -262,12 +262,7 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
     let address = port_reservation.local_addr().unwrap();
     drop(port_reservation);
     let targets = [address.to_string()];
-    let joining = retry_join(
-        &node.pool,
-        || std::future::ready(targets.to_vec()),
-        interval,
-        0,
-    );
+    let joining = retry_join(&node.pool, || std::future::ready(targets.to_vec()), interval, 0);
     let starting = async {
         let mut late_starter = setup("b", 47);
         (late_starter.config.bind, late_starter.config.own.address) = (address, address);
@@ -283,9 +278,7 @@ async fn retry_join_continues_until_success_or_the_attempt_limit() {
 #[tokio::test]
 async fn busy_join_target_is_retried_after_about_a_second() {
     let node = setup("a", 48).start();
-    let busy = tokio::net::TcpListener::bind("127.0.21.49:0")
-        .await
-        .unwrap();
+    let busy = tokio::net::TcpListener::bind("127.0.21.49:0").await.unwrap();
     let target = busy.local_addr().unwrap().to_string();
     let targets = [target];
     let interval = Duration::from_secs(3_600);
@@ -310,10 +303,7 @@ async fn busy_join_target_is_retried_after_about_a_second() {
         .await
         .expect("the join is retried long before the interval");
     let failed = failed.unwrap_err().failed;
-    assert!(
-        matches!(failed[..], [(_, JoinFailure::Closed(_))]),
-        "{failed:?}"
-    );
+    assert!(matches!(failed[..], [(_, JoinFailure::Closed(_))]), "{failed:?}");
     assert_eq!(lookups.get(), 1, "the early retry reuses the targets");
     node.kill().await;
 }
@@ -324,9 +314,7 @@ struct RejectTestRole;
 impl Admission for RejectTestRole {
     fn check_join(&self, present: &[Candidate<'_>]) -> Result<(), AdmissionError> {
         let found = present.iter().find(|member| member.tags["role"] == "test");
-        found.map_or(Ok(()), |member| {
-            Err(AdmissionError(format!("{} is a test", member.name)))
-        })
+        found.map_or(Ok(()), |member| Err(AdmissionError(format!("{} is a test", member.name))))
     }
     fn check_merge(&self, _candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
         Ok(())
@@ -343,15 +331,9 @@ async fn node_that_refuses_to_join_a_pool_is_never_seen_by_its_members() {
     restrictive.admission = Arc::new(RejectTestRole);
     let restrictive = restrictive.start();
     let target = other.address().to_string();
-    let joined = restrictive
-        .pool
-        .join(std::slice::from_ref(&target), false)
-        .await;
+    let joined = restrictive.pool.join(std::slice::from_ref(&target), false).await;
     assert_eq!(joined.reached, 0);
-    assert_eq!(
-        joined.failed,
-        [(target, JoinFailure::Join("b is a test".to_owned()))]
-    );
+    assert_eq!(joined.failed, [(target, JoinFailure::Join("b is a test".to_owned()))]);
     assert_eq!(other.alive(), ["b"]);
     assert_eq!(restrictive.alive(), ["a"]);
     restrictive.kill().await;
@@ -364,19 +346,13 @@ async fn members_outside_the_allowed_networks_are_ignored() {
     let mut confined = setup("a", 56);
     confined.config.allowed_networks = vec!["127.0.21.56/32".parse().unwrap()];
     let confined = confined.start();
-    let joined = confined
-        .pool
-        .join(&[other.address().to_string()], false)
-        .await;
+    let joined = confined.pool.join(&[other.address().to_string()], false).await;
     assert_eq!(joined.reached, 0);
     assert_eq!(
         joined.failed[0].1.to_string(),
         "address 127.0.21.55 is not in the allowed networks"
     );
-    let joined = other
-        .pool
-        .join(&[confined.address().to_string()], false)
-        .await;
+    let joined = other.pool.join(&[confined.address().to_string()], false).await;
     assert_eq!(joined.reached, 0);
     assert_eq!(confined.alive(), ["a"]);
     confined.kill().await;

@@ -71,9 +71,7 @@ pub(crate) fn setup(name: &str, host: u8) -> Setup {
 
 pub(crate) fn tags(pairs: &[(&str, &str)]) -> Tags {
     let pairs = pairs.iter();
-    pairs
-        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-        .collect()
+    pairs.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
 impl Setup {
@@ -85,11 +83,7 @@ impl Setup {
     pub(crate) fn try_start(self) -> Result<Node, StartError> {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let pool = Pool::start(self.config, self.admission, &metrics, &tasks)?;
-        Ok(Node {
-            pool,
-            metrics,
-            tasks,
-        })
+        Ok(Node { pool, metrics, tasks })
     }
 
     pub(crate) fn start(self) -> Node {
@@ -139,9 +133,7 @@ impl Node {
     /// Returns the names of the members that this node considers alive.
     pub(crate) fn alive(&self) -> Vec<String> {
         let members = self.pool.members();
-        let alive = members
-            .iter()
-            .filter(|member| member.status == MemberStatus::Alive);
+        let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
         alive.map(|member| member.name.clone()).collect()
     }
 
@@ -154,9 +146,7 @@ impl Node {
     /// labels.
     pub(crate) fn metric(&self, line: &str) -> f64 {
         let text = self.metrics.to_openmetrics();
-        let found = text
-            .lines()
-            .find_map(|candidate| candidate.strip_prefix(line));
+        let found = text.lines().find_map(|candidate| candidate.strip_prefix(line));
         found.map_or(0.0, |value| value.trim().parse().unwrap())
     }
 }

@@ -61,10 +61,7 @@ impl SerfAgent {
         let events = directory.0.join("events");
         // The event handler appends one line per user event: its name and its payload. `echo` adds
         // the newline, which the payload lacks.
-        let handler = format!(
-            "user=echo \"$SERF_USER_EVENT $(cat)\" >> {}",
-            events.display()
-        );
+        let handler = format!("user=echo \"$SERF_USER_EVENT $(cat)\" >> {}", events.display());
         let mut command = herald_testkit::command(PROGRAM);
         command
             .arg("agent")
@@ -75,16 +72,8 @@ impl SerfAgent {
             .arg(format!("-event-handler={handler}"))
             .args(extra);
         let process = Process::start(command, &directory.0.join("log")).unwrap();
-        let agent = Self {
-            process,
-            gossip,
-            rpc,
-            directory,
-        };
-        wait_for("serf responds", async || {
-            agent.run("info", &[]).await.status.success()
-        })
-        .await;
+        let agent = Self { process, gossip, rpc, directory };
+        wait_for("serf responds", async || agent.run("info", &[]).await.status.success()).await;
         agent
     }
 
@@ -123,10 +112,7 @@ impl SerfAgent {
     /// Waits until serf shows `name` with `status`.
     async fn wait_for_status(&self, name: &str, status: &str) {
         let description = format!("serf shows {name} as {status}");
-        wait_for(&description, async || {
-            self.member(name).await["status"] == status
-        })
-        .await;
+        wait_for(&description, async || self.member(name).await["status"] == status).await;
     }
 
     /// Returns the events that serf has received.
@@ -166,26 +152,16 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
     assert_eq!(members[1].tags["kind"], "serf");
     assert_eq!(members[1].port, serf.gossip.port());
     // User events travel in both directions.
-    node.pool
-        .fire_event("from-herald", b"1", false)
-        .await
-        .unwrap();
-    wait_for("serf receives the event", async || {
-        serf.events() == "from-herald 1\n"
-    })
-    .await;
+    node.pool.fire_event("from-herald", b"1", false).await.unwrap();
+    wait_for("serf receives the event", async || serf.events() == "from-herald 1\n").await;
     let mut events = node.pool.subscribe_events();
-    serf.run_ok("event", &["-coalesce=false", "from-serf", "2"])
-        .await;
+    serf.run_ok("event", &["-coalesce=false", "from-serf", "2"]).await;
     let event = tokio::time::timeout(SERF_TIMEOUT, events.recv()).await;
     let event = event.expect("the event arrives in time").unwrap();
     assert_eq!((&*event.name, &*event.payload), ("from-serf", &b"2"[..]));
     // `serf reachability` sends a query that every member must acknowledge.
     let reached = serf.run_ok("reachability", &[]).await;
-    assert!(
-        reached.contains("Successfully contacted all live nodes"),
-        "{reached}"
-    );
+    assert!(reached.contains("Successfully contacted all live nodes"), "{reached}");
     // Tag changes travel in both directions.
     serf.run_ok("tags", &["-set", "kind=changed"]).await;
     wait_for("herald receives serf's tags", async || {
@@ -202,10 +178,8 @@ async fn herald_and_serf_exchange_tags_events_and_coordinates() {
         serf.run("rtt", &["h", "s"]).await.status.success()
     })
     .await;
-    wait_for("herald receives serf's coordinate", async || {
-        node.pool.coordinate_of("s").is_some()
-    })
-    .await;
+    wait_for("herald receives serf's coordinate", async || node.pool.coordinate_of("s").is_some())
+        .await;
     serf.kill();
     node.kill().await;
 }
@@ -260,10 +234,7 @@ async fn force_leave_works_from_either_side() {
     let second = SerfAgent::start("t", 167, &[&format!("-join={}", serf.address())]).await;
     node.wait_for_status("t", Alive).await;
     second.kill();
-    wait_for("the member is marked failed", async || {
-        node.status_of("t") == Failed
-    })
-    .await;
+    wait_for("the member is marked failed", async || node.status_of("t") == Failed).await;
     serf.wait_for_status("t", "failed").await;
     node.pool.force_leave("t", false).await.unwrap();
     serf.wait_for_status("t", "left").await;
@@ -273,15 +244,9 @@ async fn force_leave_works_from_either_side() {
     serf.wait_for_status("u", "alive").await;
     third.kill().await;
     serf.wait_for_status("u", "failed").await;
-    wait_for("the member is marked failed", async || {
-        node.status_of("u") == Failed
-    })
-    .await;
+    wait_for("the member is marked failed", async || node.status_of("u") == Failed).await;
     serf.run_ok("force-leave", &["u"]).await;
-    wait_for("the member is marked left", async || {
-        node.status_of("u") == Left
-    })
-    .await;
+    wait_for("the member is marked left", async || node.status_of("u") == Left).await;
     node.kill().await;
     serf.kill();
 }
@@ -323,18 +288,8 @@ async fn keys_are_rotated_from_either_side() {
     ] {
         // The second argument is the relay factor. With 0, no other member relays a response.
         let report = node.pool.keyring_operation(operation, 0).await.unwrap();
-        assert_eq!(
-            (report.members, report.responses.len()),
-            (2, 2),
-            "{report:?}"
-        );
-        assert!(
-            report
-                .responses
-                .iter()
-                .all(|(_, response)| response.success),
-            "{report:?}"
-        );
+        assert_eq!((report.members, report.responses.len()), (2, 2), "{report:?}");
+        assert!(report.responses.iter().all(|(_, response)| response.success), "{report:?}");
     }
     let third = key(3).to_base64();
     assert_eq!(keys(&serf).await, [(third, "[2/2]".to_owned())]);

@@ -94,9 +94,7 @@ async fn new_healthy_service_is_in_dns_before_its_first_interval() {
 async fn output_of_the_first_failed_run_reaches_the_catalog() {
     let agent = TestAgent::start().await;
     let url = format!("http://{}/", crate::support::peers::closed_port());
-    agent
-        .register(json!({"Name": "web", "Check": {"HTTP": url, "Interval": "100h"}}))
-        .await;
+    agent.register(json!({"Name": "web", "Check": {"HTTP": url, "Interval": "100h"}})).await;
     eventually(async || {
         let checks = get(agent.http_address(), "/v1/health/checks/web").await;
         checks.text().contains("connection refused")
@@ -117,10 +115,8 @@ async fn http_check_with_only_a_path_uses_the_address_of_its_service() {
         }))
         .await;
     eventually(async || instances(&agent, "web.service.consul.").await == 1).await;
-    let passing = format!(
-        "passing HTTP GET http://{}/q/health/live: 200 OK Output: up",
-        peer.address
-    );
+    let passing =
+        format!("passing HTTP GET http://{}/q/health/live: 200 OK Output: up", peer.address);
     assert_eq!(check(&agent, "service:web").await, passing);
     agent.stop().await;
 }
@@ -163,10 +159,7 @@ async fn status_changes_only_after_the_configured_number_of_consecutive_results(
         }))
         .await;
     wait_for_check(&agent, "service:web", "passing").await;
-    assert!(
-        requests.load(Ordering::Relaxed) >= 2,
-        "one passing result is not enough"
-    );
+    assert!(requests.load(Ordering::Relaxed) >= 2, "one passing result is not enough");
     up.store(false, Ordering::Relaxed);
     let before = requests.load(Ordering::Relaxed);
     wait_for_check(&agent, "service:web", "warning").await;
@@ -232,35 +225,14 @@ async fn alias_check_mirrors_a_local_service() {
     agent.register(ttl).await;
     let alias = json!({"Name": "web", "Address": "127.0.0.1", "Check": {"AliasService": "db"}});
     agent.register(alias).await;
-    wait_for_check(
-        &agent,
-        "service:web",
-        "critical Aliased check \"db up\" failing: ",
-    )
-    .await;
-    agent
-        .put("/v1/agent/check/pass/service:db", Value::Null)
-        .await;
+    wait_for_check(&agent, "service:web", "critical Aliased check \"db up\" failing: ").await;
+    agent.put("/v1/agent/check/pass/service:db", Value::Null).await;
     wait_for_check(&agent, "service:web", "passing All checks passing.").await;
     eventually(async || instances(&agent, "web.service.consul.").await == 1).await;
-    agent
-        .put("/v1/agent/check/warn/service:db?note=slow", Value::Null)
-        .await;
-    wait_for_check(
-        &agent,
-        "service:web",
-        "warning Aliased check \"db up\" failing: slow",
-    )
-    .await;
-    agent
-        .put("/v1/agent/service/deregister/db", Value::Null)
-        .await;
-    wait_for_check(
-        &agent,
-        "service:web",
-        "critical Service db is not registered on node n1",
-    )
-    .await;
+    agent.put("/v1/agent/check/warn/service:db?note=slow", Value::Null).await;
+    wait_for_check(&agent, "service:web", "warning Aliased check \"db up\" failing: slow").await;
+    agent.put("/v1/agent/service/deregister/db", Value::Null).await;
+    wait_for_check(&agent, "service:web", "critical Service db is not registered on node n1").await;
     agent.stop().await;
 }
 
@@ -291,23 +263,13 @@ async fn alias_of_an_unknown_node_is_critical_until_the_node_registers() {
     wait_for_check(&agent, "of-node", "passing All checks passing.").await;
     wait_for_check(&agent, "of-service", "passing All checks passing.").await;
     agent.register_in_catalog(node("critical")).await;
-    wait_for_check(
-        &agent,
-        "of-service",
-        "critical Aliased check \"db\" failing: gone",
-    )
-    .await;
+    wait_for_check(&agent, "of-service", "critical Aliased check \"db\" failing: gone").await;
     // A failing service check does not affect an alias of the node.
     assert!(check(&agent, "of-node").await.starts_with("passing"));
     let deregistration = json!({"Node": "n2"});
     agent.put("/v1/catalog/deregister", deregistration).await;
     wait_for_check(&agent, "of-node", "critical Node n2 is not in the catalog").await;
-    wait_for_check(
-        &agent,
-        "of-service",
-        "critical Node n2 is not in the catalog",
-    )
-    .await;
+    wait_for_check(&agent, "of-service", "critical Node n2 is not in the catalog").await;
     agent.stop().await;
 }
 
@@ -351,10 +313,8 @@ async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
     });
     let peer = peer.await;
     // Relay connections to port 80 of every address to the peer, which listens on loopback.
-    let (relay, target) = (
-        tokio::net::TcpListener::bind("0.0.0.0:80").await.unwrap(),
-        peer.address,
-    );
+    let (relay, target) =
+        (tokio::net::TcpListener::bind("0.0.0.0:80").await.unwrap(), peer.address);
     herald_base::task::Tasks::new().spawn(async move {
         while let Ok((mut stream, _)) = relay.accept().await {
             let mut peer = tokio::net::TcpStream::connect(target).await.unwrap();
@@ -380,16 +340,10 @@ async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
         ("file", "198.51.100.7/other", hidden),
     ] {
         let definition = json!({"CheckID": id, "HTTP": format!("http://{url}"), "Interval": "1s"});
-        agent
-            .register(json!({"Name": id, "Address": "198.51.100.1", "Check": definition}))
-            .await;
+        agent.register(json!({"Name": id, "Address": "198.51.100.1", "Check": definition})).await;
         wait_for_check(&agent, id, expected).await;
         let output = check(&agent, id).await;
-        assert_eq!(
-            output.contains("secret"),
-            expected.contains("secret"),
-            "{output}"
-        );
+        assert_eq!(output.contains("secret"), expected.contains("secret"), "{output}");
     }
     agent.stop().await;
 }

@@ -42,11 +42,7 @@ impl Node {
             data_dir: None,
         };
         let api = Api::new(api_config, reader, proposer);
-        Self {
-            local: local::start(config, api, &metrics, &tasks).unwrap(),
-            metrics,
-            tasks,
-        }
+        Self { local: local::start(config, api, &metrics, &tasks).unwrap(), metrics, tasks }
     }
 
     /// Registers a check that runs every second.
@@ -106,14 +102,10 @@ async fn concurrent_runs_are_limited() {
     .await;
     for number in 0..10 {
         let url = format!("http://{}/", peer.address);
-        node.register_check(&format!("c{number}"), |settings| settings.http = url)
-            .await;
+        node.register_check(&format!("c{number}"), |settings| settings.http = url).await;
     }
     eventually(async || open.load(Ordering::SeqCst) == 3).await;
-    assert_eq!(
-        node.metric("herald_check_runs_in_flight").as_deref(),
-        Some("3")
-    );
+    assert_eq!(node.metric("herald_check_runs_in_flight").as_deref(), Some("3"));
     // Deregistering a running check lets a waiting check start, but never more than three run at
     // once.
     for number in 0..10 {
@@ -139,15 +131,13 @@ async fn hanging_scripts_do_not_block_other_checks() {
     // must leave the second of those slots free for the HTTP check.
     for id in ["hangs", "waits"] {
         let args = ["/bin/sh", "-c", "sleep 1000"].map(str::to_owned);
-        node.register_check(id, |settings| settings.args = args.into())
-            .await;
+        node.register_check(id, |settings| settings.args = args.into()).await;
     }
     let running = |node: &Node| node.metric("herald_check_runs_in_flight");
     eventually(async || running(&node).is_some_and(|count| count != "0")).await;
     let peer = Peer::http(None, |_| http_response("200 OK", "")).await;
     let url = format!("http://{}/", peer.address);
-    node.register_check("web", |settings| settings.http = url)
-        .await;
+    node.register_check("web", |settings| settings.http = url).await;
     eventually(async || node.status("web") == Status::Passing).await;
     // The check `waits` has never run, so it still has its initial status, which is critical.
     assert_eq!(node.status("waits"), Status::Critical);
@@ -160,18 +150,14 @@ async fn runs_are_counted_by_type_and_result() {
     // A peer that accepts TCP connections and closes them.
     let peer = Peer::start(None, |_| async {}).await;
     let (good, bad) = (peer.address.to_string(), closed_port().to_string());
-    node.register_check("good", |settings| settings.tcp = good)
-        .await;
-    node.register_check("bad", |settings| settings.tcp = bad)
-        .await;
+    node.register_check("good", |settings| settings.tcp = good).await;
+    node.register_check("bad", |settings| settings.tcp = bad).await;
     for result in ["passing", "critical"] {
         let line = format!("herald_check_runs_total{{kind=\"tcp\",result=\"{result}\"}}");
         eventually(async || node.metric(&line).is_some()).await;
         let line = format!("herald_local_checks_by_status{{status=\"{result}\"}}");
         eventually(async || node.metric(&line).as_deref() == Some("1")).await;
     }
-    let start_delays = node
-        .metric("herald_check_start_delay_seconds_count")
-        .unwrap();
+    let start_delays = node.metric("herald_check_start_delay_seconds_count").unwrap();
     assert!(start_delays.parse::<u64>().unwrap() >= 2, "{start_delays}");
 }

@@ -27,10 +27,7 @@ fn in_container(container: &str, args: &[&str]) -> CheckSettings {
 }
 
 async fn run(socket: &Path, settings: CheckSettings) -> CheckResult {
-    let config = RunnerConfig {
-        docker_socket: socket.to_owned(),
-        ..RunnerConfig::default()
-    };
+    let config = RunnerConfig { docker_socket: socket.to_owned(), ..RunnerConfig::default() };
     run_with(config, settings).await
 }
 
@@ -57,11 +54,7 @@ impl FakeEngine {
                 let _ = stream.shutdown().await;
             }
         });
-        Self {
-            tasks,
-            socket,
-            _directory: directory,
-        }
+        Self { tasks, socket, _directory: directory }
     }
 }
 
@@ -100,11 +93,7 @@ fn reply(request: &str) -> Vec<u8> {
         }
         ("GET", path) => {
             let code = path.trim_end_matches("/json").rsplit('-').next().unwrap();
-            http_response(
-                "200 OK",
-                &format!("{{\"Running\":false,\"ExitCode\":{code}}}"),
-            )
-            .into()
+            http_response("200 OK", &format!("{{\"Running\":false,\"ExitCode\":{code}}}")).into()
         }
         _ => http_response("404 Not Found", r#"{"message":"No such container: db"}"#).into(),
     }
@@ -113,12 +102,9 @@ fn reply(request: &str) -> Vec<u8> {
 #[tokio::test]
 async fn container_exit_code_determines_the_status() {
     let engine = FakeEngine::start();
-    for (code, expected) in [
-        ("0", "passing up!"),
-        ("1", "warning up!"),
-        ("2", "critical up!"),
-        ("137", "critical up!"),
-    ] {
+    for (code, expected) in
+        [("0", "passing up!"), ("1", "warning up!"), ("2", "critical up!"), ("137", "critical up!")]
+    {
         let result = run(&engine.socket, in_container("web", &["up", code])).await;
         assert_eq!(summary(&result), expected);
     }
@@ -140,13 +126,11 @@ impl Container {
     /// Starts a container that holds only a static busybox. The error says why that was not
     /// possible.
     fn start() -> Result<Self, String> {
-        let busybox = ["/bin/busybox", "/usr/bin/busybox"]
-            .into_iter()
-            .find(|path| {
-                // `ldd` fails for a statically linked program.
-                let linked = Command::new("ldd").arg(path).output();
-                Path::new(path).exists() && linked.is_ok_and(|output| !output.status.success())
-            });
+        let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().find(|path| {
+            // `ldd` fails for a statically linked program.
+            let linked = Command::new("ldd").arg(path).output();
+            Path::new(path).exists() && linked.is_ok_and(|output| !output.status.success())
+        });
         let busybox = busybox.ok_or("there is no static busybox (package busybox-static)")?;
         docker(&["version"])?;
         let directory = Directory::new();
@@ -159,16 +143,7 @@ impl Container {
         let name = format!("herald-test-{}", std::process::id());
         let path = directory.0.to_string_lossy().into_owned();
         docker(&["build", "-q", "-t", &name, &path])?;
-        docker(&[
-            "run",
-            "-d",
-            "--rm",
-            "--network",
-            "none",
-            "--name",
-            &name,
-            &name,
-        ])?;
+        docker(&["run", "-d", "--rm", "--network", "none", "--name", &name, &name])?;
         Ok(Self(name))
     }
 }

@@ -39,22 +39,10 @@ async fn response_status_determines_the_check_status() {
     let url = format!("http://{}", peer.address);
     for (path, expected) in [
         ("/", format!("passing HTTP GET {url}/: 200 OK Output: up")),
-        (
-            "/own",
-            format!("passing HTTP GET {url}/own: 299 Fine By Me Output: "),
-        ),
-        (
-            "/busy",
-            format!("warning HTTP GET {url}/busy: 429 Too Many Requests Output: "),
-        ),
-        (
-            "/gone",
-            format!("critical HTTP GET {url}/gone: 404 Not Found Output: no such page"),
-        ),
-        (
-            "/down",
-            format!("critical HTTP GET {url}/down: 503 Service Unavailable Output: "),
-        ),
+        ("/own", format!("passing HTTP GET {url}/own: 299 Fine By Me Output: ")),
+        ("/busy", format!("warning HTTP GET {url}/busy: 429 Too Many Requests Output: ")),
+        ("/gone", format!("critical HTTP GET {url}/gone: 404 Not Found Output: no such page")),
+        ("/down", format!("critical HTTP GET {url}/down: 503 Service Unavailable Output: ")),
     ] {
         assert_eq!(summary(&check_path(&peer, path).await), expected);
     }
@@ -63,28 +51,16 @@ async fn response_status_determines_the_check_status() {
 #[tokio::test]
 async fn output_has_no_secret_of_the_definition_even_if_the_response_repeats_it() {
     let peer = Peer::http(None, |request| http_response("401 Unauthorized", request)).await;
-    let mut check = http(format!(
-        "http://secret-user@{}/?key=secret-query",
-        peer.address
-    ));
+    let mut check = http(format!("http://secret-user@{}/?key=secret-query", peer.address));
     check.header = vec![("X-Api-Key".to_owned(), vec!["secret-header".to_owned()])];
-    check.header.push((
-        "X-Signature".to_owned(),
-        vec!["secret-signature".to_owned()],
-    ));
+    check.header.push(("X-Signature".to_owned(), vec!["secret-signature".to_owned()]));
     check.body = r#"{"login": "secret-body"}"#.into();
 
     let output = run(check).await.output;
 
-    assert!(
-        output.contains("401 Unauthorized Output: GET /?key=xxxxx"),
-        "{output}"
-    );
+    assert!(output.contains("401 Unauthorized Output: GET /?key=xxxxx"), "{output}");
     // The second is how the credentials begin in base64.
-    assert!(
-        !output.contains("secret") && !output.contains("c2VjcmV0"),
-        "{output}"
-    );
+    assert!(!output.contains("secret") && !output.contains("c2VjcmV0"), "{output}");
 }
 
 #[tokio::test]
@@ -105,10 +81,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
     ];
     assert_eq!(run(check).await.status, Status::Passing);
     let request = last_request.lock().unwrap().to_ascii_lowercase();
-    assert!(
-        request.starts_with("post /health?deep=1 http/1.1\r\n"),
-        "{request}"
-    );
+    assert!(request.starts_with("post /health?deep=1 http/1.1\r\n"), "{request}");
     for line in [
         "host: web.example",
         "x-tag: a",
@@ -117,10 +90,7 @@ async fn method_headers_and_body_are_sent_as_registered() {
         "accept: text/plain, text/*, */*",
         "content-length: 4",
     ] {
-        assert!(
-            request.lines().any(|actual| actual == line),
-            "{line}: {request}"
-        );
+        assert!(request.lines().any(|actual| actual == line), "{line}: {request}");
     }
     assert!(request.ends_with("\r\n\r\nping"), "{request}");
 }
@@ -129,8 +99,8 @@ async fn method_headers_and_body_are_sent_as_registered() {
 async fn redirects_are_followed_on_the_same_host_and_port_only() {
     let other = Peer::http(None, |_| http_response("200 OK", "should not be requested")).await;
     let other_url = format!("http://{}/", other.address);
-    let peer = Peer::http(None, move |request| {
-        match request.split(' ').nth(1).unwrap_or_default() {
+    let peer =
+        Peer::http(None, move |request| match request.split(' ').nth(1).unwrap_or_default() {
             "/first" => redirect("/second"),
             "/second" => redirect("/third?x"),
             "/third?x" => http_response("200 OK", "found"),
@@ -138,21 +108,14 @@ async fn redirects_are_followed_on_the_same_host_and_port_only() {
             "/metadata" => redirect("http://169.254.169.254/latest"),
             "/file" => redirect("file:///etc/passwd"),
             _ => redirect(&other_url),
-        }
-    })
-    .await;
+        })
+        .await;
     let followed = check_path(&peer, "/first").await;
     assert_eq!(
         summary(&followed),
-        format!(
-            "passing HTTP GET http://{}/first: 200 OK Output: found",
-            peer.address
-        )
+        format!("passing HTTP GET http://{}/first: 200 OK Output: found", peer.address)
     );
-    assert_critical(
-        &check_path(&peer, "/loop").await,
-        "stopped after 5 redirects",
-    );
+    assert_critical(&check_path(&peer, "/loop").await, "stopped after 5 redirects");
     for path in ["/metadata", "/file", "/away"] {
         let result = check_path(&peer, path).await;
         assert_critical(&result, "is not followed");
@@ -216,11 +179,7 @@ async fn trickling_body_is_cut_off_at_the_timeout() {
     // The status line alone determines the result. The output has the part of the body that arrived
     // before the timeout.
     assert_eq!(result.status, Status::Passing);
-    assert!(
-        result.output.contains("200 OK Output: x"),
-        "{}",
-        result.output
-    );
+    assert!(result.output.contains("200 OK Output: x"), "{}", result.output);
 }
 
 #[tokio::test]
@@ -238,18 +197,14 @@ async fn missing_or_endless_response_head_is_critical() {
         read_request(&mut stream).await;
         let mut sent = stream.write_all(b"HTTP/1.1 200 OK\r\n").await;
         while sent.is_ok() {
-            sent = stream
-                .write_all(b"X-Long: xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\r\n")
-                .await;
+            sent = stream.write_all(b"X-Long: xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\r\n").await;
         }
     })
     .await;
     assert_critical(&check_path(&endless, "/").await, "Get \"http://");
     // A very long reason phrase or redirect target must not make the output long.
-    let long_reason = Peer::http(None, |_| {
-        http_response(&format!("500 {}", "x".repeat(30_000)), "")
-    })
-    .await;
+    let long_reason =
+        Peer::http(None, |_| http_response(&format!("500 {}", "x".repeat(30_000)), "")).await;
     let result = check_path(&long_reason, "/").await;
     assert_critical(&result, "500 xxx");
     assert!(result.output.len() < 1_000);
@@ -310,9 +265,7 @@ mod tls {
     async fn https_check_of_a_server_without_tls_is_critical() {
         let peer = Peer::start(None, |mut stream| async move {
             let _ = stream.read(&mut [0; 512]).await;
-            let _ = stream
-                .write_all(http_response("400 Bad Request", "").as_bytes())
-                .await;
+            let _ = stream.write_all(http_response("400 Bad Request", "").as_bytes()).await;
         })
         .await;
         let mut insecure = https(&peer);

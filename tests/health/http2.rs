@@ -45,9 +45,7 @@ async fn serve_health(stream: Accepted) {
             let mut trailers = HeaderMap::new();
             match status_of(service) {
                 Ok(status) => {
-                    let mut body = respond
-                        .send_response(head.body(()).unwrap(), false)
-                        .unwrap();
+                    let mut body = respond.send_response(head.body(()).unwrap(), false).unwrap();
                     // The message is the gRPC prefix (not compressed, payload of 2 bytes), then the
                     // tag of protobuf field 1, and then the status as that field's value.
                     let message = vec![0, 0, 0, 0, 2, 8, status];
@@ -95,14 +93,8 @@ async fn grpc_check_reports_the_health_of_each_service() {
     let peer = Peer::start(None, serve_health).await;
     let address = peer.address;
     for (target, expected) in [
-        (
-            format!("{address}"),
-            format!("passing gRPC check {address}: success"),
-        ),
-        (
-            format!("{address}/web"),
-            format!("passing gRPC check {address}/web: success"),
-        ),
+        (format!("{address}"), format!("passing gRPC check {address}: success")),
+        (format!("{address}/web"), format!("passing gRPC check {address}/web: success")),
         (
             format!("{address}/down"),
             format!("critical gRPC check {address}/down: the service is NOT_SERVING"),
@@ -113,10 +105,7 @@ async fn grpc_check_reports_the_health_of_each_service() {
                 "critical gRPC check {address}/strange: the service is in the unknown state 99"
             ),
         ),
-        (
-            format!("{address}/nope"),
-            format!("critical gRPC check {address}/nope: unknown service"),
-        ),
+        (format!("{address}/nope"), format!("critical gRPC check {address}/nope: unknown service")),
         (
             format!("{address}/broken"),
             format!("critical gRPC check {address}/broken: code 13: no such thing"),
@@ -184,10 +173,7 @@ async fn an_http2_server_answers_a_ping() {
     assert_critical(&run(check.clone()).await, "tls: ");
     let mut insecure = check;
     insecure.tls_skip_verify = true;
-    assert_eq!(
-        summary(&run(insecure).await),
-        "passing HTTP2 ping was successful"
-    );
+    assert_eq!(summary(&run(insecure).await), "passing HTTP2 ping was successful");
 }
 
 #[tokio::test]

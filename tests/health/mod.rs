@@ -43,9 +43,7 @@ async fn run(settings: CheckSettings) -> CheckResult {
 
 async fn run_with(config: RunnerConfig, settings: CheckSettings) -> CheckResult {
     let kind = CheckKind::from_settings(settings).unwrap();
-    CheckRunner::new(config)
-        .run(&kind, CheckOrigin::File, 4_096, &NoAliases)
-        .await
+    CheckRunner::new(config).run(&kind, CheckOrigin::File, 4_096, &NoAliases).await
 }
 
 /// Formats a check result as its status, a space and its output.

@@ -31,10 +31,7 @@ async fn tcp_check_passes_if_the_target_accepts_the_connection() {
     );
     let port = address.port();
     let by_name = run(tcp(format!("localhost:{port}"))).await;
-    assert_eq!(
-        summary(&by_name),
-        format!("passing TCP connect localhost:{port}: Success")
-    );
+    assert_eq!(summary(&by_name), format!("passing TCP connect localhost:{port}: Success"));
 }
 
 #[tokio::test]
@@ -66,10 +63,7 @@ async fn unresponsive_tcp_target_times_out() {
     }
     let mut check = tcp(address.to_string());
     check.timeout = Duration::from_millis(300);
-    assert_eq!(
-        summary(&run(check).await),
-        format!("critical dial tcp {address}: i/o timeout")
-    );
+    assert_eq!(summary(&run(check).await), format!("critical dial tcp {address}: i/o timeout"));
 }
 
 #[tokio::test]
@@ -77,10 +71,7 @@ async fn udp_check_fails_only_on_connection_refused() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
     let result = run(udp(address.to_string())).await;
-    assert_eq!(
-        summary(&result),
-        format!("passing UDP connect {address}: Success")
-    );
+    assert_eq!(summary(&result), format!("passing UDP connect {address}: Success"));
     let mut bytes = [0; 16];
     let (length, from) = silent.recv_from(&mut bytes).await.unwrap();
     assert_eq!(length, 0, "the datagram is empty");

@@ -59,10 +59,7 @@ async fn exit_code_determines_the_status_and_output_is_verbatim() {
 #[tokio::test]
 async fn a_program_that_is_missing_is_critical() {
     let result = run(program(&["/no/such/program"])).await;
-    assert_eq!(
-        summary(&result),
-        "critical fork/exec /no/such/program: no such file or directory"
-    );
+    assert_eq!(summary(&result), "critical fork/exec /no/such/program: no such file or directory");
     let result = run(program(&["no-such-program-anywhere"])).await;
     assert_critical(&result, "executable file not found in $PATH");
     let result = run(program(&["/etc/passwd"])).await;
@@ -104,19 +101,13 @@ async fn scripts_do_not_inherit_the_agents_tokens_and_sockets() {
     assert_eq!(reply.status, 200, "{}", reply.text());
     let output = async || {
         let checks = get(http, "/v1/agent/checks").await.json();
-        checks["env"]["Output"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned()
+        checks["env"]["Output"].as_str().unwrap_or_default().to_owned()
     };
     eventually(async || output().await.contains("CONSUL_HTTP_ADDR=here")).await;
     let output = output().await;
     for name in withheld {
         // Do not print the output: the rest of the environment may contain secrets.
-        assert!(
-            !output.contains(&format!("{name}=")),
-            "{name} was inherited"
-        );
+        assert!(!output.contains(&format!("{name}=")), "{name} was inherited");
     }
 }
 
@@ -139,13 +130,7 @@ async fn run_in_agent(
     let http = SocketAddr::from((Ipv4Addr::LOCALHOST, agent.ports().0));
     let check = async || get(http, "/v1/agent/checks").await.json()["c"].take();
     eventually(async || check().await["Status"] == "passing").await;
-    eventually(async || {
-        directory
-            .lines("watch")
-            .last()
-            .is_some_and(|it| it == "end")
-    })
-    .await;
+    eventually(async || directory.lines("watch").last().is_some_and(|it| it == "end")).await;
     let check = check().await;
     let lines = check["Output"].as_str().unwrap().lines();
     [lines.map(str::to_owned).collect(), directory.lines("watch")]
@@ -220,10 +205,7 @@ async fn background_children_are_not_waited_for() {
     let result = tokio::time::timeout(limit, run(shell(&script))).await;
     assert_eq!(summary(&result.unwrap()), "passing started\n");
     for id in wait_for_pids(&file, 1).await {
-        assert!(
-            is_running(&id),
-            "a script's background process must not be killed"
-        );
+        assert!(is_running(&id), "a script's background process must not be killed");
         let id = nix::unistd::Pid::from_raw(id.parse().unwrap());
         nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL).unwrap();
     }

@@ -20,11 +20,7 @@ async fn assert_rejected(node: &Node, path: &str, body: &str, status: u16, text:
     };
     let before = state().await;
     let reply = node.put(path, body).await;
-    assert_eq!(
-        (reply.status, &*reply.text()),
-        (status, text),
-        "{path} {body}"
-    );
+    assert_eq!((reply.status, &*reply.text()), (status, text), "{path} {body}");
     let content_type = reply.header("Content-Type");
     assert_eq!(content_type, Some("text/plain; charset=utf-8"), "{path}");
     assert_eq!(state().await, before, "nothing changes");
@@ -83,14 +79,8 @@ mod services {
         assert_eq!(node.get("/v1/agent/services").await.text(), "{}");
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
         let text = r#"service id "consul" is managed by the servers and cannot be registered"#;
-        assert_rejected(
-            &node,
-            "/v1/agent/service/register",
-            r#"{"Name":"consul"}"#,
-            400,
-            text,
-        )
-        .await;
+        assert_rejected(&node, "/v1/agent/service/register", r#"{"Name":"consul"}"#, 400, text)
+            .await;
     }
 
     #[tokio::test]
@@ -120,16 +110,13 @@ mod services {
             local
         };
         node.register(body("a")).await;
-        node.put_ok(&format!("{path}=false"), &body("b").to_string())
-            .await;
-        node.put_ok(&format!("{path}=junk"), &body("c").to_string())
-            .await;
+        node.put_ok(&format!("{path}=false"), &body("b").to_string()).await;
+        node.put_ok(&format!("{path}=junk"), &body("c").to_string()).await;
         assert_eq!(ids().await, ["a", "b", "c"]);
         // Without a value, `replace-existing-checks` counts as true.
         node.put_ok(path, &body("b").to_string()).await;
         assert_eq!(ids().await, ["b"]);
-        node.put_ok(&format!("{path}=true"), &body("d").to_string())
-            .await;
+        node.put_ok(&format!("{path}=true"), &body("d").to_string()).await;
         assert_eq!(ids().await, ["d"]);
     }
 
@@ -138,8 +125,7 @@ mod services {
         let node = Node::start().await;
         node.register(json!({"Name": "web", "ID": "scope/web 1", "Check": {"TTL": "60s", "Status": "passing"}}))
             .await;
-        node.put_ok("/v1/agent/service/deregister/scope%2Fweb%201", "")
-            .await;
+        node.put_ok("/v1/agent/service/deregister/scope%2Fweb%201", "").await;
         assert_eq!(node.eligible_count("web"), 0);
         assert_eq!(node.get("/v1/agent/checks").await.text(), "{}");
         assert_eq!(node.get("/v1/health/service/web").await.text(), "[]");
@@ -153,16 +139,11 @@ mod services {
     #[tokio::test]
     async fn bad_registrations_change_nothing() {
         let node = Node::start().await;
-        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
-            .await;
+        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
         let scripts = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
         for (body, status, text) in [
             (json!({}), 400, "Missing service name"),
-            (
-                json!({"Name": "web", "Address": "0.0.0.0"}),
-                400,
-                "Invalid service address",
-            ),
+            (json!({"Name": "web", "Address": "0.0.0.0"}), 400, "Invalid service address"),
             (
                 json!({"Name": "web", "Port": 65536}),
                 400,
@@ -187,8 +168,7 @@ mod services {
     #[tokio::test]
     async fn service_lookup_returns_content_hash_and_blocks_on_it() {
         let node = Node::start().await;
-        node.register(json!({"Name": "web", "ID": "a/b", "Port": 80}))
-            .await;
+        node.register(json!({"Name": "web", "ID": "a/b", "Port": 80})).await;
         let first = node.get("/v1/agent/service/a/b").await;
         let hash = first.header("X-Consul-ContentHash").unwrap().to_owned();
         assert_eq!(first.json()["ContentHash"], hash);
@@ -205,16 +185,12 @@ mod services {
         let change = async {
             // A change to another service must not wake the query.
             node.register(json!({"Name": "other"})).await;
-            node.register(json!({"Name": "web", "ID": "a/b", "Port": 81}))
-                .await;
+            node.register(json!({"Name": "web", "ID": "a/b", "Port": 81})).await;
         };
         let (changed, ()) = tokio::join!(waiting, change);
         assert_eq!(changed.json()["Port"], 81);
         let missing = node.get("/v1/agent/service/nope").await;
-        assert_eq!(
-            (missing.status, &*missing.text()),
-            (404, "unknown service ID: nope")
-        );
+        assert_eq!((missing.status, &*missing.text()), (404, "unknown service ID: nope"));
     }
 }
 
@@ -230,8 +206,7 @@ mod checks {
     #[tokio::test]
     async fn ttl_updates_affect_dns_immediately() {
         let node = Node::start().await;
-        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
-            .await;
+        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
         assert_eq!(node.eligible_count("web"), 0);
         for (path, status, eligible) in [
             ("pass/service:web?note=up", "passing", 1),
@@ -246,13 +221,9 @@ mod checks {
             assert_eq!(health[0]["Status"], status);
         }
         let body = json!({"status": "critical", "output": "x".repeat(6000)}).to_string();
-        node.put_ok("/v1/agent/check/update/service:web", &body)
-            .await;
+        node.put_ok("/v1/agent/check/update/service:web", &body).await;
         let capped = format!("{} ... (captured 4096 of 6000 bytes)", "x".repeat(4096));
-        assert_eq!(
-            status_and_output(&node, "service:web").await,
-            ("critical".to_owned(), capped)
-        );
+        assert_eq!(status_and_output(&node, "service:web").await, ("critical".to_owned(), capped));
         assert_eq!(node.eligible_count("web"), 0);
     }
 
@@ -263,8 +234,7 @@ mod checks {
             "TTL": "100ms", "Status": "passing", "DeregisterCriticalServiceAfter": "300ms",
         }}))
         .await;
-        node.put_ok("/v1/agent/check/pass/service:web?note=hi", "")
-            .await;
+        node.put_ok("/v1/agent/check/pass/service:web?note=hi", "").await;
         eventually(async || node.eligible_count("web") == 0).await;
         let text = "TTL expired (last output before timeout follows): hi";
         let expected = ("critical".to_owned(), text.to_owned());
@@ -294,8 +264,7 @@ mod checks {
         node.register(json!({"Name": "web"})).await;
         let body =
             json!({"name": "load", "id": "c/1", "ttl": "60s", "service_id": "web", "notes": "n"});
-        node.put_ok("/v1/agent/check/register", &body.to_string())
-            .await;
+        node.put_ok("/v1/agent/check/register", &body.to_string()).await;
         assert_eq!(node.eligible_count("web"), 0);
         node.put_ok("/v1/agent/check/pass/c%2F1", "").await;
         assert_eq!(node.eligible_count("web"), 1);
@@ -305,14 +274,7 @@ mod checks {
         let text =
             r#"Unknown check ID "c/1". Ensure that the check ID is passed, not the check name."#;
         assert_rejected(&node, path, "", 404, text).await;
-        assert_rejected(
-            &node,
-            "/v1/agent/check/deregister/",
-            "",
-            400,
-            "CheckID missing",
-        )
-        .await;
+        assert_rejected(&node, "/v1/agent/check/deregister/", "", 400, "CheckID missing").await;
         let body = r#"{"Name":"a","TTL":"1s","ServiceID":"nope"}"#;
         let text = r#"ServiceID "nope" does not exist"#;
         assert_rejected(&node, "/v1/agent/check/register", body, 400, text).await;
@@ -344,8 +306,7 @@ mod maintenance {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
         let path = "/v1/agent/service/maintenance/web";
-        node.put_ok(&format!("{path}?enable=true&reason=deploy"), "")
-            .await;
+        node.put_ok(&format!("{path}?enable=true&reason=deploy"), "").await;
         assert_eq!(node.eligible_count("web"), 0);
         let checks = node.get("/v1/health/checks/web").await.json();
         assert_eq!(checks[0]["Name"], "Service Maintenance Mode");
@@ -368,19 +329,13 @@ mod maintenance {
         let node = Node::start().await;
         node.register(json!({"Name": "web"})).await;
         node.put_ok("/v1/agent/maintenance?enable=true", "").await;
-        assert_eq!(
-            (node.eligible_count("web"), node.eligible_count("consul")),
-            (0, 0)
-        );
+        assert_eq!((node.eligible_count("web"), node.eligible_count("consul")), (0, 0));
         let checks = node.get("/v1/health/node/n1").await.json();
         assert_eq!(checks[0]["CheckID"], "_node_maintenance");
         let notes = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.";
         assert_eq!(checks[0]["Notes"], notes);
         node.put_ok("/v1/agent/maintenance?enable=false", "").await;
-        assert_eq!(
-            (node.eligible_count("web"), node.eligible_count("consul")),
-            (1, 1)
-        );
+        assert_eq!((node.eligible_count("web"), node.eligible_count("consul")), (1, 1));
     }
 }
 
@@ -392,32 +347,24 @@ mod health {
         let node = Node::start().await;
         for id in ["w1", "w2"] {
             let check = json!({"TTL": "60s", "Status": "passing"});
-            node.register(json!({"Name": "web", "ID": id, "Check": check}))
-                .await;
+            node.register(json!({"Name": "web", "ID": id, "Check": check})).await;
         }
-        for (verb, status, aggregated) in [
-            ("pass", 200, "passing"),
-            ("warn", 429, "warning"),
-            ("fail", 503, "critical"),
-        ] {
-            node.put_ok(&format!("/v1/agent/check/{verb}/service:w1"), "")
-                .await;
+        for (verb, status, aggregated) in
+            [("pass", 200, "passing"), ("warn", 429, "warning"), ("fail", 503, "critical")]
+        {
+            node.put_ok(&format!("/v1/agent/check/{verb}/service:w1"), "").await;
             let by_id = node.get("/v1/agent/health/service/id/w1").await;
             assert_eq!(by_id.status, status);
             assert_eq!(by_id.json()["AggregatedStatus"], aggregated);
             assert_eq!(by_id.header("X-Consul-Reason"), Some(aggregated));
             let by_name = node.get("/v1/agent/health/service/name/WEB").await;
-            assert_eq!(
-                by_name.status, status,
-                "the least healthy instance determines the status"
-            );
+            assert_eq!(by_name.status, status, "the least healthy instance determines the status");
             assert_eq!(by_name.json().as_array().unwrap().len(), 2);
             let text = node.get("/v1/agent/health/service/id/w1?format=text").await;
             assert_eq!((text.status, &*text.text()), (status, aggregated));
             assert_eq!(text.header("Content-Type"), Some("text/plain"));
         }
-        node.put_ok("/v1/agent/service/maintenance/w1?enable=true", "")
-            .await;
+        node.put_ok("/v1/agent/service/maintenance/w1?enable=true", "").await;
         let reply = node.get("/v1/agent/health/service/id/w1").await;
         assert_eq!(reply.status, 503);
         assert_eq!(reply.json()["AggregatedStatus"], "maintenance");
@@ -427,8 +374,7 @@ mod health {
     #[tokio::test]
     async fn checks_are_shown_without_service_tags_and_check_type() {
         let node = Node::start().await;
-        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
-            .await;
+        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
         let reply = node.get("/v1/agent/health/service/id/web").await.json();
         let check = &reply["Checks"][0];
         assert_eq!(check["ServiceTags"], Value::Null);
@@ -450,15 +396,9 @@ mod health {
         let path = "/v1/agent/health/service/id/nope";
         let accept = [("Accept", "text/plain")];
         let text = request(node.address, "GET", path, &accept, "").await;
-        assert_eq!(
-            (text.status, &*text.text()),
-            (404, "ServiceId nope not found")
-        );
+        assert_eq!((text.status, &*text.text()), (404, "ServiceId nope not found"));
         let missing = node.get("/v1/agent/health/service/id/").await;
-        assert_eq!(
-            (missing.status, &*missing.text()),
-            (400, "Bad request: Missing serviceID")
-        );
+        assert_eq!((missing.status, &*missing.text()), (400, "Bad request: Missing serviceID"));
     }
 }
 
@@ -468,8 +408,7 @@ mod agent_info {
     #[tokio::test]
     async fn the_agent_describes_itself() {
         let node = Node::start().await;
-        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}}))
-            .await;
+        node.register(json!({"Name": "web", "Check": {"TTL": "60s"}})).await;
         let reply = node.get("/v1/agent/self").await;
         assert_eq!(reply.header("X-Consul-Index"), None);
         let reply = reply.json();
@@ -534,19 +473,12 @@ mod agent_info {
         assert_eq!((reply.status, reply.text().as_str()), (400, range_error));
         for (body, text) in [
             ("", "Request decode failed: EOF"),
-            (
-                r#"{"Key": "AAAA"}"#,
-                "Bad request: key has 3 bytes, it must have 16, 24 or 32",
-            ),
+            (r#"{"Key": "AAAA"}"#, "Bad request: key has 3 bytes, it must have 16, 24 or 32"),
             (r#"{"Key": "zz!"}"#, "Bad request: key is not base64 text"),
         ] {
             for method in ["POST", "PUT", "DELETE"] {
                 let reply = request(node.address, method, path, &[], body).await;
-                assert_eq!(
-                    (reply.status, reply.text().as_str()),
-                    (400, text),
-                    "{method}"
-                );
+                assert_eq!((reply.status, reply.text().as_str()), (400, text), "{method}");
             }
         }
         let reply = request(node.address, "PATCH", path, &[], "").await;
@@ -558,15 +490,9 @@ mod agent_info {
     async fn wrong_method_returns_405_with_allow_header() {
         let node = Node::start().await;
         let reply = node.get("/v1/agent/service/register").await;
-        assert_eq!(
-            (reply.status, reply.header("Allow")),
-            (405, Some("OPTIONS,PUT"))
-        );
+        assert_eq!((reply.status, reply.header("Allow")), (405, Some("OPTIONS,PUT")));
         let reply = node.put("/v1/agent/services", "").await;
-        assert_eq!(
-            (reply.status, reply.header("Allow")),
-            (405, Some("OPTIONS,GET"))
-        );
+        assert_eq!((reply.status, reply.header("Allow")), (405, Some("OPTIONS,GET")));
         let reply = request(node.address, "HEAD", "/v1/agent/services", &[], "").await;
         assert_eq!((reply.status, reply.body.len()), (200, 0));
         assert_eq!(node.get("/v1/agent/bogus").await.status, 404);

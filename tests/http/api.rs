@@ -33,16 +33,9 @@ async fn rejection_message(address: SocketAddr, path: &str, body: &str) -> Strin
     let before = get(address, "/v1/catalog/nodes").await;
     let reply = put(address, path, body).await;
     assert_eq!(reply.status, 400, "{body}: {}", reply.text());
-    assert_eq!(
-        reply.header("Content-Type"),
-        Some("text/plain; charset=utf-8")
-    );
+    assert_eq!(reply.header("Content-Type"), Some("text/plain; charset=utf-8"));
     let after = get(address, "/v1/catalog/nodes").await;
-    assert_eq!(
-        (before.index(), before.body),
-        (after.index(), after.body),
-        "nothing changes"
-    );
+    assert_eq!((before.index(), before.body), (after.index(), after.body), "nothing changes");
     reply.text()
 }
 
@@ -58,10 +51,7 @@ mod general_rules {
         assert_eq!(reply.header("Vary"), Some("Accept-Encoding"));
         assert!(reply.header("Date").is_some());
         let text = reply.text();
-        assert!(
-            text.starts_with("[{\"ID\":\"\",\"Node\":\"a\\u003cb\\u003e\\u0026\","),
-            "{text}"
-        );
+        assert!(text.starts_with("[{\"ID\":\"\",\"Node\":\"a\\u003cb\\u003e\\u0026\","), "{text}");
         assert!(!text.ends_with('\n'));
     }
 
@@ -88,31 +78,20 @@ mod general_rules {
         let value = "v".repeat(1_400);
         request(api.address, "PUT", "/v1/kv/a", &[], &value).await;
         // The second read is answered from the cache. Metrics are never cached.
-        for (path, part) in [
-            ("/v1/kv/a?raw", &*value),
-            ("/v1/kv/a?raw", &value),
-            ("/v1/agent/metrics", "Gauges"),
-        ] {
+        for (path, part) in
+            [("/v1/kv/a?raw", &*value), ("/v1/kv/a?raw", &value), ("/v1/agent/metrics", "Gauges")]
+        {
             let reply = request(api.address, "GET", path, &accept, "").await;
             assert_eq!(reply.header("Content-Encoding"), Some("gzip"), "{path}");
             let mut text = String::new();
-            flate2::read::GzDecoder::new(&*reply.body)
-                .read_to_string(&mut text)
-                .unwrap();
+            flate2::read::GzDecoder::new(&*reply.body).read_to_string(&mut text).unwrap();
             assert!(text.contains(part), "{path}");
         }
         // A client that rejects every content coding still gets a normal response rather than 406.
         // An error would be misleading for a write, which has already taken effect by the time its
         // response is encoded.
         let reject_all = [("Accept-Encoding", "identity;q=0")];
-        let reply = request(
-            api.address,
-            "GET",
-            "/v1/catalog/datacenters",
-            &reject_all,
-            "",
-        )
-        .await;
+        let reply = request(api.address, "GET", "/v1/catalog/datacenters", &reject_all, "").await;
         assert_eq!((reply.status, reply.text().as_str()), (200, "[\"dc1\"]"));
     }
 
@@ -134,10 +113,7 @@ mod general_rules {
     async fn wrong_method_returns_405_and_lists_the_allowed_methods() {
         let api = InProcessApi::start().await;
         let reply = put(api.address, "/v1/catalog/nodes", "").await;
-        assert_eq!(
-            (reply.status, reply.text().as_str()),
-            (405, "method PUT not allowed")
-        );
+        assert_eq!((reply.status, reply.text().as_str()), (405, "method PUT not allowed"));
         assert_eq!(reply.header("Allow"), Some("OPTIONS,GET"));
         assert_eq!(reply.header("Vary"), Some("Accept-Encoding"));
         for method in ["POST", "GET", "DELETE", "BREW"] {
@@ -188,12 +164,7 @@ mod general_rules {
         let api = InProcessApi::start().await;
         for header in [("X-Consul-Token", "x"), ("Authorization", "Basic \u{e9}")] {
             let path = "/v1/catalog/nodes?token=z";
-            assert_eq!(
-                request(api.address, "GET", path, &[header], "")
-                    .await
-                    .status,
-                200
-            );
+            assert_eq!(request(api.address, "GET", path, &[header], "").await.status, 200);
         }
         let mut connection = Connection::open(api.address).await;
         let text = "GET /v1/status/leader HTTP/1.1\r\nHost: <evil>:99999\r\nHost: two\r\n\r\n";
@@ -252,11 +223,7 @@ mod general_rules {
         let header = [("X-Consul-Namespace", "default")];
         let reply = request(api.address, "GET", "/v1/catalog/nodes", &header, "").await;
         assert_eq!(reply.status, 400);
-        assert!(
-            reply
-                .text()
-                .starts_with("Bad request: Invalid header: \"X-Consul-Namespace\" - ")
-        );
+        assert!(reply.text().starts_with("Bad request: Invalid header: \"X-Consul-Namespace\" - "));
     }
 
     #[tokio::test]
@@ -282,10 +249,7 @@ mod reads {
             ("?consistent", "consistent"),
         ] {
             let reply = get(api.address, &format!("/v1/catalog/nodes{query}")).await;
-            assert_eq!(
-                reply.header("X-Consul-Effective-Consistency"),
-                Some(effective)
-            );
+            assert_eq!(reply.header("X-Consul-Effective-Consistency"), Some(effective));
             assert_eq!(reply.header("X-Consul-KnownLeader"), Some("true"));
             assert_eq!(reply.header("X-Consul-LastContact"), Some("0"));
             assert!(reply.index() >= 1);
@@ -301,10 +265,7 @@ mod reads {
             ("index=18446744073709551616", "Invalid index"),
             ("wait=5", "Invalid wait time"),
             ("max_stale=zz", "Invalid max_stale value \"zz\""),
-            (
-                "stale&consistent",
-                "Cannot specify ?stale with ?consistent, conflicting semantics.",
-            ),
+            ("stale&consistent", "Cannot specify ?stale with ?consistent, conflicting semantics."),
             (
                 "cached&consistent",
                 "Cannot specify ?cached with ?consistent, conflicting semantics.",
@@ -312,11 +273,7 @@ mod reads {
             ("passing=x", "Invalid value for ?passing"),
         ] {
             let reply = get(api.address, &format!("/v1/health/service/web?{query}")).await;
-            assert_eq!(
-                (reply.status, reply.text().as_str()),
-                (400, text),
-                "{query}"
-            );
+            assert_eq!((reply.status, reply.text().as_str()), (400, text), "{query}");
         }
     }
 
@@ -325,17 +282,11 @@ mod reads {
         let api = InProcessApi::start().await;
         for path in ["/v1/catalog/nodes?dc=dc2", "/v1/health/service/web?dc=a.b"] {
             let reply = get(api.address, path).await;
-            assert_eq!(
-                (reply.status, reply.text().as_str()),
-                (400, "No path to datacenter")
-            );
+            assert_eq!((reply.status, reply.text().as_str()), (400, "No path to datacenter"));
             assert_eq!(reply.header("X-Consul-KnownLeader"), Some("false"));
             assert_eq!(reply.index(), 1);
         }
-        assert_eq!(
-            get(api.address, "/v1/catalog/nodes?dc=DC1").await.status,
-            200
-        );
+        assert_eq!(get(api.address, "/v1/catalog/nodes?dc=DC1").await.status, 200);
         let body = r#"{"Datacenter":"dc2","Node":"a","Address":"10.0.0.1"}"#;
         let text = rejection_message(api.address, "/v1/catalog/register", body).await;
         assert_eq!(text, "No path to datacenter");
@@ -348,10 +299,7 @@ mod reads {
             ("/v1/catalog/service/nope", "[]"),
             ("/v1/catalog/connect/nope", "[]"),
             ("/v1/catalog/node/nope", "null"),
-            (
-                "/v1/catalog/node-services/nope",
-                "{\"Node\":null,\"Services\":null}",
-            ),
+            ("/v1/catalog/node-services/nope", "{\"Node\":null,\"Services\":null}"),
             ("/v1/catalog/services", "{}"),
             ("/v1/catalog/nodes", "[]"),
             ("/v1/health/service/nope", "[]"),
@@ -386,10 +334,7 @@ mod reads {
         let leader = get(api.address, "/v1/status/leader").await;
         assert_eq!(leader.text(), "\"127.0.0.1:8300\"");
         assert_eq!(leader.header("X-Consul-Index"), None);
-        assert_eq!(
-            get(api.address, "/v1/status/peers").await.text(),
-            "[\"127.0.0.1:8300\"]"
-        );
+        assert_eq!(get(api.address, "/v1/status/peers").await.text(), "[\"127.0.0.1:8300\"]");
     }
 }
 
@@ -471,10 +416,7 @@ mod catalog {
         assert_eq!(row["TaggedAddresses"], Value::Null);
         assert!(row.get("ServiceTaggedAddresses").is_none());
         assert_eq!(row["ServiceWeights"], json!({"Passing": 1, "Warning": 1}));
-        assert_eq!(
-            (&row["ServiceID"], &row["ServicePort"]),
-            (&json!("web"), &json!(0))
-        );
+        assert_eq!((&row["ServiceID"], &row["ServicePort"]), (&json!("web"), &json!(0)));
         let health = get(api.address, "/v1/health/service/web").await.json();
         assert_eq!(health[0]["Service"]["Meta"], Value::Null);
         assert!(health[0]["Service"].get("TaggedAddresses").is_none());
@@ -503,10 +445,7 @@ mod catalog {
             .collect();
         assert_eq!(catalog_order, health_order);
         let expected = [("a", "1"), ("a", "9"), ("b", "1"), ("b", "2"), ("B2", "1")];
-        assert_eq!(
-            catalog_order,
-            expected.map(|(node, id)| (json!(node), json!(id)))
-        );
+        assert_eq!(catalog_order, expected.map(|(node, id)| (json!(node), json!(id))));
     }
 
     #[tokio::test]
@@ -523,8 +462,7 @@ mod catalog {
             let path = format!("/v1/health/service/web?{query}");
             let rows = get(api.address, &path).await.json();
             let rows = rows.as_array().unwrap().iter();
-            rows.map(|row| row["Service"]["ID"].as_str().unwrap().to_owned())
-                .collect::<String>()
+            rows.map(|row| row["Service"]["ID"].as_str().unwrap().to_owned()).collect::<String>()
         };
         assert_eq!(ids("tag=v1").await, "123");
         assert_eq!(ids("tag=v1&tag=BLUE").await, "1");
@@ -535,9 +473,7 @@ mod catalog {
         assert_eq!(ids("node-meta=rack").await, "");
         let services = get(api.address, "/v1/catalog/services?node-meta=rack:9").await;
         assert_eq!(services.json(), json!({"web": ["v1"]}));
-        let nodes = get(api.address, "/v1/catalog/nodes?node-meta=rack:9")
-            .await
-            .json();
+        let nodes = get(api.address, "/v1/catalog/nodes?node-meta=rack:9").await.json();
         assert_eq!(nodes.as_array().unwrap().len(), 1);
     }
 
@@ -547,21 +483,13 @@ mod catalog {
         register(api.address, web("a", "1", &[], "passing")).await;
         register(api.address, web("a", "2", &[], "passing")).await;
         let remove = async |body: Value| {
-            put(api.address, "/v1/catalog/deregister", &body.to_string())
-                .await
-                .text()
+            put(api.address, "/v1/catalog/deregister", &body.to_string()).await.text()
         };
-        assert_eq!(
-            remove(json!({"Node": "a", "ServiceID": "nope"})).await,
-            "true"
-        );
+        assert_eq!(remove(json!({"Node": "a", "ServiceID": "nope"})).await, "true");
         assert_eq!(remove(json!({"node": "A", "serviceid": "1"})).await, "true");
         let rows = get(api.address, "/v1/health/service/web").await.json();
         assert_eq!(rows.as_array().unwrap().len(), 1);
-        assert_eq!(
-            remove(json!({"Node": "a", "CheckID": "service:2"})).await,
-            "true"
-        );
+        assert_eq!(remove(json!({"Node": "a", "CheckID": "service:2"})).await, "true");
         assert_eq!(get(api.address, "/v1/health/node/a").await.text(), "[]");
         assert_eq!(remove(json!({"Node": "a"})).await, "true");
         assert_eq!(get(api.address, "/v1/catalog/nodes").await.text(), "[]");
@@ -593,20 +521,11 @@ mod bad_input {
         assert_all_rejected(&[
             ("", "Request decode failed: EOF"),
             ("{\"Node\":", "Request decode failed: unexpected EOF"),
-            (
-                "[]",
-                "Request decode failed: expected an object, got a list",
-            ),
+            ("[]", "Request decode failed: expected an object, got a list"),
             ("{a}", "Request decode failed: key must be a string"),
             (&"{\"Node\":".repeat(10_000), "field Node.Node.Node"),
-            (
-                &body_with(r#""Service":{"Port":NaN}"#),
-                "field Service.Port: ",
-            ),
-            (
-                &body_with(r#""Service":{"Service":"\ud800"}"#),
-                "field Service.Service: ",
-            ),
+            (&body_with(r#""Service":{"Port":NaN}"#), "field Service.Port: "),
+            (&body_with(r#""Service":{"Service":"\ud800"}"#), "field Service.Service: "),
         ])
         .await;
     }
@@ -620,35 +539,17 @@ mod bad_input {
         assert_all_rejected(&[
             (&service(r#""Port":-1"#), &format!("{port} -1")),
             (&service(r#""Port":65536"#), &format!("{port} 65536")),
-            (
-                &service(r#""Port":9223372036854775808"#),
-                &format!("{port} 9223372036854775808"),
-            ),
-            (
-                &service(r#""Port":"80""#),
-                &format!("{port} the string \"80\""),
-            ),
+            (&service(r#""Port":9223372036854775808"#), &format!("{port} 9223372036854775808")),
+            (&service(r#""Port":"80""#), &format!("{port} the string \"80\"")),
             (&service(r#""Port":80.0"#), &format!("{port} 80")),
             (
                 &service(r#""Tags":"a""#),
                 "field Service.Tags: expected a list, got the string \"a\"",
             ),
-            (
-                &service(r#""Tags":[1]"#),
-                "field Service.Tags[0]: expected a string, got 1",
-            ),
-            (
-                &service(r#""Weights":{"Passing":-1}"#),
-                "Passing must be greater than 0",
-            ),
-            (
-                &service(r#""Weights":{"Passing":65536}"#),
-                "must be between 0 and 65535",
-            ),
-            (
-                &body_with(r#""NodeMeta":{"a":1}"#),
-                "field NodeMeta.a: expected a string, got 1",
-            ),
+            (&service(r#""Tags":[1]"#), "field Service.Tags[0]: expected a string, got 1"),
+            (&service(r#""Weights":{"Passing":-1}"#), "Passing must be greater than 0"),
+            (&service(r#""Weights":{"Passing":65536}"#), "must be between 0 and 65535"),
+            (&body_with(r#""NodeMeta":{"a":1}"#), "field NodeMeta.a: expected a string, got 1"),
             (
                 &body_with(r#""Check":{"Name":"c","Definition":{"Interval":"5"}}"#),
                 "field Check.Definition.Interval: time: missing unit in duration \"5\"",
@@ -664,44 +565,20 @@ mod bad_input {
             |extra_fields: &str| body_with(&format!(r#""Check":{{"Name":"c",{extra_fields}}}"#));
         assert_all_rejected(&[
             ("{}", "Must provide node"),
-            (
-                r#"{"Node":"a"}"#,
-                "Must provide address if SkipNodeUpdate is not set",
-            ),
-            (
-                &body_with(r#""ID":"zz""#),
-                "Bad node ID: node id \"zz\" is not a UUID",
-            ),
-            (
-                &body_with(r#""Service":{"ID":"x"}"#),
-                "Must provide service name with ID",
-            ),
+            (r#"{"Node":"a"}"#, "Must provide address if SkipNodeUpdate is not set"),
+            (&body_with(r#""ID":"zz""#), "Bad node ID: node id \"zz\" is not a UUID"),
+            (&body_with(r#""Service":{"ID":"x"}"#), "Must provide service name with ID"),
             (
                 &body_with(r#""Service":{"Service":"w","Address":"0.0.0.0"}"#),
                 "Invalid service address",
             ),
             (&named(""), "service name is empty"),
             (&named("../x"), "label of 0 bytes"),
-            (
-                &named(&"x".repeat(64)),
-                "label of 64 bytes, 1 to 63 are allowed",
-            ),
-            (
-                &named(&["x"; 91].join(".")),
-                "181 bytes, at most 180 are allowed",
-            ),
-            (
-                &check(r#""Status":"bogus""#),
-                "\"bogus\" is none of passing, warning, critical",
-            ),
-            (
-                &check(r#""Node":"b""#),
-                "check node \"b\" does not match node \"a\"",
-            ),
-            (
-                &check(r#""ServiceID":"x""#),
-                "Missing service registration on node \"a\"",
-            ),
+            (&named(&"x".repeat(64)), "label of 64 bytes, 1 to 63 are allowed"),
+            (&named(&["x"; 91].join(".")), "181 bytes, at most 180 are allowed"),
+            (&check(r#""Status":"bogus""#), "\"bogus\" is none of passing, warning, critical"),
+            (&check(r#""Node":"b""#), "check node \"b\" does not match node \"a\""),
+            (&check(r#""ServiceID":"x""#), "Missing service registration on node \"a\""),
             (&body_with(r#""Check":{}"#), "check id is empty"),
         ])
         .await;
@@ -720,9 +597,7 @@ mod bad_input {
         ] {
             let body = json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": name}});
             register(api.address, body).await;
-            let rows = get(api.address, &format!("/v1/catalog/service/{path}"))
-                .await
-                .json();
+            let rows = get(api.address, &format!("/v1/catalog/service/{path}")).await.json();
             assert_eq!(rows[0]["ServiceName"], json!(name));
         }
     }
@@ -774,10 +649,7 @@ mod blocking {
         let mut other = web("z", "9", &[], "passing");
         other["Service"]["Service"] = json!("other");
         register(api.address, other).await;
-        assert_eq!(
-            get(api.address, "/v1/health/service/web").await.index(),
-            first.index()
-        );
+        assert_eq!(get(api.address, "/v1/health/service/web").await.index(), first.index());
         assert!(!waiting.has_response());
         register(api.address, web("a", "1", &[], "critical")).await;
         let woken = waiting.reply().await.unwrap();
@@ -810,11 +682,9 @@ mod blocking {
         let path = "/v1/catalog/services?node-meta=rack:1";
         let first = get(api.address, path).await;
         assert_eq!(first.json(), json!({}));
-        let mut waiting = start_blocking_query(
-            api.address,
-            format!("{path}&index={}&wait=60s", first.index()),
-        )
-        .await;
+        let mut waiting =
+            start_blocking_query(api.address, format!("{path}&index={}&wait=60s", first.index()))
+                .await;
         let body = json!({"Node": "a", "Address": "10.0.0.1", "NodeMeta": {"rack": "1"}});
         register(api.address, body).await;
         assert_eq!(waiting.reply().await.unwrap().json(), json!({"web": []}));
@@ -825,23 +695,16 @@ mod blocking {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         // The registration above has Raft index 2, and nothing newer exists, so the query blocks.
-        let mut waiting = start_blocking_query(
-            api.address,
-            "/v1/catalog/nodes?index=2&wait=600s".to_owned(),
-        )
-        .await;
+        let mut waiting =
+            start_blocking_query(api.address, "/v1/catalog/nodes?index=2&wait=600s".to_owned())
+                .await;
         crate::support::eventually(async || {
-            api.metrics
-                .to_openmetrics()
-                .contains("herald_http_blocking_queries 1")
+            api.metrics.to_openmetrics().contains("herald_http_blocking_queries 1")
         })
         .await;
         assert!(api.tasks.stop(Duration::from_secs(2)).await);
         let reply = waiting.reply().await.unwrap();
-        assert_eq!(
-            (reply.status, reply.header("Retry-After")),
-            (500, Some("1"))
-        );
+        assert_eq!((reply.status, reply.header("Retry-After")), (500, Some("1")));
     }
 }
 
@@ -865,12 +728,7 @@ mod page {
         // `InProcessApi` reports.
         assert!(text.contains("&lt;img src=x&gt;") && text.contains("&lt;n1&gt;"));
         assert!(!text.contains("<script") && !text.contains("<img") && !text.contains("<b>"));
-        assert!(
-            reply
-                .header("Content-Security-Policy")
-                .unwrap()
-                .starts_with("default-src 'none'")
-        );
+        assert!(reply.header("Content-Security-Policy").unwrap().starts_with("default-src 'none'"));
         assert_eq!(reply.header("X-Content-Type-Options"), Some("nosniff"));
         assert_eq!(get(api.address, "/ui/console.css").await.status, 200);
         assert_eq!(get(api.address, "/ui/x").await.status, 404);
@@ -887,11 +745,6 @@ mod page {
         let text = get(api.address, "/ui/plain").await.text();
         assert!(text.contains("the first 500 of 600"));
         assert!(!text.contains("s599"));
-        assert!(
-            get(api.address, "/ui/plain?name=S599")
-                .await
-                .text()
-                .contains("s599")
-        );
+        assert!(get(api.address, "/ui/plain?name=S599").await.text().contains("s599"));
     }
 }

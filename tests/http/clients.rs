@@ -43,11 +43,7 @@ mod unread_bodies {
         ("PUT /v1/config", "", 501),
         ("PUT //v1/nope", "", 301),
         ("PUT /v1/catalog/register?ns=x", "", 400),
-        (
-            "PUT /v1/agent/leave",
-            "Origin: http://evil.example\r\n",
-            403,
-        ),
+        ("PUT /v1/agent/leave", "Origin: http://evil.example\r\n", 403),
     ];
 
     #[tokio::test]
@@ -69,25 +65,13 @@ mod unread_bodies {
                 let reply = connection.reply().await.expect(target);
                 assert_eq!(reply.status, status, "{target}");
                 assert_eq!(reply.header("Connection"), None, "{target}");
-                assert_eq!(
-                    connection.reply().await.expect(target).status,
-                    200,
-                    "{target}"
-                );
+                assert_eq!(connection.reply().await.expect(target).status, 200, "{target}");
                 // Send the body separately from the header.
                 let (head, body) = request.split_once("\r\n\r\n").unwrap();
                 connection.send(format!("{head}\r\n\r\n").as_bytes()).await;
                 connection.send((body.to_owned() + NEXT).as_bytes()).await;
-                assert_eq!(
-                    connection.reply().await.expect(target).status,
-                    status,
-                    "{target}"
-                );
-                assert_eq!(
-                    connection.reply().await.expect(target).status,
-                    200,
-                    "{target}"
-                );
+                assert_eq!(connection.reply().await.expect(target).status, status, "{target}");
+                assert_eq!(connection.reply().await.expect(target).status, 200, "{target}");
             }
         }
     }
@@ -104,10 +88,7 @@ mod unread_bodies {
             let mut connection = Connection::open(api.address).await;
             connection.send(request.as_bytes()).await;
             let reply = connection.reply().await.unwrap();
-            assert_eq!(
-                (reply.status, reply.header("Connection")),
-                (404, Some("close"))
-            );
+            assert_eq!((reply.status, reply.header("Connection")), (404, Some("close")));
             assert!(connection.is_closed().await);
         }
     }
@@ -119,11 +100,9 @@ mod unsupported {
     #[tokio::test]
     async fn unsupported_feature_is_501_with_a_message() {
         let api = InProcessApi::start().await;
-        for (method, path, text) in [(
-            "GET",
-            "/v1/config/service-defaults",
-            "herald has no service mesh",
-        )] {
+        for (method, path, text) in
+            [("GET", "/v1/config/service-defaults", "herald has no service mesh")]
+        {
             let reply = request(api.address, method, path, &[], "").await;
             assert_eq!((reply.status, &*reply.text()), (501, text), "{path}");
             let media_type = reply.header("Content-Type");
@@ -134,16 +113,9 @@ mod unsupported {
     #[tokio::test]
     async fn acl_endpoints_respond_as_if_acls_are_disabled() {
         let api = InProcessApi::start().await;
-        for path in [
-            "/v1/acl/tokens",
-            "/v1/acl/token/self",
-            "/v1/agent/token/agent",
-        ] {
+        for path in ["/v1/acl/tokens", "/v1/acl/token/self", "/v1/agent/token/agent"] {
             let reply = get(api.address, path).await;
-            assert_eq!(
-                (reply.status, &*reply.text()),
-                (401, "ACL support disabled")
-            );
+            assert_eq!((reply.status, &*reply.text()), (401, "ACL support disabled"));
         }
     }
 
@@ -188,14 +160,8 @@ mod other_datacenters_and_peers {
             for (query, text) in [
                 ("datacenter=dc2", "No path to datacenter"),
                 ("dc=dc1&datacenter=dc2", "No path to datacenter"),
-                (
-                    "partition=default",
-                    "Partitions are a Consul Enterprise feature",
-                ),
-                (
-                    "namespace=other",
-                    "Namespaces are a Consul Enterprise feature",
-                ),
+                ("partition=default", "Partitions are a Consul Enterprise feature"),
+                ("namespace=other", "Namespaces are a Consul Enterprise feature"),
             ] {
                 let reply = get(api.address, &format!("{path}?{query}")).await;
                 assert_eq!(reply.status, 400, "{path}?{query}");
@@ -306,20 +272,14 @@ mod watches {
         let rows = get(api.address, "/v1/health/checks/web").await.json();
         let rows = rows.as_array().unwrap().iter();
         let text = |row: &Value, key: &str| row[key].as_str().unwrap().to_owned();
-        let found: Vec<_> = rows
-            .map(|row| text(row, "Node") + &text(row, "CheckID"))
-            .collect();
+        let found: Vec<_> = rows.map(|row| text(row, "Node") + &text(row, "CheckID")).collect();
         assert_eq!(found, ["ac1", "ac2", "ac3", "ac4", "bc1", "bc3"]);
     }
 
     #[tokio::test]
     async fn cached_read_reports_a_hit_and_its_age() {
         let api = InProcessApi::start().await;
-        for path in [
-            "catalog/services",
-            "catalog/service/web",
-            "health/service/web",
-        ] {
+        for path in ["catalog/services", "catalog/service/web", "health/service/web"] {
             let reply = get(api.address, &format!("/v1/{path}?cached")).await;
             let cache_headers = (reply.header("X-Cache"), reply.header("Age"));
             assert_eq!(cache_headers, (Some("HIT"), Some("0")), "{path}");

@@ -53,11 +53,9 @@ async fn read(agent: &TestAgent, path: &str) -> Value {
 /// tables) becomes a run of `T`s of the same width.
 fn mask_times(text: &str) -> String {
     let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
-    let masked = time.replace_all(text, |captures: &regex::Captures<'_>| {
-        match captures.get(1) {
-            Some(_) => "T".to_owned(),
-            None => "T".repeat(captures[0].len()),
-        }
+    let masked = time.replace_all(text, |captures: &regex::Captures<'_>| match captures.get(1) {
+        Some(_) => "T".to_owned(),
+        None => "T".repeat(captures[0].len()),
     });
     masked.into_owned()
 }
@@ -105,10 +103,7 @@ async fn overview_counts_instances_and_groups_faults() {
     assert_eq!(column(&services, "Up"), [1, 0, 1, 2]);
     let nodes = read(&agent, "overview/nodes").await;
     assert_eq!(column(&nodes, "Up")[..3], [2, 1, 0]);
-    assert_eq!(
-        column(&nodes, "Status")[..3],
-        ["passing", "passing", "critical"]
-    );
+    assert_eq!(column(&nodes, "Status")[..3], ["passing", "passing", "critical"]);
     let counts = |total, passing, critical| json!({"Total": total, "Passing": passing, "Warning": 0, "Critical": critical});
     let summary = read(&agent, "catalog-overview").await;
     assert_eq!(summary["Nodes"], json!([counts(4, 3, 1)]));
@@ -122,16 +117,12 @@ async fn service_downtime_starts_at_its_first_fault() {
         let overview = get(agent.http_address(), "/v1/internal/ui/overview").await;
         overview.json()["Troubled"][0].clone()
     };
-    agent
-        .register_in_catalog(instance("db", "a", "critical", "refused"))
-        .await;
+    agent.register_in_catalog(instance("db", "a", "critical", "refused")).await;
     let (before, timestamp) = (troubled().await, herald_base::clock::timestamp());
     // Let the clock advance, so that the second fault has a later timestamp.
     eventually(async || herald_base::clock::timestamp() > timestamp).await;
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
-    agent
-        .register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead}))
-        .await;
+    agent.register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead})).await;
     let after = troubled().await;
     assert_eq!(after["Output"], "Node a does not answer");
     assert!(before["Since"].is_string() && after["Since"] == before["Since"]);
@@ -143,15 +134,10 @@ async fn overview_is_truncated_and_reports_totals() {
     for number in 0..210 {
         // Each service gets a different output of over 4,000 bytes, so each has its own cause.
         let (service, output) = (format!("s{number:03}"), format!("{number} {:4000}.", ""));
-        agent
-            .register_in_catalog(instance(&service, "a", "critical", &output))
-            .await;
+        agent.register_in_catalog(instance(&service, "a", "critical", &output)).await;
     }
     let overview = read(&agent, "overview").await;
-    assert_eq!(
-        overview["Headline"],
-        "s000, s001, s002 and 207 more are down"
-    );
+    assert_eq!(overview["Headline"], "s000, s001, s002 and 207 more are down");
     // The overview lists at most 20 causes and 200 troubled (down or degraded) services.
     let length = |name: &str| overview[name].as_array().unwrap().len();
     assert_eq!((length("Causes"), length("Troubled")), (20, 200));
@@ -192,16 +178,10 @@ async fn history_filters_by_service_node_kind_and_time() {
             "Invalid kind \"x\": expected one of status, registration, deregistration, membership, leadership",
         ),
         ("limit=10001", "Invalid limit 10001: at most 10000"),
-        (
-            "since=noon",
-            "Invalid since \"noon\": expected a number from 0 to 18446744073709551615",
-        ),
+        ("since=noon", "Invalid since \"noon\": expected a number from 0 to 18446744073709551615"),
     ] {
         let line = format!("GET internal/ui/history?{query}");
-        assert_eq!(
-            status_and_text(agent.http_address(), &line, "").await,
-            format!("400 {error}")
-        );
+        assert_eq!(status_and_text(agent.http_address(), &line, "").await, format!("400 {error}"));
     }
 }
 
@@ -210,10 +190,7 @@ async fn locks_are_listed_with_their_sessions() {
     let agent = TestAgent::start_registered().await;
     let id = create_session(agent.http_address(), json!({})).await;
     assert!(try_acquire(agent.http_address(), "a/b", &id).await);
-    assert_eq!(
-        read(&agent, "locks").await,
-        json!([{"Key": "a/b", "Session": id}])
-    );
+    assert_eq!(read(&agent, "locks").await, json!([{"Key": "a/b", "Session": id}]));
 }
 
 #[tokio::test]
@@ -258,31 +235,20 @@ async fn exit_code_and_watch_output_of_status_command_follow_service_health() {
     for (status, code, headline) in [
         (None, 0, "Nothing is registered yet"),
         (Some("passing"), 0, "All 2 services are healthy"),
-        (
-            Some("warning"),
-            2,
-            "No service is down, but 1 service is degraded",
-        ),
+        (Some("warning"), 2, "No service is down, but 1 service is degraded"),
         (Some("critical"), 3, "web is down"),
     ] {
         if let Some(status) = status {
             // The check's output is a terminal escape sequence, which `herald status` must not
             // print.
-            agent
-                .register_in_catalog(instance("web", "a", status, "\u{1b}[2J"))
-                .await;
+            agent.register_in_catalog(instance("web", "a", status, "\u{1b}[2J")).await;
         }
         let finished = run_cli(&agent, "status").await;
-        assert_eq!(
-            (finished.code, finished.out.lines().next()),
-            (code, Some(headline))
-        );
+        assert_eq!((finished.code, finished.out.lines().next()), (code, Some(headline)));
         assert!(!finished.out.contains('\u{1b}'));
         let watch_prints_headline =
             async { while lines.next_line().await.unwrap().unwrap() != headline {} };
-        tokio::time::timeout(PROCESS_TIMEOUT, watch_prints_headline)
-            .await
-            .unwrap();
+        tokio::time::timeout(PROCESS_TIMEOUT, watch_prints_headline).await.unwrap();
     }
     let unreachable = run_cli(&agent, "status -http-addr=127.0.0.1:1").await;
     assert_eq!((unreachable.code, unreachable.out.as_str()), (1, ""));
@@ -291,27 +257,17 @@ async fn exit_code_and_watch_output_of_status_command_follow_service_health() {
 #[tokio::test]
 async fn history_prints_the_oldest_change_first() {
     let agent = start_unhealthy_agent().await;
-    agent
-        .register_in_catalog(instance("mail", "a", "critical", "no route\nmore"))
-        .await;
+    agent.register_in_catalog(instance("mail", "a", "critical", "no route\nmore")).await;
     let finished = run_cli(&agent, "history -service=mail -since=1h").await;
     let expected = "\
 Time                  Service  Change                                 From     To           Output
 TTTTTTTTTTTTTTTTTTTT  mail     mail on a was registered                        10.0.0.1:80
 TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  critical     no route
 ";
-    assert_eq!(
-        (finished.code, mask_times(&finished.out).as_str()),
-        (0, expected)
-    );
-    run_cli(&agent, "history -until=1h -format=json")
-        .await
-        .assert_output(0, "[]\n", "");
+    assert_eq!((finished.code, mask_times(&finished.out).as_str()), (0, expected));
+    run_cli(&agent, "history -until=1h -format=json").await.assert_output(0, "[]\n", "");
     let limited = run_cli(&agent, "history -limit=1").await;
-    assert_eq!(
-        limited.err,
-        "Showing the newest 1; raise -limit to see more.\n"
-    );
+    assert_eq!(limited.err, "Showing the newest 1; raise -limit to see more.\n");
 }
 
 #[tokio::test]
@@ -329,19 +285,14 @@ async fn assets_have_csp_etag_and_compression() {
     let unzipped = std::io::read_to_string(flate2::read::GzDecoder::new(&gzipped.body[..]));
     assert_eq!(unzipped.unwrap(), plain.text());
     let if_none_match = [("If-None-Match", plain.header("ETag").unwrap())];
-    assert_eq!(
-        fetch("/a/b/pages/keys.js", &if_none_match).await.status,
-        304
-    );
+    assert_eq!(fetch("/a/b/pages/keys.js", &if_none_match).await.status, 304);
     // Another file has another ETag.
     assert_eq!(fetch("/a/b/main.js", &if_none_match).await.status, 200);
     assert_eq!(fetch("/ui/", &[]).await.status, 404);
     // Each of these paths redirects to a relative URL.
-    for (path, target) in [
-        ("/", "a/b/"),
-        ("/a/b", "b/"),
-        ("/a/b/dc1/nodes/n", "./../../#/dc1/nodes/n"),
-    ] {
+    for (path, target) in
+        [("/", "a/b/"), ("/a/b", "b/"), ("/a/b/dc1/nodes/n", "./../../#/dc1/nodes/n")]
+    {
         assert_eq!(fetch(path, &[]).await.header("Location"), Some(target));
     }
 }

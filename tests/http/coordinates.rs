@@ -38,10 +38,7 @@ async fn update_coordinate(address: SocketAddr, coordinate: &Value) -> Reply {
 async fn update_and_wait(address: SocketAddr, coordinate: &Value) {
     let reply = update_coordinate(address, coordinate).await;
     assert_eq!((reply.status, reply.body.len()), (200, 0));
-    let path = format!(
-        "/v1/coordinate/node/{}",
-        coordinate["Node"].as_str().unwrap()
-    );
+    let path = format!("/v1/coordinate/node/{}", coordinate["Node"].as_str().unwrap());
     eventually(async || {
         let reply = get(address, &path).await;
         reply.status == 200 && reply.json()[0] == *coordinate
@@ -105,16 +102,8 @@ mod coordinate {
         let api = InProcessApi::start().await;
         register(api.address, "a", "passing").await;
         for (body, status, text) in [
-            (
-                r#"{"Node":"a","Coord":{"Vec":[1]}}"#,
-                500,
-                "incompatible coordinate",
-            ),
-            (
-                r#"{"Node":"a","#,
-                400,
-                "Request decode failed: unexpected EOF",
-            ),
+            (r#"{"Node":"a","Coord":{"Vec":[1]}}"#, 500, "incompatible coordinate"),
+            (r#"{"Node":"a","#, 400, "Request decode failed: unexpected EOF"),
             (r#"{"Node":"a"}"#, 400, "field Coord is missing"),
         ] {
             let reply = put(api.address, "/v1/coordinate/update", body).await;
@@ -122,10 +111,7 @@ mod coordinate {
         }
         let other = "/v1/coordinate/update?dc=dc2";
         let other = put(api.address, other, &coordinate_at("a", 1).to_string()).await;
-        assert_eq!(
-            (other.status, other.text().as_str()),
-            (400, "No path to datacenter")
-        );
+        assert_eq!((other.status, other.text().as_str()), (400, "No path to datacenter"));
         for path in ["nodes?dc=dc2", "node/a?dc=dc2"] {
             let reply = get(api.address, &format!("/v1/coordinate/{path}")).await;
             assert_eq!((reply.status, reply.index()), (400, 1));
@@ -161,12 +147,7 @@ mod coordinate {
         let api = four_nodes().await;
         put(api.address, "/v1/catalog/deregister", r#"{"Node":"b"}"#).await;
         let remaining = get(api.address, "/v1/coordinate/nodes").await.json();
-        let names: Vec<_> = remaining
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|row| &row["Node"])
-            .collect();
+        let names: Vec<_> = remaining.as_array().unwrap().iter().map(|row| &row["Node"]).collect();
         assert_eq!(names, ["a", "d"]);
         assert_eq!(get(api.address, "/v1/coordinate/node/b").await.status, 404);
     }
@@ -207,12 +188,9 @@ mod near {
     #[tokio::test]
     async fn rows_are_sorted_by_distance() {
         let api = four_nodes().await;
-        for path in [
-            "catalog/nodes",
-            "catalog/service/web",
-            "health/service/web",
-            "health/checks/web",
-        ] {
+        for path in
+            ["catalog/nodes", "catalog/service/web", "health/service/web", "health/checks/web"]
+        {
             let list =
                 async |query: &str| nodes(&get(api.address, &format!("/v1/{path}?{query}")).await);
             assert_eq!(list("").await, "a b c d", "{path}");
@@ -249,11 +227,7 @@ mod near {
         for near in ["c", "nobody", "_agent", "", "a%20b", "%00"] {
             let path = format!("/v1/health/service/web?near={near}");
             let reply = get(api.address, &path).await;
-            assert_eq!(
-                (reply.status, nodes(&reply).as_str()),
-                (200, "a b c d"),
-                "{near}"
-            );
+            assert_eq!((reply.status, nodes(&reply).as_str()), (200, "a b c d"), "{near}");
         }
     }
 

@@ -19,10 +19,9 @@ async fn register(address: SocketAddr, body: Value) {
 /// Registers the nodes `n-a` and `n-b` with one instance of `web` each, and an instance of `db` on
 /// `n-a`.
 async fn populate(address: SocketAddr) {
-    for (node, ip, rack, version, status) in [
-        ("n-a", "10.0.0.1", "1", "v1", "passing"),
-        ("n-b", "10.0.0.2", "2", "v2", "critical"),
-    ] {
+    for (node, ip, rack, version, status) in
+        [("n-a", "10.0.0.1", "1", "v1", "passing"), ("n-b", "10.0.0.2", "2", "v2", "critical")]
+    {
         let id = format!("web-{version}");
         register(
             address,
@@ -49,11 +48,7 @@ async fn populate(address: SocketAddr) {
 
 async fn get_filtered(address: SocketAddr, path: &str, filter: &str) -> Reply {
     let separator = if path.contains('?') { '&' } else { '?' };
-    get(
-        address,
-        &format!("{path}{separator}filter={}", encode(filter)),
-    )
-    .await
+    get(address, &format!("{path}{separator}filter={}", encode(filter))).await
 }
 
 /// Returns the value at the JSON pointer `pointer` in each row.
@@ -73,18 +68,12 @@ async fn health_of_a_service_is_filtered_by_node_service_and_checks() {
         ("", &["n-a", "n-b"][..]),
         ("Node.Meta.rack == 2", &["n-b"]),
         ("Service.Meta[\"version\"] == v1", &["n-a"]),
-        (
-            "v2 in Service.Tags or Node.Address == `10.0.0.1`",
-            &["n-a", "n-b"],
-        ),
+        ("v2 in Service.Tags or Node.Address == `10.0.0.1`", &["n-a", "n-b"]),
         ("Checks.Status == critical", &["n-b"]),
         // A condition on `Checks` holds if any one of the instance's checks satisfies it.
         ("Checks.Status != critical", &["n-a", "n-b"]),
         ("not Checks.Status != passing", &["n-a"]),
-        (
-            "Node.Datacenter == dc1 and Service.Port == 80",
-            &["n-a", "n-b"],
-        ),
+        ("Node.Datacenter == dc1 and Service.Port == 80", &["n-a", "n-b"]),
         ("Service.ID matches `-v[13]$`", &["n-a"]),
         ("Service.Port == 81", &[]),
     ] {
@@ -123,11 +112,7 @@ async fn nodes_and_services_of_the_catalog_are_filtered() {
         ("nodes", "Address matches `\\.2$`", &["n-b"]),
         ("nodes", "TaggedAddresses is empty", &["n-a", "n-b"]),
         ("service/web", "ServiceMeta.version == v2", &["n-b"]),
-        (
-            "service/web",
-            "NodeMeta.rack != 2 and ServicePort == 80",
-            &["n-a"],
-        ),
+        ("service/web", "NodeMeta.rack != 2 and ServicePort == 80", &["n-a"]),
         ("service/web", "v1 not in ServiceTags", &["n-b"]),
     ] {
         let reply = get_filtered(api.address, &format!("/v1/catalog/{path}"), filter).await;
@@ -146,11 +131,7 @@ async fn service_list_is_filtered_by_instance_and_shows_only_matching_tags() {
         (path, "ServiceMeta.version == v1", json!({"web": ["v1"]})),
         (path, "NodeMeta.rack == 1", json!({"db": [], "web": ["v1"]})),
         (path, "Node == nobody", json!({})),
-        (
-            "/v1/catalog/services?node-meta=rack:2",
-            "ServiceName != db",
-            json!({"web": ["v2"]}),
-        ),
+        ("/v1/catalog/services?node-meta=rack:2", "ServiceName != db", json!({"web": ["v2"]})),
     ] {
         let reply = get_filtered(api.address, path, filter).await;
         let mut body = reply.json();
@@ -202,16 +183,8 @@ async fn services_and_checks_of_the_agent_are_filtered() {
         ("services", "Service matches `^(web|db)$`", &["db", "web"]),
         ("services", "Service matches `^x`", &[]),
         ("checks", "ServiceName == web", &["service:web"]),
-        (
-            "checks",
-            "db in ServiceTags and Status == passing",
-            &["service:db"],
-        ),
-        (
-            "checks",
-            "Type == ttl and Node == n1",
-            &["service:db", "service:web"],
-        ),
+        ("checks", "db in ServiceTags and Status == passing", &["service:db"]),
+        ("checks", "Type == ttl and Node == n1", &["service:db", "service:web"]),
         ("checks", "CheckID matches `db$`", &["service:db"]),
     ] {
         let reply = get_filtered(api.address, &format!("/v1/agent/{path}"), filter).await;
@@ -355,10 +328,7 @@ async fn filtered_blocking_query_wakes_on_every_matching_change() {
 
 #[tokio::test]
 async fn filter_length_limit_is_exact() {
-    let http_config = herald_http::Config {
-        header_timeout: Duration::from_secs(60),
-        ..config()
-    };
+    let http_config = herald_http::Config { header_timeout: Duration::from_secs(60), ..config() };
     let api = InProcessApi::start_with(http_config, false).await;
     populate(api.address).await;
     // Pad the filter with spaces to exactly 8,192 bytes.
@@ -367,11 +337,7 @@ async fn filter_length_limit_is_exact() {
     assert_eq!(column(&reply, "/Node"), ["n-a"]);
     let reply = get_filtered(api.address, "/v1/catalog/nodes", &format!("{filter} ")).await;
     assert_eq!(reply.status, 400);
-    assert!(
-        reply
-            .text()
-            .ends_with("filter has 8193 bytes, at most 8192 are allowed")
-    );
+    assert!(reply.text().ends_with("filter has 8193 bytes, at most 8192 are allowed"));
 }
 
 #[tokio::test]

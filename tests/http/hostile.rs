@@ -20,27 +20,19 @@ const ODD_VALUES: [&str; 9] = [
     "a%0d%0aX-Injected:%201%0d%0a%0d%0a%3Cb%3E",
 ];
 /// Endpoints that stop the agent, connect to other machines or never finish their response.
-const SKIPPED: [&str; 4] = [
-    "/v1/agent/leave",
-    "/v1/agent/join/",
-    "/v1/agent/monitor",
-    "/v1/agent/dns/queries",
-];
+const SKIPPED: [&str; 4] =
+    ["/v1/agent/leave", "/v1/agent/join/", "/v1/agent/monitor", "/v1/agent/dns/queries"];
 
 /// Returns the targets that put `value` into the path of an operation, and into each of its query
 /// parameters in turn.
 fn targets(api: &Value, path: &str, operation: &Value, value: &str) -> Vec<String> {
     let fill = |value| {
-        let segments = path
-            .split('/')
-            .map(|it| if it.starts_with('{') { value } else { it });
+        let segments = path.split('/').map(|it| if it.starts_with('{') { value } else { it });
         segments.collect::<Vec<_>>().join("/")
     };
     let mut targets = vec![fill(value)];
     for parameter in operation["parameters"].as_array().into_iter().flatten() {
-        let shared = parameter["$ref"]
-            .as_str()
-            .and_then(|it| api.pointer(&it[1..]));
+        let shared = parameter["$ref"].as_str().and_then(|it| api.pointer(&it[1..]));
         let parameter = shared.unwrap_or(parameter);
         let name = parameter["name"].as_str().unwrap();
         if parameter["in"] == "query" {
@@ -62,30 +54,20 @@ async fn odd_parameters_get_a_response_without_injected_content_from_every_endpo
     {
         for (method, operation) in operations.as_object().unwrap() {
             let method = method.to_uppercase();
-            let all = ODD_VALUES
-                .iter()
-                .flat_map(|it| targets(&api, path, operation, it));
+            let all = ODD_VALUES.iter().flat_map(|it| targets(&api, path, operation, it));
             for target in all.unique() {
                 // A handler that panics closes the connection, which makes `request` fail.
                 let headers = [("Content-Type", "text/html"), ("Accept", "text/html")];
                 let reply = request(agent.http_address(), &method, &target, &headers, "").await;
                 assert_eq!(reply.header("X-Injected"), None, "{method} {target}");
-                let is_html = reply
-                    .header("Content-Type")
-                    .is_some_and(|it| it.contains("html"));
-                assert!(
-                    !(is_html && reply.text().contains("<b>")),
-                    "{method} {target}"
-                );
+                let is_html = reply.header("Content-Type").is_some_and(|it| it.contains("html"));
+                assert!(!(is_html && reply.text().contains("<b>")), "{method} {target}");
                 count += 1;
             }
         }
     }
     assert!(count > 1_000, "{count}");
-    assert_eq!(
-        put(agent.http_address(), "/v1/kv/a", "b").await.json(),
-        true
-    );
+    assert_eq!(put(agent.http_address(), "/v1/kv/a", "b").await.json(), true);
     agent.stop().await;
 }
 
@@ -93,24 +75,16 @@ async fn odd_parameters_get_a_response_without_injected_content_from_every_endpo
 async fn service_names_that_machines_look_up_on_their_own_are_reserved() {
     let agent = TestAgent::start().await;
     let address = agent.http_address();
-    agent
-        .register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1"}))
-        .await;
+    agent.register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1"})).await;
     for name in ["wpad", "WPAD", "isatap", "localhost"] {
         let service = json!({"ID": "other", "Service": name});
         for (path, body) in [
-            (
-                "/v1/agent/service/register",
-                json!({"ID": "other", "Name": name}),
-            ),
+            ("/v1/agent/service/register", json!({"ID": "other", "Name": name})),
             (
                 "/v1/catalog/register",
                 json!({"Node": "a", "Address": "10.0.0.1", "Service": service}),
             ),
-            (
-                "/v1/txn",
-                json!([{"Service": {"Verb": "set", "Node": "a", "Service": service}}]),
-            ),
+            ("/v1/txn", json!([{"Service": {"Verb": "set", "Node": "a", "Service": service}}])),
         ] {
             let reply = put(address, path, &body.to_string()).await;
             let text = reply.text();

@@ -20,10 +20,7 @@ async fn start_with_limits(configure: impl FnOnce(&mut Config)) -> InProcessApi 
 
 async fn assert_still_serving(api: &InProcessApi) {
     let body = r#"{"Node":"a","Address":"10.0.0.1"}"#;
-    assert_eq!(
-        put(api.address, "/v1/catalog/register", body).await.text(),
-        "true"
-    );
+    assert_eq!(put(api.address, "/v1/catalog/register", body).await.text(), "true");
 }
 
 /// Returns whether the metrics show exactly one rejection by the limit whose metric label is
@@ -37,28 +34,13 @@ fn limit_hit_once(api: &InProcessApi, limit: &str) -> bool {
 async fn oversized_body_is_413() {
     let api = InProcessApi::start().await;
     // Pad the 33 bytes of JSON with spaces to exactly 2 MiB.
-    let largest_body = format!(
-        "{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}",
-        " ".repeat(2 * 1024 * 1024 - 33)
-    );
+    let largest_body =
+        format!("{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}", " ".repeat(2 * 1024 * 1024 - 33));
     assert_eq!(largest_body.len(), 2 * 1024 * 1024);
-    assert_eq!(
-        put(api.address, "/v1/catalog/register", &largest_body)
-            .await
-            .text(),
-        "true"
-    );
-    let reply = put(
-        api.address,
-        "/v1/catalog/register",
-        &format!("{largest_body} "),
-    )
-    .await;
+    assert_eq!(put(api.address, "/v1/catalog/register", &largest_body).await.text(), "true");
+    let reply = put(api.address, "/v1/catalog/register", &format!("{largest_body} ")).await;
     assert_eq!(reply.status, 413);
-    assert_eq!(
-        reply.text(),
-        "Request body(2097153 bytes) too large, max size: 2097152 bytes."
-    );
+    assert_eq!(reply.text(), "Request body(2097153 bytes) too large, max size: 2097152 bytes.");
     assert_eq!(reply.header("Connection"), Some("close"));
     assert!(limit_hit_once(&api, "Body"));
     assert_still_serving(&api).await;
@@ -119,10 +101,8 @@ async fn chunked_bodies_cannot_evade_the_limits_of_keys_and_transactions() {
 async fn a_huge_header_is_431() {
     let api = InProcessApi::start().await;
     let mut connection = Connection::open(api.address).await;
-    let text = format!(
-        "GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n",
-        "x".repeat(10_000_000)
-    );
+    let text =
+        format!("GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n", "x".repeat(10_000_000));
     connection.send(text.as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().status, 431);
     // Too many header fields (101) are rejected in the same way.
@@ -130,11 +110,7 @@ async fn a_huge_header_is_431() {
     let text = format!("GET / HTTP/1.1\r\n{}\r\n", "X: x\r\n".repeat(101));
     connection.send(text.as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().status, 431);
-    assert!(
-        api.metrics
-            .to_openmetrics()
-            .contains("herald_http_limits_total{limit=\"Header\"} 2")
-    );
+    assert!(api.metrics.to_openmetrics().contains("herald_http_limits_total{limit=\"Header\"} 2"));
     assert_still_serving(&api).await;
 }
 
@@ -146,10 +122,7 @@ async fn a_slow_body_is_408() {
         "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 33\r\n\r\n{";
     connection.send(text.as_bytes()).await;
     let reply = connection.reply().await.unwrap();
-    assert_eq!(
-        (reply.status, reply.header("Connection")),
-        (408, Some("close"))
-    );
+    assert_eq!((reply.status, reply.header("Connection")), (408, Some("close")));
     assert!(reply.text().contains("50ms"));
     assert!(connection.is_closed().await);
     assert!(limit_hit_once(&api, "BodyTime"));
@@ -169,8 +142,7 @@ async fn slow_headers_get_408_and_idle_connections_are_closed() {
     assert!(slow.is_closed().await);
     assert!(limit_hit_once(&api, "HeaderTime"));
     let mut idle = Connection::open(api.address).await;
-    idle.send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await;
+    idle.send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     assert_eq!(idle.reply().await.unwrap().status, 200);
     assert!(idle.is_closed().await);
     assert!(limit_hit_once(&api, "IdleTime"));
@@ -184,23 +156,16 @@ async fn connections_over_the_limits_are_rejected() {
     })
     .await;
     let mut first = Connection::open(api.address).await;
-    first
-        .send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await;
+    first.send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
     assert_eq!(first.reply().await.unwrap().status, 200);
     let second = Connection::open(api.address).await;
     let mut third = Connection::open(api.address).await;
     let reply = third.reply().await.unwrap();
-    assert_eq!(
-        (reply.status, reply.header("Retry-After")),
-        (429, Some("1"))
-    );
+    assert_eq!((reply.status, reply.header("Retry-After")), (429, Some("1")));
     assert!(third.is_closed().await);
     drop(second);
     crate::support::eventually(async || {
-        api.metrics
-            .to_openmetrics()
-            .contains("herald_http_connections 1")
+        api.metrics.to_openmetrics().contains("herald_http_connections 1")
     })
     .await;
     assert_still_serving(&api).await;
@@ -232,10 +197,7 @@ async fn log_line_about_a_rejected_connection_names_the_setting() {
     server.start();
     wait_until(async || server.get("/v1/agent/self").await.is_ok()).await;
     let address = (server.ip, 8500).into();
-    let _open = [
-        Connection::open(address).await,
-        Connection::open(address).await,
-    ];
+    let _open = [Connection::open(address).await, Connection::open(address).await];
     wait_until(async || server.log().contains("limits.http_max_conns_per_client")).await;
 }
 
@@ -245,13 +207,8 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
     // The first request stalls after 80 bytes of its body, which leaves no room for a second body.
     let mut first = Connection::open(api.address).await;
     let head = "PUT /v1/catalog/register HTTP/1.1\r\nHost: localhost\r\nContent-Length: 90\r\n\r\n";
-    first
-        .send(format!("{head}{}", " ".repeat(80)).as_bytes())
-        .await;
-    let body = format!(
-        "{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}",
-        " ".repeat(60)
-    );
+    first.send(format!("{head}{}", " ".repeat(80)).as_bytes()).await;
+    let body = format!("{{\"Node\":\"a\",\"Address\":\"10.0.0.1\"}}{}", " ".repeat(60));
     crate::support::eventually(async || {
         put(api.address, "/v1/catalog/register", &body).await.status == 503
     })
@@ -266,10 +223,7 @@ async fn concurrent_request_bodies_share_one_memory_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn body_counts_against_the_memory_limit_until_its_handler_returns() {
     let (entered, (release, released)) = (Arc::new(Notify::new()), mpsc::sync_channel::<()>(0));
-    let limited = Config {
-        max_total_body_bytes: 100,
-        ..config()
-    };
+    let limited = Config { max_total_body_bytes: 100, ..config() };
     let api = InProcessApi::start_with(limited, false).await;
     let body = "x".repeat(60);
     // Raft evaluates this rule for each write. So it blocks the first request while its body is
@@ -313,10 +267,7 @@ async fn garbage_is_400_and_pipelined_requests_are_answered_in_order() {
     let both = request("/v1/catalog/datacenters") + &request("/v1/status/leader");
     connection.send(both.as_bytes()).await;
     assert_eq!(connection.reply().await.unwrap().text(), "[\"dc1\"]");
-    assert_eq!(
-        connection.reply().await.unwrap().text(),
-        "\"127.0.0.1:8300\""
-    );
+    assert_eq!(connection.reply().await.unwrap().text(), "\"127.0.0.1:8300\"");
     assert_eq!(get(api.address, "/v1/nope").await.status, 404);
 }
 

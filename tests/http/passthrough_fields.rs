@@ -42,10 +42,7 @@ async fn passthrough_fields_are_returned_as_registered() {
     assert_eq!(mesh["connect-native"], 1, "{usage}");
     // Fields that were not registered stay absent.
     let returned = first_row(&api, "/v1/health/service/db").await["Service"].clone();
-    assert_eq!(
-        (&returned["Meta"], &returned["Connect"]),
-        (&Value::Null, &json!({}))
-    );
+    assert_eq!((&returned["Meta"], &returned["Connect"]), (&Value::Null, &json!({})));
     assert!(returned.get("SocketPath").is_none() && returned.get("Locality").is_none());
 }
 
@@ -84,11 +81,7 @@ async fn proxy_fields_are_returned_by_the_catalog() {
         {"Service": "x", "Proxy": {"Upstreams": [], "LocalServicePort": "80"}}});
     let reply = put(api.address, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!(reply.status, 400);
-    assert!(
-        reply.text().contains("Service.Proxy.LocalServicePort"),
-        "{}",
-        reply.text()
-    );
+    assert!(reply.text().contains("Service.Proxy.LocalServicePort"), "{}", reply.text());
 }
 
 #[tokio::test]
@@ -97,18 +90,11 @@ async fn proxy_fields_registered_at_the_agent_are_returned_by_agent_and_catalog(
     let (proxy_config, mut service) = proxy();
     service["Name"] = "web-proxy".into();
     agent.register(service).await;
-    let returned = get(agent.http_address(), "/v1/agent/service/web-proxy")
-        .await
-        .json();
-    assert_eq!(
-        (&returned["Proxy"], &returned["Kind"]),
-        (&proxy_config, &json!("connect-proxy"))
-    );
+    let returned = get(agent.http_address(), "/v1/agent/service/web-proxy").await.json();
+    assert_eq!((&returned["Proxy"], &returned["Kind"]), (&proxy_config, &json!("connect-proxy")));
     assert_eq!(returned["Connect"], json!({"Native": true}));
     eventually(async || {
-        let rows = get(agent.http_address(), "/v1/health/service/web-proxy")
-            .await
-            .json();
+        let rows = get(agent.http_address(), "/v1/health/service/web-proxy").await.json();
         let service = &rows[0]["Service"];
         (&service["Proxy"], &service["Meta"]) == (&proxy_config, &json!({}))
             && service["Connect"] == json!({"Native": true})
@@ -125,10 +111,7 @@ async fn named_port_marked_as_default_becomes_the_service_port() {
     agent
         .register_in_catalog(json!({"Node": "x", "Address": "10.0.0.1", "Service": service}))
         .await;
-    assert_eq!(
-        agent.query("web.service.consul SRV").await.data(),
-        ["1 1 82 x.node.dc1.consul."]
-    );
+    assert_eq!(agent.query("web.service.consul SRV").await.data(), ["1 1 82 x.node.dc1.consul."]);
     agent.stop().await;
 }
 
@@ -136,10 +119,7 @@ async fn named_port_marked_as_default_becomes_the_service_port() {
 async fn agent_reports_service_mesh_as_disabled() {
     let agent = TestAgent::start().await;
     let returned = get(agent.http_address(), "/v1/agent/self").await.json()["DebugConfig"].take();
-    assert_eq!(
-        json!([returned["ConnectEnabled"], returned["GRPCPort"]]),
-        json!([false, -1])
-    );
+    assert_eq!(json!([returned["ConnectEnabled"], returned["GRPCPort"]]), json!([false, -1]));
     agent.stop().await;
 }
 
@@ -155,21 +135,14 @@ async fn kratos_service_is_registered_and_found() {
     });
     agent.register(service).await;
     let heartbeat = json!({"Status": "passing", "Output": "pass"});
-    agent
-        .put("/v1/agent/check/update/service:k1", heartbeat)
-        .await;
+    agent.put("/v1/agent/check/update/service:k1", heartbeat).await;
 
     eventually(async || {
-        let rows = get(agent.http_address(), "/v1/health/service/greeter?passing=1")
-            .await
-            .json();
+        let rows = get(agent.http_address(), "/v1/health/service/greeter?passing=1").await.json();
         rows[0]["Service"]["TaggedAddresses"]["grpc"] == endpoint
     })
     .await;
-    assert_eq!(
-        agent.query("greeter.service.consul A").await.data(),
-        ["10.1.5.1"]
-    );
+    assert_eq!(agent.query("greeter.service.consul A").await.data(), ["10.1.5.1"]);
     agent.stop().await;
 }
 
@@ -183,10 +156,7 @@ async fn node_address_that_is_no_host_name_is_omitted_from_dns() {
             .await;
     }
 
-    assert_eq!(
-        agent.query("web.service.consul SRV").await.data(),
-        ["1 1 80 db.example.com."]
-    );
+    assert_eq!(agent.query("web.service.consul SRV").await.data(), ["1 1 80 db.example.com."]);
     assert!(agent.query("esm.node.consul A").await.data().is_empty());
     agent.stop().await;
 }

@@ -23,9 +23,7 @@ async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
 /// Returns the value of the label `__meta_consul_{name}` in each target group, joined by spaces.
 async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
     let (groups, name) = (groups(agent, query).await, format!("__meta_consul_{name}"));
-    let values = groups
-        .iter()
-        .map(|group| group["labels"][&name].as_str().unwrap());
+    let values = groups.iter().map(|group| group["labels"][&name].as_str().unwrap());
     values.collect::<Vec<_>>().join(" ")
 }
 

@@ -33,12 +33,7 @@ async fn server(configuration: &str) -> TestAgent {
 /// Starts a client agent `c1` that has joined `server`.
 async fn joined_client(server: &TestAgent, configuration: &str) -> TestAgent {
     let client = TestAgent::try_named("c1", configuration).await.unwrap();
-    put(
-        client.http_address(),
-        &format!("/v1/agent/join/{}", server.lan()),
-        "",
-    )
-    .await;
+    put(client.http_address(), &format!("/v1/agent/join/{}", server.lan()), "").await;
     eventually(async || client.query("c1.node.consul A").await.data().len() == 1).await;
     client
 }
@@ -72,17 +67,12 @@ fn db_query(name: &str, mut conditions: Value) -> Value {
 fn ports(reply: &Reply) -> Vec<u64> {
     let result = reply.json();
     let rows = result["Nodes"].as_array().unwrap().iter();
-    rows.map(|row| row["Service"]["Port"].as_u64().unwrap())
-        .collect()
+    rows.map(|row| row["Service"]["Port"].as_u64().unwrap()).collect()
 }
 
 /// Returns the TTLs of the answer and additional records, without consecutive duplicates.
 fn ttls(answer: &Answer) -> Vec<u32> {
-    let records = answer
-        .message
-        .answers
-        .iter()
-        .chain(&answer.message.additionals);
+    let records = answer.message.answers.iter().chain(&answer.message.additionals);
     let mut ttls: Vec<_> = records.map(|record| record.ttl).collect();
     ttls.dedup();
     ttls
@@ -112,10 +102,7 @@ async fn query_crud_works_on_server_and_client() {
         let path = format!("/{}", id.to_uppercase());
         assert_eq!(listed.json(), json!([expected_query]));
         assert_eq!(read(agent, &path).await.json(), json!([expected_query]));
-        assert_eq!(
-            read(agent, "/one/explain").await.json()["Query"],
-            expected_query
-        );
+        assert_eq!(read(agent, "/one/explain").await.json()["Query"], expected_query);
         // Clients update a query by sending back the definition that they read, with all of its
         // fields.
         expected_query["Service"]["Tags"] = json!(["none"]);
@@ -125,17 +112,11 @@ async fn query_crud_works_on_server_and_client() {
             "Service": "db", "Nodes": [], "DNS": {"TTL": ""}, "Datacenter": "dc1", "PeerName": "",
             "Failovers": 0, "Index": 1, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
         });
-        assert_eq!(
-            read(agent, &format!("{path}/execute?index=1")).await.json(),
-            expected
-        );
+        assert_eq!(read(agent, &format!("{path}/execute?index=1")).await.json(), expected);
         assert_eq!(send(agent, "DELETE", &path, &Value::Null).await.status, 200);
         for path in [&path, "/one/execute", "/one/explain"] {
             let reply = read(agent, path).await;
-            assert_eq!(
-                (reply.status, reply.text().as_str()),
-                (404, "Query not found")
-            );
+            assert_eq!((reply.status, reply.text().as_str()), (404, "Query not found"));
         }
     }
     client.stop().await;
@@ -147,19 +128,12 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
     // The agent's `only_passing` setting must have no effect: only the `OnlyPassing` field of the
     // prepared query decides whether warning instances are included.
     let server = server(r#"{"dns_config": {"only_passing": true}}"#).await;
-    let client = joined_client(
-        &server,
-        r#"{"server": false, "dns_config": {"allow_stale": false}}"#,
-    )
-    .await;
+    let client =
+        joined_client(&server, r#"{"server": false, "dns_config": {"allow_stale": false}}"#).await;
     for (name, conditions, expected) in [
         ("all", json!({}), &[1, 2, 3][..]),
         ("passing", json!({"OnlyPassing": true}), &[1, 2]),
-        (
-            "ignoring",
-            json!({"OnlyPassing": true, "IgnoreCheckIDs": ["up"]}),
-            &[1, 2, 3, 4],
-        ),
+        ("ignoring", json!({"OnlyPassing": true, "IgnoreCheckIDs": ["up"]}), &[1, 2, 3, 4]),
         ("with.tags", json!({"Tags": ["EU", "!primary"]}), &[3]),
         ("rack", json!({"NodeMeta": {"rack": "1"}}), &[1, 3]),
         ("zone", json!({"ServiceMeta": {"zone": "us"}}), &[2]),
@@ -170,25 +144,14 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
         for agent in [&server, &client] {
             let mut actual = ports(&read(agent, &format!("/{name}/execute")).await);
             actual.sort_unstable();
-            assert!(
-                actual
-                    .into_iter()
-                    .eq(expected.iter().map(|port| u64::from(*port))),
-                "{name}"
-            );
+            assert!(actual.into_iter().eq(expected.iter().map(|port| u64::from(*port))), "{name}");
             let services = agent.query(&format!("_{name}._tcp.query.consul SRV")).await;
             assert_eq!(services.ports(), expected, "{name}");
             let addresses = agent.query(&format!("{id}.query.dc1.consul A")).await;
-            let expected_addresses: Vec<_> = expected
-                .iter()
-                .map(|number| format!("10.0.0.{number}"))
-                .collect();
+            let expected_addresses: Vec<_> =
+                expected.iter().map(|number| format!("10.0.0.{number}")).collect();
             assert_eq!(addresses.data(), expected_addresses, "{name}");
-            assert_eq!(
-                addresses.code() == ResponseCode::NXDomain,
-                expected.is_empty(),
-                "{name}"
-            );
+            assert_eq!(addresses.code() == ResponseCode::NXDomain, expected.is_empty(), "{name}");
         }
     }
     for (question, code) in [
@@ -199,11 +162,7 @@ async fn http_and_dns_select_the_same_instances_at_any_agent() {
     ] {
         for agent in [&server, &client] {
             let answer = agent.query(question).await;
-            assert_eq!(
-                (answer.code(), answer.has_soa()),
-                (code, true),
-                "{question}"
-            );
+            assert_eq!((answer.code(), answer.has_soa()), (code, true), "{question}");
         }
     }
     client.stop().await;
@@ -221,17 +180,8 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
     }
     // Add a fourth eligible instance, with port 9, on the client's own node.
     client.register(json!({"Name": "db", "Port": 9})).await;
-    for (name, near) in [
-        ("any", ""),
-        ("far", "E2"),
-        ("own", "_agent"),
-        ("asker", "_ip"),
-    ] {
-        create(
-            &server,
-            db_query(name, json!({"Near": near, "Tags": ["!x"]})),
-        )
-        .await;
+    for (name, near) in [("any", ""), ("far", "E2"), ("own", "_agent"), ("asker", "_ip")] {
+        create(&server, db_query(name, json!({"Near": near, "Tags": ["!x"]}))).await;
     }
     let order = async |agent, path| ports(&read(agent, path).await);
     eventually(async || order(&server, "/any/execute").await.len() == 4).await;
@@ -239,13 +189,8 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
     for first in [1, 2, 3] {
         eventually(async || order(&server, "/any/execute?limit=1").await == [first]).await;
     }
-    eventually(async || {
-        get(server.http_address(), "/v1/coordinate/node/e3")
-            .await
-            .status
-            == 200
-    })
-    .await;
+    eventually(async || get(server.http_address(), "/v1/coordinate/node/e3").await.status == 200)
+        .await;
     // Repeat, so that a random order cannot pass by chance.
     for _ in 0..8 {
         assert_eq!(order(&client, "/far/execute?limit=3").await, [2, 3, 1]);
@@ -263,24 +208,14 @@ async fn instances_are_shuffled_or_sorted_by_distance() {
         )
         .await;
         assert_eq!(ports(&reply), [2]);
-        for (agent, name, nearest_nodes) in [
-            (&server, "far", "e2 e3 e1"),
-            (&client, "own", "c1"),
-            (&client, "asker", "c1"),
-        ] {
-            let targets = agent
-                .query(&format!("{name}.query.consul SRV"))
-                .await
-                .targets();
+        for (agent, name, nearest_nodes) in
+            [(&server, "far", "e2 e3 e1"), (&client, "own", "c1"), (&client, "asker", "c1")]
+        {
+            let targets = agent.query(&format!("{name}.query.consul SRV")).await.targets();
             // The first two characters of a target are its node's name.
-            let nodes: Vec<_> = targets
-                .iter()
-                .map(|target| target.to_string()[..2].to_owned())
-                .collect();
-            assert!(
-                nodes.join(" ").starts_with(nearest_nodes),
-                "{name}: {nodes:?}"
-            );
+            let nodes: Vec<_> =
+                targets.iter().map(|target| target.to_string()[..2].to_owned()).collect();
+            assert!(nodes.join(" ").starts_with(nearest_nodes), "{name}: {nodes:?}");
         }
     }
     client.stop().await;
@@ -299,19 +234,12 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
     let catch_all =
         json!({"Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.full}"}});
     create(&server, catch_all).await;
-    create(
-        &server,
-        json!({"Name": "geo-0", "Service": {"Service": "db"}, "DNS": {"TTL": "0s"}}),
-    )
-    .await;
+    create(&server, json!({"Name": "geo-0", "Service": {"Service": "db"}, "DNS": {"TTL": "0s"}}))
+        .await;
     let explained = read(&server, "/geo-db-us/explain").await.json();
     let service = &explained["Query"]["Service"];
     assert_eq!(
-        json!([
-            service["Service"],
-            service["Tags"],
-            service["Failover"]["Datacenters"]
-        ]),
+        json!([service["Service"], service["Tags"], service["Failover"]["Datacenters"]]),
         json!(["db", ["us"], ["db-us"]])
     );
     for (name, ports, ttl) in [
@@ -324,28 +252,17 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
         ("geo-0", &[1, 2, 3], 0),
     ] {
         let answer = server.query(&format!("{name}.query.consul SRV")).await;
-        assert_eq!(
-            (answer.ports(), ttls(&answer)),
-            (ports.to_vec(), vec![ttl]),
-            "{name}"
-        );
+        assert_eq!((answer.ports(), ttls(&answer)), (ports.to_vec(), vec![ttl]), "{name}");
     }
     let by_id = read(&server, &format!("/{id}/execute")).await;
     assert!(by_id.status == 400 && by_id.text().ends_with("not by ID"));
-    let explanation = get(
-        server.http_address(),
-        "/v1/dns/explain?name=geo-db-eu.query.consul",
-    )
-    .await
-    .json();
+    let explanation =
+        get(server.http_address(), "/v1/dns/explain?name=geo-db-eu.query.consul").await.json();
     assert_eq!(
         explanation["Meaning"],
         r#"instances of service "db" that the query "geo-db-eu" selects: 2"#
     );
-    assert_eq!(
-        explanation["TTL"],
-        json!({"Seconds": 60, "Source": "DNS.TTL of the query"})
-    );
+    assert_eq!(explanation["TTL"], json!({"Seconds": 60, "Source": "DNS.TTL of the query"}));
     assert_eq!(explanation["Answers"][0]["Records"], 2);
     let metrics = get(server.http_address(), "/v1/agent/metrics?format=prometheus").await;
     assert!(metrics.text().contains("\nherald_prepared_queries 3"));
@@ -355,25 +272,11 @@ async fn template_is_rendered_and_dns_uses_the_query_or_service_ttl() {
 #[tokio::test]
 async fn query_is_deleted_with_its_session() {
     let server = TestAgent::start_registered().await;
-    let session = put(server.http_address(), "/v1/session/create", "")
-        .await
-        .json();
+    let session = put(server.http_address(), "/v1/session/create", "").await.json();
     let session = session["ID"].as_str().unwrap();
-    let id = create(
-        &server,
-        json!({"Session": session, "Service": {"Service": "consul"}}),
-    )
-    .await;
-    assert_eq!(
-        ports(&read(&server, &format!("/{id}/execute")).await).len(),
-        1
-    );
-    put(
-        server.http_address(),
-        &format!("/v1/session/destroy/{session}"),
-        "",
-    )
-    .await;
+    let id = create(&server, json!({"Session": session, "Service": {"Service": "consul"}})).await;
+    assert_eq!(ports(&read(&server, &format!("/{id}/execute")).await).len(), 1);
+    put(server.http_address(), &format!("/v1/session/destroy/{session}"), "").await;
     assert_eq!(read(&server, "").await.json(), json!([]));
     server.stop().await;
 }
@@ -383,11 +286,7 @@ async fn query_is_deleted_with_its_session() {
 fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
     vec![
         ("Name", json!(""), "Must be bound to a session"),
-        (
-            "Name",
-            json!("TAKEN"),
-            "name 'TAKEN' aliases an existing query name",
-        ),
+        ("Name", json!("TAKEN"), "name 'TAKEN' aliases an existing query name"),
         ("Name", json!(id), "aliases an existing query ID"),
         ("Name", json!("n".repeat(513)), "513 bytes, at most 512"),
         ("ID", json!(id), "ID must be empty"),
@@ -398,32 +297,12 @@ fn invalid_fields(id: &str) -> Vec<(&'static str, Value, &'static str)> {
         ("Colour", json!(1), "unknown field"),
         ("DNS", json!({"TTL": "soon"}), "Bad DNS TTL 'soon'"),
         ("DNS", json!({"TTL": "-1s"}), "must be >=0"),
-        (
-            "Template",
-            json!({"Type": "zz"}),
-            "failed compiling template: Bad Template.Type 'zz'",
-        ),
-        (
-            "Template",
-            json!({"Type": "name_prefix_match", "Regexp": "("}),
-            "Bad Regexp",
-        ),
+        ("Template", json!({"Type": "zz"}), "failed compiling template: Bad Template.Type 'zz'"),
+        ("Template", json!({"Type": "name_prefix_match", "Regexp": "("}), "Bad Regexp"),
         ("Service", json!({}), "Must provide a Service name"),
-        (
-            "Service",
-            json!({"Service": "db", "SamenessGroup": "g"}),
-            "enterprise-only",
-        ),
-        (
-            "Service",
-            json!({"Service": "db", "NodeMeta": {"a b": ""}}),
-            "metadata pair",
-        ),
-        (
-            "Service",
-            json!({"Service": "db", "Failover": {"NearestN": -1}}),
-            "Bad NearestN",
-        ),
+        ("Service", json!({"Service": "db", "SamenessGroup": "g"}), "enterprise-only"),
+        ("Service", json!({"Service": "db", "NodeMeta": {"a b": ""}}), "metadata pair"),
+        ("Service", json!({"Service": "db", "Failover": {"NearestN": -1}}), "Bad NearestN"),
         (
             "Service",
             json!({"Service": "db", "Failover": {"NearestN": 1, "Targets": [{}]}}),
@@ -441,25 +320,15 @@ async fn invalid_definition_is_rejected_and_changes_nothing() {
         let mut query = db_query("new", json!({}));
         query[field] = value;
         let reply = send(&server, "POST", "", &query).await;
-        assert!(
-            reply.status == 400 && reply.text().contains(text),
-            "{text}: {}",
-            reply.text()
-        );
+        assert!(reply.status == 400 && reply.text().contains(text), "{text}: {}", reply.text());
     }
     for method in ["PUT", "DELETE"] {
         let reply = send(&server, method, "/taken", &db_query("new", json!({}))).await;
-        assert_eq!(
-            reply.text(),
-            "Cannot modify non-existent prepared query: 'taken'"
-        );
+        assert_eq!(reply.text(), "Cannot modify non-existent prepared query: 'taken'");
     }
     assert_eq!(read(&server, "/taken/execute?limit=x").await.status, 400);
     let after = read(&server, "").await;
-    assert_eq!(
-        (after.index(), after.json()),
-        (before.index(), before.json())
-    );
+    assert_eq!((after.index(), after.json()), (before.index(), before.json()));
     server.stop().await;
 }
 
@@ -468,10 +337,7 @@ async fn client_without_servers_returns_servfail_for_queries() {
     let server = server("{}").await;
     let client = joined_client(&server, r#"{"server": false}"#).await;
     server.stop().await;
-    assert_eq!(
-        client.query("any.query.consul A").await.code(),
-        ResponseCode::ServFail
-    );
+    assert_eq!(client.query("any.query.consul A").await.code(), ResponseCode::ServFail);
     client.stop().await;
 }
 

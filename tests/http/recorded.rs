@@ -27,35 +27,22 @@ use crate::support::http::{get, put};
 
 /// Fragments of the request paths whose responses depend on the machine or the time. For these,
 /// only the top-level JSON keys are compared.
-const VOLATILE: [&str; 6] = [
-    "/self", "/host", "/version", "/metrics", "/digest", "/explain",
-];
+const VOLATILE: [&str; 6] = ["/self", "/host", "/version", "/metrics", "/digest", "/explain"];
 
 /// Patterns of text that differs from run to run, and their replacements.
 static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     let masks = [
         (r#"(?i)(index"?[:= ])[1-9]\d*"#, "${1}N"),
         (r"127\.\d+\.\d+\.", "127.x.x."),
-        (
-            r#""(ContentHash|build|impl|herald[^"]*)":"[^"]*""#,
-            r#""$1":"…""#,
-        ),
+        (r#""(ContentHash|build|impl|herald[^"]*)":"[^"]*""#, r#""$1":"…""#),
         // Remove the coordinates of the two agents, which each agent reports at a random time.
-        (
-            r#",\{"Node":"(s1|w1)","Segment":"","Coord":\{[^}]*\}\}"#,
-            "",
-        ),
-        (
-            r#",\{"Coord":\{[^}]*\},"Node":"(s1|w1)","Segment":""\}"#,
-            "",
-        ),
+        (r#",\{"Node":"(s1|w1)","Segment":"","Coord":\{[^}]*\}\}"#, ""),
+        (r#",\{"Coord":\{[^}]*\},"Node":"(s1|w1)","Segment":""\}"#, ""),
         // `/v1/catalog/services` rotates the tags with each instance change, so put them in a fixed
         // order.
         (r#""(web|db)":\["v2","v1"\]"#, r#""$1":["v1","v2"]"#),
     ];
-    masks
-        .map(|(pattern, mask)| (Regex::new(pattern).unwrap(), mask))
-        .into()
+    masks.map(|(pattern, mask)| (Regex::new(pattern).unwrap(), mask)).into()
 });
 
 #[tokio::test]
@@ -73,23 +60,15 @@ async fn server_and_client_respond_as_recorded() {
     let pool = Pool::new(PoolConfig::default(), &Metrics::new(), &Tasks::new());
     let differences = [
         compare("server.txt", async |path| http_response(server, path).await).await,
-        compare("client.txt", async |path| {
-            http_response(&client, path).await
-        })
-        .await,
-        compare("rpc.txt", async |call| {
-            rpc_response(&pool, server, call).await
-        })
-        .await,
+        compare("client.txt", async |path| http_response(&client, path).await).await,
+        compare("rpc.txt", async |call| rpc_response(&pool, server, call).await).await,
     ];
     assert!(differences.concat().is_empty(), "{}", differences.concat());
 }
 
 /// Returns the path of a file in `tests/vectors/answers`.
 fn vector(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/vectors/answers")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/answers").join(name)
 }
 
 /// Sends the writes of `fill.txt` to both agents, and waits until the catalog has all of them. Each
@@ -144,18 +123,14 @@ async fn compare(file: &str, send: impl AsyncFn(&str) -> String) -> String {
 async fn http_response(agent: &Server, path: &str) -> String {
     let reply = get((agent.ip, 8500).into(), path).await;
     let headers = reply.headers.iter();
-    let mut headers: Vec<_> = headers
-        .map(|(name, value)| format!("{name}={value}").to_lowercase())
-        .collect();
+    let mut headers: Vec<_> =
+        headers.map(|(name, value)| format!("{name}={value}").to_lowercase()).collect();
     headers.retain(|header| !header.starts_with("date=") && !header.starts_with("content-length="));
     // This header was added after the recordings were made.
     headers.retain(|header| header != "x-consul-default-acl-policy=allow");
     headers.sort();
     let body = if reply.status == 200 && VOLATILE.iter().any(|part| path.contains(part)) {
-        format!(
-            "{:?}",
-            reply.json().as_object().unwrap().keys().collect::<Vec<_>>()
-        )
+        format!("{:?}", reply.json().as_object().unwrap().keys().collect::<Vec<_>>())
     } else {
         reply.text()
     };
@@ -166,15 +141,9 @@ async fn http_response(agent: &Server, path: &str) -> String {
 async fn rpc_response(pool: &Pool, server: &Server, call: &str) -> String {
     let (method, request) = call.split_once(' ').unwrap();
     let mut body = Vec::new();
-    write_msgpack(
-        &serde_json::from_str(request).unwrap(),
-        &mut Writer::old_dialect(&mut body),
-    );
+    write_msgpack(&serde_json::from_str(request).unwrap(), &mut Writer::old_dialect(&mut body));
     let deadline = herald_base::clock::now() + TIMEOUT;
-    match pool
-        .call((server.ip, 8300).into(), method, &body, deadline)
-        .await
-    {
+    match pool.call((server.ip, 8300).into(), method, &body, deadline).await {
         Ok(response) => format_msgpack(&mut Reader::new(&response)),
         Err(error) => error.to_string(),
     }

@@ -24,9 +24,7 @@ fn watch(address: SocketAddr, path: String) -> BlockingQuery {
 
 async fn await_wakeup(waiting: BlockingQuery) -> Reply {
     let response = tokio::time::timeout(Duration::from_secs(30), waiting).await;
-    response
-        .expect("a change wakes the blocking query")
-        .unwrap()
+    response.expect("a change wakes the blocking query").unwrap()
 }
 
 /// Builds an agent registration of the instance `id` of `web`, with a passing TTL check.
@@ -38,10 +36,7 @@ fn web(id: &str, tags: &[&str]) -> Value {
 /// Returns the instance IDs in a response of `/v1/health/service`.
 fn ids(reply: &Reply) -> Vec<String> {
     let rows = reply.json();
-    let rows = rows
-        .as_array()
-        .expect("the response is a JSON array")
-        .iter();
+    let rows = rows.as_array().expect("the response is a JSON array").iter();
     let id = |row: &Value| row["Service"]["ID"].as_str().unwrap().to_owned();
     rows.map(id).collect()
 }
@@ -86,19 +81,12 @@ mod prometheus {
         // A service that disappears is dropped from the watched list.
         let before = get(address, SERVICES).await;
         let waiting = watch(address, format!("{SERVICES}&index={}", before.index()));
-        agent
-            .put("/v1/agent/service/deregister/web-1", Value::Null)
-            .await;
-        agent
-            .put("/v1/agent/service/deregister/web-2", Value::Null)
-            .await;
+        agent.put("/v1/agent/service/deregister/web-1", Value::Null).await;
+        agent.put("/v1/agent/service/deregister/web-2", Value::Null).await;
         let mut after = await_wakeup(waiting).await;
         while after.json().get("web").is_some() {
-            after = await_wakeup(watch(
-                address,
-                format!("{SERVICES}&index={}", after.index()),
-            ))
-            .await;
+            after =
+                await_wakeup(watch(address, format!("{SERVICES}&index={}", after.index()))).await;
         }
         agent.stop().await;
     }
@@ -124,11 +112,7 @@ mod prometheus {
     async fn parses_last_contact_and_known_leader() {
         let agent = TestAgent::start_registered().await;
         let reply = get(agent.http_address(), SERVICES).await;
-        let last_contact: u64 = reply
-            .header("X-Consul-LastContact")
-            .unwrap()
-            .parse()
-            .unwrap();
+        let last_contact: u64 = reply.header("X-Consul-LastContact").unwrap().parse().unwrap();
         assert_eq!(last_contact, 0);
         assert_eq!(reply.header("X-Consul-KnownLeader"), Some("true"));
         agent.stop().await;
@@ -157,13 +141,9 @@ mod traefik {
     async fn catalog_and_health_rows_can_be_matched_by_position() {
         let agent = TestAgent::start_registered().await;
         let address = agent.http_address();
-        for (node, id) in [
-            ("zoo", "b"),
-            ("Alpha", "c"),
-            ("zoo", "a"),
-            ("mid", "d"),
-            ("alpha2", "e"),
-        ] {
+        for (node, id) in
+            [("zoo", "b"), ("Alpha", "c"), ("zoo", "a"), ("mid", "d"), ("alpha2", "e")]
+        {
             let body = json!({"Node": node, "Address": "10.0.0.2",
                 "Service": {"ID": id, "Service": "web", "Tags": ["traefik.enable=true"], "Port": 80},
                 "Check": {"CheckID": id, "Name": "c", "Status": "passing", "ServiceID": id}});
@@ -171,24 +151,16 @@ mod traefik {
         }
         let services = get(address, "/v1/catalog/services?stale=").await;
         assert_eq!(services.json()["web"], json!(["traefik.enable=true"]));
-        for parameters in [
-            "stale=",
-            "consistent=",
-            "cached=",
-            "tag=traefik.enable%3Dtrue&stale=",
-        ] {
+        for parameters in ["stale=", "consistent=", "cached=", "tag=traefik.enable%3Dtrue&stale="] {
             let path = |group: &str| format!("/v1/{group}/service/web?{parameters}");
             let catalog = get(address, &path("catalog")).await.json();
             let health = get(address, &path("health")).await.json();
             let key = |node: &Value, id: &Value| format!("{node} {id}");
             let catalog = catalog.as_array().unwrap().iter();
-            let catalog: Vec<_> = catalog
-                .map(|row| key(&row["Node"], &row["ServiceID"]))
-                .collect();
+            let catalog: Vec<_> = catalog.map(|row| key(&row["Node"], &row["ServiceID"])).collect();
             let health = health.as_array().unwrap().iter();
-            let health: Vec<_> = health
-                .map(|row| key(&row["Node"]["Node"], &row["Service"]["ID"]))
-                .collect();
+            let health: Vec<_> =
+                health.map(|row| key(&row["Node"]["Node"], &row["Service"]["ID"])).collect();
             assert_eq!(catalog.len(), 5, "{parameters}");
             assert_eq!(catalog, health, "{parameters}");
         }
@@ -202,13 +174,8 @@ mod traefik {
         agent.register(web("web-1", &["a"])).await;
         let path = "/v1/health/service/web?stale=&tag=a";
         let first = get(address, path).await;
-        let waiting = watch(
-            address,
-            format!("{path}&index={}&wait=300000ms", first.index()),
-        );
-        agent
-            .put("/v1/agent/check/fail/service:web-1", Value::Null)
-            .await;
+        let waiting = watch(address, format!("{path}&index={}&wait=300000ms", first.index()));
+        agent.put("/v1/agent/check/fail/service:web-1", Value::Null).await;
         let after = await_wakeup(waiting).await.json();
         let failing = after[0]["Checks"].as_array().unwrap().iter();
         let mut failing = failing.filter(|check| check["Status"] == "critical");
@@ -243,37 +210,19 @@ mod spring_cloud {
         let address = agent.http_address();
         let mut check = ttl();
         // Consul removed `Script` in 1.1, so the field is rejected even when it is null.
-        let rejected = put(
-            address,
-            "/v1/agent/service/register",
-            &registration(&check).to_string(),
-        )
-        .await;
+        let rejected =
+            put(address, "/v1/agent/service/register", &registration(&check).to_string()).await;
         assert_eq!(rejected.status, 400, "{}", rejected.text());
         check.as_object_mut().unwrap().remove("Script");
         let path = "/v1/agent/service/register?token=";
         let reply = put(address, path, &registration(&check).to_string()).await;
-        assert_eq!(
-            (reply.status, reply.body.len()),
-            (200, 0),
-            "{}",
-            reply.text()
-        );
-        let heartbeat = put(
-            address,
-            "/v1/agent/check/pass/service:orders-8080?note=",
-            "",
-        )
-        .await;
+        assert_eq!((reply.status, reply.body.len()), (200, 0), "{}", reply.text());
+        let heartbeat = put(address, "/v1/agent/check/pass/service:orders-8080?note=", "").await;
         assert_eq!(heartbeat.status, 200);
         let healthy = "/v1/health/service/orders?passing=true&tag=&token=&dc=";
         assert_eq!(ids(&get(address, healthy).await), ["orders-8080"]);
-        let deregistered = put(
-            address,
-            "/v1/agent/service/deregister/orders-8080?token=",
-            "",
-        )
-        .await;
+        let deregistered =
+            put(address, "/v1/agent/service/deregister/orders-8080?token=", "").await;
         assert_eq!(deregistered.status, 200);
         // The heartbeat must now return 404, because Spring re-registers only after a 404 or 500.
         let heartbeat = put(address, "/v1/agent/check/pass/service:orders-8080", "").await;
@@ -309,9 +258,7 @@ mod spring_cloud {
             let checks = checks.as_array().unwrap().iter();
             let maintenance_statuses =
                 checks.filter(|check| check["Name"] == "Service Maintenance Mode");
-            maintenance_statuses
-                .map(|check| check["Status"].clone())
-                .collect::<Vec<_>>()
+            maintenance_statuses.map(|check| check["Status"].clone()).collect::<Vec<_>>()
         };
         assert_eq!(put(address, &format!("{path}true"), "").await.status, 200);
         assert_eq!(maintenance_statuses().await, ["critical"]);
@@ -328,13 +275,8 @@ mod spring_cloud {
         let first = get(address, "/v1/catalog/services?wait=2s&token=").await;
         let text = first.header("X-Consul-Index").unwrap();
         assert!(text.parse::<u64>().unwrap() > 0);
-        let waiting = watch(
-            address,
-            format!(
-                "/v1/catalog/services?wait=2s&index={}&token=",
-                first.index()
-            ),
-        );
+        let waiting =
+            watch(address, format!("/v1/catalog/services?wait=2s&index={}&token=", first.index()));
         agent.register(web("web-1", &[])).await;
         assert!(await_wakeup(waiting).await.json().get("web").is_some());
         let leader = get(address, "/v1/status/leader").await.json();
@@ -359,18 +301,10 @@ mod consul_template {
         assert_eq!(ids(&first), ["web-1"]);
         let known = ["passing", "warning", "critical"];
         for check in first.json()[0]["Checks"].as_array().unwrap() {
-            assert!(
-                known.contains(&check["Status"].as_str().unwrap()),
-                "{check}"
-            );
+            assert!(known.contains(&check["Status"].as_str().unwrap()), "{check}");
         }
-        let waiting = watch(
-            address,
-            format!("{path}&index={}&wait=60000ms", first.index()),
-        );
-        agent
-            .put("/v1/agent/check/warn/service:web-1", Value::Null)
-            .await;
+        let waiting = watch(address, format!("{path}&index={}&wait=60000ms", first.index()));
+        agent.put("/v1/agent/check/warn/service:web-1", Value::Null).await;
         assert!(ids(&await_wakeup(waiting).await).is_empty());
         agent.stop().await;
     }

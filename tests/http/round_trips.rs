@@ -340,9 +340,7 @@ impl Fixture {
         let name = format!("object{}", self.cases);
         let value = generate(description, self.cases, &self.session);
         let mut object = endpoint.minimal_object(&name);
-        *path
-            .split('.')
-            .fold(&mut object, |parent, key| &mut parent[key]) = value.clone();
+        *path.split('.').fold(&mut object, |parent, key| &mut parent[key]) = value.clone();
 
         let reply = endpoint.write(self.address, object).await;
         if reply.status == 400 && outcome != "stored" {
@@ -357,28 +355,17 @@ impl Fixture {
                 assert_eq!(*found, value, "{endpoint:?} {line}");
             }
             "reported" => {
-                self.agent
-                    .wait_for_line(&["WARN", path, "was ignored"])
-                    .await;
+                self.agent.wait_for_line(&["WARN", path, "was ignored"]).await;
             }
             _ => assert_eq!(outcome, "derived"),
         }
 
         let reply = endpoint.write(self.address, returned.clone()).await;
-        assert_eq!(
-            reply.status,
-            200,
-            "{endpoint:?} {returned}: {}",
-            reply.text()
-        );
+        assert_eq!(reply.status, 200, "{endpoint:?} {returned}: {}", reply.text());
         let id = generated_id(&reply).unwrap_or(id);
         let content = endpoint.content(endpoint.read(self.address, &id).await);
         assert_eq!(content, endpoint.content(returned), "{endpoint:?} {line}");
-        self.written.push(Written {
-            endpoint,
-            id,
-            content,
-        });
+        self.written.push(Written { endpoint, id, content });
     }
 
     async fn save_and_restore(&self) {
@@ -388,9 +375,7 @@ impl Fixture {
             "PUT /v1/snapshot HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n"
         );
         let mut connection = Connection::open(self.address).await;
-        connection
-            .send(&[head.into_bytes(), archive].concat())
-            .await;
+        connection.send(&[head.into_bytes(), archive].concat()).await;
         let reply = connection.reply().await.unwrap();
         assert_eq!(reply.status, 200, "{}", reply.text());
     }
@@ -407,18 +392,9 @@ async fn every_field_reads_back_or_is_reported() {
 
     fixture.save_and_restore().await;
 
-    for Written {
-        endpoint,
-        id,
-        content,
-    } in &fixture.written
-    {
+    for Written { endpoint, id, content } in &fixture.written {
         let restored = endpoint.read(fixture.address, id).await;
-        assert_eq!(
-            endpoint.content(restored),
-            *content,
-            "{endpoint:?} after the restore"
-        );
+        assert_eq!(endpoint.content(restored), *content, "{endpoint:?} after the restore");
     }
     fixture.agent.child.kill().await.unwrap();
 }

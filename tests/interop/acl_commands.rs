@@ -14,27 +14,15 @@ async fn run_consul(site: &Site, line: &str) -> String {
 
 /// Each kind of object, the flags that create one, and the label of its ID in the output.
 const OBJECTS: [(&str, &str, &str); 5] = [
-    (
-        "policy",
-        "-name p -valid-datacenter dc1 -rules 'operator = \"read\"'",
-        "ID",
-    ),
+    ("policy", "-name p -valid-datacenter dc1 -rules 'operator = \"read\"'", "ID"),
     ("role", "-name r -policy-name p -node-identity n1:dc1", "ID"),
     (
         "token",
         "-policy-name p -role-name r -service-identity web:dc1 -expires-ttl 5m",
         "AccessorID",
     ),
-    (
-        "auth-method",
-        "-name m -type jwt -max-token-ttl 5m -config @config.json",
-        "Name",
-    ),
-    (
-        "binding-rule",
-        "-method m -selector 'value.team == web' -bind-name web",
-        "ID",
-    ),
+    ("auth-method", "-name m -type jwt -max-token-ttl 5m -config @config.json", "Name"),
+    ("binding-rule", "-method m -selector 'value.team == web' -bind-name web", "ID"),
 ];
 
 #[tokio::test]
@@ -64,16 +52,8 @@ async fn consul_commands_manage_objects_that_both_programs_print_alike() {
         assert_eq!(site.ok(&list).await, run_consul(&site, &list).await);
     }
     // In these two lists, herald shows more than Consul 1.8.7 does.
-    assert!(
-        run_consul(&site, "acl token list")
-            .await
-            .contains("by-consul")
-    );
-    assert!(
-        run_consul(&site, "acl auth-method list")
-            .await
-            .contains("by-consul")
-    );
+    assert!(run_consul(&site, "acl token list").await.contains("by-consul"));
+    assert!(run_consul(&site, "acl auth-method list").await.contains("by-consul"));
     let clone = run_consul(&site, &format!("acl token clone {}", selectors[2].1)).await;
     assert_eq!(field(&clone, "Description"), "by-consul");
     let set = "acl set-agent-token replication x";
@@ -85,9 +65,7 @@ async fn consul_commands_manage_objects_that_both_programs_print_alike() {
         site.run(first, "", login).await.assert_output(0, "", "");
         let read = "acl token read -self -token-file sink";
         assert_eq!(site.ok(read).await, run_consul(&site, read).await);
-        site.run(second, "", "logout -token-file sink")
-            .await
-            .assert_output(0, "", "");
+        site.run(second, "", "logout -token-file sink").await.assert_output(0, "", "");
     }
 
     for (kind, selector) in selectors.iter().rev() {

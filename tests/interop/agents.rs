@@ -32,17 +32,9 @@ fn gossip_timers() -> Value {
 
 /// Removes the fields that Consul has had since 1.10, if they are empty, as they are for 1.8's agents.
 pub(super) fn without_later_fields(mut value: Value) -> Value {
-    let later = [
-        "ExposedPort",
-        "Interval",
-        "Mode",
-        "ServiceSocketPath",
-        "Timeout",
-    ];
+    let later = ["ExposedPort", "Interval", "Mode", "ServiceSocketPath", "Timeout"];
     match &mut value {
-        Value::Array(rows) => rows
-            .iter_mut()
-            .for_each(|it| *it = without_later_fields(it.take())),
+        Value::Array(rows) => rows.iter_mut().for_each(|it| *it = without_later_fields(it.take())),
         Value::Object(fields) => fields.retain(|name, it| {
             *it = without_later_fields(it.take());
             !(later.contains(&&**name) && (*it == "" || *it == 0))
@@ -69,12 +61,7 @@ pub(super) trait Agent {
 pub(super) async fn wait_for_status(agent: &impl Agent, name: &str, status: &str) {
     let result = tokio::time::timeout(Duration::from_secs(30), async {
         loop {
-            if agent
-                .statuses()
-                .await
-                .get(name)
-                .is_some_and(|it| it == status)
-            {
+            if agent.statuses().await.get(name).is_some_and(|it| it == status) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -202,11 +189,7 @@ impl HttpAgent {
     }
 
     pub(super) async fn put(&self, path: &str, body: &Value) -> Reply {
-        let body = if body.is_null() {
-            String::new()
-        } else {
-            body.to_string()
-        };
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         http::put(self.http(), path, &body).await
     }
 
@@ -262,10 +245,7 @@ impl Agent for HttpAgent {
                 3 => "left",
                 _ => "failed",
             };
-            (
-                member["Name"].as_str().unwrap().to_owned(),
-                status.to_owned(),
-            )
+            (member["Name"].as_str().unwrap().to_owned(), status.to_owned())
         });
         members.collect()
     }
@@ -301,11 +281,8 @@ impl SerfAgent {
             "-snapshot=snapshot".to_owned(),
         ];
         arguments.extend(extra.iter().map(|argument| (*argument).to_owned()));
-        let agent = Self {
-            process: start_in(&directory, SERF.as_ref(), &arguments),
-            directory,
-            address,
-        };
+        let agent =
+            Self { process: start_in(&directory, SERF.as_ref(), &arguments), directory, address };
         agent.wait_until_ready().await;
         agent
     }
@@ -331,10 +308,7 @@ impl SerfAgent {
     pub(super) async fn run(&self, arguments: &[&str], extra: &[&OsStr]) -> Finished {
         let (name, flags) = arguments.split_first().unwrap();
         let mut command = command(SERF.as_ref(), &[name]);
-        command
-            .arg(format!("-rpc-addr={}:7373", self.address))
-            .args(flags)
-            .args(extra);
+        command.arg(format!("-rpc-addr={}:7373", self.address)).args(flags).args(extra);
         finish(command).await
     }
 
@@ -350,9 +324,7 @@ impl Agent for SerfAgent {
     async fn statuses(&self) -> Statuses {
         let members = self.members().await.into_iter();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
-        members
-            .map(|member| (text(&member["name"]), text(&member["status"])))
-            .collect()
+        members.map(|member| (text(&member["name"]), text(&member["status"]))).collect()
     }
 
     async fn tags(&self, name: &str) -> Option<BTreeMap<String, String>> {

@@ -30,17 +30,9 @@ async fn pair() -> (HttpAgent, HttpAgent) {
 fn normalised(value: Value) -> Value {
     let mut value = without_later_fields(value);
     match &mut value {
-        Value::Array(rows) => rows
-            .iter_mut()
-            .for_each(|row| *row = normalised(row.take())),
+        Value::Array(rows) => rows.iter_mut().for_each(|row| *row = normalised(row.take())),
         Value::Object(fields) => {
-            for name in [
-                "Proxy",
-                "Connect",
-                "ServiceProxy",
-                "ServiceConnect",
-                "Definition",
-            ] {
+            for name in ["Proxy", "Connect", "ServiceProxy", "ServiceConnect", "Definition"] {
                 fields.remove(name);
             }
             fields.retain(|_, value| {
@@ -69,9 +61,7 @@ async fn herald_client_registrations_reach_a_consul_server() {
     });
     let registered = client.put("/v1/agent/service/register", &service).await;
     assert_eq!(registered.status, 200, "{}", registered.text());
-    let passed = client
-        .put("/v1/agent/check/pass/service:web", &Value::Null)
-        .await;
+    let passed = client.put("/v1/agent/check/pass/service:web", &Value::Null).await;
     assert_eq!(passed.status, 200, "{}", passed.text());
     eventually(async || {
         let rows = server.get("/v1/health/service/web?passing").await.json();
@@ -104,9 +94,7 @@ async fn herald_client_registrations_reach_a_consul_server() {
         })
         .await;
     }
-    let deregistered = client
-        .put("/v1/agent/service/deregister/web", &Value::Null)
-        .await;
+    let deregistered = client.put("/v1/agent/service/deregister/web", &Value::Null).await;
     assert_eq!(deregistered.status, 200, "{}", deregistered.text());
     eventually(async || server.get("/v1/catalog/service/web").await.json() == json!([])).await;
     let finished = client.run(&["leave"]).await;
@@ -152,13 +140,8 @@ async fn herald_client_forwards_blocking_queries_and_errors_of_a_consul_server()
     let text = rejected.text();
     let prefix = "rpc error making call: failed inserting check: Missing service registration";
     assert!(text.starts_with(prefix), "{text}");
-    let deregistered = client
-        .put("/v1/catalog/deregister", &json!({"Node": "x"}))
-        .await;
-    assert_eq!(
-        (deregistered.status, deregistered.text().trim()),
-        (200, "true")
-    );
+    let deregistered = client.put("/v1/catalog/deregister", &json!({"Node": "x"})).await;
+    assert_eq!((deregistered.status, deregistered.text().trim()), (200, "true"));
     assert!(!server.has_node("x").await);
 }
 
@@ -176,22 +159,10 @@ async fn herald_client_applies_filters_that_a_consul_server_does_not_support() {
     };
     register("a", "web", "passing").await;
     register("b", "web", "warning").await;
-    for query in [
-        "passing",
-        "tag=A",
-        "node-meta=rack:a",
-        "filter=Node.Node==a",
-    ] {
-        let rows = client
-            .get(&format!("/v1/health/service/web?{query}"))
-            .await
-            .json();
+    for query in ["passing", "tag=A", "node-meta=rack:a", "filter=Node.Node==a"] {
+        let rows = client.get(&format!("/v1/health/service/web?{query}")).await.json();
         // Only the instance on `a` matches, so there is no second row.
-        assert_eq!(
-            (&rows[0]["Node"]["Node"], &rows[1]),
-            (&json!("a"), &Value::Null),
-            "{query}"
-        );
+        assert_eq!((&rows[0]["Node"]["Node"], &rows[1]), (&json!("a"), &Value::Null), "{query}");
     }
     let path = "/v1/catalog/services?filter=Node==a";
     let mut latest = client.get(path).await;
@@ -205,13 +176,7 @@ async fn herald_client_applies_filters_that_a_consul_server_does_not_support() {
         }
     };
     tokio::join!(watch, register("a", "db", "passing"));
-    assert!(
-        client
-            .get("/ui/plain")
-            .await
-            .text()
-            .contains(">web</a></td>")
-    );
+    assert!(client.get("/ui/plain").await.text().contains(">web</a></td>"));
 }
 
 #[tokio::test]
@@ -230,13 +195,7 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
     register(tagged).await;
     register(instance("web", "a", "passing", "")).await;
     register(json!({"Node": "bare", "Address": "10.0.0.2"})).await;
-    for path in [
-        "services",
-        "services?filter=Node.Node==a",
-        "node/bare",
-        "node/none",
-        "node/",
-    ] {
+    for path in ["services", "services?filter=Node.Node==a", "node/bare", "node/none", "node/"] {
         let (consul_reply, herald_reply) =
             get_from_both(&server, &client, &format!("internal/ui/{path}")).await;
         assert_eq!(
@@ -257,17 +216,12 @@ async fn console_data_matches_consul_and_the_overview_follows_changes() {
     // The leader is the server `s`. The overview lists `web` under `Troubled` because one instance
     // has a warning, but both of its instances count as up.
     assert_eq!(
-        (
-            &latest.json()["Leader"],
-            &latest.json()["Troubled"][0]["Up"]
-        ),
+        (&latest.json()["Leader"], &latest.json()["Troubled"][0]["Up"]),
         (&json!("s"), &json!(2))
     );
     let watch = async {
         while latest.json()["Troubled"][0]["Up"] != 1 {
-            latest = client
-                .get(&format!("{path}?index={}", latest.index()))
-                .await;
+            latest = client.get(&format!("{path}?index={}", latest.index())).await;
         }
     };
     tokio::join!(watch, register(instance("web", "a", "critical", "refused")));

@@ -54,10 +54,7 @@ async fn services(agent: &HttpAgent) -> Vec<String> {
 
 /// Resolves the addresses of a service through an agent's DNS.
 async fn resolve(agent: &HttpAgent, service: &str) -> Vec<String> {
-    agent
-        .query(&format!("{service}.service.consul A"))
-        .await
-        .data()
+    agent.query(&format!("{service}.service.consul A")).await.data()
 }
 
 #[tokio::test]
@@ -89,10 +86,7 @@ async fn consul_client_survives_the_loss_of_the_herald_leader() {
     // A blocking query through the client is woken by a later change.
     let initial = client.get("/v1/health/service/later").await;
     assert_eq!(initial.json(), json!([]));
-    let path = format!(
-        "/v1/health/service/later?index={}&wait=60s",
-        initial.index()
-    );
+    let path = format!("/v1/health/service/later?index={}&wait=60s", initial.index());
     let (woken, ()) = tokio::join!(client.get(&path), register(&client, "later"));
     assert_eq!(woken.json()[0]["Service"]["Service"], "later");
     let deregistered = client.put("/v1/agent/service/deregister/before", &Value::Null);

@@ -11,9 +11,7 @@ use crate::support::loopback;
 async fn serf_health(agent: &HttpAgent, node: &str) -> Option<(String, String)> {
     let checks = agent.get(&format!("/v1/health/node/{node}")).await.json();
     let checks = checks.as_array()?.clone();
-    let check = checks
-        .into_iter()
-        .find(|it| it["CheckID"] == "serfHealth")?;
+    let check = checks.into_iter().find(|it| it["CheckID"] == "serfHealth")?;
     let text = |key: &str| check[key].as_str().unwrap().to_owned();
     Some((text("Status"), text("Output")))
 }
@@ -48,19 +46,9 @@ async fn herald_server_tracks_a_consul_client_through_kill_restart_and_leave() {
     wait_for_status(&herald, "c", "alive").await;
     wait_for_status(&client, "h", "alive").await;
     let listed = herald.run(&["members"]).await;
-    let row = listed
-        .out
-        .lines()
-        .find(|line| line.starts_with("c "))
-        .unwrap();
+    let row = listed.out.lines().find(|line| line.starts_with("c ")).unwrap();
     let columns: Vec<&str> = row.split_whitespace().collect();
-    let expected = [
-        "c",
-        &format!("{}:8301", loopback(2)),
-        "alive",
-        "client",
-        "1.8.7",
-    ];
+    let expected = ["c", &format!("{}:8301", loopback(2)), "alive", "client", "1.8.7"];
     assert_eq!(columns[..5], expected, "{row}");
     wait_for_serf_health(&herald, "c", PASSING).await;
     wait_for_sync(&client, 1).await;
@@ -96,22 +84,12 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
     wait_for_status(&server, "h", "alive").await;
     wait_for_serf_health(&server, "h", PASSING).await;
     let listed = server.run(&["members"]).await;
-    let row = listed
-        .out
-        .lines()
-        .find(|line| line.starts_with("h "))
-        .unwrap();
+    let row = listed.out.lines().find(|line| line.starts_with("h ")).unwrap();
     let columns: Vec<&str> = row.split_whitespace().collect();
     assert_eq!(
         columns[..5],
         // herald reports the Consul version that it imitates.
-        [
-            "h",
-            &format!("{}:8301", loopback(2)),
-            "alive",
-            "client",
-            "2.1.0"
-        ],
+        ["h", &format!("{}:8301", loopback(2)), "alive", "client", "2.1.0"],
         "{row}"
     );
     // The client must have saved the server in its serf snapshot, so that it rejoins when it
@@ -121,10 +99,7 @@ async fn consul_server_tracks_a_herald_client_through_kill_restart_and_leave() {
     wait_for_status(&server, "h", "failed").await;
     client.restart().await;
     wait_for_status(&server, "h", "alive").await;
-    client
-        .run(&["leave"])
-        .await
-        .assert_output(0, "Graceful leave complete\n", "");
+    client.run(&["leave"]).await.assert_output(0, "Graceful leave complete\n", "");
     wait_for_status(&server, "h", "left").await;
 }
 
@@ -143,11 +118,7 @@ async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
     for target in [server.address, client.address] {
         let rejected = herald.join(target).await;
         assert_eq!(rejected.code, 1, "{}", rejected.out);
-        assert!(
-            rejected.err.contains("'s'"),
-            "the error names the member: {}",
-            rejected.err
-        );
+        assert!(rejected.err.contains("'s'"), "the error names the member: {}", rejected.err);
     }
     assert_eq!(herald.statuses().await.len(), 1);
     for agent in [&server, &client] {
@@ -168,10 +139,7 @@ async fn consul_server_that_joins_a_herald_pool_is_rejected() {
     let _ = server.join(herald.address).await;
     // herald counts and logs the rejection, and loses none of its members because of it.
     eventually(async || {
-        let metrics = herald
-            .get("/v1/agent/metrics?format=prometheus")
-            .await
-            .text();
+        let metrics = herald.get("/v1/agent/metrics?format=prometheus").await.text();
         metrics
             .lines()
             .any(|line| line.starts_with("herald_gossip_rejected") && !line.ends_with(" 0"))

@@ -27,28 +27,19 @@ async fn assert_exec_and_watch_interoperate(server: &HttpAgent, client: &HttpAge
             "==> c: finished with exit code 3",
             "2 / 2 node(s) completed / acknowledged",
         ] {
-            assert!(
-                finished.out.lines().any(|output_line| output_line == line),
-                "{finished:?}"
-            );
+            assert!(finished.out.lines().any(|output_line| output_line == line), "{finished:?}");
         }
         // `exec` exits with 2 if the command failed on any node.
         assert_eq!(finished.code, 2);
     }
-    assert_eq!(
-        server.put("/v1/kv/a/b?flags=7", &json!(1)).await.status,
-        200
-    );
+    assert_eq!(server.put("/v1/kv/a/b?flags=7", &json!(1)).await.status, 200);
     for watch in [
         ["watch", "-type=key", "-key=a/b"],
         ["watch", "-type=key", "-key=none"],
         ["watch", "-type=keyprefix", "-prefix=/a"],
         ["watch", "-type=keyprefix", "-prefix=none"],
     ] {
-        server
-            .run(&watch)
-            .await
-            .assert_output(0, &client.run(&watch).await.out, "");
+        server.run(&watch).await.assert_output(0, &client.run(&watch).await.out, "");
     }
 }
 

@@ -43,15 +43,11 @@ const TEXTS: [&str; 16] = [
 #[ignore = "needs Go"]
 fn generated_expressions_behave_as_in_go() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (mut random, tokens) = (
-        SmallRng::seed_from_u64(seed),
-        TOKENS.split_whitespace().collect::<Vec<_>>(),
-    );
+    let (mut random, tokens) =
+        (SmallRng::seed_from_u64(seed), TOKENS.split_whitespace().collect::<Vec<_>>());
     let mut expression = || {
         let length = random.random_range(1..=6);
-        (0..length)
-            .map(|_| *tokens.choose(&mut random).unwrap())
-            .collect::<String>()
+        (0..length).map(|_| *tokens.choose(&mut random).unwrap()).collect::<String>()
     };
     let expressions: Vec<_> = (0..5_000).map(|_| expression()).collect();
 
@@ -59,10 +55,7 @@ fn generated_expressions_behave_as_in_go() {
     let input = json!({"Expressions": expressions, "Texts": TEXTS});
     let go = std::env::var("GO").unwrap_or_else(|_| "/usr/lib/go-1.19/bin/go".to_owned());
     let output = Command::new(go)
-        .args([
-            "run",
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/regexp.go"),
-        ])
+        .args(["run", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/regexp.go")])
         .arg(directory.write("input.json", &input.to_string()))
         .output()
         .expect("Go is installed");
@@ -74,17 +67,12 @@ fn generated_expressions_behave_as_in_go() {
         "too few of the generated expressions are valid"
     );
 
-    let differences = expressions
-        .iter()
-        .zip(go_groups)
-        .filter_map(|(expression, go_groups)| {
-            let herald_groups = Pattern::new(expression)
-                .ok()
-                .map(|pattern| TEXTS.map(|text| pattern.groups(text)));
-            (json!(herald_groups) != json!(go_groups)).then(|| {
-                format!("{expression}\n  herald: {herald_groups:?}\n  Go:     {go_groups:?}")
-            })
-        });
+    let differences = expressions.iter().zip(go_groups).filter_map(|(expression, go_groups)| {
+        let herald_groups =
+            Pattern::new(expression).ok().map(|pattern| TEXTS.map(|text| pattern.groups(text)));
+        (json!(herald_groups) != json!(go_groups))
+            .then(|| format!("{expression}\n  herald: {herald_groups:?}\n  Go:     {go_groups:?}"))
+    });
     let differences: Vec<_> = differences.collect();
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }

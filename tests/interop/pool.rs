@@ -47,8 +47,7 @@ impl Fixture {
     async fn call(&self, method: &str, request: &Value) -> CallResult {
         let deadline = clock::now() + Duration::from_secs(60);
         let pool = &self.pool;
-        pool.call(self.address, method, &encode(request), deadline)
-            .await
+        pool.call(self.address, method, &encode(request), deadline).await
     }
 
     /// Like `call`, but spawns the call into `calls`.
@@ -163,10 +162,7 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
 async fn servers(config: PoolConfig, extra: Value) -> Vec<Fixture> {
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, extra.clone()).await;
     let consul = HttpAgent::consul("h", loopback(2), Role::Server, extra).await;
-    let servers = vec![
-        Fixture::new(herald, config.clone()),
-        Fixture::new(consul, config),
-    ];
+    let servers = vec![Fixture::new(herald, config.clone()), Fixture::new(consul, config)];
     for fixture in &servers {
         fixture.wait_for_leader().await;
     }
@@ -213,10 +209,7 @@ async fn blocking_query_returns_on_a_change() {
         fixture.register("web2").await;
         let response = calls.join_next().await.unwrap().unwrap().unwrap();
         let (new_index, count) = instances(&response);
-        assert!(
-            new_index > index && count == 2,
-            "{index} {new_index} {count}"
-        );
+        assert!(new_index > index && count == 2, "{index} {new_index} {count}");
     }
 }
 
@@ -281,18 +274,11 @@ async fn tls_calls_succeed_only_with_a_trusted_ca() {
         verify_server_hostname: true,
         ..TlsConfig::default()
     };
-    let strict = PoolConfig {
-        tls: Some(Tls::load(&config, NAME).unwrap()),
-        ..PoolConfig::default()
-    };
-    let wrong_ca = TlsConfig {
-        ca_file: Some(other_ca.path("ca.pem")),
-        ..config
-    };
-    let wrong_ca = PoolConfig {
-        tls: Some(Tls::load(&wrong_ca, NAME).unwrap()),
-        ..PoolConfig::default()
-    };
+    let strict =
+        PoolConfig { tls: Some(Tls::load(&config, NAME).unwrap()), ..PoolConfig::default() };
+    let wrong_ca = TlsConfig { ca_file: Some(other_ca.path("ca.pem")), ..config };
+    let wrong_ca =
+        PoolConfig { tls: Some(Tls::load(&wrong_ca, NAME).unwrap()), ..PoolConfig::default() };
     let extra = json!({
         "cert_file": file(&format!("{NAME}.pem")), "key_file": file(&format!("{NAME}.key")),
         "ca_file": file("ca.pem"), "verify_incoming": true, "verify_outgoing": true,

@@ -151,20 +151,12 @@ impl Pair {
 /// Returns the parts of a response that must match.
 fn comparable(reply: &Reply) -> (u16, Option<&str>, Value) {
     let body = serde_json::from_slice(&reply.body).unwrap_or_else(|_| json!(reply.text()));
-    (
-        reply.status,
-        reply.header("X-Consul-Index"),
-        without_later_fields(body),
-    )
+    (reply.status, reply.header("X-Consul-Index"), without_later_fields(body))
 }
 
 /// Waits until `agent` returns exactly these records, in any order. An empty list means NXDOMAIN.
 async fn wait_for_records(agent: &HttpAgent, question: &str, expected: &[&str]) {
-    let code = if expected.is_empty() {
-        "NXDomain"
-    } else {
-        "NoError"
-    };
+    let code = if expected.is_empty() { "NXDomain" } else { "NoError" };
     wait_for_answer(agent, question, code, expected).await;
 }
 

@@ -18,11 +18,7 @@ async fn pair(extra: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent
     let serf = SerfAgent::start("s", loopback(2), flags).await;
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, extra).await;
     let joined = herald.join(serf.address).await;
-    joined.assert_output(
-        0,
-        "Successfully joined cluster by contacting 1 nodes.\n",
-        "",
-    );
+    joined.assert_output(0, "Successfully joined cluster by contacting 1 nodes.\n", "");
     wait_for_status(&herald, "s", "alive").await;
     wait_for_status(&serf, "h", "alive").await;
     (herald, serf)
@@ -90,10 +86,7 @@ async fn leave_is_seen_by_the_other_side() {
     wait_for_status(&herald, "t", "alive").await;
     assert_eq!(serf.run(&["leave"], &[]).await.code, 0);
     wait_for_status(&herald, "s", "left").await;
-    herald
-        .run(&["leave"])
-        .await
-        .assert_output(0, "Graceful leave complete\n", "");
+    herald.run(&["leave"]).await.assert_output(0, "Graceful leave complete\n", "");
     wait_for_status(&second, "h", "left").await;
 }
 
@@ -107,10 +100,7 @@ async fn force_leave_works_from_either_side() {
     second.process.kill().unwrap();
     wait_for_status(&serf, "t", "failed").await;
     wait_for_status(&herald, "t", "failed").await;
-    herald
-        .run(&["force-leave", "t"])
-        .await
-        .assert_output(0, "", "");
+    herald.run(&["force-leave", "t"]).await.assert_output(0, "", "");
     wait_for_status(&serf, "t", "left").await;
     wait_for_status(&herald, "t", "left").await;
     // Prune `t` from the serf side. Then kill serf and prune it from the herald side. With only two
@@ -120,10 +110,7 @@ async fn force_leave_works_from_either_side() {
     wait_until_forgotten(&herald, "t").await;
     serf.process.kill().unwrap();
     wait_for_status(&herald, "s", "failed").await;
-    herald
-        .run(&["force-leave", "-prune", "s"])
-        .await
-        .assert_output(0, "", "");
+    herald.run(&["force-leave", "-prune", "s"]).await.assert_output(0, "", "");
     wait_until_forgotten(&herald, "s").await;
 }
 
@@ -143,10 +130,7 @@ async fn user_events_go_both_ways() {
     // (payload) and `v` (version).
     let mut payload = b"\x84\xa2ID\xd9\x24b54fe110-7af5-cafc-d1fb-afc8ba432b1c".to_vec();
     payload.extend(b"\xa1n\xa7restart\xa1p\xc4\x03now\xa1v\x01");
-    let extra = [
-        OsStr::new("consul:event:restart"),
-        OsStr::from_bytes(&payload),
-    ];
+    let extra = [OsStr::new("consul:event:restart"), OsStr::from_bytes(&payload)];
     let sent = serf.run(&["event", "-coalesce=false"], &extra).await;
     assert_eq!(sent.code, 0, "{}", sent.err);
     eventually(async || {
@@ -187,49 +171,30 @@ async fn keys_are_rotated_across_herald_and_serf_agents() {
     // Switch to the second key with serf's commands. They affect only the LAN pool, because serf is
     // not in herald's WAN pool.
     for step in ["-install", "-use"] {
-        let finished = serf
-            .run(&["keys", &format!("{step}={}", KEYS[1])], &[])
-            .await;
+        let finished = serf.run(&["keys", &format!("{step}={}", KEYS[1])], &[]).await;
         assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     }
     let listed = serf.run(&["keys", "-list"], &[]).await;
     // "[2/2]" means that both of the two members have the key.
     for key in KEYS {
-        assert!(
-            listed.out.contains(&format!("{key}  [2/2]")),
-            "{}",
-            listed.out
-        );
+        assert!(listed.out.contains(&format!("{key}  [2/2]")), "{}", listed.out);
     }
     // Switch back to the first key with herald's commands, which affect its LAN and WAN pools. Then
     // remove the second key with serf's command.
     for step in ["-install", "-use"] {
-        let finished = herald
-            .run(&["keyring", &format!("{step}={}", KEYS[0])])
-            .await;
+        let finished = herald.run(&["keyring", &format!("{step}={}", KEYS[0])]).await;
         assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     }
-    let finished = serf
-        .run(&["keys", &format!("-remove={}", KEYS[1])], &[])
-        .await;
+    let finished = serf.run(&["keys", &format!("-remove={}", KEYS[1])], &[]).await;
     assert_eq!(finished.code, 0, "{}{}", finished.out, finished.err);
     let listed = herald.run(&["keyring", "-list"]).await;
     assert_eq!(listed.code, 0, "{}", listed.err);
-    assert!(
-        listed.out.contains(&format!("{} [2/2]", KEYS[0])),
-        "{}",
-        listed.out
-    );
+    assert!(listed.out.contains(&format!("{} [2/2]", KEYS[0])), "{}", listed.out);
     assert!(!listed.out.contains(KEYS[1]), "{}", listed.out);
     // Gossip still works after the rotation.
     let fired = herald.run(&["event", "-name=after", "x"]).await;
     assert_eq!(fired.code, 0, "{}", fired.err);
-    eventually(async || {
-        serf.process
-            .log()
-            .contains("user-event: consul:event:after")
-    })
-    .await;
+    eventually(async || serf.process.log().contains("user-event: consul:event:after")).await;
 }
 
 #[tokio::test]

@@ -33,42 +33,24 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
         (json!({"Node": "N1"}), "Node", json!("N1")),
         // As in Consul, a number below 1,000 means seconds, and any other number nanoseconds. The
         // response is always in nanoseconds.
-        (
-            json!({"LockDelay": 999}),
-            "LockDelay",
-            json!(999_000_000_000_u64),
-        ),
+        (json!({"LockDelay": 999}), "LockDelay", json!(999_000_000_000_u64)),
         (json!({"LockDelay": 1_000}), "LockDelay", json!(1_000)),
-        (
-            json!({"lockdelay": "0.001s"}),
-            "LockDelay",
-            json!(1_000_000),
-        ),
+        (json!({"lockdelay": "0.001s"}), "LockDelay", json!(1_000_000)),
         (json!({"ttl": "15.0s"}), "TTL", json!("15.0s")),
         (json!({"Behavior": ""}), "Behavior", json!("release")),
         (json!({"Name": null}), "NodeChecks", health.clone()),
         (json!({"checks": []}), "NodeChecks", json!([])),
         (json!({"Checks": null}), "NodeChecks", json!([])),
-        (
-            json!({"NodeChecks": [], "Checks": health}),
-            "Checks",
-            health.clone(),
-        ),
+        (json!({"NodeChecks": [], "Checks": health}), "Checks", health.clone()),
     ] {
         let id = create_session(address, body.clone()).await.to_uppercase();
-        let info = send(address, &format!("GET session/info/{id}"), "")
-            .await
-            .json();
+        let info = send(address, &format!("GET session/info/{id}"), "").await.json();
         assert_eq!(info[0][field], expected, "{body}");
     }
     assert_eq!(send(address, "PUT session/create", "").await.status, 200);
     let listed = send(address, "GET session/node/n1", "").await.json();
-    let ids: Vec<_> = listed
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|session| session["ID"].as_str())
-        .collect();
+    let ids: Vec<_> =
+        listed.as_array().unwrap().iter().map(|session| session["ID"].as_str()).collect();
     // There is one session for each of the 12 cases, and one from the empty body.
     assert!(ids.len() == 13 && ids.is_sorted());
     agent.stop().await;
@@ -78,12 +60,7 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
 async fn invalid_session_is_rejected() {
     let agent = agent(json!({"max_sessions_per_node": 1})).await;
     let address = agent.http_address();
-    agent
-        .put(
-            "/v1/agent/check/register",
-            json!({"Name": "bad", "TTL": "1h"}),
-        )
-        .await;
+    agent.put("/v1/agent/check/register", json!({"Name": "bad", "TTL": "1h"})).await;
     // Wait until the new check, which starts as critical, is in the catalog next to `serfHealth`.
     eventually(async || send(address, "GET health/node/n1", "").await.json()[1].is_object()).await;
     let ttl_error = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
@@ -99,14 +76,8 @@ async fn invalid_session_is_rejected() {
         (json!({"Name": "n".repeat(8_193)}), "400 Invalid session"),
         (json!({"Node": ""}), "400 Must provide Node"),
         (json!({"Node": "x"}), "400 Missing node registration"),
-        (
-            json!({"ServiceChecks": [{"ID": "x"}]}),
-            "400 Missing check 'x' registration",
-        ),
-        (
-            json!({"Checks": ["bad"]}),
-            "400 Check 'bad' is in critical state",
-        ),
+        (json!({"ServiceChecks": [{"ID": "x"}]}), "400 Missing check 'x' registration"),
+        (json!({"Checks": ["bad"]}), "400 Check 'bad' is in critical state"),
     ] {
         let actual = status_and_text(address, "PUT session/create", &body.to_string()).await;
         assert!(actual.starts_with(expected), "{body}: {actual}");
@@ -138,28 +109,17 @@ async fn session_expires_when_twice_its_ttl_has_passed_since_the_last_renewal() 
     let long_lived = create_session(address, json!({"TTL": "1h"})).await;
     let listed = send(address, "GET session/list", "").await.json();
     let expires_in = listed[0]["ExpiresIn"].as_str().unwrap();
-    assert!(
-        expires_in == "2h0m0s" || expires_in.starts_with("1h59m"),
-        "{expires_in}"
-    );
+    assert!(expires_in == "2h0m0s" || expires_in.starts_with("1h59m"), "{expires_in}");
 
-    let id = create_session(
-        address,
-        json!({"TTL": "1500ms", "Behavior": "delete", "LockDelay": "1ms"}),
-    )
-    .await;
+    let id =
+        create_session(address, json!({"TTL": "1500ms", "Behavior": "delete", "LockDelay": "1ms"}))
+            .await;
     assert!(try_acquire(address, "k", &id).await);
     let held_index = send(address, "GET kv/k", "").await.index();
     // This closure runs a blocking query on the key for at most `time`, and returns the HTTP
     // status.
     let blocking_status = async |time| {
-        send(
-            address,
-            &format!("GET kv/k?index={held_index}&wait={time}"),
-            "",
-        )
-        .await
-        .status
+        send(address, &format!("GET kv/k?index={held_index}&wait={time}"), "").await.status
     };
     assert_eq!(blocking_status("500ms").await, 200);
     let renewed_at = clock::now();
@@ -183,10 +143,8 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     eventually(async || send(address, "GET health/checks/web", "").await.json()[0].is_object())
         .await;
     let body = json!({"ServiceChecks": [{"ID": "service:web"}], "LockDelay": "2s"});
-    let (holder, contender) = (
-        create_session(address, body).await,
-        create_session(address, json!({})).await,
-    );
+    let (holder, contender) =
+        (create_session(address, body).await, create_session(address, json!({})).await);
     assert!(try_acquire(address, "k", &holder).await);
     send(address, "PUT agent/maintenance?enable=true", "").await;
     // Wait until the maintenance check is in the catalog, as the node's third check.
@@ -201,12 +159,7 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     assert_eq!(released.json()[0]["Session"], Value::Null);
     let rejected = send(address, &format!("PUT kv/k?acquire={contender}"), "").await;
     assert_eq!(rejected.json(), false);
-    assert!(
-        rejected
-            .header("X-Herald-Lock-Delay")
-            .unwrap()
-            .ends_with('s')
-    );
+    assert!(rejected.header("X-Herald-Lock-Delay").unwrap().ends_with('s'));
     // The lock-delay applies only to the key that was released.
     assert!(try_acquire(address, "other", &contender).await);
     eventually(async || try_acquire(address, "k", &contender).await).await;
@@ -231,9 +184,7 @@ fn node_with_session_checks(node: &str, status: &str) -> Value {
 
 /// Returns the statuses of the checks `first` and `second`.
 async fn session_check_statuses(agent: &TestAgent) -> [Value; 2] {
-    let checks = send(agent.http_address(), "GET health/checks/esm", "")
-        .await
-        .json();
+    let checks = send(agent.http_address(), "GET health/checks/esm", "").await.json();
     [checks[0]["Status"].clone(), checks[1]["Status"].clone()]
 }
 
@@ -242,32 +193,21 @@ async fn session_check_passes_while_a_session_of_its_name_exists() {
     let agent = agent(json!({})).await;
     let address = agent.http_address();
     let create = async |node: &str, name: &str, checks: &[&str]| {
-        create_session(
-            address,
-            json!({"Node": node, "Name": name, "NodeChecks": checks}),
-        )
-        .await
+        create_session(address, json!({"Node": node, "Name": name, "NodeChecks": checks})).await
     };
     let destroy = async |id: &str| send(address, &format!("PUT session/destroy/{id}"), "").await;
-    agent
-        .register_in_catalog(node_with_session_checks("x", "passing"))
-        .await;
+    agent.register_in_catalog(node_with_session_checks("x", "passing")).await;
     create("n1", "first", &[]).await;
     assert_eq!(session_check_statuses(&agent).await, ["critical"; 2]);
 
     let index = send(address, "GET health/service/esm", "").await.index();
     let blocking = format!("GET health/service/esm?index={index}");
-    let (woken, first) = tokio::join!(
-        send(address, &blocking, ""),
-        create("x", "first", &["first"])
-    );
+    let (woken, first) =
+        tokio::join!(send(address, &blocking, ""), create("x", "first", &["first"]));
     assert_eq!(woken.json()[0]["Checks"][0]["Status"], "passing");
     assert!(agent.query("esm.service.consul A").await.data().is_empty());
     create("x", "second", &["first"]).await;
-    assert_eq!(
-        agent.query("esm.service.consul A").await.data(),
-        ["10.0.0.9"]
-    );
+    assert_eq!(agent.query("esm.service.consul A").await.data(), ["10.0.0.9"]);
 
     let twin = create("x", "first", &[]).await;
     destroy(&first).await;
@@ -283,28 +223,13 @@ async fn session_check_passes_while_a_session_of_its_name_exists() {
 async fn session_check_follows_its_session_through_registrations() {
     let agent = agent(json!({})).await;
     let address = agent.http_address();
-    agent
-        .register_in_catalog(node_with_session_checks("x", ""))
-        .await;
-    create_session(
-        address,
-        json!({"Node": "x", "Name": "first", "NodeChecks": ["first"]}),
-    )
-    .await;
-    create_session(
-        address,
-        json!({"Node": "x", "Name": "second", "NodeChecks": []}),
-    )
-    .await;
+    agent.register_in_catalog(node_with_session_checks("x", "")).await;
+    create_session(address, json!({"Node": "x", "Name": "first", "NodeChecks": ["first"]})).await;
+    create_session(address, json!({"Node": "x", "Name": "second", "NodeChecks": []})).await;
 
     // Only the first session depends on its check.
-    agent
-        .register_in_catalog(node_with_session_checks("x", "critical"))
-        .await;
-    assert_eq!(
-        session_check_statuses(&agent).await,
-        ["critical", "passing"]
-    );
+    agent.register_in_catalog(node_with_session_checks("x", "critical")).await;
+    assert_eq!(session_check_statuses(&agent).await, ["critical", "passing"]);
 
     let mut renamed = node_with_session_checks("y", "");
     renamed["Checks"] = json!([]);

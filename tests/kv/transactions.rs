@@ -26,12 +26,8 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let api = InProcessApi::start().await;
     let address = api.address;
     let service = service_op("cas", &json!({"ID": "s", "Service": "web"}));
-    let keys = [
-        ("set", "a/1"),
-        ("get-or-empty", "b"),
-        ("check-not-exists", "b"),
-        ("get-tree", "a/"),
-    ];
+    let keys =
+        [("set", "a/1"), ("get-or-empty", "b"), ("check-not-exists", "b"), ("get-tree", "a/")];
     let mut operations = vec![node_op("set", 0), service, check_op("set")];
     operations.extend(keys.map(|(verb, key)| kv_op(verb, key)));
     let results = transact(address, &operations).await.json()["Results"].take();
@@ -44,32 +40,18 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let values = [3, 4, 5]
         .map(|position| &results[position]["KV"])
         .map(|item| (&item["Key"], &item["Value"]));
-    assert_eq!(
-        json!(values),
-        json!([["a/1", null], ["b", null], ["a/1", "dg=="]])
-    );
+    assert_eq!(json!(values), json!([["a/1", null], ["b", null], ["a/1", "dg=="]]));
 
     let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
-    let tags = read.json()["Results"][1]["Check"]
-        .get("ServiceTags")
-        .cloned();
+    let tags = read.json()["Results"][1]["Check"].get("ServiceTags").cloned();
     assert_eq!(tags, Some(Value::Null));
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
     // Deleting a service needs only its ID.
-    let removals = [
-        service_op("delete", &json!({"ID": "s"})),
-        node_op("delete-cas", index),
-    ];
-    assert_eq!(
-        transact(address, &removals).await.text(),
-        r#"{"Results":[],"Errors":null}"#
-    );
+    let removals = [service_op("delete", &json!({"ID": "s"})), node_op("delete-cas", index)];
+    assert_eq!(transact(address, &removals).await.text(), r#"{"Results":[],"Errors":null}"#);
     // The removals account for one Raft log entry, so the read-only transaction added none.
-    assert_eq!(
-        send(address, "GET catalog/nodes", "").await.index(),
-        index + 1
-    );
+    assert_eq!(send(address, "GET catalog/nodes", "").await.index(), index + 1);
 }
 
 #[tokio::test]
@@ -102,17 +84,10 @@ async fn failed_transaction_reports_every_error_and_changes_nothing() {
         {"OpIndex": 6, "What": "missing session"},
         {"OpIndex": 7, "What": "missing session"},
     ]);
-    assert_eq!(
-        (reply.status, reply.json()),
-        (409, json!({"Results": null, "Errors": errors}))
-    );
+    assert_eq!((reply.status, reply.json()), (409, json!({"Results": null, "Errors": errors})));
 
     // A service `delete` without an ID must fail, rather than delete the whole node.
-    let invalid = [
-        kv_op("set", "k"),
-        kv_op("SET", "k"),
-        service_op("delete", &json!({})),
-    ];
+    let invalid = [kv_op("set", "k"), kv_op("SET", "k"), service_op("delete", &json!({}))];
     let errors = transact(address, &invalid).await.json()["Errors"].take();
     assert_eq!(errors[0]["What"], r#"unknown KV verb "SET""#);
     assert_eq!(errors[1]["What"], "Must provide service ID");
@@ -138,27 +113,12 @@ async fn transaction_limits_are_enforced() {
         (&set_of_size(524_288), "200"),
         // The key now holds 512 KiB, and 128 copies of that value exceed the size limit on a
         // transaction's results.
-        (
-            &reads,
-            "500 the transaction has succeeded, but its results cannot be returned",
-        ),
-        (
-            &sets(129),
-            "413 Transaction contains too many operations (129 > 128)",
-        ),
-        (
-            &set_of_size(524_289),
-            r#"413 Value for key "k" is too large"#,
-        ),
+        (&reads, "500 the transaction has succeeded, but its results cannot be returned"),
+        (&sets(129), "413 Transaction contains too many operations (129 > 128)"),
+        (&set_of_size(524_289), r#"413 Value for key "k" is too large"#),
         ("[null]", "400 Failed to parse body"),
-        (
-            r#"[{"Foo": 1}]"#,
-            r#"400 Failed to parse body: json: unknown field "Ops[0].Foo""#,
-        ),
-        (
-            r#"[{"KV": {"Verb": "set", "Key": "k", "Value": "!"}}]"#,
-            "400 Failed to parse body",
-        ),
+        (r#"[{"Foo": 1}]"#, r#"400 Failed to parse body: json: unknown field "Ops[0].Foo""#),
+        (r#"[{"KV": {"Verb": "set", "Key": "k", "Value": "!"}}]"#, "400 Failed to parse body"),
     ] {
         let actual = status_and_text(address, "PUT txn", body).await;
         assert!(actual.starts_with(expected), "{expected}: {actual:.200}");
@@ -170,12 +130,7 @@ async fn size_limit_on_results_also_applies_to_catalog_entries() {
     let api = InProcessApi::start().await;
     let check = json!({"Node": "x", "CheckID": "c", "Output": "o".repeat(500_000)});
     let set = json!({"Check": {"Verb": "set", "Check": check}});
-    assert_eq!(
-        transact(api.address, &[node_op("set", 0), set])
-            .await
-            .status,
-        200
-    );
+    assert_eq!(transact(api.address, &[node_op("set", 0), set]).await.status, 200);
     let reply = transact(api.address, &vec![check_op("get"); 128]).await;
     assert!(reply.status == 500 && reply.text().contains("its results cannot be returned"));
 }
@@ -205,8 +160,5 @@ async fn durations_of_a_check_are_taken_under_their_older_names() {
     let reply = transact(api.address, &[node_op("set", 0), set]).await;
 
     let stored = &reply.json()["Results"][1]["Check"]["Definition"];
-    assert_eq!(
-        *stored,
-        json!({"TCP": "a:1", "Interval": "5s", "Timeout": "2s"})
-    );
+    assert_eq!(*stored, json!({"TCP": "a:1", "Interval": "5s", "Timeout": "2s"}));
 }

@@ -19,9 +19,8 @@ pub(super) fn refusal<T>(role: &str, damage: impl FnOnce(&Path) -> T) -> String 
     unpack(role, &directory.0);
     let _held = damage(&directory.0);
     let before = files(&directory.0);
-    let result = herald_import::Directory::detect(&directory.0)
-        .unwrap()
-        .take_over(role == "server");
+    let result =
+        herald_import::Directory::detect(&directory.0).unwrap().take_over(role == "server");
     assert!(files(&directory.0) == before);
     result.unwrap_err().to_string()
 }
@@ -44,11 +43,7 @@ fn damaged_log_is_refused() {
         LOG,
         "BoltDB",
     );
-    assert_says(
-        &refusal("server", |it| edit(&it.join(LOG), |it| it.truncate(20_000))),
-        LOG,
-        "",
-    );
+    assert_says(&refusal("server", |it| edit(&it.join(LOG), |it| it.truncate(20_000))), LOG, "");
     assert_says(
         &refusal("server", |it| edit(&it.join(LOG), |it| it[8_192..].fill(0))),
         LOG,
@@ -64,10 +59,7 @@ fn damaged_snapshot_is_skipped_if_the_log_has_the_same_writes() {
     let intact = read();
     edit(&directory.0.join(STATE), |it| it[100] ^= 1);
     let replayed = read();
-    assert_eq!(
-        (replayed.kept(), replayed.position),
-        (intact.kept(), intact.position)
-    );
+    assert_eq!((replayed.kept(), replayed.position), (intact.kept(), intact.position));
 }
 
 #[test]
@@ -75,10 +67,7 @@ fn start_as_a_client_agent_by_mistake_keeps_the_state_for_the_server() {
     let directory = Directory::new();
     unpack("server", &directory.0);
     let take_over = |is_server| {
-        herald_import::Directory::detect(&directory.0)
-            .unwrap()
-            .take_over(is_server)
-            .unwrap()
+        herald_import::Directory::detect(&directory.0).unwrap().take_over(is_server).unwrap()
     };
     assert!(take_over(false).is_none());
     assert_eq!(take_over(true).unwrap().voters, 1);

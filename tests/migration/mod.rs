@@ -16,35 +16,25 @@ use std::path::{Path, PathBuf};
 
 /// Reads a file in `tests/vectors`.
 fn vector(name: &str) -> String {
-    std::fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/vectors")
-            .join(name),
-    )
-    .unwrap()
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors").join(name))
+        .unwrap()
 }
 
 /// Returns a binary file that Consul has written.
 fn consul_file(name: &str) -> Vec<u8> {
     let text = vector(&format!("consul_state/{name}.base64"));
-    data_encoding::BASE64
-        .decode(text.replace('\n', "").as_bytes())
-        .unwrap()
+    data_encoding::BASE64.decode(text.replace('\n', "").as_bytes()).unwrap()
 }
 
 /// Fills `directory` with the data directory of Consul's `server` or `agent`.
 fn unpack(role: &str, directory: &Path) {
     let compressed = consul_file(&format!("{role}_data.tar.gz"));
-    tar::Archive::new(flate2::read::GzDecoder::new(&*compressed))
-        .unpack(directory)
-        .unwrap();
+    tar::Archive::new(flate2::read::GzDecoder::new(&*compressed)).unpack(directory).unwrap();
 }
 
 /// Returns the content of every file below `directory`.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = std::fs::read_dir(directory)
-        .unwrap()
-        .map(|it| it.unwrap().path());
+    let paths = std::fs::read_dir(directory).unwrap().map(|it| it.unwrap().path());
     let read = |path: PathBuf| match std::fs::read(&path) {
         Ok(content) => [(path, content)].into(),
         Err(_) => files(&path),

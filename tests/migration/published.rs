@@ -13,13 +13,9 @@ use crate::support::loopback;
 /// Starts an agent with `files/NAME`, whose `/etc/consul.d` is `shared`.
 fn start(name: &str, number: u8, shared: &Directory) -> Server {
     let (directory, ip) = (Directory::new(), loopback(number));
-    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/migration/files")
-        .join(name);
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/migration/files").join(name);
     let mut text = std::fs::read_to_string(source).unwrap();
-    text = text
-        .replace("/etc/consul.d", shared.0.to_str().unwrap())
-        .replace("TOKEN", ROOT);
+    text = text.replace("/etc/consul.d", shared.0.to_str().unwrap()).replace("TOKEN", ROOT);
     text = text.replace("GOSSIP_KEY", &data_encoding::BASE64.encode(&[7; 32]));
     for server in 1..=3 {
         text = text.replace(&format!("10.0.0.{server}"), &loopback(server).to_string());
@@ -40,10 +36,7 @@ fn start(name: &str, number: u8, shared: &Directory) -> Server {
 async fn assert_resolves(agent: &Server, service: &str, count: usize) {
     wait_until(async || {
         assert!(agent.is_running(), "{}", agent.log());
-        agent
-            .try_addresses(service)
-            .await
-            .is_some_and(|it| it.len() == count)
+        agent.try_addresses(service).await.is_some_and(|it| it.len() == count)
     })
     .await;
 }
@@ -53,10 +46,8 @@ async fn single_server() {
     let server = start("single.hcl", 1, &Directory::new());
     assert_resolves(&server, "consul", 1).await;
     let log = server.log();
-    let warnings: Vec<_> = log
-        .lines()
-        .filter(|it| it.contains("[WARN]") && it.contains("service mesh"))
-        .collect();
+    let warnings: Vec<_> =
+        log.lines().filter(|it| it.contains("[WARN]") && it.contains("service mesh")).collect();
     assert!(
         matches!(warnings[..], [only] if only.contains("connect.enabled") && only.contains("ports.grpc")),
         "{log}"
@@ -66,10 +57,7 @@ async fn single_server() {
 #[tokio::test]
 async fn three_servers_and_a_client_agent_with_tls_and_acls() {
     let shared = Directory::new();
-    for arguments in [
-        &["tls", "ca", "create"][..],
-        &["tls", "cert", "create", "-server"],
-    ] {
+    for arguments in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
         let mut command = command(program(), arguments);
         command.current_dir(&shared.0);
         assert_eq!(finish(command).await.code, 0);
@@ -93,10 +81,7 @@ async fn in_docker() {
 #[tokio::test]
 async fn what_needs_a_missing_feature_is_refused_with_the_alternative() {
     for (settings, expected) in [
-        (
-            r#"service { name = "web" connect { sidecar_service {} } }"#,
-            "service.connect",
-        ),
+        (r#"service { name = "web" connect { sidecar_service {} } }"#, "service.connect"),
         (r#"service { name = "edge" kind = "mesh-gateway" }"#, "kind"),
         (
             "connect { enable_mesh_gateway_wan_federation = true }",

@@ -34,10 +34,7 @@ const PREFIX_BYTES: usize = 5;
 async fn start() -> TestAgent {
     let agent = TestAgent::try_named("own", "{}").await.unwrap();
     eventually(async || {
-        get(agent.http_address(), "/v1/health/node/own")
-            .await
-            .json()[0]
-            .is_object()
+        get(agent.http_address(), "/v1/health/node/own").await.json()[0].is_object()
     })
     .await;
     agent
@@ -48,9 +45,7 @@ fn recording(name: &str) -> Value {
 }
 
 fn bytes(frame: &Value) -> Vec<u8> {
-    data_encoding::HEXLOWER
-        .decode(frame["hex"].as_str().unwrap_or_default().as_bytes())
-        .unwrap()
+    data_encoding::HEXLOWER.decode(frame["hex"].as_str().unwrap_or_default().as_bytes()).unwrap()
 }
 
 /// Returns what must be the same in an event of Consul and one of herald.
@@ -98,20 +93,14 @@ async fn cause(agent: &TestAgent, event: &Value) {
         });
         // Unlike the HTTP API, the agent RPC takes every field of a check.
         let mut call = vec![0];
-        for value in [
-            json!({"ServiceMethod": "Catalog.Register", "Seq": 1}),
-            registration,
-        ] {
+        for value in [json!({"ServiceMethod": "Catalog.Register", "Seq": 1}), registration] {
             wire::json::write(&value, &mut Writer::old_dialect(&mut call));
         }
         let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
         stream.write_all(&call).await.unwrap();
         let mut response = Vec::new();
         stream.read_buf(&mut response).await.unwrap();
-        assert_eq!(
-            wire::json::read(&mut Reader::new(&response)).unwrap()["Error"],
-            ""
-        );
+        assert_eq!(wire::json::read(&mut Reader::new(&response)).unwrap()["Error"], "");
     }
 }
 
@@ -139,9 +128,7 @@ impl Peer {
     /// Sends the request in the first of `frames`, once the catalog has the instances of the recorded
     /// snapshot. Returns whether there is such a snapshot.
     async fn subscribe(&mut self, agent: &TestAgent, frames: &[Value]) -> bool {
-        let later = frames
-            .iter()
-            .filter(|it| it["from"] == "server" && it["what"] == "DATA");
+        let later = frames.iter().filter(|it| it["from"] == "server" && it["what"] == "DATA");
         let mut events = later.map(|it| &it["message"]).peekable();
         let has_snapshot = frames[0]["message"]["Index"].is_null()
             || events.peek().unwrap()["NewSnapshotToFollow"] == true;
@@ -160,10 +147,7 @@ impl Peer {
     /// Reads one frame. Returns whether it has ended a stream.
     async fn read_frame(&mut self) -> bool {
         let mut header = [0; HEADER_BYTES];
-        tokio::time::timeout(TIMEOUT, self.stream.read_exact(&mut header))
-            .await
-            .unwrap()
-            .unwrap();
+        tokio::time::timeout(TIMEOUT, self.stream.read_exact(&mut header)).await.unwrap().unwrap();
         let mut payload = vec![0; (&header[..]).get_uint(3).try_into().unwrap()];
         self.stream.read_exact(&mut payload).await.unwrap();
         match (header[3], header[4] & END_OR_ACK != 0) {
@@ -177,10 +161,8 @@ impl Peer {
 
     async fn read_event(&mut self) -> Event {
         loop {
-            let length = self
-                .data
-                .get(1..PREFIX_BYTES)
-                .map(|mut it| it.get_u32() as usize + PREFIX_BYTES);
+            let length =
+                self.data.get(1..PREFIX_BYTES).map(|mut it| it.get_u32() as usize + PREFIX_BYTES);
             if let Some(length) = length.filter(|it| *it <= self.data.len()) {
                 return Event::decode(&self.data.split_to(length)[PREFIX_BYTES..]).unwrap();
             }
@@ -190,39 +172,22 @@ impl Peer {
 }
 
 async fn wait_for_subscriptions(agent: &TestAgent, count: usize) {
-    let (path, gauge) = (
-        "/v1/agent/metrics?format=prometheus",
-        format!("herald_subscriptions {count}\n"),
-    );
-    eventually(async || {
-        get(agent.http_address(), path)
-            .await
-            .text()
-            .contains(&gauge)
-    })
-    .await;
+    let (path, gauge) =
+        ("/v1/agent/metrics?format=prometheus", format!("herald_subscriptions {count}\n"));
+    eventually(async || get(agent.http_address(), path).await.text().contains(&gauge)).await;
 }
 
 async fn replay(name: &str) {
     let agent = start().await;
     let empty = get(agent.http_address(), "/v1/snapshot").await.body;
     let stream = TcpStream::connect(agent.rpc()).await.unwrap();
-    let mut peer = Peer {
-        stream,
-        data: BytesMut::new(),
-        unanswered_pings: 0,
-    };
+    let mut peer = Peer { stream, data: BytesMut::new(), unanswered_pings: 0 };
     let recording = recording(name);
     let frames = recording.as_array().unwrap();
     let (mut is_in_snapshot, mut open) = (false, 0);
     for (position, frame) in frames.iter().enumerate() {
-        let is_flagged = frame["flags"]
-            .as_u64()
-            .is_some_and(|it| it & u64::from(END_OR_ACK) != 0);
-        match (
-            frame["from"].as_str().unwrap(),
-            frame["what"].as_str().unwrap(),
-        ) {
+        let is_flagged = frame["flags"].as_u64().is_some_and(|it| it & u64::from(END_OR_ACK) != 0);
+        match (frame["from"].as_str().unwrap(), frame["what"].as_str().unwrap()) {
             ("agent", "DATA") => {
                 is_in_snapshot = peer.subscribe(&agent, &frames[position..]).await;
                 open += 1;
@@ -238,20 +203,12 @@ async fn replay(name: &str) {
                 }
                 let expected = Event::decode(&bytes(frame)[HEADER_BYTES + PREFIX_BYTES..]).unwrap();
                 let event = peer.read_event().await;
-                assert_eq!(
-                    comparable(&event),
-                    comparable(&expected),
-                    "frame {position}"
-                );
+                assert_eq!(comparable(&event), comparable(&expected), "frame {position}");
                 assert_eq!(event.index > 0, expected.index > 0, "frame {position}");
                 is_in_snapshot &= !event.end_of_snapshot;
             }
             (_, "HEADERS") if is_flagged => {
-                agent
-                    .http
-                    .send(Method::PUT, "/v1/snapshot", empty.clone().into())
-                    .await
-                    .unwrap();
+                agent.http.send(Method::PUT, "/v1/snapshot", empty.clone().into()).await.unwrap();
                 while !peer.read_frame().await {}
                 open -= 1;
             }
@@ -261,10 +218,7 @@ async fn replay(name: &str) {
     while peer.unanswered_pings > 0 {
         peer.read_frame().await;
     }
-    assert!(
-        peer.data.is_empty(),
-        "herald has sent more events than Consul"
-    );
+    assert!(peer.data.is_empty(), "herald has sent more events than Consul");
     wait_for_subscriptions(&agent, open).await;
     agent.stop().await;
 }
@@ -300,10 +254,8 @@ async fn single_messages_have_the_recorded_fields() {
             let agent = start().await;
             cause(&agent, decoded).await;
             let channel = Channel::open(agent.rpc()).await.unwrap();
-            let mut subscription = channel
-                .subscribe(&request(service["Service"].as_str().unwrap()))
-                .await
-                .unwrap();
+            let mut subscription =
+                channel.subscribe(&request(service["Service"].as_str().unwrap())).await.unwrap();
             assert_eq!(
                 comparable(&subscription.next().await.unwrap()),
                 comparable(&Event::decode(&*bytes).unwrap())

@@ -65,12 +65,7 @@ async fn check_names_what_is_left_out_and_no_auth_method_is_lost() {
     ] {
         assert!(checked.out.contains(text), "{text}: {checked:?}");
     }
-    for text in [
-        "auth-method update",
-        "logins through",
-        "initial_management",
-        "the files name",
-    ] {
+    for text in ["auth-method update", "logins through", "initial_management", "the files name"] {
         assert!(!checked.out.contains(text), "{text}: {checked:?}");
     }
     assert!(files(&data.join("raft/snapshots")).is_empty());

@@ -23,13 +23,8 @@ async fn http_is_served_on_a_unix_socket_which_outlives_a_crash() {
     let mut cluster = TestCluster::empty();
     let server = cluster.add(1, &["-bootstrap", &settings]);
     for _ in 0..2 {
-        wait_until(async || {
-            herald(&["members", "-http-addr", &address])
-                .await
-                .out
-                .contains("s1")
-        })
-        .await;
+        wait_until(async || herald(&["members", "-http-addr", &address]).await.out.contains("s1"))
+            .await;
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o640);
         server.kill();
         server.start();
@@ -42,20 +37,11 @@ async fn every_response_has_the_configured_headers() {
     let agent = TestAgent::with_config(&config.to_string()).await;
     put(agent.http_address(), "/v1/kv/a", "1").await;
     // A repeated read is answered before the router.
-    for path in [
-        "/v1/kv/a",
-        "/v1/kv/a",
-        "/v1/kv/a",
-        "/v1/kv/missing",
-        "/v1/agent/self",
-        "/v1/nothing",
-    ] {
+    for path in
+        ["/v1/kv/a", "/v1/kv/a", "/v1/kv/a", "/v1/kv/missing", "/v1/agent/self", "/v1/nothing"]
+    {
         let reply = get(agent.http_address(), path).await;
-        assert_eq!(
-            reply.header("Access-Control-Allow-Origin"),
-            Some("*"),
-            "{path}"
-        );
+        assert_eq!(reply.header("Access-Control-Allow-Origin"), Some("*"), "{path}");
     }
     agent.stop().await;
 }
@@ -72,9 +58,7 @@ async fn receive(socket: &UdpSocket, start: &str, end: &str) {
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, wait)
-        .await
-        .unwrap_or_else(|_| panic!("no {start}…{end}"));
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("no {start}…{end}"));
 }
 
 #[tokio::test]
@@ -93,12 +77,7 @@ async fn metrics_reach_statsd_and_dogstatsd() {
             receive(&plain, "consul.state.kv_entries:1|g", "").await;
         },
         async {
-            receive(
-                &tagged,
-                "herald_raft_commit_seconds:",
-                "|#env:test,table:kv",
-            )
-            .await;
+            receive(&tagged, "herald_raft_commit_seconds:", "|#env:test,table:kv").await;
             receive(&tagged, "herald_raft_is_leader:1|g", "|#env:test").await;
         },
     );
@@ -108,9 +87,7 @@ async fn metrics_reach_statsd_and_dogstatsd() {
 #[tokio::test]
 async fn consuls_metric_names_are_an_option() {
     let metrics = async |agent: &TestAgent| {
-        get(agent.http_address(), "/v1/agent/metrics?format=prometheus")
-            .await
-            .text()
+        get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await.text()
     };
     let agent = TestAgent::start().await;
     assert!(!metrics(&agent).await.contains("\nconsul_"));
@@ -142,15 +119,10 @@ async fn retry_join_runs_a_program_again_until_it_prints_a_live_address() {
     let program = format!("exec=cat {}", addresses.display());
     let server = TestAgent::start_registered().await;
     let config = json!({"server": false, "retry_join": [program], "retry_interval": "100ms"});
-    let agent = TestAgent::try_named("n2", &config.to_string())
-        .await
-        .unwrap();
+    let agent = TestAgent::try_named("n2", &config.to_string()).await.unwrap();
     directory.write("addresses", &format!("127.0.0.1:1 {}\n", server.lan()));
     eventually(async || {
-        get(server.http_address(), "/v1/agent/members")
-            .await
-            .text()
-            .contains("\"n2\"")
+        get(server.http_address(), "/v1/agent/members").await.text().contains("\"n2\"")
     })
     .await;
 
@@ -180,18 +152,10 @@ async fn changed_files_are_reloaded_without_a_signal() {
 #[tokio::test]
 async fn watch_takes_a_filter() {
     let agent = TestAgent::start_registered().await;
-    agent
-        .register_in_catalog(json!({"Node": "other", "Address": "10.0.0.1"}))
-        .await;
+    agent.register_in_catalog(json!({"Node": "other", "Address": "10.0.0.1"})).await;
     let shown = run_cli(&agent, "watch -type=nodes -filter=Node==other").await;
-    assert!(
-        shown.out.contains("\"other\"") && !shown.out.contains("\"n1\""),
-        "{shown:?}"
-    );
+    assert!(shown.out.contains("\"other\"") && !shown.out.contains("\"n1\""), "{shown:?}");
     let refused = run_cli(&agent, "watch -type=key -key=a -filter=Node==other").await;
-    assert!(
-        refused.code == 1 && refused.err.contains("filter"),
-        "{refused:?}"
-    );
+    assert!(refused.code == 1 && refused.err.contains("filter"), "{refused:?}");
     agent.stop().await;
 }

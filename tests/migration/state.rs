@@ -17,22 +17,12 @@ use crate::support::loopback;
 /// The management token in Consul's state.
 const TOKEN: &str = "aaaaaaaa-0000-4000-8000-00000000000a";
 
-pub(super) const SERVER_FLAGS: [&str; 3] = [
-    "-bootstrap",
-    "-node-id=11111111-0000-4000-8000-000000000001",
-    "-hcl=acl { enabled = true }",
-];
+pub(super) const SERVER_FLAGS: [&str; 3] =
+    ["-bootstrap", "-node-id=11111111-0000-4000-8000-000000000001", "-hcl=acl { enabled = true }"];
 
 async fn call(agent: &Server, method: &str, path: &str, body: &str) -> Reply {
     let address = SocketAddr::from((agent.client, 8500));
-    request(
-        address,
-        method,
-        &format!("/v1/{path}"),
-        &[("X-Consul-Token", TOKEN)],
-        body,
-    )
-    .await
+    request(address, method, &format!("/v1/{path}"), &[("X-Consul-Token", TOKEN)], body).await
 }
 
 async fn get(agent: &Server, path: &str) -> Value {
@@ -50,11 +40,7 @@ async fn take_over() -> (Server, impl Fn()) {
     let assert_unchanged = move || {
         let mut after = files(&data);
         after.retain(|path, _| !path.starts_with(data.join("herald")));
-        assert!(
-            after == before,
-            "Consul's files have changed: {:?}",
-            after.keys()
-        );
+        assert!(after == before, "Consul's files have changed: {:?}", after.keys());
     };
     (server, assert_unchanged)
 }
@@ -85,10 +71,7 @@ pub(super) async fn assert_rows(server: &Server, name: &str) {
     for (table, rows) in tables {
         assert_eq!(comparable(&rows), comparable(&expected[table]), "{table}");
     }
-    for (table, kind, id) in [
-        ("tokens", "token", "AccessorID"),
-        ("policies", "policy", "ID"),
-    ] {
+    for (table, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         // One token has expired since, and each release has its own rules for management.
         let rows = expected[table].as_array().unwrap().iter();
         for row in
@@ -107,9 +90,7 @@ fn without_defaults(value: &Value) -> Value {
     match value {
         Value::Array(items) => items.iter().map(without_defaults).collect(),
         Value::Object(fields) => {
-            let fields = fields
-                .iter()
-                .map(|(name, it)| (name.clone(), without_defaults(it)));
+            let fields = fields.iter().map(|(name, it)| (name.clone(), without_defaults(it)));
             fields.filter(|(_, it)| !is_default(it)).collect()
         }
         other => other.clone(),
@@ -120,12 +101,7 @@ fn without_defaults(value: &Value) -> Value {
 fn comparable(rows: &Value) -> Vec<String> {
     let rows = without_defaults(rows);
     // The new server has registered itself, at another address.
-    let others = rows
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|it| it["Node"] != "otter")
-        .cloned();
+    let others = rows.as_array().unwrap().iter().filter(|it| it["Node"] != "otter").cloned();
     let convert = |mut row: Value| {
         row["ExpiresIn"] = Value::Null;
         if row["SecretID"].is_string() {
@@ -149,48 +125,24 @@ fn comparable(rows: &Value) -> Vec<String> {
 async fn server_on_consuls_directory_has_its_rows_and_leaves_its_files() {
     let (mut server, assert_unchanged) = take_over().await;
     // Not even the first answer may come from the empty state.
-    assert_eq!(
-        call(&server, "GET", "kv/app/name?raw&stale", "")
-            .await
-            .text(),
-        "herald 2"
-    );
+    assert_eq!(call(&server, "GET", "kv/app/name?raw&stale", "").await.text(), "herald 2");
     assert_rows(&server, "server_data.json").await;
     let summary =
         "4 nodes, 2 instances, 6 keys, 1 sessions, 1 prepared queries and 3 tokens at index 47";
     assert!(server.log().contains(summary), "{}", server.log());
-    assert!(
-        server.log().contains("left out: config entries"),
-        "{}",
-        server.log()
-    );
+    assert!(server.log().contains("left out: config entries"), "{}", server.log());
 
     // The lock is still held, and an index that was read from Consul is still current.
-    let session = call(&server, "PUT", "session/create", r#"{"NodeChecks": []}"#)
-        .await
-        .json();
+    let session = call(&server, "PUT", "session/create", r#"{"NodeChecks": []}"#).await.json();
     let acquire = format!("kv/lock/two?acquire={}", session["ID"].as_str().unwrap());
     assert_eq!(call(&server, "PUT", &acquire, "").await.json(), false);
-    assert_eq!(
-        call(&server, "PUT", "kv/app/name?cas=39", "new")
-            .await
-            .json(),
-        true
-    );
-    assert!(
-        get(&server, "kv/app/name").await[0]["ModifyIndex"]
-            .as_u64()
-            .unwrap()
-            > 47
-    );
+    assert_eq!(call(&server, "PUT", "kv/app/name?cas=39", "new").await.json(), true);
+    assert!(get(&server, "kv/app/name").await[0]["ModifyIndex"].as_u64().unwrap() > 47);
 
     server.kill();
     server.start();
     wait_until(async || !server.leader().await.is_empty()).await;
-    assert_eq!(
-        call(&server, "GET", "kv/app/name?raw", "").await.text(),
-        "new"
-    );
+    assert_eq!(call(&server, "GET", "kv/app/name?raw", "").await.text(), "new");
     assert_unchanged();
 }
 
@@ -198,20 +150,10 @@ async fn server_on_consuls_directory_has_its_rows_and_leaves_its_files() {
 async fn server_refuses_to_start_after_consul_has_run_again() {
     let (mut server, _) = take_over().await;
     server.kill();
-    fs::write(
-        server.directory.0.join("data/serf/local.snapshot"),
-        "clock: 9\n",
-    )
-    .unwrap();
+    fs::write(server.directory.0.join("data/serf/local.snapshot"), "clock: 9\n").unwrap();
     server.start();
     server.wait_for_exit().await;
-    assert!(
-        server
-            .log()
-            .contains("Consul has run since herald took over"),
-        "{}",
-        server.log()
-    );
+    assert!(server.log().contains("Consul has run since herald took over"), "{}", server.log());
 }
 
 #[tokio::test]
@@ -231,10 +173,7 @@ async fn restore_takes_consuls_archive() {
         verified.code == 0 && verified.out.contains("Left out: config entries (2)"),
         "{verified:?}"
     );
-    let variables = [
-        ("CONSUL_HTTP_ADDR", &*address),
-        ("CONSUL_HTTP_TOKEN", TOKEN),
-    ];
+    let variables = [("CONSUL_HTTP_ADDR", &*address), ("CONSUL_HTTP_TOKEN", TOKEN)];
     let restored = herald_with(&variables, &["snapshot", "restore", archive]).await;
     assert!(
         restored.code == 0 && format!("{restored:?}").contains("config entries (2)"),
@@ -249,18 +188,13 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
     let data = directory.0.join("data");
     unpack("agent", &data);
     // The recorded result of the TTL check has expired since.
-    let state = files(&data.join("checks/state"))
-        .into_keys()
-        .exactly_one()
-        .unwrap();
+    let state = files(&data.join("checks/state")).into_keys().exactly_one().unwrap();
     let result =
         json!({"CheckID": "shop-ttl", "Output": "hello", "Status": "passing", "Expires": u32::MAX});
     fs::write(state, result.to_string()).unwrap();
     fs::write(data.join("services/empty"), "").unwrap();
-    let arguments = format!(
-        "agent -node=heron -bind={ip} -client={ip} -data-dir={}",
-        data.display()
-    );
+    let arguments =
+        format!("agent -node=heron -bind={ip} -client={ip} -data-dir={}", data.display());
     let agent = Server::spawn(
         "heron",
         ip,
@@ -270,12 +204,7 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
     wait_until(async || agent.get("/v1/agent/self").await.is_ok()).await;
 
     let service = &get(&agent, "agent/services").await["shop-1"];
-    let fields = json!([
-        service["Service"],
-        service["Port"],
-        service["Tags"],
-        service["Meta"]
-    ]);
+    let fields = json!([service["Service"], service["Port"], service["Tags"], service["Meta"]]);
     assert_eq!(fields, json!(["shop", 8080, ["v1"], {"version": "1.2"}]));
     let checks = get(&agent, "agent/checks").await;
     let fields = |id: &str| {
@@ -286,14 +215,8 @@ async fn client_agent_on_consuls_directory_has_its_registrations() {
             checks[id]["Status"]
         ])
     };
-    assert_eq!(
-        fields("shop-ttl"),
-        json!(["Service 'shop' check", "shop-1", "ttl", "passing"])
-    );
-    assert_eq!(
-        fields("shop-http"),
-        json!(["http", "shop-1", "http", "critical"])
-    );
+    assert_eq!(fields("shop-ttl"), json!(["Service 'shop' check", "shop-1", "ttl", "passing"]));
+    assert_eq!(fields("shop-http"), json!(["http", "shop-1", "http", "critical"]));
     let id = fs::read_to_string(data.join("node-id")).unwrap();
     assert_eq!(get(&agent, "agent/self").await["Config"]["NodeID"], id);
     wait_until(async || agent.log().contains("services/empty: it is empty")).await;
@@ -309,10 +232,7 @@ async fn agent_starts_without_an_unusable_node_id_or_token_file() {
     let config = json!({"node_name": "heron", "bind_addr": ip, "client_addr": ip, "data_dir": data,
         "acl": {"enable_token_persistence": true}});
     let file = directory.write("config.json", &config.to_string());
-    let arguments = [
-        "agent".to_owned(),
-        format!("-config-file={}", file.display()),
-    ];
+    let arguments = ["agent".to_owned(), format!("-config-file={}", file.display())];
 
     let agent = Server::spawn("heron", ip, directory, &arguments);
 
@@ -359,10 +279,7 @@ async fn swapped_client_agent_keeps_results_unless_the_machine_has_rebooted() {
             "checks": [{"name": "tcp", "tcp": "127.0.0.1:1", "interval": "100000h"},
                 {"name": "ttl", "ttl": "1h"}]});
         let file = directory.write("config.json", &config.to_string());
-        let arguments = [
-            "agent".to_owned(),
-            format!("-config-file={}", file.display()),
-        ];
+        let arguments = ["agent".to_owned(), format!("-config-file={}", file.display())];
 
         let agent = Server::spawn(&name, ip, directory, &arguments);
 

@@ -24,10 +24,7 @@ fn registration(node: &str, service: &str, tag: &str) -> Value {
 }
 
 fn nodes(updates: Vec<InstanceUpdate>) -> Vec<String> {
-    updates
-        .into_iter()
-        .map(|it| it.row.unwrap().node.unwrap().name)
-        .collect()
+    updates.into_iter().map(|it| it.row.unwrap().node.unwrap().name).collect()
 }
 
 async fn next_nodes(subscription: &mut Subscription) -> Vec<String> {
@@ -44,10 +41,6 @@ async fn end(mut subscription: Subscription) -> Ended {
 }
 
 #[tokio::test]
-#[expect(
-    clippy::too_many_lines,
-    reason = "each step needs the state of the one before"
-)]
 async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     let tokens = json!({"initial_management": ROOT, "agent": ROOT});
     let config = json!({"acl": {"enabled": true, "default_policy": "deny", "tokens": tokens}});
@@ -62,37 +55,24 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
         )
         .await
     };
-    let register = async |node, tag| {
-        put("/v1/catalog/register", registration(node, "web", tag))
-            .await
-            .status
-    };
+    let register =
+        async |node, tag| put("/v1/catalog/register", registration(node, "web", tag)).await.status;
     eventually(async || register("open", "").await == 200).await;
     register("closed", "").await;
     let rules = r#"service "web" { policy = "read" } node "open" { policy = "read" }"#;
-    let policy = put("/v1/acl/policy", json!({"Name": "web", "Rules": rules}))
-        .await
-        .json();
-    let token = put("/v1/acl/token", json!({"Policies": [{"Name": "web"}]}))
-        .await
-        .json();
+    let policy = put("/v1/acl/policy", json!({"Name": "web", "Rules": rules})).await.json();
+    let token = put("/v1/acl/token", json!({"Policies": [{"Name": "web"}]})).await.json();
     let secret = token["SecretID"].as_str().unwrap();
     let channel = Channel::open(agent.rpc()).await.unwrap();
     let subscribe = async |token: &str| {
         channel
-            .subscribe(&SubscribeRequest {
-                token: token.to_owned(),
-                ..request("web")
-            })
+            .subscribe(&SubscribeRequest { token: token.to_owned(), ..request("web") })
             .await
             .unwrap()
     };
 
-    let (mut all, mut some, mut none) = (
-        subscribe(ROOT).await,
-        subscribe(secret).await,
-        subscribe("").await,
-    );
+    let (mut all, mut some, mut none) =
+        (subscribe(ROOT).await, subscribe(secret).await, subscribe("").await);
     assert_eq!(nodes(all.snapshot().await.unwrap()), ["closed", "open"]);
     assert_eq!(nodes(some.snapshot().await.unwrap()), ["open"]);
     assert_eq!(none.snapshot().await.unwrap(), []);
@@ -105,33 +85,17 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     // The rules apply to the registered name, whichever spelling is subscribed to.
     let rules = r#"service_prefix "" { policy = "read" } service "web" { policy = "deny" } node_prefix "" { policy = "read" }"#;
     put("/v1/acl/policy", json!({"Name": "others", "Rules": rules})).await;
-    let denied = put("/v1/acl/token", json!({"Policies": [{"Name": "others"}]}))
-        .await
-        .json();
+    let denied = put("/v1/acl/token", json!({"Policies": [{"Name": "others"}]})).await.json();
     for (token, count) in [(secret, 1), (denied["SecretID"].as_str().unwrap(), 0)] {
-        let request = SubscribeRequest {
-            token: token.to_owned(),
-            ..request("WEB")
-        };
+        let request = SubscribeRequest { token: token.to_owned(), ..request("WEB") };
         assert_eq!(
-            channel
-                .subscribe(&request)
-                .await
-                .unwrap()
-                .snapshot()
-                .await
-                .unwrap()
-                .len(),
+            channel.subscribe(&request).await.unwrap().snapshot().await.unwrap().len(),
             count
         );
     }
 
     let path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap());
-    put(
-        &path,
-        json!({"Name": "web", "Rules": r#"node_prefix "" { policy = "read" }"#}),
-    )
-    .await;
+    put(&path, json!({"Name": "web", "Rules": r#"node_prefix "" { policy = "read" }"#})).await;
     assert_eq!(end(some).await.0, ABORTED);
     assert_eq!(subscribe(secret).await.snapshot().await.unwrap(), []);
     // The other token's subscription goes on.
@@ -139,10 +103,7 @@ async fn subscriber_sees_what_its_token_may_read_until_that_changes() {
     assert_eq!(next_nodes(&mut all).await, ["open"]);
 
     let Ended(status, message) = end(subscribe("00000000-1111-4222-8333-444444444444").await).await;
-    assert!(
-        status == UNKNOWN && message.contains("ACL not found"),
-        "{status} {message}"
-    );
+    assert!(status == UNKNOWN && message.contains("ACL not found"), "{status} {message}");
     agent.stop().await;
 }
 
@@ -151,11 +112,8 @@ async fn slow_subscriber_begins_again_and_delays_nobody() {
     let agent = TestAgent::start_registered().await;
     let channel = Channel::open(agent.rpc()).await.unwrap();
     let subscribe = async |service| channel.subscribe(&request(service)).await.unwrap();
-    let (slow, mut fast, mut other) = (
-        subscribe("web").await,
-        subscribe("WEB").await,
-        subscribe("db").await,
-    );
+    let (slow, mut fast, mut other) =
+        (subscribe("web").await, subscribe("WEB").await, subscribe("db").await);
     fast.snapshot().await.unwrap();
     other.snapshot().await.unwrap();
     // The first changes fill the stream's window of 64 kB.
@@ -177,42 +135,18 @@ async fn bad_call_is_ended_at_once_and_the_connection_stays() {
     let agent = TestAgent::start_registered().await;
     let channel = Channel::open(agent.rpc()).await.unwrap();
     for (path, message, status) in [
-        (
-            "/hashicorp.consul.internal.peering.PeeringService/PeeringList",
-            &[][..],
-            UNIMPLEMENTED,
-        ),
+        ("/hashicorp.consul.internal.peering.PeeringService/PeeringList", &[][..], UNIMPLEMENTED),
         (SUBSCRIBE_PATH, &[0xff], INVALID_ARGUMENT),
         (SUBSCRIBE_PATH, &[0; 9_000], INVALID_ARGUMENT),
     ] {
-        assert_eq!(
-            end(channel.call(path, message).await.unwrap()).await.0,
-            status,
-            "{path}"
-        );
+        assert_eq!(end(channel.call(path, message).await.unwrap()).await.0, status, "{path}");
     }
     for (request, status) in [
-        (
-            SubscribeRequest {
-                topic: 3,
-                ..request("web")
-            },
-            INVALID_ARGUMENT,
-        ),
+        (SubscribeRequest { topic: 3, ..request("web") }, INVALID_ARGUMENT),
         (request(""), INVALID_ARGUMENT),
-        (
-            SubscribeRequest {
-                datacenter: "nope".to_owned(),
-                ..request("web")
-            },
-            UNAVAILABLE,
-        ),
+        (SubscribeRequest { datacenter: "nope".to_owned(), ..request("web") }, UNAVAILABLE),
     ] {
-        assert_eq!(
-            end(channel.subscribe(&request).await.unwrap()).await.0,
-            status,
-            "{request:?}"
-        );
+        assert_eq!(end(channel.subscribe(&request).await.unwrap()).await.0, status, "{request:?}");
     }
     let mut subscription = channel.subscribe(&request("consul")).await.unwrap();
     assert_eq!(nodes(subscription.snapshot().await.unwrap()), ["n1"]);
@@ -225,25 +159,16 @@ async fn subscriber_follows_a_service_in_another_datacenter() {
     let config = json!({"datacenter": "dc2", "retry_join_wan": [near.wan().to_string()]});
     let far = TestAgent::with_config(&config.to_string()).await;
     far.register_in_catalog(registration("a", "web", "")).await;
-    eventually(async || {
-        get(near.http_address(), "/v1/catalog/nodes?dc=dc2")
-            .await
-            .status
-            == 200
-    })
-    .await;
+    eventually(async || get(near.http_address(), "/v1/catalog/nodes?dc=dc2").await.status == 200)
+        .await;
 
     let channel = Channel::open(near.rpc()).await.unwrap();
-    let request = SubscribeRequest {
-        datacenter: "dc2".to_owned(),
-        ..request("web")
-    };
+    let request = SubscribeRequest { datacenter: "dc2".to_owned(), ..request("web") };
     let mut subscription = channel.subscribe(&request).await.unwrap();
     assert_eq!(nodes(subscription.snapshot().await.unwrap()), ["a"]);
     far.register_in_catalog(registration("b", "web", "")).await;
     assert_eq!(next_nodes(&mut subscription).await, ["b"]);
-    far.put("/v1/catalog/deregister", json!({"Node": "a"}))
-        .await;
+    far.put("/v1/catalog/deregister", json!({"Node": "a"})).await;
     assert_eq!(
         updates(&subscription.next().await.unwrap()).unwrap(),
         [InstanceUpdate::removal("a", "web", "web")]
@@ -255,9 +180,7 @@ async fn subscriber_follows_a_service_in_another_datacenter() {
 #[tokio::test]
 async fn server_without_a_leader_closes_its_connections() {
     let mut cluster = TestCluster::start(2).await;
-    let channel = Channel::open((cluster.servers[0].ip, 8300).into())
-        .await
-        .unwrap();
+    let channel = Channel::open((cluster.servers[0].ip, 8300).into()).await.unwrap();
     let mut subscription = channel.subscribe(&request("web")).await.unwrap();
     subscription.snapshot().await.unwrap();
     cluster.servers[1].kill();
@@ -271,12 +194,7 @@ async fn subscriptions_count_as_reads() {
     let agent = TestAgent::with_config(&limits.to_string()).await;
     let channel = Channel::open(agent.rpc()).await.unwrap();
     eventually(async || {
-        let snapshot = channel
-            .subscribe(&request("web"))
-            .await
-            .unwrap()
-            .snapshot()
-            .await;
+        let snapshot = channel.subscribe(&request("web")).await.unwrap().snapshot().await;
         snapshot.is_err_and(|it| it.downcast::<Ended>().unwrap().0 == RESOURCE_EXHAUSTED)
     })
     .await;

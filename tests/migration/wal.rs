@@ -18,9 +18,7 @@ const LIST: &str = "raft/wal/wal-meta.db";
 fn add_log(name: &str, data: &Path) {
     let logs = Directory::new_in(data);
     let compressed = consul_file("wal_logs.tar.gz");
-    tar::Archive::new(flate2::read::GzDecoder::new(&*compressed))
-        .unpack(&logs.0)
-        .unwrap();
+    tar::Archive::new(flate2::read::GzDecoder::new(&*compressed)).unpack(&logs.0).unwrap();
     fs::rename(logs.0.join(name), data.join("raft/wal")).unwrap();
 }
 
@@ -111,9 +109,7 @@ fn segment_that_the_snapshot_covers_may_be_damaged_or_missing() {
     unpack("server", &directory.0);
     replace_log("whole", &directory.0);
     // It has the entries 1 to 16, and the snapshot has the index 34.
-    let first = directory
-        .0
-        .join("raft/wal/00000000000000000001-0000000000000000.wal");
+    let first = directory.0.join("raft/wal/00000000000000000001-0000000000000000.wal");
     let index = || {
         let imported = herald_import::read_server(&directory.0).unwrap();
         imported.unwrap().position.index

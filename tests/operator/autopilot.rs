@@ -20,14 +20,9 @@ async fn settings_read_back_as_written() {
         "DisableUpgradeMigration": true, "UpgradeVersionTag": "build",
     });
     let put = format!("PUT {CONFIGURATION}");
-    assert_eq!(
-        call(server, &put, &written.to_string()).await.text(),
-        "true"
-    );
+    assert_eq!(call(server, &put, &written.to_string()).await.text(), "true");
 
-    let read = call(server, &format!("GET {CONFIGURATION}"), "")
-        .await
-        .json();
+    let read = call(server, &format!("GET {CONFIGURATION}"), "").await.json();
     for (name, value) in written.as_object().unwrap() {
         assert_eq!(&read[name], value, "{name}");
     }
@@ -44,18 +39,10 @@ async fn settings_that_are_left_out_keep_their_values() {
         call(&client, &format!("PUT {CONFIGURATION}{query}"), body).await
     };
     assert_eq!(
-        put(
-            "",
-            r#"{"MaxTrailingLogs": 7, "LastContactThreshold": null}"#
-        )
-        .await
-        .text(),
+        put("", r#"{"MaxTrailingLogs": 7, "LastContactThreshold": null}"#).await.text(),
         "true"
     );
-    assert_eq!(
-        put("?cas=0", r#"{"MaxTrailingLogs": 8}"#).await.text(),
-        "false"
-    );
+    assert_eq!(put("?cas=0", r#"{"MaxTrailingLogs": 8}"#).await.text(), "false");
     for (body, reason) in [
         ("", "EOF"),
         (r#"{"Bogus": 1}"#, "Bogus"),
@@ -64,35 +51,19 @@ async fn settings_that_are_left_out_keep_their_values() {
         (r#"{"MinQuorum": -1}"#, "MinQuorum"),
     ] {
         let reply = put("", body).await;
-        assert!(
-            reply.status == 400 && reply.text().contains(reason),
-            "{body}: {}",
-            reply.text()
-        );
+        assert!(reply.status == 400 && reply.text().contains(reason), "{body}: {}", reply.text());
     }
-    let updated = succeeds(
-        &client,
-        "operator autopilot set-config -cleanup-dead-servers false",
-    )
-    .await;
+    let updated =
+        succeeds(&client, "operator autopilot set-config -cleanup-dead-servers false").await;
     assert_eq!(updated, "Configuration updated!\n");
     assert_eq!(
         succeeds(&client, "operator autopilot get-config").await,
         "CleanupDeadServers = false\nLastContactThreshold = 200ms\nMaxTrailingLogs = 7\nMinQuorum = 0\n\
          ServerStabilizationTime = 1s\nRedundancyZoneTag = \"\"\nDisableUpgradeMigration = false\nUpgradeVersionTag = \"\"\n"
     );
-    wait_for_output(
-        &client,
-        "operator usage instances",
-        "dc1         2      1         1",
-    )
-    .await;
-    wait_for_output(
-        &client,
-        "operator upgrade status",
-        "not possible, the data needs herald",
-    )
-    .await;
+    wait_for_output(&client, "operator usage instances", "dc1         2      1         1").await;
+    wait_for_output(&client, "operator upgrade status", "not possible, the data needs herald")
+        .await;
 }
 
 #[tokio::test]
@@ -104,19 +75,9 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
     fails(&cluster.servers[0], "leave", "which is no quorum").await;
     cluster.wait_for_leader().await;
     let first = &cluster.servers[0];
-    wait_for_output(
-        first,
-        "status",
-        "2 of 3 servers, none may fail; s3: it has failed",
-    )
-    .await;
-    wait_until(async || {
-        call(first, "GET /v1/operator/autopilot/health", "")
-            .await
-            .status
-            == 429
-    })
-    .await;
+    wait_for_output(first, "status", "2 of 3 servers, none may fail; s3: it has failed").await;
+    wait_until(async || call(first, "GET /v1/operator/autopilot/health", "").await.status == 429)
+        .await;
     wait_for_output(first, "operator autopilot state", "Failure Tolerance:  0").await;
     // The health comes from the leader, but this column from the gossip of the agent that is asked.
     wait_until(async || {
@@ -125,33 +86,16 @@ async fn dead_server_makes_it_unsafe_to_stop_another_until_it_is_back() {
         peers.contains("Trails Leader By") && peers.lines().any(is_failed)
     })
     .await;
-    fails(
-        first,
-        "status -wait -timeout=0s",
-        "It is not safe to stop a server",
-    )
-    .await;
-    fails(
-        first,
-        "leave",
-        "which is no quorum; bring back or remove s3 first",
-    )
-    .await;
+    fails(first, "status -wait -timeout=0s", "It is not safe to stop a server").await;
+    fails(first, "leave", "which is no quorum; bring back or remove s3 first").await;
 
     cluster.servers[1].kill();
     let first = &cluster.servers[0];
     wait_until(async || {
-        cli(first, "kv put a b")
-            .await
-            .err
-            .contains("not alive: s2, s3.\nStart the missing servers")
+        cli(first, "kv put a b").await.err.contains("not alive: s2, s3.\nStart the missing servers")
     })
     .await;
-    succeeds(
-        first,
-        &format!("snapshot save -stale {}", file(first, "a.snap")),
-    )
-    .await;
+    succeeds(first, &format!("snapshot save -stale {}", file(first, "a.snap"))).await;
     // The server that died first has kept its vote.
     cluster.servers[2].start();
     cluster.wait_for_leader().await;
@@ -164,16 +108,8 @@ async fn leadership_moves_without_a_failed_write() {
     let cluster = TestCluster::start(3).await;
     let load = Load::start_for_restarts(&cluster).await;
     for next in [0, 1, 2] {
-        let line = format!(
-            "operator raft transfer-leader -id={}",
-            node_id(&cluster.servers[next])
-        );
-        wait_for_output(
-            &cluster.servers[0],
-            &line,
-            &format!("the leader is s{}", next + 1),
-        )
-        .await;
+        let line = format!("operator raft transfer-leader -id={}", node_id(&cluster.servers[next]));
+        wait_for_output(&cluster.servers[0], &line, &format!("the leader is s{}", next + 1)).await;
         load.wait_for_progress(&[0, 1, 2]).await;
     }
     load.finish(&cluster).await;
@@ -198,56 +134,28 @@ async fn live_server_is_removed_only_by_force_and_then_returns() {
     let cluster = TestCluster::start(3).await;
     succeeds(&cluster.servers[0], "status -wait").await;
     let leader = cluster.wait_for_leader().await;
-    let (asked, target) = (
-        &cluster.servers[(leader + 1) % 3],
-        &cluster.servers[(leader + 2) % 3],
-    );
+    let (asked, target) = (&cluster.servers[(leader + 1) % 3], &cluster.servers[(leader + 2) % 3]);
     for (query, status, text) in [
         ("", 400, "Must specify either ?id"),
-        (
-            "id=a&address=b",
-            400,
-            "Must specify only one of ?id or ?address",
-        ),
-        (
-            "address=x",
-            500,
-            r#"address "x" was not found in the Raft configuration"#,
-        ),
-        (
-            "id=x",
-            500,
-            r#"id "x" was not found in the Raft configuration"#,
-        ),
+        ("id=a&address=b", 400, "Must specify only one of ?id or ?address"),
+        ("address=x", 500, r#"address "x" was not found in the Raft configuration"#),
+        ("id=x", 500, r#"id "x" was not found in the Raft configuration"#),
     ] {
         let reply = call(asked, &format!("DELETE /v1/operator/raft/peer?{query}"), "").await;
-        assert!(
-            reply.status == status && reply.text().contains(text),
-            "{query}: {}",
-            reply.text()
-        );
+        assert!(reply.status == status && reply.text().contains(text), "{query}: {}", reply.text());
     }
     let notice = cli(asked, &format!("force-leave {}", target.name)).await;
     assert!(
         notice.code == 0 && notice.err.contains("is alive, so nothing was changed"),
         "{notice:?}"
     );
-    fails(
-        asked,
-        &format!("force-leave -prune {}", target.name),
-        "is alive",
-    )
-    .await;
+    fails(asked, &format!("force-leave -prune {}", target.name), "is alive").await;
     let prune = format!("PUT /v1/agent/force-leave/{}?prune", target.name);
     let reply = call(asked, &prune, "").await;
     assert!(reply.status == 200 && reply.text().contains("is alive"));
     let line = format!("operator raft remove-peer -id={}", target.name);
     fails(asked, &line, "run `herald leave` there, or pass -force").await;
-    assert!(
-        succeeds(asked, &format!("{line} -force"))
-            .await
-            .starts_with("Removed peer with id ")
-    );
+    assert!(succeeds(asked, &format!("{line} -force")).await.starts_with("Removed peer with id "));
     cluster.wait_for_voters(&["s1", "s2", "s3"]).await;
 }
 
@@ -256,19 +164,12 @@ async fn health_names_the_threshold_that_a_server_misses() {
     let cluster = TestCluster::with_slow_suspicion().await;
     let leader = cluster.wait_for_leader().await;
     cluster.servers[(leader + 1) % 3].signal(Signal::SIGSTOP);
-    wait_for_output(
-        &cluster.servers[leader],
-        "operator autopilot state",
-        "it has not responded",
-    )
-    .await;
+    wait_for_output(&cluster.servers[leader], "operator autopilot state", "it has not responded")
+        .await;
     cluster.servers[(leader + 1) % 3].signal(Signal::SIGCONT);
     let path = "/v1/operator/autopilot/health";
     wait_until(async || {
-        cluster.servers[leader]
-            .get(path)
-            .await
-            .is_ok_and(|it| it["FailureTolerance"] == 1)
+        cluster.servers[leader].get(path).await.is_ok_and(|it| it["FailureTolerance"] == 1)
     })
     .await;
 }
@@ -321,12 +222,7 @@ async fn peers_file_recovers_two_of_five_servers_from_the_newer_log() {
     assert!(!std::fs::exists(path).unwrap());
     fails(&cluster.servers[1], "leave", "this is the only voter").await;
     forgotten.start();
-    wait_for_output(
-        &cluster.servers[1],
-        "status",
-        "s3: not in the Raft configuration",
-    )
-    .await;
+    wait_for_output(&cluster.servers[1], "status", "s3: not in the Raft configuration").await;
 }
 
 #[tokio::test]
@@ -348,10 +244,5 @@ async fn force_leave_works_at_agents_that_started_after_the_failure() {
     succeeds(&later, "force-leave failed").await;
 
     wait_until(async || health().await == "[]").await;
-    fails(
-        &later,
-        "force-leave never",
-        "No node found with name 'never'",
-    )
-    .await;
+    fails(&later, "force-leave never", "No node found with name 'never'").await;
 }

@@ -39,12 +39,8 @@ async fn closed_ports_are_found_for_each_transport() {
     ] {
         wait_for_finding(&client, (check, "ok"), "1 of 1").await;
         network.partition(0, Partition::Port(protocol, port));
-        wait_for_finding(
-            &client,
-            (check, "failure"),
-            &format!("{}:{port}", cluster.servers[0].ip),
-        )
-        .await;
+        wait_for_finding(&client, (check, "failure"), &format!("{}:{port}", cluster.servers[0].ip))
+            .await;
         network.heal(0);
     }
 }
@@ -55,10 +51,9 @@ async fn skewed_clock_and_expiring_certificate_are_found() {
     let mut cluster = TestCluster::empty();
     let tls = r#"-hcl=ports { https = 8501 } tls { https { cert_file = "dc1-server-consul-0.pem" key_file = "dc1-server-consul-0-key.pem" } }"#;
     let mut server = cluster.prepare("s1", 1, &["-bootstrap", tls]);
-    for arguments in [
-        &["tls", "ca", "create"][..],
-        &["tls", "cert", "create", "-server", "-days=20"],
-    ] {
+    for arguments in
+        [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server", "-days=20"]]
+    {
         let mut create = command(program(), arguments);
         create.current_dir(&server.directory.0);
         assert_eq!(finish(create).await.code, 0);
@@ -94,18 +89,8 @@ async fn slow_disk_and_few_descriptors_are_found() {
 #[tokio::test]
 async fn number_and_health_of_voters_are_judged() {
     let mut cluster = TestCluster::start(3).await;
-    wait_for_finding(
-        &cluster.servers[0],
-        ("voters", "ok"),
-        "3 voters, of which 1 may fail",
-    )
-    .await;
-    wait_for_finding(
-        &cluster.servers[0],
-        ("backup", "warning"),
-        "no server saves snapshots",
-    )
-    .await;
+    wait_for_finding(&cluster.servers[0], ("voters", "ok"), "3 voters, of which 1 may fail").await;
+    wait_for_finding(&cluster.servers[0], ("backup", "warning"), "no server saves snapshots").await;
     cluster.servers[2].kill();
     wait_for_finding(
         &cluster.servers[0],
@@ -130,12 +115,7 @@ async fn debug_archive_has_no_secrets() {
     let cluster =
         TestCluster::start_with(1, &[&acl_flag(""), &format!("-encrypt={GOSSIP_KEY}")]).await;
     let server = &cluster.servers[0];
-    let write = async || {
-        cli(server, &format!("kv put -token={ROOT} a hunter2"))
-            .await
-            .code
-            == 0
-    };
+    let write = async || cli(server, &format!("kv put -token={ROOT} a hunter2")).await.code == 0;
     wait_until(write).await;
     let output = file(server, "report");
     let line = format!("debug -token={ROOT} -duration=1s -interval=1s -output={output}");
@@ -150,9 +130,7 @@ async fn debug_archive_has_no_secrets() {
     fails(server, &line, "exists already").await;
     let mut content = Vec::new();
     let archive = std::fs::File::open(format!("{output}.tar.gz")).unwrap();
-    flate2::read::GzDecoder::new(archive)
-        .read_to_end(&mut content)
-        .unwrap();
+    flate2::read::GzDecoder::new(archive).read_to_end(&mut content).unwrap();
     let content = String::from_utf8_lossy(&content);
     for expected in [
         "/herald.log",

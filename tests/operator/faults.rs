@@ -137,10 +137,7 @@ async fn download_of_a_snapshot_fails_if_its_server_is_killed() {
     let mut rest = Vec::new();
     // A reset is a failure too.
     drop(connection.read_to_end(&mut rest).await);
-    assert!(
-        !rest.ends_with(b"\r\n0\r\n\r\n"),
-        "the body has its last chunk"
-    );
+    assert!(!rest.ends_with(b"\r\n0\r\n\r\n"), "the body has its last chunk");
 }
 
 /// Returns the ID of the server's thread with this name.
@@ -158,9 +155,7 @@ async fn stuck_server_says_so_and_stops_feeding_the_watchdog() {
     let path = file(&server, "notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     server.env.push(("NOTIFY_SOCKET".to_owned(), path));
-    server
-        .env
-        .push(("WATCHDOG_USEC".to_owned(), "1000000".to_owned()));
+    server.env.push(("WATCHDOG_USEC".to_owned(), "1000000".to_owned()));
     server.start();
     let is_fed_within = async |limit| {
         let feed = async {

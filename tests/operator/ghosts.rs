@@ -14,52 +14,26 @@ async fn removed_instance_stays_away_until_it_is_reregistered() {
     register_at(&client, &web).await;
     register_at(server, &web).await;
     fails(server, "catalog remove web", "2 nodes have an instance").await;
-    fails(
-        server,
-        "catalog remove db",
-        "Cannot find an instance with the ID",
-    )
-    .await;
-    fails(
-        server,
-        "catalog remove consul",
-        "the servers manage their own service",
-    )
-    .await;
+    fails(server, "catalog remove db", "Cannot find an instance with the ID").await;
+    fails(server, "catalog remove consul", "the servers manage their own service").await;
 
     // The agent is away, and syncs all that it has when it returns.
     client.kill();
     assert!(
-        succeeds(server, "catalog remove -node=c1 web")
-            .await
-            .starts_with("Removed web from c1.")
+        succeeds(server, "catalog remove -node=c1 web").await.starts_with("Removed web from c1.")
     );
     client.start();
-    wait_until(async || {
-        client
-            .get("/v1/agent/services")
-            .await
-            .is_ok_and(|it| it == json!({}))
-    })
-    .await;
+    wait_until(async || client.get("/v1/agent/services").await.is_ok_and(|it| it == json!({})))
+        .await;
     register_at(&client, &json!({"Name": "other"})).await;
     assert_eq!(server.addresses("web").await, [server.ip.to_string()]);
 
     register_at(&client, &web).await;
     // Now the agent is running, and a change of health makes it sync.
     succeeds(&client, "catalog remove -node=c1 web").await;
-    drop(
-        client
-            .put("/v1/agent/check/warn/service:web", &Value::Null)
-            .await,
-    );
-    wait_until(async || {
-        client
-            .get("/v1/agent/services")
-            .await
-            .is_ok_and(|it| it["web"].is_null())
-    })
-    .await;
+    drop(client.put("/v1/agent/check/warn/service:web", &Value::Null).await);
+    wait_until(async || client.get("/v1/agent/services").await.is_ok_and(|it| it["web"].is_null()))
+        .await;
     assert_eq!(server.addresses("web").await, [server.ip.to_string()]);
     register_at(&client, &web).await;
 }
@@ -70,23 +44,14 @@ async fn removal_needs_write_access_to_the_service_or_its_node() {
     let server = &cluster.servers[0];
     for permission in ["service:write:web", "node:write:s1"] {
         wait_until(async || {
-            cli(
-                server,
-                &format!("services register -token={ROOT} -name=web"),
-            )
-            .await
-            .code
-                == 0
+            cli(server, &format!("services register -token={ROOT} -name=web")).await.code == 0
         })
         .await;
         wait_for_output(server, &format!("catalog services -token={ROOT}"), "web").await;
         fails(server, "catalog remove web", "Permission denied").await;
         succeeds(
             server,
-            &format!(
-                "catalog remove -token={} web",
-                grant(server, permission).await.secret
-            ),
+            &format!("catalog remove -token={} web", grant(server, permission).await.secret),
         )
         .await;
     }
@@ -100,10 +65,8 @@ async fn maintenance_in_the_catalog_survives_a_full_sync() {
     client.kill();
     let check =
         |id, name| json!({"CheckID": id, "Name": name, "ServiceID": "web", "Status": "critical"});
-    let checks = [
-        check("_service_maintenance:web", "Catalog Maintenance Mode"),
-        check("stray", "stray"),
-    ];
+    let checks =
+        [check("_service_maintenance:web", "Catalog Maintenance Mode"), check("stray", "stray")];
     let body =
         json!({"Node": "c1", "Address": client.ip, "SkipNodeUpdate": true, "Checks": checks});
     server.put("/v1/catalog/register", &body).await.unwrap();

@@ -35,10 +35,7 @@ async fn succeeds(agent: &Server, line: &str) -> String {
 /// Runs a command that must fail with an error that contains `reason`.
 async fn fails(agent: &Server, line: &str, reason: &str) {
     let finished = cli(agent, line).await;
-    assert!(
-        finished.code == 1 && finished.err.contains(reason),
-        "{line}: {finished:?}"
-    );
+    assert!(finished.code == 1 && finished.err.contains(reason), "{line}: {finished:?}");
 }
 
 /// Repeats a command until its output contains `text`, and returns that run.
@@ -51,14 +48,7 @@ async fn wait_for_output(agent: &Server, line: &str, text: &str) -> Finished {
 /// Sends a request such as `GET /v1/kv/a`.
 async fn call(agent: &Server, line: &str, body: &str) -> Reply {
     let (method, path) = line.split_once(' ').unwrap();
-    request(
-        SocketAddr::from((agent.client, 8500)),
-        method,
-        path,
-        &[],
-        body,
-    )
-    .await
+    request(SocketAddr::from((agent.client, 8500)), method, path, &[], body).await
 }
 
 /// Returns the path of a file in the agent's directory.
@@ -67,27 +57,12 @@ fn file(agent: &Server, name: &str) -> String {
 }
 
 fn node_id(agent: &Server) -> String {
-    std::fs::read_to_string(file(agent, "data/node-id"))
-        .unwrap()
-        .trim()
-        .to_owned()
+    std::fs::read_to_string(file(agent, "data/node-id")).unwrap().trim().to_owned()
 }
 
 /// Registers a service at an agent, and waits until the agent resolves it.
 async fn register_at(agent: &Server, service: &Value) {
-    wait_until(async || {
-        agent
-            .put("/v1/agent/service/register", service)
-            .await
-            .is_ok()
-    })
-    .await;
+    wait_until(async || agent.put("/v1/agent/service/register", service).await.is_ok()).await;
     let (name, ip) = (service["Name"].as_str().unwrap(), agent.ip.to_string());
-    wait_until(async || {
-        agent
-            .try_addresses(name)
-            .await
-            .is_some_and(|it| it.contains(&ip))
-    })
-    .await;
+    wait_until(async || agent.try_addresses(name).await.is_some_and(|it| it.contains(&ip))).await;
 }

@@ -18,23 +18,13 @@ async fn serial(server: &Server) -> u32 {
 /// Saves and checks the snapshot of a cluster that has one key.
 async fn save_one_key(agent: &Server, path: &str) {
     let saved = succeeds(agent, &format!("snapshot save {path}")).await;
+    assert!(saved.starts_with("Saved and verified snapshot to index "), "{saved}");
+    assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(
-        saved.starts_with("Saved and verified snapshot to index "),
-        "{saved}"
-    );
-    assert_eq!(
-        fs::metadata(path).unwrap().permissions().mode() & 0o777,
-        0o600
+        succeeds(agent, &format!("snapshot inspect {path}")).await.contains("\nVersion      1\n")
     );
     assert!(
-        succeeds(agent, &format!("snapshot inspect {path}"))
-            .await
-            .contains("\nVersion      1\n")
-    );
-    assert!(
-        succeeds(agent, &format!("snapshot verify {path}"))
-            .await
-            .contains("Keys              1\n")
+        succeeds(agent, &format!("snapshot verify {path}")).await.contains("Keys              1\n")
     );
 }
 
@@ -50,24 +40,14 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
 
     succeeds(server, "kv put a new").await;
     server.register("later", WEB).await.unwrap();
-    register_at(
-        &client,
-        &json!({"Name": "after", "Meta": {"dns-failover": "dc2"}}),
-    )
-    .await;
+    register_at(&client, &json!({"Name": "after", "Meta": {"dns-failover": "dc2"}})).await;
     succeeds(&client, "services deregister -id=before").await;
     cluster.wait_for_addresses("before", &[]).await;
     let old_serial = serial(server).await;
 
     // Most of these results are the same before and after.
-    let reads = [
-        "kv/a",
-        "kv/missing",
-        "health/service/web",
-        "catalog/nodes",
-        "session/list",
-        "query",
-    ];
+    let reads =
+        ["kv/a", "kv/missing", "health/service/web", "catalog/nodes", "session/list", "query"];
     let agents = || cluster.servers.iter().chain([&client]);
     let mut blocked = Vec::new();
     for (agent, read) in agents().flat_map(|agent| reads.map(|read| (agent, read))) {
@@ -111,15 +91,10 @@ async fn restore_replaces_the_state_and_wakes_every_blocking_query() {
 async fn restore_into_servers_with_the_same_names_keeps_their_nodes_and_raises_indexes() {
     let mut old = TestCluster::start(1).await;
     for number in 0..50 {
-        old.servers[0]
-            .put("/v1/kv/a", &json!(number))
-            .await
-            .unwrap();
+        old.servers[0].put("/v1/kv/a", &json!(number)).await.unwrap();
     }
-    let (path, index) = (
-        file(&old.servers[0], "a.snap"),
-        call(&old.servers[0], "GET /v1/kv/a", "").await.index(),
-    );
+    let (path, index) =
+        (file(&old.servers[0], "a.snap"), call(&old.servers[0], "GET /v1/kv/a", "").await.index());
     succeeds(&old.servers[0], &format!("snapshot save {path}")).await;
     old.servers[0].kill();
 
@@ -161,30 +136,11 @@ async fn unusable_archive_is_refused_and_changes_nothing() {
     }
     assert_eq!(succeeds(server, "kv get a").await, "kept\n");
     fails(server, "snapshot save", "Missing FILE argument").await;
-    fails(
-        server,
-        &format!("snapshot save {}", file(server, "data")),
-        "is not a regular file",
-    )
-    .await;
-    fails(
-        server,
-        "snapshot save /missing/a.snap",
-        "Error writing unverified snapshot file",
-    )
-    .await;
-    fails(
-        server,
-        "snapshot restore /missing/a.snap",
-        "Error opening snapshot file",
-    )
-    .await;
-    fails(
-        server,
-        &format!("snapshot save -datacenter=dc9 {path}"),
-        "No path to datacenter",
-    )
-    .await;
+    fails(server, &format!("snapshot save {}", file(server, "data")), "is not a regular file")
+        .await;
+    fails(server, "snapshot save /missing/a.snap", "Error writing unverified snapshot file").await;
+    fails(server, "snapshot restore /missing/a.snap", "Error opening snapshot file").await;
+    fails(server, &format!("snapshot save -datacenter=dc9 {path}"), "No path to datacenter").await;
     assert_eq!(
         call(server, "PUT /v1/snapshot?stale", "").await.text(),
         "stale not allowed for restore"
@@ -200,10 +156,7 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
     for number in 0..12 {
         let value = json!("x".repeat(400_000));
         wait_until(async || {
-            cluster.servers[0]
-                .put(&format!("/v1/kv/large/{number}"), &value)
-                .await
-                .is_ok()
+            cluster.servers[0].put(&format!("/v1/kv/large/{number}"), &value).await.is_ok()
         })
         .await;
     }
@@ -211,14 +164,8 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
     succeeds(&cluster.servers[0], &format!("snapshot save {path}")).await;
     for kills_leader in [false, true] {
         let leader = cluster.wait_for_leader().await;
-        let (victim, witness) = (
-            if kills_leader {
-                leader
-            } else {
-                (leader + 1) % 3
-            },
-            (leader + 2) % 3,
-        );
+        let (victim, witness) =
+            (if kills_leader { leader } else { (leader + 1) % 3 }, (leader + 2) % 3);
         let [victim, witness] = cluster.servers.get_disjoint_mut([victim, witness]).unwrap();
         succeeds(witness, "kv put a changed").await;
         let index = call(witness, "GET /v1/kv/a", "").await.index();
@@ -236,9 +183,7 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
             wait_until(async || cli(witness, &line).await.code == 0).await;
         };
         let watch = wait_until(async || {
-            let woken = witness
-                .get(&format!("/v1/kv/a?index={index}&wait=5m"))
-                .await;
+            let woken = witness.get(&format!("/v1/kv/a?index={index}&wait=5m")).await;
             assert!(
                 !matches!(woken, Err(herald_client::http::RequestError::Timeout(..)))
                     || cli(witness, "kv get a").await.out != "saved\n"
@@ -262,19 +207,11 @@ async fn snapshots_need_a_management_token_and_the_restore_names_the_one_that_wi
     let server = &cluster.servers[0];
     let path = file(server, "a.snap");
     wait_until(async || {
-        cli(server, &format!("snapshot save -token={ROOT} {path}"))
-            .await
-            .code
-            == 0
+        cli(server, &format!("snapshot save -token={ROOT} {path}")).await.code == 0
     })
     .await;
     for command in ["save", "restore"] {
-        fails(
-            server,
-            &format!("snapshot {command} {path}"),
-            "lacks permission 'acl:write'",
-        )
-        .await;
+        fails(server, &format!("snapshot {command} {path}"), "lacks permission 'acl:write'").await;
     }
     let created = succeeds(
         server,
@@ -288,12 +225,7 @@ async fn snapshots_need_a_management_token_and_the_restore_names_the_one_that_wi
         restored.err.contains("Use the secret of one of these") && !restored.err.contains(ROOT),
         "{restored:?}"
     );
-    fails(
-        server,
-        &format!("kv put -token={secret} a b"),
-        "ACL not found",
-    )
-    .await;
+    fails(server, &format!("kv put -token={secret} a b"), "ACL not found").await;
     succeeds(server, &format!("kv put -token={ROOT} a b")).await;
 }
 
@@ -306,23 +238,12 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
     wait_until(async || server.log().matches("saved snapshot").count() >= 4).await;
     let mut names = Vec::new();
     wait_until(async || {
-        names = fs::read_dir(&directory)
-            .unwrap()
-            .map(|it| it.unwrap().path())
-            .collect();
+        names = fs::read_dir(&directory).unwrap().map(|it| it.unwrap().path()).collect();
         names.len() == 2
-            && cli(server, &format!("snapshot verify {}", names[1].display()))
-                .await
-                .code
-                == 0
+            && cli(server, &format!("snapshot verify {}", names[1].display())).await.code == 0
     })
     .await;
-    assert!(
-        server
-            .metric("herald_backup_last_success_timestamp_seconds")
-            .await
-            > Some(0)
-    );
+    assert!(server.metric("herald_backup_last_success_timestamp_seconds").await > Some(0));
     wait_for_output(server, "status", "saved by s1 at 2").await;
 
     // A file takes the directory's place.
@@ -331,16 +252,9 @@ async fn scheduled_snapshots_are_rotated_and_their_failure_is_reported() {
         fs::write(&directory, "").is_ok()
     })
     .await;
+    assert_eq!(wait_for_output(server, "status", "; overdue; cannot save").await.code, 2);
     assert_eq!(
-        wait_for_output(server, "status", "; overdue; cannot save")
-            .await
-            .code,
-        2
-    );
-    assert_eq!(
-        wait_for_output(server, "doctor", "make sure that snapshots.dir is writable")
-            .await
-            .code,
+        wait_for_output(server, "doctor", "make sure that snapshots.dir is writable").await.code,
         3
     );
     assert!(server.metric("herald_backup_failures_total").await > Some(0));
@@ -360,9 +274,7 @@ async fn index_of_a_read_works_for_check_and_set_after_a_restore() {
     succeeds(server, &format!("snapshot restore {path}")).await;
 
     for key in ["same", "undone"] {
-        let index = call(server, &format!("GET /v1/kv/{key}?consistent"), "")
-            .await
-            .index();
+        let index = call(server, &format!("GET /v1/kv/{key}?consistent"), "").await.index();
         let written = call(server, &format!("PUT /v1/kv/{key}?cas={index}"), "next").await;
         assert_eq!(written.json(), true, "{key}");
     }
@@ -376,16 +288,10 @@ async fn snapshot_of_release_0_2_0_restores_with_equal_answers() {
     let answers = fs::read(format!("{vectors}/0.2.0.json")).unwrap();
     let mut answers: serde_json::Map<String, Value> = serde_json::from_slice(&answers).unwrap();
 
-    succeeds(
-        &cluster.servers[0],
-        &format!("snapshot restore {vectors}/0.2.0.snap"),
-    )
-    .await;
+    succeeds(&cluster.servers[0], &format!("snapshot restore {vectors}/0.2.0.snap")).await;
 
     // The keys are new to this cluster, so they get the index of the restore.
-    let restored_at = call(&cluster.servers[0], "GET /v1/kv/missing", "")
-        .await
-        .index();
+    let restored_at = call(&cluster.servers[0], "GET /v1/kv/missing", "").await.index();
     for key in answers["/v1/kv/app/?recurse"].as_array_mut().unwrap() {
         key["ModifyIndex"] = restored_at.into();
     }

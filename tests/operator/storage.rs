@@ -21,10 +21,7 @@ async fn large_log_shrinks_once_the_server_is_idle() {
             .sum::<u64>()
     };
     for _ in 0..50 {
-        server
-            .put("/v1/kv/a", &json!("x".repeat(400_000)))
-            .await
-            .unwrap();
+        server.put("/v1/kv/a", &json!("x".repeat(400_000))).await.unwrap();
     }
     assert!(size() > 16_000_000, "{}", size());
     // No real cluster is completely idle: agents report their coordinates and the output of checks.
@@ -44,11 +41,7 @@ async fn large_log_shrinks_once_the_server_is_idle() {
 async fn below_the_reserve_only_new_data_is_refused() {
     let mut cluster = TestCluster::start(1).await;
     let server = &mut cluster.servers[0];
-    register_at(
-        server,
-        &json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}),
-    )
-    .await;
+    register_at(server, &json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})).await;
     succeeds(server, "kv put a b").await;
     server.terminate().await;
     server.add_flag("-hcl=limits { disk_reserve_bytes = 1000000000000000000 }");
@@ -59,17 +52,9 @@ async fn below_the_reserve_only_new_data_is_refused() {
     fails(server, "kv put c d", "limits.disk_reserve_bytes").await;
     let path = file(server, "a.snap");
     succeeds(server, &format!("snapshot save {path}")).await;
-    fails(
-        server,
-        &format!("snapshot restore {path}"),
-        "limits.disk_reserve_bytes",
-    )
-    .await;
+    fails(server, &format!("snapshot restore {path}"), "limits.disk_reserve_bytes").await;
     succeeds(server, "kv delete a").await;
-    server
-        .put("/v1/agent/check/fail/service:web", &Value::Null)
-        .await
-        .unwrap();
+    server.put("/v1/agent/check/fail/service:web", &Value::Null).await.unwrap();
     cluster.wait_for_addresses("web", &[]).await;
 }
 
@@ -86,9 +71,5 @@ async fn data_of_a_later_release_is_refused_with_the_version_it_needs() {
     fs::write(path, "60000 9.1.0\n").unwrap();
     server.start();
     server.wait_for_exit().await;
-    assert!(
-        server
-            .log()
-            .contains("has format 60000 and needs herald 9.1.0 or later")
-    );
+    assert!(server.log().contains("has format 60000 and needs herald 9.1.0 or later"));
 }

@@ -57,9 +57,7 @@ impl TestAgent {
 
     /// Starts an agent with `content` as its configuration file.
     pub(crate) async fn with_config(content: &str) -> Self {
-        Self::try_with_config(content)
-            .await
-            .expect("the agent starts")
+        Self::try_with_config(content).await.expect("the agent starts")
     }
 
     /// Like `with_config`, but returns the error if the agent fails to start.
@@ -92,11 +90,7 @@ impl TestAgent {
     ) -> Result<Self, StartError> {
         // This closure builds the setting of a port flag with the value 0, which selects a free
         // port.
-        let free_port = |flag, key| Setting {
-            flag,
-            key,
-            value: SettingValue::Number(0),
-        };
+        let free_port = |flag, key| Setting { flag, key, value: SettingValue::Number(0) };
         let mut settings = vec![
             free_port("http-port", "ports.http"),
             free_port("serf-lan-port", "ports.serf_lan"),
@@ -111,30 +105,19 @@ impl TestAgent {
             key: "node_name",
             value: SettingValue::Text(name.to_owned()),
         });
-        let config = Config::load(&Flags {
-            development: true,
-            files,
-            settings,
-            ..Flags::default()
-        })
-        .expect("the configuration is valid");
+        let config =
+            Config::load(&Flags { development: true, files, settings, ..Flags::default() })
+                .expect("the configuration is valid");
         let agent = Agent::start(&config).await?;
         let address = agent.http_addresses().first().expect("HTTP is enabled");
         let address = address.to_string().parse();
         let address = address.expect("the listen address parses");
-        Ok(Self {
-            http: HttpClient::new(address, None, TIMEOUT),
-            agent,
-        })
+        Ok(Self { http: HttpClient::new(address, None, TIMEOUT), agent })
     }
 
     /// Returns the address of the HTTP API.
     pub(crate) fn http_address(&self) -> SocketAddr {
-        *self
-            .agent
-            .http_addresses()
-            .first()
-            .expect("HTTP is enabled")
+        *self.agent.http_addresses().first().expect("HTTP is enabled")
     }
 
     /// Returns the first DNS listen address.
@@ -155,11 +138,7 @@ impl TestAgent {
     /// Fires a `consul:new-leader` event in the LAN pool.
     pub(crate) async fn fire_new_leader_event(&self) {
         // The payload is the leader's name. `false` disables the coalescing of events.
-        let fired = self
-            .agent
-            .membership()
-            .lan
-            .fire_event("consul:new-leader", b"n1", false);
+        let fired = self.agent.membership().lan.fire_event("consul:new-leader", b"n1", false);
         fired.await.expect("the event is within the size limit");
     }
 
@@ -177,8 +156,7 @@ impl TestAgent {
     /// Sends the query `NAME TYPE` over UDP with an EDNS size of 1232 bytes.
     pub(crate) async fn query(&self, question: &str) -> Answer {
         let question: Question = question.parse().expect("the test's query is well-formed");
-        self.query_over(Transport::Udp, question.with_edns(1232))
-            .await
+        self.query_over(Transport::Udp, question.with_edns(1232)).await
     }
 
     /// Sends an arbitrary query over `transport`.

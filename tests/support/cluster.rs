@@ -136,8 +136,7 @@ impl Server {
 
     /// Replaces the `-retry-join` addresses, from the next start on.
     pub(crate) fn set_retry_join(&mut self, others: &[Ipv4Addr]) {
-        self.arguments
-            .retain(|argument| !argument.starts_with("-retry-join="));
+        self.arguments.retain(|argument| !argument.starts_with("-retry-join="));
         let joins = others.iter().map(|other| format!("-retry-join={other}"));
         self.arguments.extend(joins);
     }
@@ -151,9 +150,7 @@ impl Server {
     pub(crate) fn start_at(&mut self, ip: Ipv4Addr) {
         let (old, new) = (self.ip.to_string(), ip.to_string());
         for argument in &mut self.arguments {
-            let is_listen_flag = ["-bind", "-client"]
-                .iter()
-                .any(|flag| argument.starts_with(flag));
+            let is_listen_flag = ["-bind", "-client"].iter().any(|flag| argument.starts_with(flag));
             if is_listen_flag {
                 *argument = argument.replace(&old, &new);
             }
@@ -181,11 +178,7 @@ impl Server {
     /// Kills the server with SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.mark_down();
-        self.process
-            .take()
-            .expect("the server is running")
-            .kill()
-            .unwrap();
+        self.process.take().expect("the server is running").kill().unwrap();
     }
 
     /// Returns the process ID.
@@ -287,13 +280,8 @@ impl Server {
         self.assert_alive();
         let question: Question = question.parse().expect("the test's query is well-formed");
         let server = SocketAddr::from((self.client, 8600));
-        let answer = send_query(
-            server,
-            Transport::Udp,
-            &question.with_edns(1232),
-            DNS_TIMEOUT,
-        )
-        .await;
+        let answer =
+            send_query(server, Transport::Udp, &question.with_edns(1232), DNS_TIMEOUT).await;
         answer.unwrap_or_else(|error| panic!("{}: {error}", self.name))
     }
 
@@ -302,21 +290,14 @@ impl Server {
         self.assert_alive();
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
         let server = SocketAddr::from((self.client, 8600));
-        let answer = send_query(
-            server,
-            Transport::Udp,
-            &question.with_edns(1232),
-            DNS_TIMEOUT,
-        )
-        .await;
+        let answer =
+            send_query(server, Transport::Udp, &question.with_edns(1232), DNS_TIMEOUT).await;
         answer.ok().map(|answer| answer.data())
     }
 
     /// Resolves the addresses of a service through DNS.
     pub(crate) async fn addresses(&self, service: &str) -> Vec<String> {
-        self.query(&format!("{service}.service.consul A"))
-            .await
-            .data()
+        self.query(&format!("{service}.service.consul A")).await.data()
     }
 
     /// Returns the extended error codes (RFC 8914) in the DNS response for a service.
@@ -330,9 +311,7 @@ impl Server {
     /// respond.
     pub(crate) async fn leader(&self) -> String {
         let leader = self.get("/v1/status/leader").await;
-        let leader = leader
-            .ok()
-            .and_then(|value| value.as_str().map(str::to_owned));
+        let leader = leader.ok().and_then(|value| value.as_str().map(str::to_owned));
         leader.unwrap_or_default()
     }
 
@@ -340,12 +319,7 @@ impl Server {
     /// such metric.
     pub(crate) async fn metric(&self, name: &str) -> Option<u64> {
         let path = "/v1/agent/metrics?format=prometheus";
-        let text = self
-            .http()
-            .send(Method::GET, path, Bytes::new())
-            .await
-            .ok()?
-            .text();
+        let text = self.http().send(Method::GET, path, Bytes::new()).await.ok()?.text();
         let mut lines = text.lines().filter_map(|line| line.split_once(' '));
         let (_, value) = lines.find(|(actual, _)| *actual == name)?;
         value.split('.').next()?.parse().ok()
@@ -356,15 +330,11 @@ impl Server {
         let Ok(configuration) = self.get("/v1/operator/raft/configuration").await else {
             return Vec::new();
         };
-        let servers = configuration["Servers"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
+        let servers = configuration["Servers"].as_array().cloned().unwrap_or_default();
         let voters = servers.iter().filter(|server| server["Voter"] == true);
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let mut voters: Vec<_> = voters
-            .map(|server| (text(&server["Node"]), text(&server["Address"])))
-            .collect();
+        let mut voters: Vec<_> =
+            voters.map(|server| (text(&server["Node"]), text(&server["Address"]))).collect();
         voters.sort();
         voters
     }
@@ -372,10 +342,7 @@ impl Server {
     /// Returns the applied Raft index and the digest (a hash) of the catalog.
     pub(crate) async fn digest(&self) -> Option<(u64, String)> {
         let digest = self.get("/v1/operator/catalog/digest").await.ok()?;
-        Some((
-            digest["Index"].as_u64()?,
-            digest["Digest"].as_str()?.to_owned(),
-        ))
+        Some((digest["Index"].as_u64()?, digest["Digest"].as_str()?.to_owned()))
     }
 }
 
@@ -425,9 +392,7 @@ impl TestCluster {
 
     /// Creates a cluster without servers.
     pub(crate) fn empty() -> Self {
-        Self {
-            servers: Vec::new(),
-        }
+        Self { servers: Vec::new() }
     }
 
     /// Starts another server, named `s{number}`, which joins the existing servers. `number` is also

@@ -176,10 +176,7 @@ impl History {
         }
         let shortest = (1..=events.len()).find(|end| !is_linearizable(&events[..*end], &keep));
         let events = events[..shortest.unwrap_or(events.len())].to_vec();
-        Err(Violation {
-            keep: shrink(&events, keep),
-            events,
-        })
+        Err(Violation { keep: shrink(&events, keep), events })
     }
 }
 
@@ -328,10 +325,7 @@ impl fmt::Display for Violation {
                     )?;
                 }
                 Event::Completed(number, outcome) if self.keep.contains(number) => {
-                    writeln!(
-                        formatter,
-                        "{position:4}          #{number} ends: {outcome:?}"
-                    )?;
+                    writeln!(formatter, "{position:4}          #{number} ends: {outcome:?}")?;
                 }
                 _ => {}
             }
@@ -350,10 +344,7 @@ pub(crate) struct Keys {
 
 impl Keys {
     pub(crate) fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            all: Mutex::new(Vec::new()),
-        }
+        Self { name: name.to_owned(), all: Mutex::new(Vec::new()) }
     }
 
     /// Returns the name and history of every key used so far.
@@ -413,14 +404,9 @@ pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
             // Check without the lease-based reads first, and then with them.
-            let checked = history
-                .check(false)
-                .map_err(|violation| ("consistent", violation));
-            let checked = checked.and_then(|()| {
-                history
-                    .check(true)
-                    .map_err(|violation| ("leased", violation))
-            });
+            let checked = history.check(false).map_err(|violation| ("consistent", violation));
+            let checked = checked
+                .and_then(|()| history.check(true).map_err(|violation| ("leased", violation)));
             // The receiver is gone if the search has timed out.
             drop(sender.send(checked));
         });

@@ -29,10 +29,7 @@ pub(crate) struct Reply {
 impl Reply {
     /// A header's value.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let found = self
-            .headers
-            .iter()
-            .find(|(key, _)| key.eq_ignore_ascii_case(name));
+        let found = self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.as_str())
     }
     /// The body as text.
@@ -46,30 +43,21 @@ impl Reply {
     }
     /// The value of the `X-Consul-Index` header.
     pub(crate) fn index(&self) -> u64 {
-        self.header("X-Consul-Index")
-            .expect("the response has an index")
-            .parse()
-            .unwrap()
+        self.header("X-Consul-Index").expect("the response has an index").parse().unwrap()
     }
 }
 
 impl Connection {
     /// Connects.
     pub(crate) async fn open(address: SocketAddr) -> Self {
-        Self {
-            stream: TcpStream::connect(address).await.unwrap(),
-            buffer: Vec::new(),
-        }
+        Self { stream: TcpStream::connect(address).await.unwrap(), buffer: Vec::new() }
     }
 
     /// Connects from the IPv4 address `source`.
     pub(crate) async fn open_from(source: IpAddr, address: SocketAddr) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((source, 0).into()).unwrap();
-        Self {
-            stream: socket.connect(address).await.unwrap(),
-            buffer: Vec::new(),
-        }
+        Self { stream: socket.connect(address).await.unwrap(), buffer: Vec::new() }
     }
 
     /// Sends raw bytes, and returns whether the write succeeded.
@@ -114,11 +102,7 @@ impl Connection {
 
     async fn read_reply(&mut self, method: &str) -> Option<Reply> {
         let head_end = loop {
-            if let Some(end) = self
-                .buffer
-                .windows(4)
-                .position(|bytes| bytes == b"\r\n\r\n")
-            {
+            if let Some(end) = self.buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
                 break end;
             }
             if !self.fill_buffer().await {
@@ -132,11 +116,7 @@ impl Connection {
             .filter_map(|line| line.split_once(": "))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
-        let mut reply = Reply {
-            status,
-            headers,
-            body: Vec::new(),
-        };
+        let mut reply = Reply { status, headers, body: Vec::new() };
         if method != "HEAD" {
             reply.body = self.read_body(&reply).await;
         }
@@ -168,29 +148,20 @@ impl Connection {
                 let line: Vec<u8> = self.buffer.drain(..end + 2).collect();
                 return String::from_utf8_lossy(&line).trim().to_owned();
             }
-            assert!(
-                self.fill_buffer().await,
-                "connection closed in the middle of a response"
-            );
+            assert!(self.fill_buffer().await, "connection closed in the middle of a response");
         }
     }
 
     async fn take(&mut self, length: usize) -> Vec<u8> {
         while self.buffer.len() < length {
-            assert!(
-                self.fill_buffer().await,
-                "connection closed in the middle of a response"
-            );
+            assert!(self.fill_buffer().await, "connection closed in the middle of a response");
         }
         self.buffer.drain(..length).collect()
     }
 
     /// Reads more bytes into the buffer. Returns false if the connection has closed or failed.
     async fn fill_buffer(&mut self) -> bool {
-        self.stream
-            .read_buf(&mut self.buffer)
-            .await
-            .is_ok_and(|count| count > 0)
+        self.stream.read_buf(&mut self.buffer).await.is_ok_and(|count| count > 0)
     }
 }
 

@@ -57,9 +57,7 @@ impl Control for TestControl {
     fn leave(&self) -> LeaveFuture {
         let membership = self.membership.clone();
         Box::pin(async move {
-            let fail = |reason: &str| LeaveError {
-                reason: reason.to_owned(),
-            };
+            let fail = |reason: &str| LeaveError { reason: reason.to_owned() };
             let membership =
                 membership.ok_or_else(|| fail("the in-process API is not in a gossip pool"))?;
             let result = membership.lan.leave().await;
@@ -118,13 +116,7 @@ impl InProcessApi {
     /// server if `membership` includes a WAN pool.
     pub(crate) async fn with_membership(membership: Membership) -> Self {
         let event_receiver = membership.lan.subscribe_events();
-        Box::pin(Self::start_inner(
-            config(),
-            false,
-            Some(membership),
-            event_receiver,
-        ))
-        .await
+        Box::pin(Self::start_inner(config(), false, Some(membership), event_receiver)).await
     }
 
     async fn start_inner(
@@ -157,24 +149,12 @@ impl InProcessApi {
             membership: membership.clone(),
             local,
             api,
-            control: Arc::new(TestControl {
-                description,
-                monitor: monitor.clone(),
-                membership,
-            }),
+            control: Arc::new(TestControl { description, monitor: monitor.clone(), membership }),
             explainer: None,
         };
-        let handle = http::start(config, dependencies, &metrics, &tasks)
-            .await
-            .unwrap();
+        let handle = http::start(config, dependencies, &metrics, &tasks).await.unwrap();
         let address = *handle.addresses().first().unwrap();
-        Self {
-            address,
-            raft: proposer,
-            monitor,
-            metrics,
-            tasks,
-        }
+        Self { address, raft: proposer, monitor, metrics, tasks }
     }
 }
 

@@ -100,13 +100,7 @@ impl Load {
     }
 
     async fn start_with(cluster: &TestCluster, fails_over: bool) -> Self {
-        wait_until(async || {
-            cluster.servers[0]
-                .register(STEADY, SERVICE_IP)
-                .await
-                .is_ok()
-        })
-        .await;
+        wait_until(async || cluster.servers[0].register(STEADY, SERVICE_IP).await.is_ok()).await;
         cluster.wait_for_addresses(STEADY, &[SERVICE_IP]).await;
         let target = |server: &super::cluster::Server| Target {
             name: server.name.clone(),
@@ -144,9 +138,7 @@ impl Load {
 
     /// Returns how many registrations a server has acknowledged so far.
     pub(crate) fn acknowledged_by(&self, server_index: usize) -> u64 {
-        self.shared.targets[server_index]
-            .acknowledged
-            .load(Ordering::SeqCst)
+        self.shared.targets[server_index].acknowledged.load(Ordering::SeqCst)
     }
 
     /// Returns how many registrations have failed so far.
@@ -159,10 +151,8 @@ impl Load {
     /// started.
     pub(crate) async fn wait_for_progress(&self, server_indexes: &[usize]) {
         self.validate();
-        let initial_counts: Vec<_> = server_indexes
-            .iter()
-            .map(|index| self.acknowledged_by(*index))
-            .collect();
+        let initial_counts: Vec<_> =
+            server_indexes.iter().map(|index| self.acknowledged_by(*index)).collect();
         wait_until(async || {
             let mut pairs = server_indexes.iter().zip(&initial_counts);
             pairs.all(|(server_index, initial)| self.acknowledged_by(*server_index) >= initial + 5)
@@ -194,8 +184,7 @@ impl Load {
     /// Like `finish`, but only for the registrations from now on, because a restore has undone others.
     pub(crate) async fn finish_after_restore(self, cluster: &TestCluster) {
         self.shared.acknowledged.lock().unwrap().clear();
-        self.wait_for_progress(&(0..cluster.servers.len()).collect::<Vec<_>>())
-            .await;
+        self.wait_for_progress(&(0..cluster.servers.len()).collect::<Vec<_>>()).await;
         self.finish(cluster).await;
     }
 
@@ -212,15 +201,8 @@ impl Load {
             let is_lost = |name: &&String| services.get(name.as_str()).is_none();
             let lost: Vec<_> = acknowledged.iter().filter(is_lost).collect();
             assert!(lost.is_empty(), "{} lost {lost:?}", server.name);
-            for name in acknowledged
-                .iter()
-                .step_by(acknowledged.len() / MAX_SAMPLED_NAMES + 1)
-            {
-                assert_eq!(
-                    server.addresses(name).await,
-                    [SERVICE_IP.to_string()],
-                    "{name}"
-                );
+            for name in acknowledged.iter().step_by(acknowledged.len() / MAX_SAMPLED_NAMES + 1) {
+                assert_eq!(server.addresses(name).await, [SERVICE_IP.to_string()], "{name}");
             }
         }
         let count = |count: &AtomicU64| count.load(Ordering::SeqCst);
@@ -269,13 +251,7 @@ impl Target {
     async fn query(&self, service: &str) -> Result<Answer, DnsQueryError> {
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
         let server = SocketAddr::from((self.client, 8600));
-        send_query(
-            server,
-            Transport::Udp,
-            &question.with_edns(1232),
-            DNS_TIMEOUT,
-        )
-        .await
+        send_query(server, Transport::Udp, &question.with_edns(1232), DNS_TIMEOUT).await
     }
 
     /// Resolves `service`. Returns a description of the problem if the response is wrong or
@@ -367,11 +343,7 @@ async fn resolve(shared: Arc<Shared>, server_index: usize) {
 /// `stale`, it makes stale reads, and otherwise default-mode reads.
 async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
     let target = &shared.targets[server_index];
-    let path = if stale {
-        "/v1/catalog/services?stale"
-    } else {
-        "/v1/catalog/services"
-    };
+    let path = if stale { "/v1/catalog/services?stale" } else { "/v1/catalog/services" };
     let (mut last_index, mut last_generation) = (0, 0);
     loop {
         tokio::time::sleep(2 * INTERVAL).await;
@@ -381,20 +353,14 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
         if stale && last_generation != generation {
             (last_index, last_generation) = (0, generation);
         }
-        let min_index = if stale {
-            last_index
-        } else {
-            shared.highest_index.load(Ordering::SeqCst)
-        };
+        let min_index =
+            if stale { last_index } else { shared.highest_index.load(Ordering::SeqCst) };
         let Ok(index) = index(&target.http(), path).await else {
             continue;
         };
         shared.reads.fetch_add(1, Ordering::SeqCst);
         if target.generation() == Some(generation) && index < min_index {
-            shared.record_violation(format!(
-                "{}: {path}: {index} after {min_index}",
-                target.name
-            ));
+            shared.record_violation(format!("{}: {path}: {index} after {min_index}", target.name));
         }
         if stale {
             last_index = index;
@@ -406,9 +372,7 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
 
 /// Reads `path`, and returns the `X-Consul-Index` of the response.
 async fn index(http: &HttpClient, path: &str) -> Result<u64, RequestError> {
-    let (headers, _) = http
-        .send_and_decode::<Value>(Method::GET, path, String::new())
-        .await?;
+    let (headers, _) = http.send_and_decode::<Value>(Method::GET, path, String::new()).await?;
     let index = headers.get("X-Consul-Index").expect("reads have an index");
     Ok(index.to_str().unwrap().parse().unwrap())
 }

@@ -39,14 +39,8 @@ impl Network {
     pub(crate) fn new(test: &str, machines: u8) -> Self {
         let name = format!("herald-{}-{test}", std::process::id());
         let original_namespace = File::open("/proc/thread-self/ns/net").unwrap();
-        let mut network = Self {
-            name,
-            machines: 0,
-            original_namespace,
-        };
-        network
-            .create_namespaces(machines)
-            .expect("the network namespaces are created");
+        let mut network = Self { name, machines: 0, original_namespace };
+        network.create_namespaces(machines).expect("the network namespaces are created");
         network
     }
 
@@ -73,25 +67,13 @@ impl Network {
             run(&[&link[..], &["set", bridge, "up"]].concat())?;
         }
         let hub_address = "10.78.0.254/16";
-        run(&[
-            "ip",
-            "-n",
-            &hub,
-            "address",
-            "add",
-            hub_address,
-            "dev",
-            "queries",
-        ])?;
+        run(&["ip", "-n", &hub, "address", "add", hub_address, "dev", "queries"])?;
         for number in 1..=machines {
             let machine = self.namespace(number);
             run(&["ip", "netns", "add", &machine])?;
             self.machines = number;
             run(&["ip", "-n", &machine, "link", "set", "lo", "up"])?;
-            for (bridge, ip) in [
-                ("servers", Self::ip(number)),
-                ("queries", client_ip(number)),
-            ] {
+            for (bridge, ip) in [("servers", Self::ip(number)), ("queries", client_ip(number))] {
                 let port = format!("{bridge}{number}");
                 let link = ["ip", "-n", &hub, "link"];
                 let pair = ["type", "veth", "peer", "name", bridge, "netns", &machine];
@@ -149,10 +131,7 @@ impl Network {
     /// Starts an agent on a machine. It joins the agents on lower-numbered machines.
     pub(crate) fn start(&self, number: u8, extra: &[String]) -> Server {
         let (directory, name) = (Directory::new(), format!("s{number}"));
-        let (file, data) = (
-            directory.write("quick.json", FAST_TIMERS),
-            directory.0.join("data"),
-        );
+        let (file, data) = (directory.write("quick.json", FAST_TIMERS), directory.0.join("data"));
         let mut arguments = vec![
             "agent".to_owned(),
             format!("-node={name}"),
@@ -168,9 +147,7 @@ impl Network {
         let mut server = Server::new(&name, Self::ip(number), directory, &arguments);
         server.client = client_ip(number);
         let namespace = self.namespace(number);
-        server.wrapper = ["ip", "netns", "exec", &namespace]
-            .map(str::to_owned)
-            .into();
+        server.wrapper = ["ip", "netns", "exec", &namespace].map(str::to_owned).into();
         server.start();
         server
     }
@@ -189,11 +166,7 @@ impl Network {
             Partition::Port(protocol, port) => &[&[protocol, "dport", port]],
         };
         for hook in hooks {
-            let direction = if *hook == "input" {
-                "iifname"
-            } else {
-                "oifname"
-            };
+            let direction = if *hook == "input" { "iifname" } else { "oifname" };
             for filter in packet_filters {
                 let rule = ["add", "rule", "inet", "cut", hook, direction, "servers"];
                 nft(&machine, &[&rule, *filter, &["drop"]].concat()).unwrap();

@@ -135,10 +135,8 @@ impl Node {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
-        let api_config = api::Config::new(
-            "dc1".parse().unwrap(),
-            SocketAddr::from(([127, 0, 0, 1], 8300)),
-        );
+        let api_config =
+            api::Config::new("dc1".parse().unwrap(), SocketAddr::from(([127, 0, 0, 1], 8300)));
         let api = Api::new(api_config, reader.clone(), proposer.clone());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let (loopback, meta) = ([127, 0, 0, 1].into(), Meta::default());
@@ -169,16 +167,9 @@ impl Node {
             listen: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
             ..http::Config::default()
         };
-        let handle = http::start(config, dependencies, &metrics, &tasks)
-            .await
-            .unwrap();
+        let handle = http::start(config, dependencies, &metrics, &tasks).await.unwrap();
         let address = *handle.addresses().first().unwrap();
-        let node = Self {
-            address,
-            reader,
-            event_sender,
-            tasks,
-        };
+        let node = Self { address, reader, event_sender, tasks };
         super::eventually(async || {
             let consul = node.get("/v1/catalog/service/consul").await;
             consul.json() != Value::Array(Vec::new())
@@ -206,8 +197,7 @@ impl Node {
 
     /// Registers a service and asserts that the agent accepts it.
     pub(crate) async fn register(&self, body: Value) {
-        self.put_ok("/v1/agent/service/register", &body.to_string())
-            .await;
+        self.put_ok("/v1/agent/service/register", &body.to_string()).await;
     }
 
     /// Returns the number of instances of a service that are eligible for DNS answers.

@@ -52,10 +52,7 @@ impl Identity {
             .with_single_cert(vec![certificate.clone()], key)
             .unwrap();
         config.alpn_protocols = vec![protocol.to_vec()];
-        Self {
-            certificate,
-            acceptor: TlsAcceptor::from(Arc::new(config)),
-        }
+        Self { certificate, acceptor: TlsAcceptor::from(Arc::new(config)) }
     }
 }
 

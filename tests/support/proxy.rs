@@ -123,10 +123,8 @@ impl TestCa {
     /// Issues a certificate for `name`, and writes it to `{name}.pem` and its key to `{name}.key`.
     pub(crate) fn sign(&self, name: &str) {
         let (certificate, key) = self.issue(name);
-        self.directory
-            .write(&format!("{name}.pem"), &certificate.pem());
-        self.directory
-            .write(&format!("{name}.key"), &key.serialize_pem());
+        self.directory.write(&format!("{name}.pem"), &certificate.pem());
+        self.directory.write(&format!("{name}.key"), &key.serialize_pem());
     }
 
     fn issue(&self, name: &str) -> (rcgen::Certificate, KeyPair) {

@@ -64,10 +64,7 @@ pub(crate) fn empty(query: &Message, code: ResponseCode) -> Message {
 pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
     let mut response = empty(query, ResponseCode::NoError);
     for address in addresses {
-        let (name, data) = (
-            query.queries[0].name.clone(),
-            RData::A(address.parse().unwrap()),
-        );
+        let (name, data) = (query.queries[0].name.clone(), RData::A(address.parse().unwrap()));
         response.add_answer(Record::from_rdata(name, DAY, data));
     }
     response

@@ -34,19 +34,13 @@ impl ScriptedServer {
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
-        Self {
-            address,
-            requests,
-            tasks,
-        }
+        Self { address, requests, tasks }
     }
 
     /// Returns the head of the next request, up to the empty line.
     pub(crate) async fn request(&mut self) -> String {
         let request = tokio::time::timeout(super::agent::TIMEOUT, self.requests.recv()).await;
-        request
-            .expect("a request arrives in time")
-            .expect("the server is still running")
+        request.expect("a request arrives in time").expect("the server is still running")
     }
 }
 

@@ -38,20 +38,14 @@ pub(crate) struct Ended(pub(crate) u8, pub(crate) String);
 
 /// Returns the request for the instances of `service`.
 pub(crate) fn request(service: &str) -> SubscribeRequest {
-    SubscribeRequest {
-        topic: TOPIC_HEALTH,
-        key: service.to_owned(),
-        ..SubscribeRequest::default()
-    }
+    SubscribeRequest { topic: TOPIC_HEALTH, key: service.to_owned(), ..SubscribeRequest::default() }
 }
 
 /// Returns the changes in an event, which may be a batch.
 pub(crate) fn updates(event: &Event) -> Result<Vec<InstanceUpdate>> {
     let events = event.batch.iter().flat_map(|it| &it.events).chain([event]);
     let encoded = events.filter_map(|it| it.instance.clone());
-    Ok(encoded
-        .map(InstanceUpdate::decode)
-        .collect::<Result<_, _>>()?)
+    Ok(encoded.map(InstanceUpdate::decode).collect::<Result<_, _>>()?)
 }
 
 impl Channel {
@@ -61,10 +55,8 @@ impl Channel {
         stream.write_u8(PROTOCOL_BYTE).await?;
         // A subscription that is not read must not use up the window of the others.
         let mut builder = h2::client::Builder::new();
-        let (sender, connection) = builder
-            .initial_connection_window_size(1 << 30)
-            .handshake(stream)
-            .await?;
+        let (sender, connection) =
+            builder.initial_connection_window_size(1 << 30).handshake(stream).await?;
         Tasks::new().spawn(async { drop(connection.await) });
         Ok(Self(sender))
     }
@@ -76,23 +68,15 @@ impl Channel {
     pub(crate) async fn call(&self, path: &str, message: &[u8]) -> Result<Subscription> {
         let head = Request::post(format!("http://server{path}"))
             .header("content-type", "application/grpc");
-        let (response, mut stream) = self
-            .0
-            .clone()
-            .ready()
-            .await?
-            .send_request(head.body(())?, false)?;
+        let (response, mut stream) =
+            self.0.clone().ready().await?.send_request(head.body(())?, false)?;
         let mut framed = vec![0];
         framed.put_u32(message.len().try_into()?);
         framed.extend(message);
         // The server may refuse the call before it has the message.
         drop(stream.send_data(framed.into(), true));
         let (head, body) = response.await?.into_parts();
-        Ok(Subscription {
-            headers: head.headers,
-            body,
-            buffer: BytesMut::new(),
-        })
+        Ok(Subscription { headers: head.headers, body, buffer: BytesMut::new() })
     }
 }
 
@@ -100,34 +84,22 @@ impl Subscription {
     /// Returns the next event. At the end of the stream, the error is [`Ended`].
     pub(crate) async fn next(&mut self) -> Result<Event> {
         loop {
-            let length = self
-                .buffer
-                .get(1..5)
-                .map(|mut it| it.get_u32() as usize + 5);
+            let length = self.buffer.get(1..5).map(|mut it| it.get_u32() as usize + 5);
             if let Some(length) = length.filter(|it| *it <= self.buffer.len()) {
                 return Ok(Event::decode(&self.buffer.split_to(length)[5..])?);
             }
             if self.headers.contains_key("grpc-status") {
                 let text = |name| {
-                    self.headers
-                        .get(name)
-                        .and_then(|it| it.to_str().ok())
-                        .unwrap_or_default()
+                    self.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
                 };
-                bail!(Ended(
-                    text("grpc-status").parse()?,
-                    text("grpc-message").to_owned()
-                ));
+                bail!(Ended(text("grpc-status").parse()?, text("grpc-message").to_owned()));
             }
             if let Some(data) = self.body.data().await.transpose()? {
                 self.body.flow_control().release_capacity(data.len())?;
                 self.buffer.extend(data);
             } else {
-                self.headers = self
-                    .body
-                    .trailers()
-                    .await?
-                    .context("the stream has ended without a status")?;
+                self.headers =
+                    self.body.trailers().await?.context("the stream has ended without a status")?;
             }
         }
     }

@@ -9,10 +9,7 @@ use super::*;
 use crate::acl;
 
 fn client_flag(pki: &Pki, ca_file: &std::path::Path) -> String {
-    pki.config_flag(
-        "c",
-        &json!({"ca_file": ca_file, "auto_encrypt": {"tls": true}}),
-    )
+    pki.config_flag("c", &json!({"ca_file": ca_file, "auto_encrypt": {"tls": true}}))
 }
 
 #[tokio::test]
@@ -30,21 +27,11 @@ async fn certificate_from_one_server_works_with_all_but_only_for_a_client() {
     wait_for_write(&client).await;
     let tls = caller(Some(data_file(&client, "auto-encrypt/agent.pem")));
     for server in &cluster.servers {
-        call(server, Some(tls.clone()), "Status.Ping")
-            .await
-            .unwrap();
+        call(server, Some(tls.clone()), "Status.Ping").await.unwrap();
         assert_raft_is_refused(server, &tls).await;
         let keys = call(server, Some(tls.clone()), "Internal.KeyringOperation").await;
-        assert!(
-            keys.unwrap_err()
-                .to_string()
-                .contains("verified certificate")
-        );
-        assert!(
-            call(server, Some(caller(None)), "Status.Ping")
-                .await
-                .is_err()
-        );
+        assert!(keys.unwrap_err().to_string().contains("verified certificate"));
+        assert!(call(server, Some(caller(None)), "Status.Ping").await.is_err());
     }
 }
 
@@ -88,12 +75,7 @@ async fn connection_for_consul_agents_without_a_certificate_serves_only_their_en
 }
 
 async fn wait_for_certificates(client: &Server, count: usize) {
-    let received = || {
-        client
-            .log()
-            .matches("received this agent's certificate")
-            .count()
-    };
+    let received = || client.log().matches("received this agent's certificate").count();
     wait_until(async || received() >= count).await;
 }
 
@@ -143,10 +125,7 @@ async fn certificate_is_renewed_before_that_of_its_server_expires() {
 async fn server_of_a_closed_cluster_signs_without_sending_its_key() {
     let cluster = create(&["-bootstrap", "-hcl=auto_encrypt { allow_tls = true }"]).await;
     let (server, pki) = (&cluster.servers[0], Pki(Directory::new()));
-    let key = format!(
-        "-encrypt={}",
-        join_secret(server, &["-gossip-key"]).await.out.trim()
-    );
+    let key = format!("-encrypt={}", join_secret(server, &["-gossip-key"]).await.out.trim());
     let flag = client_flag(&pki, &data_file(server, "secure/ca.pem"));
     let client = cluster.client_with("c", 9, &[&flag, &key]);
     wait_for_write(&client).await;
@@ -161,11 +140,7 @@ async fn both_logs_explain_why_no_certificate_is_issued() {
     let flag = pki.config_flag("s", &pki.settings(SERVER, mutual()));
     let cluster = TestCluster::start_with(1, &[&flag]).await;
     let client = cluster.client_with("c", 9, &[&client_flag(&pki, &pki.pem(CA))]);
-    wait_for_log(
-        &cluster.servers[0],
-        "neither a join secret nor auto_encrypt.allow_tls",
-    )
-    .await;
+    wait_for_log(&cluster.servers[0], "neither a join secret nor auto_encrypt.allow_tls").await;
     wait_for_log(&client, "cannot get a certificate, will retry: s1").await;
     drop((cluster, client));
 
@@ -173,11 +148,8 @@ async fn both_logs_explain_why_no_certificate_is_issued() {
     let cluster =
         TestCluster::start_with(1, &[&flag, "-hcl=auto_encrypt { allow_tls = true }"]).await;
     let client = cluster.client_with("c", 9, &[&client_flag(&pki, &other.pem(CA))]);
-    wait_for_log(
-        &client,
-        "s1: certificate is signed by an authority that is not trusted here",
-    )
-    .await;
+    wait_for_log(&client, "s1: certificate is signed by an authority that is not trusted here")
+        .await;
 }
 
 #[tokio::test]

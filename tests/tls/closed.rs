@@ -10,11 +10,7 @@ use crate::support::loopback;
 /// Starts the first server of a closed cluster, and waits until it has printed how to join it.
 pub(super) async fn create(flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::empty();
-    wait_for_log(
-        cluster.add(1, &[&["-secure"], flags].concat()),
-        "agent running",
-    )
-    .await;
+    wait_for_log(cluster.add(1, &[&["-secure"], flags].concat()), "agent running").await;
     cluster
 }
 
@@ -53,10 +49,7 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
     let cluster = create(&["-bootstrap", "-log-level=trace"]).await;
     let server = &cluster.servers[0];
     let log = server.log();
-    let line = log
-        .lines()
-        .find_map(|it| it.trim().strip_prefix("herald agent -join"))
-        .unwrap();
+    let line = log.lines().find_map(|it| it.trim().strip_prefix("herald agent -join")).unwrap();
     let ip = loopback(9);
     let line = format!("agent -join{line} -node c -bind {ip} -client {ip} -log-level trace");
     let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
@@ -67,13 +60,7 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
     let key = join_secret(server, &["-gossip-key"]).await.out;
     let mut secrets = vec![key.trim().to_owned()];
     for role in ["client", "server"] {
-        secrets.extend(
-            secret(server, role)
-                .split('.')
-                .skip(3)
-                .take(2)
-                .map(str::to_owned),
-        );
+        secrets.extend(secret(server, role).split('.').skip(3).take(2).map(str::to_owned));
     }
     for agent in [server, &client] {
         assert_eq!(security(agent).await, json!({"cluster": "closed"}));
@@ -88,10 +75,9 @@ async fn printed_command_joins_the_cluster_and_no_secret_is_shown() {
             agent.log()
         );
     }
-    for (directory, count) in [
-        (data_file(server, "secure"), 6),
-        (client.directory.0.join("DIR/secure"), 2),
-    ] {
+    for (directory, count) in
+        [(data_file(server, "secure"), 6), (client.directory.0.join("DIR/secure"), 2)]
+    {
         let files = fs::read_dir(directory).unwrap();
         let modes = files.map(|it| it.unwrap().metadata().unwrap().permissions().mode() & 0o777);
         assert_eq!(modes.collect::<Vec<_>>(), vec![0o600; count]);
@@ -110,20 +96,12 @@ async fn open_cluster_says_so_and_stays_closed_once_secured() {
         assert!(agent.log().contains(cure));
         for command in ["members", "status"] {
             let finished = run_at(agent, command).await;
-            assert!(
-                finished.code == 0 && finished.err.contains(cure),
-                "{finished:?}"
-            );
+            assert!(finished.code == 0 && finished.err.contains(cure), "{finished:?}");
         }
         let security = security(agent).await;
         assert!(security["cluster"] == "open" && security["notice"].to_string().contains(cure));
     }
-    assert!(
-        join_secret(&cluster.servers[0], &[])
-            .await
-            .err
-            .contains("in a closed cluster")
-    );
+    assert!(join_secret(&cluster.servers[0], &[]).await.err.contains("in a closed cluster"));
     drop(client);
 
     let server = &mut cluster.servers[0];
@@ -157,13 +135,8 @@ async fn rotation_reaches_every_server_and_keeps_the_members() {
     );
     let address = format!("-http-addr={}:8500", cluster.servers[0].ip);
     for (action, key) in [("-install", &key), ("-use", &key), ("-remove", &first_key)] {
-        wait_until(async || {
-            herald(&["keyring", &address, action, key.trim()])
-                .await
-                .code
-                == 0
-        })
-        .await;
+        wait_until(async || herald(&["keyring", &address, action, key.trim()]).await.code == 0)
+            .await;
     }
     cluster.servers[2].terminate().await;
     assert_eq!(join_secret(&cluster.servers[1], &["-rotate"]).await.code, 0);
@@ -197,15 +170,9 @@ async fn agent_with_an_outdated_secret_is_told_so_and_joins_with_the_new_one() {
     let file = directory.write("secret", &secret(server, "client"));
     let old_key = join_secret(server, &["-gossip-key"]).await.out;
     let new_key = herald(&["keygen"]).await.out;
-    for (action, key) in [
-        ("install", &new_key),
-        ("use", &new_key),
-        ("remove", &old_key),
-    ] {
-        let (flag, address) = (
-            format!("-{action}={}", key.trim()),
-            format!("-http-addr={}:8500", server.ip),
-        );
+    for (action, key) in [("install", &new_key), ("use", &new_key), ("remove", &old_key)] {
+        let (flag, address) =
+            (format!("-{action}={}", key.trim()), format!("-http-addr={}:8500", server.ip));
         let finished = herald(&["keyring", &address, &flag]).await;
         assert_eq!(finished.code, 0, "{finished:?}");
     }
@@ -227,10 +194,7 @@ async fn second_datacenter_joins_with_the_secret_for_servers() {
     let join = format!("-retry-join-wan={}", first.ip);
     let mut dc2 = TestCluster::empty();
     // Neither server can bootstrap before it has been admitted, and only one knows dc1.
-    dc2.add(
-        21,
-        &["-datacenter=dc2", "-bootstrap-expect=2", &server, &join],
-    );
+    dc2.add(21, &["-datacenter=dc2", "-bootstrap-expect=2", &server, &join]);
     dc2.add(22, &["-datacenter=dc2", "-bootstrap-expect=2", &server]);
     let client = dc2.client_with("c", 29, &["-datacenter=dc2", &client]);
     wait_until(async || client.put("/v1/kv/k?dc=dc1", &json!(1)).await.is_ok()).await;
@@ -251,10 +215,7 @@ async fn agent_of_one_cluster_rejects_the_secret_of_another() {
     wait_for_log(&own, "agent running").await;
     cluster = create(&[]).await;
     let before = secret(&own, "server");
-    pki.config_flag(
-        "s",
-        &json!({"join_secret": secret(&cluster.servers[0], "server").trim()}),
-    );
+    pki.config_flag("s", &json!({"join_secret": secret(&cluster.servers[0], "server").trim()}));
     own.terminate().await;
     own.start();
     own.wait_for_exit().await;
@@ -268,12 +229,7 @@ async fn consul_agent_joins_with_the_gossip_key_and_a_certificate() {
     let (cluster, pki) = (create(&["-bootstrap"]).await, Pki(Directory::new()));
     let server = &cluster.servers[0];
     let [ca, key] = ["ca.pem", "ca-key.pem"].map(|it| data_file(server, "secure").join(it));
-    pki.create(&format!(
-        "cert create -client -ca {} -key {}",
-        ca.display(),
-        key.display()
-    ))
-    .await;
+    pki.create(&format!("cert create -client -ca {} -key {}", ca.display(), key.display())).await;
     fs::copy(ca, pki.pem(CA)).unwrap();
     let (ip, gossip_key) = (loopback(9), join_secret(server, &["-gossip-key"]).await.out);
     let settings = json!({"node_name": "c", "bind_addr": ip, "client_addr": ip,

@@ -19,11 +19,7 @@ async fn three_rolling_restarts_enable_tls_under_load() {
     }
     load.finish(&cluster).await;
     for server in &cluster.servers {
-        assert!(
-            !server.log().contains("cannot call the server"),
-            "{}",
-            server.log()
-        );
+        assert!(!server.log().contains("cannot call the server"), "{}", server.log());
     }
 }
 
@@ -45,12 +41,7 @@ async fn open_cluster_is_closed_under_load() {
         json!({"encrypt_verify_incoming": false, "verify_server_hostname": true}),
         json!({"verify_server_hostname": true, "verify_incoming": true}),
     ] {
-        assert!(
-            run_at(&cluster.servers[3], "members")
-                .await
-                .err
-                .contains("This cluster is open")
-        );
+        assert!(run_at(&cluster.servers[3], "members").await.err.contains("This cluster is open"));
         step["encrypt"] = json!(format!("@{}", key.display()));
         for role in [SERVER, CLIENT] {
             pki.config_flag(role, &pki.settings(role, step.clone()));
@@ -60,11 +51,7 @@ async fn open_cluster_is_closed_under_load() {
     let client = cluster.servers.pop().unwrap();
     load.finish(&cluster).await;
     wait_until(async || run_at(&client, "members").await.err.is_empty()).await;
-    assert!(
-        call(&cluster.servers[0], None, "Status.Ping")
-            .await
-            .is_err()
-    );
+    assert!(call(&cluster.servers[0], None, "Status.Ping").await.is_err());
     let stranger = cluster.client("stranger", 10);
     let join = format!("/v1/agent/join/{}", client.ip);
     wait_until(async || stranger.get("/v1/agent/self").await.is_ok()).await;
@@ -81,10 +68,7 @@ async fn ca_and_certificates_are_replaced_under_load() {
     let read = |path| std::fs::read(path).unwrap();
     for files in [
         vec![(pki.pem(CA), [read(pki.pem(CA)), read(new.pem(CA))].concat())],
-        vec![
-            (pki.pem(SERVER), read(new.pem(SERVER))),
-            (pki.key(SERVER), read(new.key(SERVER))),
-        ],
+        vec![(pki.pem(SERVER), read(new.pem(SERVER))), (pki.key(SERVER), read(new.key(SERVER)))],
         vec![(pki.pem(CA), read(new.pem(CA)))],
     ] {
         for (path, content) in files {
@@ -99,21 +83,16 @@ async fn ca_and_certificates_are_replaced_under_load() {
     load.finish(&cluster).await;
 
     // Open connections keep working in any case, so only a new agent shows which files are in use.
-    let client = cluster.client_with(
-        "c",
-        9,
-        &[&new.config_flag("c", &new.settings(CLIENT, mutual()))],
-    );
+    let client =
+        cluster.client_with("c", 9, &[&new.config_flag("c", &new.settings(CLIENT, mutual()))]);
     wait_until(async || client.put("/v1/kv/k", &json!(1)).await.is_ok()).await;
 }
 
 #[tokio::test]
 async fn both_logs_and_status_explain_a_mismatch() {
     let pki = Pki::new().await;
-    let (strict_server, strict_client) = (
-        pki.settings(SERVER, mutual()),
-        pki.settings(CLIENT, mutual()),
-    );
+    let (strict_server, strict_client) =
+        (pki.settings(SERVER, mutual()), pki.settings(CLIENT, mutual()));
     for (server, client, server_says, client_says) in [
         (
             strict_server,
@@ -134,10 +113,7 @@ async fn both_logs_and_status_explain_a_mismatch() {
         wait_until(async || client.log().contains(client_says)).await;
         for (agent, code) in [(&cluster.servers[0], 2), (&client, 1)] {
             let finished = run_at(agent, "status").await;
-            assert!(
-                finished.code == code && finished.err.contains(client_says),
-                "{finished:?}"
-            );
+            assert!(finished.code == code && finished.err.contains(client_says), "{finished:?}");
         }
     }
 }

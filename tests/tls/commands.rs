@@ -10,13 +10,8 @@ use crate::interop::agents::consul;
 impl Pki {
     /// Returns the name and content of every file.
     fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        let paths = std::fs::read_dir(&self.0.0)
-            .unwrap()
-            .map(|it| it.unwrap().path());
-        paths
-            .map(|it| (it.clone(), std::fs::read(it).unwrap()))
-            .sorted()
-            .collect()
+        let paths = std::fs::read_dir(&self.0.0).unwrap().map(|it| it.unwrap().path());
+        paths.map(|it| (it.clone(), std::fs::read(it).unwrap())).sorted().collect()
     }
 
     /// Returns whether OpenSSL accepts the certificate `stem` with these `options`.
@@ -41,10 +36,7 @@ async fn files_are_numbered_and_only_the_owner_reads_the_keys() {
         assert_eq!(mode & 0o777, 0o600);
     }
     let outlives = pki.run("cert create -cli -days 2000").await;
-    assert!(
-        outlives.err.starts_with("The CA expires before"),
-        "{outlives:?}"
-    );
+    assert!(outlives.err.starts_with("The CA expires before"), "{outlives:?}");
 }
 
 #[tokio::test]
@@ -55,50 +47,23 @@ async fn invalid_request_changes_no_file() {
     let before = pki.files();
     for (arguments, expected) in [
         ("ca create", "consul-agent-ca.pem already exists."),
-        (
-            "ca create -domain half",
-            "half-agent-ca-key.pem already exists.",
-        ),
+        ("ca create -domain half", "half-agent-ca-key.pem already exists."),
         ("ca create -domain x -days 0", "from 1 to 36500"),
-        (
-            "ca create -domain x -additional-name-constraint y",
-            "needs -name-constraint",
-        ),
+        ("ca create -domain x -additional-name-constraint y", "needs -name-constraint"),
         ("ca create -domain ../x", "-domain"),
-        (
-            "cert create",
-            "Please provide either -server, -client, or -cli",
-        ),
+        ("cert create", "Please provide either -server, -client, or -cli"),
         ("cert create -server -client", "Please provide either"),
         ("cert create -client -node n", "-node requires -server"),
         ("cert create -server -dc a/b", "-dc"),
-        (
-            "cert create -server -additional-dnsname 10.0.0.1",
-            "-additional-ipaddress",
-        ),
-        (
-            "cert create -server -additional-dnsname a..b",
-            "expected a host name",
-        ),
-        (
-            "cert create -server -domain x",
-            "`herald tls ca create` creates a CA",
-        ),
-        (
-            "cert create -server -ca dc1-cli-consul-0.pem",
-            "is not the certificate of a CA",
-        ),
-        (
-            "cert create -server -key consul-agent-ca.pem",
-            "contains no key",
-        ),
+        ("cert create -server -additional-dnsname 10.0.0.1", "-additional-ipaddress"),
+        ("cert create -server -additional-dnsname a..b", "expected a host name"),
+        ("cert create -server -domain x", "`herald tls ca create` creates a CA"),
+        ("cert create -server -ca dc1-cli-consul-0.pem", "is not the certificate of a CA"),
+        ("cert create -server -key consul-agent-ca.pem", "contains no key"),
         (&other_key, "does not belong to the certificate"),
     ] {
         let Finished { code, out, err } = pki.run(arguments).await;
-        assert!(
-            code == 1 && out.is_empty() && err.contains(expected),
-            "{arguments}: {out}{err}"
-        );
+        assert!(code == 1 && out.is_empty() && err.contains(expected), "{arguments}: {out}{err}");
     }
     assert!(pki.files() == before);
 }
@@ -108,37 +73,20 @@ async fn invalid_request_changes_no_file() {
 async fn certificate_is_valid_only_for_its_role_and_names() {
     let pki = Pki::new().await;
     let names = "-node n -additional-dnsname *.Example.com. -additional-ipaddress fd00::1";
-    pki.create(&format!("cert create -server -dc dc2 {names}"))
-        .await;
+    pki.create(&format!("cert create -server -dc dc2 {names}")).await;
     let other = "dc2-server-consul-0";
     for (stem, options, expected) in [
-        (
-            SERVER,
-            "-purpose sslserver -verify_hostname server.dc1.consul",
-            true,
-        ),
+        (SERVER, "-purpose sslserver -verify_hostname server.dc1.consul", true),
         (SERVER, "-purpose sslclient -verify_ip 127.0.0.1", true),
         (SERVER, "-verify_hostname server.dc2.consul", false),
-        (
-            CLIENT,
-            "-purpose sslserver -verify_hostname client.dc1.consul",
-            true,
-        ),
+        (CLIENT, "-purpose sslserver -verify_hostname client.dc1.consul", true),
         (CLIENT, "-verify_hostname server.dc1.consul", false),
         (CLI, "-purpose sslclient", true),
         (CLI, "-purpose sslserver", false),
-        (
-            other,
-            "-verify_hostname n.server.dc2.consul -verify_ip fd00::1",
-            true,
-        ),
+        (other, "-verify_hostname n.server.dc2.consul -verify_ip fd00::1", true),
         (other, "-verify_hostname a.example.com", true),
     ] {
-        assert_eq!(
-            pki.openssl_accepts(stem, options).await,
-            expected,
-            "{stem} {options}"
-        );
+        assert_eq!(pki.openssl_accepts(stem, options).await, expected, "{stem} {options}");
     }
 }
 
@@ -146,12 +94,9 @@ async fn certificate_is_valid_only_for_its_role_and_names() {
 #[ignore = "needs OpenSSL"]
 async fn constrained_ca_vouches_only_for_its_domains() {
     let pki = Pki(Directory::new());
-    pki.create("ca create -name-constraint -additional-name-constraint example.com")
-        .await;
-    pki.create("cert create -server -additional-dnsname a.example.com")
-        .await;
-    pki.create("cert create -client -additional-dnsname a.example.org")
-        .await;
+    pki.create("ca create -name-constraint -additional-name-constraint example.com").await;
+    pki.create("cert create -server -additional-dnsname a.example.com").await;
+    pki.create("cert create -client -additional-dnsname a.example.org").await;
     assert!(pki.openssl_accepts(SERVER, "").await);
     assert!(!pki.openssl_accepts(CLIENT, "").await);
 }
@@ -177,16 +122,12 @@ async fn herald_and_consul_sign_with_the_ca_of_the_other() {
     let (herald, consul) = (program().to_owned(), consul());
     for (creator, signer) in [(&herald, &consul), (&consul, &herald)] {
         let pki = Pki(Directory::new());
-        for (program, arguments) in [
-            (creator, "tls ca create"),
-            (signer, "tls cert create -server"),
-        ] {
+        for (program, arguments) in
+            [(creator, "tls ca create"), (signer, "tls cert create -server")]
+        {
             let finished = pki.run_program(program, arguments).await;
             assert_eq!(finished.code, 0, "{finished:?}");
         }
-        assert!(
-            pki.openssl_accepts(SERVER, "-verify_hostname server.dc1.consul")
-                .await
-        );
+        assert!(pki.openssl_accepts(SERVER, "-verify_hostname server.dc1.consul").await);
     }
 }

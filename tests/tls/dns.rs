@@ -39,10 +39,7 @@ async fn slow_query_does_not_hold_up_later_ones() {
     for name in names.iter().rev() {
         let response = receive(&mut stream).await.unwrap();
         assert_eq!(response.queries[0].name.to_ascii(), *name);
-        assert_eq!(
-            (response.response_code, response.answers.len()),
-            (ResponseCode::NoError, 1)
-        );
+        assert_eq!((response.response_code, response.answers.len()), (ResponseCode::NoError, 1));
     }
 }
 
@@ -55,12 +52,7 @@ async fn client_certificate_is_required_only_by_the_dns_section() {
 
     let server = start(&pki, json!({"tls": {"dns": {"verify_incoming": true}}})).await;
     assert!(resolve(&server, pki.client(None)).await.is_err());
-    assert_eq!(
-        resolve(&server, pki.client(Some((&pki, CLI))))
-            .await
-            .unwrap(),
-        1
-    );
+    assert_eq!(resolve(&server, pki.client(Some((&pki, CLI)))).await.unwrap(), 1);
 }
 
 #[tokio::test]
@@ -70,9 +62,7 @@ async fn resolver_that_rejects_the_certificate_is_logged_and_counted() {
     assert!(resolve(&server, other.client(None)).await.is_err());
     let line = "a DNS over TLS handshake failed: received fatal alert: UnknownCA";
     wait_until(async || server.log().contains(line)).await;
-    let failed = server
-        .metric("herald_dns_tls_handshakes_failed_total")
-        .await;
+    let failed = server.metric("herald_dns_tls_handshakes_failed_total").await;
     assert_eq!(failed, Some(1));
 }
 
@@ -82,21 +72,9 @@ async fn forward_config_reads_the_port_and_name_from_the_agent() {
     let server = start(&pki, json!({})).await;
     let ip = server.client;
     for (arguments, code, expected) in [
-        (
-            "unbound -tls",
-            0,
-            format!("stub-addr: {ip}@8853#server.dc1.consul\n"),
-        ),
-        (
-            "systemd-resolved -tls -tls-name a",
-            0,
-            format!("DNS={ip}:8853#a\n"),
-        ),
-        (
-            "knot-resolver -tls -tls-name a -dns-addr ::1",
-            0,
-            "{'::1@8853', hostname='a'}".into(),
-        ),
+        ("unbound -tls", 0, format!("stub-addr: {ip}@8853#server.dc1.consul\n")),
+        ("systemd-resolved -tls -tls-name a", 0, format!("DNS={ip}:8853#a\n")),
+        ("knot-resolver -tls -tls-name a -dns-addr ::1", 0, "{'::1@8853', hostname='a'}".into()),
         ("unbound -tls -dns-addr ::1", 1, "needs -tls-name".into()),
         ("unbound -tls -tls-ca ca.pem", 1, "an absolute path".into()),
         ("unbound -tls-name a", 1, "need -tls".into()),
@@ -105,15 +83,8 @@ async fn forward_config_reads_the_port_and_name_from_the_agent() {
     ] {
         let line = format!("forward-config -http-addr={ip}:8500 {arguments}");
         let finished = pki.run_program(program(), &line).await;
-        let output = if code == 0 {
-            &finished.out
-        } else {
-            &finished.err
-        };
-        assert!(
-            finished.code == code && output.contains(&expected),
-            "{arguments}: {finished:?}"
-        );
+        let output = if code == 0 { &finished.out } else { &finished.err };
+        assert!(finished.code == code && output.contains(&expected), "{arguments}: {finished:?}");
     }
 }
 

@@ -15,30 +15,20 @@ use super::*;
 async fn gossip_key_opens_no_call() {
     let cluster = create(&["-bootstrap"]).await;
     let server = &cluster.servers[0];
-    let key = format!(
-        "-encrypt={}",
-        join_secret(server, &["-gossip-key"]).await.out.trim()
-    );
+    let key = format!("-encrypt={}", join_secret(server, &["-gossip-key"]).await.out.trim());
     let client = cluster.client_with("c", 9, &[&key]);
     wait_for_log(server, "that agent needs the join secret").await;
     wait_for_log(&client, "c cannot call the server s1").await;
     assert!(client.get("/v1/catalog/nodes").await.is_err());
     let anonymous = caller(None);
-    assert!(
-        call(server, Some(anonymous.clone()), "Status.Ping")
-            .await
-            .is_err()
-    );
+    assert!(call(server, Some(anonymous.clone()), "Status.Ping").await.is_err());
 
     // The connection for enrolment needs no certificate, so it must lead nowhere else.
     let address = (server.ip, 8300).into();
     let refused = r#"herald_rpc_connections_rejected_total{reason="protocol_byte"}"#;
-    for (count, inner) in (1..).zip([
-        protocol::RPC,
-        protocol::MUX,
-        protocol::RAFT,
-        protocol::SNAPSHOT,
-    ]) {
+    for (count, inner) in
+        (1..).zip([protocol::RPC, protocol::MUX, protocol::RAFT, protocol::SNAPSHOT])
+    {
         let mut connection = TcpStream::connect(address).await.unwrap();
         connection.write_u8(protocol::ENROLMENT).await.unwrap();
         let mut connection = anonymous.connect(connection).await.unwrap();
@@ -49,12 +39,7 @@ async fn gossip_key_opens_no_call() {
     let directory = Directory::new();
     let store = Store::new(directory.0.clone(), PathBuf::new());
     let result = enrol(address, &anonymous, "c", Credential::Token(None), store).await;
-    assert!(
-        result
-            .unwrap_err()
-            .to_string()
-            .contains("auto_encrypt.allow_tls")
-    );
+    assert!(result.unwrap_err().to_string().contains("auto_encrypt.allow_tls"));
 }
 
 #[tokio::test]
@@ -71,9 +56,7 @@ async fn secret_for_clients_makes_no_server() {
     wait_for_write(&client).await;
     let identity = data_file(&client, "secure/agent.pem");
     let tls = caller(Some(identity.clone()));
-    call(server, Some(tls.clone()), "Status.Ping")
-        .await
-        .unwrap();
+    call(server, Some(tls.clone()), "Status.Ping").await.unwrap();
     assert_raft_is_refused(server, &tls).await;
 
     // A server that runs with everything a client agent holds. With `verify_outgoing`, it would
@@ -91,10 +74,7 @@ async fn secret_for_clients_makes_no_server() {
     // Even with no other server left, the client agent sends it nothing.
     drop(cluster);
     wait_until(async || {
-        let error = client
-            .get("/v1/catalog/nodes?stale&token=t")
-            .await
-            .unwrap_err();
+        let error = client.get("/v1/catalog/nodes?stale&token=t").await.unwrap_err();
         error.to_string().contains("invalid peer certificate")
     })
     .await;
@@ -123,23 +103,14 @@ async fn invalid_certificates_are_refused_with_the_reason() {
     foreign["ca_file"] = json!(pki.pem(CA));
     let not_trusted = "certificate is signed by an authority that is not trusted here";
     for (number, (settings, reason)) in (10..).zip([
-        (
-            pki.settings("expired", outgoing()),
-            "invalid peer certificate: certificate expired",
-        ),
+        (pki.settings("expired", outgoing()), "invalid peer certificate: certificate expired"),
         (pki.settings("self-signed", outgoing()), not_trusted),
         (foreign, not_trusted),
     ]) {
-        let client = cluster.client_with(
-            &format!("c{number}"),
-            number,
-            &[&pki.config_flag("c", &settings)],
-        );
-        wait_for_log(
-            server,
-            &format!("from {}: the TLS handshake failed: {reason}", client.ip),
-        )
-        .await;
+        let client =
+            cluster.client_with(&format!("c{number}"), number, &[&pki.config_flag("c", &settings)]);
+        wait_for_log(server, &format!("from {}: the TLS handshake failed: {reason}", client.ip))
+            .await;
         assert!(client.get("/v1/catalog/nodes").await.is_err());
         wait_for_log(&client, "peers would reject").await;
     }
@@ -147,19 +118,12 @@ async fn invalid_certificates_are_refused_with_the_reason() {
     // A client agent in another domain expects another name.
     let flag = pki.config_flag("c", &pki.settings(CLIENT, mutual()));
     let client = cluster.client_with("c", 9, &[&flag, "-domain=other"]);
-    wait_for_log(
-        &client,
-        r#"certificate not valid for name "server.dc1.other""#,
-    )
-    .await;
+    wait_for_log(&client, r#"certificate not valid for name "server.dc1.other""#).await;
 
     let identity =
         [pki.pem(CLIENT), pki.key(CLIENT)].map(|it| std::fs::read_to_string(it).unwrap());
-    assert_raft_is_refused(
-        server,
-        &caller(Some(pki.0.write("both.pem", &identity.concat()))),
-    )
-    .await;
+    assert_raft_is_refused(server, &caller(Some(pki.0.write("both.pem", &identity.concat()))))
+        .await;
     wait_for_log(
         server,
         "may not take part in Raft: invalid peer certificate: certificate not valid for name",

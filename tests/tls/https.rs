@@ -40,13 +40,9 @@ impl Http2 {
 
     /// Sends a request, and returns the status and body of the response.
     async fn send(&self, method: &str, url: &str, body: &str) -> (StatusCode, String) {
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("https://{url}"));
+        let request = Request::builder().method(method).uri(format!("https://{url}"));
         let mut sender = self.0.clone().ready().await.unwrap();
-        let (response, mut stream) = sender
-            .send_request(request.body(()).unwrap(), false)
-            .unwrap();
+        let (response, mut stream) = sender.send_request(request.body(()).unwrap(), false).unwrap();
         // The server may already have responded to a request whose body it does not need.
         drop(stream.send_data(body.to_owned().into(), true));
         let (head, mut body) = response.await.unwrap().into_parts();
@@ -82,10 +78,7 @@ async fn presented(pki: &Pki, server: &Server, port: u16) -> CertificateDer<'sta
 async fn one_http2_connection_carries_blocking_queries_and_writes() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
-    let (client, url) = (
-        Http2::open(&pki, &server).await,
-        blocking_url(&server).await,
-    );
+    let (client, url) = (Http2::open(&pki, &server).await, blocking_url(&server).await);
     // The value is larger than the flow control window in both directions.
     let value = "v".repeat(300_000);
     let queries = join_all((0..20).map(|_| client.send("GET", &url, "")));
@@ -95,26 +88,17 @@ async fn one_http2_connection_carries_blocking_queries_and_writes() {
     };
     let (responses, written) = tokio::join!(queries, write);
     assert_eq!(written.0, StatusCode::OK);
-    assert!(
-        responses
-            .iter()
-            .all(|it| it.0 == StatusCode::OK && it.1 == value)
-    );
+    assert!(responses.iter().all(|it| it.0 == StatusCode::OK && it.1 == value));
 }
 
 #[tokio::test]
 async fn http2_has_the_guards_of_http1() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
-    let (client, url) = (
-        Http2::open(&pki, &server).await,
-        blocking_url(&server).await,
-    );
+    let (client, url) = (Http2::open(&pki, &server).await, blocking_url(&server).await);
     let foreign_host = client.send("GET", "example.com/v1/kv/k", "").await;
     assert_eq!(foreign_host.0, StatusCode::FORBIDDEN);
-    let too_large = client
-        .send("PUT", "localhost/v1/kv/k", &"v".repeat(600_000))
-        .await;
+    let too_large = client.send("PUT", "localhost/v1/kv/k", &"v".repeat(600_000)).await;
     assert_eq!(too_large.0, StatusCode::PAYLOAD_TOO_LARGE);
     // Dropping a request resets its stream, which must end the query.
     tokio::select! {
@@ -138,16 +122,12 @@ async fn plain_http_on_the_https_port_gets_an_explanation() {
 async fn verify_incoming_admits_only_certificates_of_the_ca() {
     let pki = Pki::new().await;
     let other = Pki::new().await;
-    let server = pki
-        .start_server(json!({"verify_incoming_https": true}))
-        .await;
+    let server = pki.start_server(json!({"verify_incoming_https": true})).await;
     for identity in [Some((&other, CLI)), None] {
         let response = get_leader(&server, pki.client(identity)).await;
         assert!(response.is_err(), "{response:?}");
     }
-    let response = get_leader(&server, pki.client(Some((&pki, CLI))))
-        .await
-        .unwrap();
+    let response = get_leader(&server, pki.client(Some((&pki, CLI)))).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
     let failed = "herald_http_tls_handshakes_failed_total";
     wait_until(async || server.metric(failed).await == Some(2)).await;
@@ -172,10 +152,7 @@ async fn check_uses_the_certificate_ca_and_server_name_of_the_agent() {
     let url = format!("https://{}:{HTTPS_PORT}/v1/status/leader", server.client);
     for (id, name) in [("inherited", ""), ("own", "other.example")] {
         let check = json!({"Name": id, "HTTP": url, "TLSServerName": name, "Interval": "1s"});
-        server
-            .put("/v1/agent/check/register", &check)
-            .await
-            .unwrap();
+        server.put("/v1/agent/check/register", &check).await.unwrap();
     }
     wait_until(async || {
         let checks = server.get("/v1/agent/checks").await.unwrap();
@@ -189,27 +166,19 @@ async fn check_uses_the_certificate_ca_and_server_name_of_the_agent() {
 #[tokio::test]
 async fn session_with_a_client_certificate_is_never_resumed() {
     let pki = Pki::new().await;
-    let server = pki
-        .start_server(json!({"verify_incoming_https": true}))
-        .await;
+    let server = pki.start_server(json!({"verify_incoming_https": true})).await;
     // The clones share a session cache, which would get a ticket before the first response.
     let config = pki.client(Some((&pki, CLI)));
     get_leader(&server, config.clone()).await.unwrap();
     let stream = connect(&server, HTTPS_PORT, config).await.unwrap();
-    assert_eq!(
-        stream.get_ref().1.handshake_kind(),
-        Some(rustls::HandshakeKind::Full)
-    );
+    assert_eq!(stream.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
 }
 
 #[tokio::test]
 async fn changed_files_are_loaded_without_dropping_a_connection() {
     let pki = Pki::new().await;
     let server = pki.start_server(json!({})).await;
-    let (client, url) = (
-        Http2::open(&pki, &server).await,
-        blocking_url(&server).await,
-    );
+    let (client, url) = (Http2::open(&pki, &server).await, blocking_url(&server).await);
     let (old, renewed) = (pki.certificate(SERVER), "dc1-server-consul-1");
     pki.create("cert create -server -days 700").await;
     let expiry = r#"herald_tls_certificate_expiry_timestamp_seconds{protocol="https"}"#;
@@ -220,14 +189,8 @@ async fn changed_files_are_loaded_without_dropping_a_connection() {
         std::fs::copy(pki.pem(renewed), pki.pem(SERVER)).unwrap();
         let failures = r#"herald_tls_renewals_failed_total{protocol="https"}"#;
         wait_until(async || server.metric(failures).await == Some(1)).await;
-        let error = server
-            .put("/v1/agent/reload", &Value::Null)
-            .await
-            .unwrap_err();
-        assert!(
-            error.to_string().contains("does not belong to certificate"),
-            "{error}"
-        );
+        let error = server.put("/v1/agent/reload", &Value::Null).await.unwrap_err();
+        assert!(error.to_string().contains("does not belong to certificate"), "{error}");
         assert_eq!(presented(&pki, &server, HTTPS_PORT).await, old);
 
         std::fs::copy(pki.key(renewed), pki.key(SERVER)).unwrap();
@@ -247,9 +210,7 @@ async fn changed_files_are_loaded_without_dropping_a_connection() {
 async fn renewal_that_peers_would_reject_is_not_used() {
     let pki = Pki::new().await;
     let foreign = Pki::new().await;
-    let server = pki
-        .start_server(json!({"verify_server_hostname": true}))
-        .await;
+    let server = pki.start_server(json!({"verify_server_hostname": true})).await;
     let old = pki.certificate(SERVER);
     pki.sign_for_period("expired", -200, -100);
     for (source, stem, reason) in [
@@ -258,10 +219,7 @@ async fn renewal_that_peers_would_reject_is_not_used() {
         (&pki, CLIENT, "peers would reject"),
     ] {
         pki.replace_server(source, stem);
-        let error = server
-            .put("/v1/agent/reload", &Value::Null)
-            .await
-            .unwrap_err();
+        let error = server.put("/v1/agent/reload", &Value::Null).await.unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
         assert_eq!(presented(&pki, &server, HTTPS_PORT).await, old);
     }
@@ -289,10 +247,7 @@ async fn reload_loads_the_files_before_it_responds() {
     std::fs::copy(pki.pem(renewed), pki.pem(SERVER)).unwrap();
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
     for port in [HTTPS_PORT, DNS_TLS_PORT] {
-        assert_eq!(
-            presented(&pki, &server, port).await,
-            pki.certificate(renewed)
-        );
+        assert_eq!(presented(&pki, &server, port).await, pki.certificate(renewed));
     }
 }
 
@@ -305,9 +260,7 @@ async fn curl_gets_the_versions_that_the_agent_allows() {
         ("TLSv1_3", "--http2", "200 2"),
         ("TLSv1_3", "--tls-max 1.2", "000 0"),
     ] {
-        let server = pki
-            .start_server(json!({"tls_min_version": min_version}))
-            .await;
+        let server = pki.start_server(json!({"tls_min_version": min_version})).await;
         let arguments = format!(
             "-q --noproxy * --cacert {CA}.pem --connect-to ::{}:{HTTPS_PORT} {options} -o /dev/null \
              -w %{{http_code}}/%{{http_version}} https://localhost/v1/status/leader",
@@ -322,19 +275,14 @@ async fn curl_gets_the_versions_that_the_agent_allows() {
 #[ignore = "needs Consul"]
 async fn consul_commands_work_over_https() {
     let pki = Pki::new().await;
-    let server = pki
-        .start_server(json!({"verify_incoming_https": true}))
-        .await;
+    let server = pki.start_server(json!({"verify_incoming_https": true})).await;
     let flags = format!(
         "-http-addr=https://{}:{HTTPS_PORT} -tls-server-name=server.dc1.consul -ca-file={CA}.pem \
          -client-cert={CLI}.pem -client-key={CLI}-key.pem",
         server.client
     );
     for (arguments, expected) in [
-        (
-            format!("kv put {flags} a b"),
-            "Success! Data written to: a\n",
-        ),
+        (format!("kv put {flags} a b"), "Success! Data written to: a\n"),
         (format!("kv get {flags} a"), "b\n"),
         (format!("lock {flags} l echo locked"), "locked\n"),
     ] {

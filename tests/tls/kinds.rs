@@ -57,63 +57,27 @@ const REFUSED: [(&str, &str); 18] = [
         r#"root ca; sign a ca "$CA keyUsage=digitalSignature"; sign own a $NAME; cat a.pem >> own.pem"#,
         "is not a CA",
     ),
-    (
-        "root above; sign ca above $NAME; sign own ca $NAME",
-        "is not a CA",
-    ),
-    (
-        "root ca; root other; sign own other $NAME",
-        "its CA must be in ca_file",
-    ),
-    (
-        "root ca; root own -addext $NAME",
-        "an authority that is not trusted",
-    ),
-    (
-        "root ca; sign a ca $CA; sign own a $NAME",
-        "intermediate CAs must follow it",
-    ),
-    (
-        r#"root ca; sign own ca "$NAME $CA"; rm ca-key.pem; root ca"#,
-        "another CA of the same name",
-    ),
-    (
-        "root ca; sign own ca ''",
-        "it has no subject alternative names",
-    ),
+    ("root above; sign ca above $NAME; sign own ca $NAME", "is not a CA"),
+    ("root ca; root other; sign own other $NAME", "its CA must be in ca_file"),
+    ("root ca; root own -addext $NAME", "an authority that is not trusted"),
+    ("root ca; sign a ca $CA; sign own a $NAME", "intermediate CAs must follow it"),
+    (r#"root ca; sign own ca "$NAME $CA"; rm ca-key.pem; root ca"#, "another CA of the same name"),
+    ("root ca; sign own ca ''", "it has no subject alternative names"),
     (
         "root ca; sign own ca subjectAltName=DNS:a.example,IP:10.0.0.1",
         r#"only for ["a.example", "10.0.0.1"]"#,
     ),
-    (
-        r#"root ca; sign own ca "$NAME extendedKeyUsage=serverAuth""#,
-        "lacks clientAuth",
-    ),
-    (
-        r#"root ca; sign own ca "$NAME extendedKeyUsage=clientAuth""#,
-        "lacks serverAuth",
-    ),
+    (r#"root ca; sign own ca "$NAME extendedKeyUsage=serverAuth""#, "lacks clientAuth"),
+    (r#"root ca; sign own ca "$NAME extendedKeyUsage=clientAuth""#, "lacks serverAuth"),
     ("root ca; sign own ca $NAME -sha1", "such as SHA-1"),
-    (
-        "root ca; rsa own 1024; sign own ca $NAME",
-        "is not RSA with 2048, 3072 or 4096 bits",
-    ),
-    (
-        "rsa ca 1024; root ca; sign own ca $NAME",
-        "fewer than 2048 bits",
-    ),
-    (
-        r#"root ca; sign own ca "$NAME 1.2.3.4=critical,ASN1:NULL""#,
-        "critical extension",
-    ),
+    ("root ca; rsa own 1024; sign own ca $NAME", "is not RSA with 2048, 3072 or 4096 bits"),
+    ("rsa ca 1024; root ca; sign own ca $NAME", "fewer than 2048 bits"),
+    (r#"root ca; sign own ca "$NAME 1.2.3.4=critical,ASN1:NULL""#, "critical extension"),
     (
         r#"root ca -addext "nameConstraints=permitted;DNS:example.com"; sign own ca "$NAME $CA""#,
         "name constraints",
     ),
-    (
-        "root ca; sign a ca $NAME; sign own a $NAME; cat a.pem >> own.pem",
-        "is not a CA",
-    ),
+    ("root ca; sign a ca $NAME; sign own a $NAME; cat a.pem >> own.pem", "is not a CA"),
     (
         "root ca; sign a ca $CA,pathlen:0; sign b a $CA; sign own b $NAME; cat b.pem a.pem >> own.pem",
         "path length",
@@ -158,9 +122,7 @@ impl Pki {
             "s_server -www -accept 127.0.0.1:0 -cert {stem}.pem -key {stem}-key.pem {options}"
         );
         let mut command = herald_testkit::command("openssl");
-        command
-            .args(arguments.split_whitespace())
-            .current_dir(&self.0.0);
+        command.args(arguments.split_whitespace()).current_dir(&self.0.0);
         let log = self.0.0.join(format!("{:x}.log", rand::random::<u64>()));
         let process = Process::start(command, &log).unwrap();
         let url = || {
@@ -200,11 +162,7 @@ async fn what_validate_accepts_passes_a_handshake() {
         let pki = Pki::from_script(script).await;
         let finished = herald(&["validate", &pki.server_file()]).await;
         assert_eq!(finished.code, 0, "{script}: {}", finished.err);
-        assert!(
-            !finished.err.contains("would reject"),
-            "{script}: {}",
-            finished.err
-        );
+        assert!(!finished.err.contains("would reject"), "{script}: {}", finished.err);
         let result = handshake(&pki).await;
         assert!(result.is_ok(), "{script}: {result:?}");
     }
@@ -216,10 +174,7 @@ async fn validate_explains_what_fails_a_handshake() {
     for (script, reason) in REFUSED {
         let pki = Pki::from_script(script).await;
         let finished = herald(&["validate", &pki.server_file()]).await;
-        assert!(
-            finished.code == 1 && finished.err.contains(reason),
-            "{script}: {finished:?}"
-        );
+        assert!(finished.code == 1 && finished.err.contains(reason), "{script}: {finished:?}");
         assert!(handshake(&pki).await.is_err(), "{script}");
     }
 }
@@ -286,16 +241,8 @@ async fn check_that_skips_verification_accepts_any_certificate() {
         ("odd", "-tls1_2", "200 ok"),
         ("odd", "-tls1_3", "200 ok"),
         ("old", ONLY_CBC, "no cipher suite in common"),
-        (
-            "old",
-            "-tls1_1 -cipher ALL:@SECLEVEL=0",
-            "no version of TLS in common",
-        ),
-        (
-            "weak",
-            "-cipher ALL:@SECLEVEL=0",
-            "RSA key of fewer than 2048 bits",
-        ),
+        ("old", "-tls1_1 -cipher ALL:@SECLEVEL=0", "no version of TLS in common"),
+        ("weak", "-cipher ALL:@SECLEVEL=0", "RSA key of fewer than 2048 bits"),
     ];
     let mut services = Vec::new();
     for (number, (stem, options, _)) in cases.iter().enumerate() {
@@ -307,10 +254,7 @@ async fn check_that_skips_verification_accepts_any_certificate() {
     for (number, (stem, options, expected)) in cases.iter().enumerate() {
         let output = async || {
             let checks = agent.get("/v1/agent/checks").await.unwrap();
-            checks[number.to_string()]["Output"]
-                .as_str()
-                .unwrap()
-                .to_owned()
+            checks[number.to_string()]["Output"].as_str().unwrap().to_owned()
         };
         wait_until(async || !output().await.is_empty()).await;
         let output = output().await;
@@ -342,10 +286,7 @@ async fn migrate_check_tries_the_checks_and_the_certificate() {
     let address = format!("-http-addr={ip}:8500");
     let finished = herald(&["migrate", "check", &address, file.to_str().unwrap()]).await;
     assert_eq!(finished.code, 2, "{finished:?}");
-    assert!(
-        finished.out.contains("1 of 3 checks with TLS work"),
-        "{finished:?}"
-    );
+    assert!(finished.out.contains("1 of 3 checks with TLS work"), "{finished:?}");
     for name in ["consul.json:1", "the check registered"] {
         let is_warning =
             |line: &str| line.contains(name) && line.contains("no cipher suite in common");
@@ -354,8 +295,5 @@ async fn migrate_check_tries_the_checks_and_the_certificate() {
 
     std::fs::copy(pki.pem("other"), pki.pem("ca")).unwrap();
     let finished = herald(&["migrate", "check", &address, &pki.server_file()]).await;
-    assert!(
-        finished.code == 3 && finished.out.contains("peers would reject"),
-        "{finished:?}"
-    );
+    assert!(finished.code == 3 && finished.out.contains("peers would reject"), "{finished:?}");
 }

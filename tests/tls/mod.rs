@@ -55,8 +55,7 @@ impl Pki {
 
     /// Runs `herald tls` with the space-separated `arguments`.
     async fn run(&self, arguments: &str) -> Finished {
-        self.run_program(program(), &format!("tls {arguments}"))
-            .await
+        self.run_program(program(), &format!("tls {arguments}")).await
     }
 
     /// Runs any program in this directory.
@@ -138,9 +137,7 @@ impl Pki {
             return builder.with_no_client_auth();
         };
         let key = PrivateKeyDer::from_pem_file(pki.key(stem)).unwrap();
-        builder
-            .with_client_auth_cert(vec![pki.certificate(stem)], key)
-            .unwrap()
+        builder.with_client_auth_cert(vec![pki.certificate(stem)], key).unwrap()
     }
 }
 
@@ -152,9 +149,7 @@ async fn connect(
 ) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(SocketAddr::from((server.client, port))).await?;
     let connector = TlsConnector::from(Arc::new(config));
-    connector
-        .connect("localhost".try_into().unwrap(), stream)
-        .await
+    connector.connect("localhost".try_into().unwrap(), stream).await
 }
 
 /// Returns the settings that require TLS and certificates in both directions.
@@ -184,28 +179,17 @@ fn data_file(agent: &Server, name: &str) -> PathBuf {
 /// Returns TLS for a caller that accepts any server, and presents the certificate in the file
 /// `identity`, if given.
 fn caller(identity: Option<PathBuf>) -> Tls {
-    let config = TlsConfig {
-        cert_file: identity.clone(),
-        key_file: identity,
-        ..TlsConfig::default()
-    };
+    let config =
+        TlsConfig { cert_file: identity.clone(), key_file: identity, ..TlsConfig::default() };
     Tls::load(&config, "server.dc1.consul").unwrap()
 }
 
 /// Calls `method` on the server port, with an empty request.
 async fn call(server: &Server, tls: Option<Tls>, method: &str) -> Result<Vec<u8>, CallError> {
     let (metrics, tasks) = Default::default();
-    let pool = Pool::new(
-        PoolConfig {
-            tls,
-            ..PoolConfig::default()
-        },
-        &metrics,
-        &tasks,
-    );
+    let pool = Pool::new(PoolConfig { tls, ..PoolConfig::default() }, &metrics, &tasks);
     let deadline = herald_base::clock::now() + crate::cli::PROCESS_TIMEOUT;
-    pool.call((server.ip, 8300).into(), method, &[0x80], deadline)
-        .await
+    pool.call((server.ip, 8300).into(), method, &[0x80], deadline).await
 }
 
 /// Asserts that `server` closes a Raft connection from `tls`, because the caller is not a server.
@@ -213,8 +197,6 @@ async fn assert_raft_is_refused(server: &Server, tls: &Tls) {
     let refused = r#"herald_rpc_connections_rejected_total{reason="role"}"#;
     let before = server.metric(refused).await;
     let raft = herald_rpc::protocol::RAFT;
-    let _connection = herald_rpc::dial((server.ip, 8300).into(), raft, Some(tls))
-        .await
-        .unwrap();
+    let _connection = herald_rpc::dial((server.ip, 8300).into(), raft, Some(tls)).await.unwrap();
     wait_until(async || server.metric(refused).await > before).await;
 }

@@ -28,10 +28,7 @@ async fn start() -> (TestCluster, Server, Directory) {
 /// Runs a command against `agent`. `token` may be empty.
 async fn cli(agent: &Server, token: &str, line: &str) -> Finished {
     let address = format!("{}:8500", agent.client);
-    let environment = [
-        ("CONSUL_HTTP_ADDR", &*address),
-        ("CONSUL_HTTP_TOKEN", token),
-    ];
+    let environment = [("CONSUL_HTTP_ADDR", &*address), ("CONSUL_HTTP_TOKEN", token)];
     let arguments: Vec<_> = line.split_whitespace().collect();
     herald_with(&environment, &arguments).await
 }
@@ -81,10 +78,7 @@ async fn majority_that_a_recovery_has_left_out_stands_down() {
     }
     wait_for_output(&client, "status", "Left out:").await;
     let without_token = cli(&client, "", "status").await;
-    assert!(
-        !without_token.out.contains("Left out:"),
-        "{without_token:?}"
-    );
+    assert!(!without_token.out.contains("Left out:"), "{without_token:?}");
     for mode in ["", "-stale"].repeat(5) {
         let read = cli(&client, ROOT, &format!("kv get {mode} cluster")).await;
         assert_eq!(read.out, "new\n");

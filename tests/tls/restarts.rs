@@ -118,10 +118,7 @@ async fn passing(http: &HttpClient, index: u64) -> Result<Passing, RequestError>
     let request = http.send_and_decode::<Vec<Value>>(Method::GET, &path, String::new());
     let (headers, rows) = request.await?;
     let index = headers.get("X-Consul-Index").unwrap().to_str().unwrap();
-    Ok(Passing {
-        instances: rows.len(),
-        index: index.parse().unwrap(),
-    })
+    Ok(Passing { instances: rows.len(), index: index.parse().unwrap() })
 }
 
 fn as_root(agent: &Server) -> HttpClient {

@@ -29,10 +29,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let (server, client) = (cluster.leader().await?, &cluster.clients[0]);
     server.register(registration("web", 1)).await?;
     cluster.wait_for_service("web").await?;
-    client
-        .daemon
-        .wait_until(async || client.expect_addresses("web", 1).await)
-        .await?;
+    client.daemon.wait_until(async || client.expect_addresses("web", 1).await).await?;
     wait_until_idle(&cluster.servers).await?;
 
     bench.pin_load()?;
@@ -42,19 +39,12 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     }
     let measure = async |agent: &mut &Agent, _| {
         let cpu_time = || agent.daemon.cpu_time();
-        Cost::measure(
-            agent.dns(),
-            Load::Saturating(QUESTION),
-            options.time,
-            cpu_time,
-        )
+        Cost::measure(agent.dns(), Load::Saturating(QUESTION), options.time, cpu_time)
     };
     let results = interleave(options.rounds, &mut agents, measure).await?;
     let mut table = Table::new(QUESTION, ["client agent", "server"]);
     // The target applies to the ratio of the client agent's CPU time to the server's.
-    table
-        .median("CPU per UDP query, µs", &results, Cost::micros)
-        .target("<= 1.1");
+    table.median("CPU per UDP query, µs", &results, Cost::micros).target("<= 1.1");
     table.print();
     Ok(())
 }

@@ -74,16 +74,8 @@ pub(super) enum Instance {
 
 /// Each fault, with its row title and its target in the result table.
 const FAULTS: [(Fault, &str, &str); 4] = [
-    (
-        Fault::Killed,
-        "process killed",
-        "median <= 0.8 s, max <= 2 s",
-    ),
-    (
-        Fault::ContainerGone,
-        "container gone",
-        "median <= 0.8 s, max <= 2 s",
-    ),
+    (Fault::Killed, "process killed", "median <= 0.8 s, max <= 2 s"),
+    (Fault::ContainerGone, "container gone", "median <= 0.8 s, max <= 2 s"),
     (Fault::Vanished, "packets dropped", "median <= 2.5 s"),
     (Fault::Frozen, "process frozen", "median <= 2.5 s"),
 ];
@@ -110,17 +102,13 @@ pub(crate) fn enter_network_namespace(in_namespace: bool) -> Result<()> {
         .args((!nix::unistd::geteuid().is_root()).then_some("--map-root-user"))
         .arg("--net")
         .arg(std::env::current_exe()?);
-    unshare
-        .args(std::env::args_os().skip(1))
-        .arg("--in-namespace");
+    unshare.args(std::env::args_os().skip(1)).arg("--in-namespace");
     Err(unshare.exec()).context("cannot run unshare")
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    let (answers, detection) = (
-        measure(bench, options.deaths),
-        detection::run(bench, options.deaths),
-    );
+    let (answers, detection) =
+        (measure(bench, options.deaths), detection::run(bench, options.deaths));
     match options.case {
         Some(Case::Answers) => answers.await,
         Some(Case::Detection) => detection.await,
@@ -152,15 +140,10 @@ async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
         let results = side_by_side(deaths, &mut clusters, inject).await?;
         let cells = results.iter().map(|it| it.median_and_range(|time| *time));
         table
-            .row(
-                format!("{title}: time until the instance leaves the answers"),
-                cells,
-            )
+            .row(format!("{title}: time until the instance leaves the answers"), cells)
             .target(target);
     }
-    let cells = restarts
-        .iter()
-        .map(|it| it.median_and_range(|it| it.back_after));
+    let cells = restarts.iter().map(|it| it.median_and_range(|it| it.back_after));
     table
         .row(
             format!(
@@ -266,10 +249,8 @@ pub(super) async fn inject(
     // Wait a random time, so that faults are not synchronized with the periodic failure detection
     // probes.
     sleep(Duration::from_secs_f64(full_or_smoke(rand::random(), 0.0))).await;
-    nft(format!(
-        "{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
-    ))
-    .await?;
+    nft(format!("{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"))
+        .await?;
     let start = monotonic();
     match fault {
         Fault::Killed | Fault::ContainerGone => agent.daemon.process.kill()?,
@@ -309,9 +290,7 @@ async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> R
     let interval = full_or_smoke(1, 10) * POLL_INTERVAL;
     for agent in observers(cluster) {
         let has_instances = async || expect_instances(agent, service, count).await;
-        retry(TIMEOUT, interval, has_instances)
-            .await
-            .context(cluster.name)?;
+        retry(TIMEOUT, interval, has_instances).await.context(cluster.name)?;
     }
     Ok(())
 }
@@ -326,10 +305,6 @@ async fn expect_instances(agent: &Agent, service: &str, count: usize) -> Result<
     agent.expect_addresses(service, count).await?;
     let path = format!("/v1/health/service/{service}?passing&stale");
     let found = agent.list(&path).await?.len();
-    ensure!(
-        found == count,
-        "{}{path} has {found} instances, not {count}",
-        agent.http()
-    );
+    ensure!(found == count, "{}{path} has {found} instances, not {count}", agent.http());
     Ok(())
 }

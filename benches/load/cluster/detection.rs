@@ -42,19 +42,11 @@ pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
 
     let title = format!("{kills} kills among three agents: median (range)");
     let mut table = Table::new(title, pools.iter().map(|it| it.name));
-    for (index, title) in [
-        "time until one survivor logs the failure",
-        "time until both log it",
-    ]
-    .into_iter()
-    .enumerate()
+    for (index, title) in ["time until one survivor logs the failure", "time until both log it"]
+        .into_iter()
+        .enumerate()
     {
-        table.row(
-            title,
-            results
-                .iter()
-                .map(|it| it.median_and_range(|times| times[index])),
-        );
+        table.row(title, results.iter().map(|it| it.median_and_range(|times| times[index])));
     }
     table.print();
     Ok(())
@@ -86,10 +78,7 @@ impl Pool {
             if number > 1 {
                 command = format!("{command} -retry-join={}:8301 -retry-interval=1s", ips[0]);
             }
-            agents.push(Daemon::spawn(
-                bench,
-                command.split(' ').map_into().collect(),
-            )?);
+            agents.push(Daemon::spawn(bench, command.split(' ').map_into().collect())?);
         }
         Ok(Self {
             name: "serf",
@@ -124,15 +113,11 @@ impl Pool {
     async fn wait_for(&self, message: &str, before: [usize; 2]) -> Result<Vec<Duration>> {
         let start = monotonic();
         let waits = self.agents.iter().zip(before).map(|(agent, before)| {
-            retry(
-                Duration::from_secs(90),
-                Duration::from_millis(10),
-                async move || {
-                    let count = agent.process.log().matches(message).count();
-                    ensure!(count > before, "{} has not logged {message:?}", self.name);
-                    Ok(start.elapsed())
-                },
-            )
+            retry(Duration::from_secs(90), Duration::from_millis(10), async move || {
+                let count = agent.process.log().matches(message).count();
+                ensure!(count > before, "{} has not logged {message:?}", self.name);
+                Ok(start.elapsed())
+            })
         });
         Ok(try_join_all(waits).await?.into_iter().sorted().collect())
     }

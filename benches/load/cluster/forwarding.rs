@@ -26,10 +26,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
-    ensure!(
-        options.instances >= SELECTED,
-        "--instances must be at least {SELECTED}"
-    );
+    ensure!(options.instances >= SELECTED, "--instances must be at least {SELECTED}");
     let mut clusters = Vec::new();
     for program in bench.builds() {
         clusters.push(start(bench, program, options.instances).await?);
@@ -50,14 +47,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
             Ok((traffic.advance(&cluster.clients)?, elapsed))
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
-        table.median(
-            format!("`?{query}`: bytes on the RPC port"),
-            &results,
-            |it| it.0 as f64,
-        );
-        table.median("… duration of the read, ms", &results, |it| {
-            it.1.as_secs_f64() * 1e3
-        });
+        table.median(format!("`?{query}`: bytes on the RPC port"), &results, |it| it.0 as f64);
+        table.median("… duration of the read, ms", &results, |it| it.1.as_secs_f64() * 1e3);
     }
     table.print();
     Ok(())
@@ -71,11 +62,8 @@ async fn start(bench: &Bench, program: &Program, instances: usize) -> Result<Clu
     let stride = instances / SELECTED;
     let instance = |number: usize| {
         let is_selected = number.is_multiple_of(stride) && number / stride < SELECTED;
-        let (port, tag, status) = if is_selected {
-            (1, "rare", "passing")
-        } else {
-            (2, "usual", "critical")
-        };
+        let (port, tag, status) =
+            if is_selected { (1, "rare", "passing") } else { (2, "usual", "critical") };
         json!({
             "Node": format!("n{number}"), "Address": "10.0.0.1",
             "Service": {"Service": "web", "Port": port, "Tags": [tag]},
@@ -84,9 +72,6 @@ async fn start(bench: &Bench, program: &Program, instances: usize) -> Result<Clu
     };
     cluster.servers[0].register_all(instances, instance).await?;
     let client = &cluster.clients[0];
-    client
-        .daemon
-        .wait_until(async || client.get("/v1/catalog/services").await)
-        .await?;
+    client.daemon.wait_until(async || client.get("/v1/catalog/services").await).await?;
     Ok(cluster)
 }

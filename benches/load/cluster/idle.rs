@@ -61,17 +61,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let sample = async |pair: &mut Vec<Cluster>, _| sample(&pair[0], &pair[1], options.time).await;
     let results = side_by_side(options.rounds as usize, &mut pairs, sample).await?;
 
-    let Options {
-        rounds,
-        time,
-        agents,
-    } = options;
+    let Options { rounds, time, agents } = options;
     let title = format!("{agents} idle agents, medians of {rounds} rounds of {time:?}");
     let mut table = Table::new(title, programs.iter().map(|it| it.name));
     for (index, (title, target)) in METRICS.into_iter().enumerate() {
-        table
-            .median(title, &results, |metrics| metrics[index])
-            .target(target);
+        table.median(title, &results, |metrics| metrics[index]).target(target);
     }
     table.print();
     Ok(())
@@ -99,10 +93,7 @@ async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<
 
     // The CPU per server in each cluster, in microseconds per second.
     let [server_cpu, control_cpu] = [0, 1].map(|index| {
-        micros_each(
-            after[index].saturating_sub(before[index]),
-            cluster.servers.len(),
-        ) / seconds
+        micros_each(after[index].saturating_sub(before[index]), cluster.servers.len()) / seconds
     });
     let agents = cluster.clients.len() as f64;
     Ok([

@@ -53,30 +53,18 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         cluster.wait_for_service(SERVICE).await?;
         cluster.leader().await?;
         let acknowledged = samples.0.iter().flat_map(|it| it.acknowledged.clone());
-        cluster
-            .verify(&acknowledged.collect::<BTreeSet<_>>())
-            .await?;
+        cluster.verify(&acknowledged.collect::<BTreeSet<_>>()).await?;
     }
 
     let title = format!("leader killed {} times", options.kills);
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     let outages = results.iter().map(|it| it.median_and_range(|it| it.outage));
-    table
-        .row("write outage: median (range)", outages)
-        .target("<= 1 s");
+    table.row("write outage: median (range)", outages).target("<= 1 s");
     let failed = |it: &Sample| (it.failed_lookups, it.lookups);
-    table
-        .fraction(
-            "failed lookups on the two surviving servers",
-            &results,
-            failed,
-        )
-        .target("0");
+    table.fraction("failed lookups on the two surviving servers", &results, failed).target("0");
     // This count is always 0, because `verify` would already have failed the run for a lost write.
     table
-        .fraction("writes acknowledged and then lost", &results, |it| {
-            (0, it.acknowledged.len())
-        })
+        .fraction("writes acknowledged and then lost", &results, |it| (0, it.acknowledged.len()))
         .target("0");
     table.print();
     Ok(())
@@ -145,12 +133,7 @@ async fn write_until_acknowledged(
     let write = async |number: usize| {
         let service = format!("kill-{round}-{number}");
         let mut connection = Connection::open(servers[number % 2]).await?;
-        connection
-            .put(
-                CATALOG_REGISTER,
-                registration(&service, number % node_count()),
-            )
-            .await?;
+        connection.put(CATALOG_REGISTER, registration(&service, number % node_count())).await?;
         anyhow::Ok(service)
     };
     let (start, mut writes, mut started) = (monotonic(), FuturesUnordered::new(), 0);

@@ -59,9 +59,7 @@ impl Cluster {
         for (number, &ip) in (1..).zip(&ips) {
             let mut launch = Launch::new(&format!("s{number}"), &["-server", &expect]);
             let others = ips.iter().filter(|other| **other != ip);
-            launch
-                .flags
-                .extend(others.map(|other| format!("-retry-join={other}")));
+            launch.flags.extend(others.map(|other| format!("-retry-join={other}")));
             launch.ip = Some(ip);
             servers.push(Agent::spawn(bench, program, launch)?);
         }
@@ -73,20 +71,11 @@ impl Cluster {
     /// Starts a cluster of three servers for each program (a herald or Consul binary). The clusters
     /// start concurrently, because an election takes seconds.
     async fn start_each(bench: &Bench, programs: &[&Program]) -> Result<Vec<Self>> {
-        try_join_all(
-            programs
-                .iter()
-                .map(|program| Self::start(bench, program, 3)),
-        )
-        .await
+        try_join_all(programs.iter().map(|program| Self::start(bench, program, 3))).await
     }
 
     fn from_servers(program: &Program, servers: Vec<Agent>) -> Self {
-        Self {
-            name: program.name,
-            servers,
-            clients: Vec::new(),
-        }
+        Self { name: program.name, servers, clients: Vec::new() }
     }
 
     /// Starts the next client agent with an instance of each of `services`, without waiting for it.
@@ -96,9 +85,7 @@ impl Cluster {
             launch.flags.push(format!("-retry-join={}", server.ip));
         }
         for name in services {
-            launch.flags.push(format!(
-                "-hcl=services = [{{ name = {name:?}, port = 80 }}]"
-            ));
+            launch.flags.push(format!("-hcl=services = [{{ name = {name:?}, port = 80 }}]"));
         }
         self.clients.push(Agent::spawn(bench, program, launch)?);
         Ok(())
@@ -120,11 +107,7 @@ impl Cluster {
                 let members = agent.list("/v1/agent/members").await?;
                 // Serf's status 1 means alive.
                 let alive = members.iter().filter(|it| it["Status"] == 1).count();
-                ensure!(
-                    alive == expected,
-                    "{} sees {alive} of {expected} members",
-                    agent.name
-                );
+                ensure!(alive == expected, "{} sees {alive} of {expected} members", agent.name);
                 Ok(())
             };
             retry(5 * CONVERGENCE, Duration::from_millis(200), knows_all).await?;
@@ -139,11 +122,7 @@ impl Cluster {
             let mut leaders = Vec::new();
             for server in &self.servers {
                 let voters = server.list("/v1/status/peers").await?.len();
-                ensure!(
-                    voters == self.servers.len(),
-                    "{} knows {voters} voters",
-                    server.name
-                );
+                ensure!(voters == self.servers.len(), "{} knows {voters} voters", server.name);
                 leaders.push(server.get("/v1/status/leader").await?);
             }
             let is_leader =
@@ -153,11 +132,7 @@ impl Cluster {
         });
         agreed.await.with_context(|| {
             let log = |it: &Agent| format!("--- {}\n{}", it.name, it.daemon.log_tail());
-            format!(
-                "{} has no leader\n{}",
-                self.name,
-                self.servers.iter().map(log).join("\n")
-            )
+            format!("{} has no leader\n{}", self.name, self.servers.iter().map(log).join("\n"))
         })
     }
 
@@ -168,9 +143,8 @@ impl Cluster {
     /// Waits until every server resolves `service` to exactly one address.
     async fn wait_for_service(&self, service: &str) -> Result<()> {
         for server in &self.servers {
-            let known = server
-                .daemon
-                .wait_until(async || server.expect_addresses(service, 1).await);
+            let known =
+                server.daemon.wait_until(async || server.expect_addresses(service, 1).await);
             known.await.context(self.name)?;
         }
         Ok(())
@@ -188,11 +162,7 @@ impl Cluster {
                 let is_present =
                     |id: &&String| services.contains(*id) && passing.contains(id.as_str());
                 let lost = acknowledged.len() - acknowledged.iter().filter(is_present).count();
-                ensure!(
-                    lost == 0,
-                    "{} has lost {lost} acknowledged services",
-                    server.name
-                );
+                ensure!(lost == 0, "{} has lost {lost} acknowledged services", server.name);
                 Ok(())
             };
             wait_for_catalog(has_all).await.context(self.name)?;
@@ -208,9 +178,7 @@ impl Cluster {
             let mut connection = self.leader().await?.connect().await?;
             for node in 0..node_count() {
                 let body = json!({"Node": format!("node-{node}")});
-                connection
-                    .put("/v1/catalog/deregister", body.to_string())
-                    .await?;
+                connection.put("/v1/catalog/deregister", body.to_string()).await?;
             }
             Ok(())
         };
@@ -226,11 +194,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         // Kill all clients before waiting for any of them. On a busy machine, a process is slow to
         // exit while the others are still running.
-        for client in self
-            .clients
-            .iter()
-            .filter(|it| it.daemon.process.is_running())
-        {
+        for client in self.clients.iter().filter(|it| it.daemon.process.is_running()) {
             drop(client.daemon.process.signal(Signal::SIGKILL));
         }
     }
@@ -242,9 +206,7 @@ const CATALOG_SERVICES: &str = "/v1/catalog/services?stale";
 /// Reads the keys of a JSON object.
 async fn keys(agent: &Agent, path: &str) -> Result<BTreeSet<String>> {
     let response = agent.get(path).await?;
-    let object = response
-        .as_object()
-        .context("the response is not an object")?;
+    let object = response.as_object().context("the response is not an object")?;
     Ok(object.keys().cloned().collect())
 }
 
@@ -267,10 +229,5 @@ async fn wait_until_gone(agent: &Agent, path: &str, prefix: &str) -> Result<()> 
 /// The timeout is long enough for an agent's next full sync of its services to the catalog, which
 /// happens once a minute.
 async fn wait_for_catalog(attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
-    retry(
-        Duration::from_secs(150),
-        Duration::from_millis(200),
-        attempt,
-    )
-    .await
+    retry(Duration::from_secs(150), Duration::from_millis(200), attempt).await
 }

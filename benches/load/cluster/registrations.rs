@@ -94,15 +94,11 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
         let title = format!("{connections} connections: registrations/s");
-        table.median(title, &results, |it| {
-            per_second(it.acknowledged, it.load.elapsed)
-        });
+        table.median(title, &results, |it| per_second(it.acknowledged, it.load.elapsed));
         table.latencies("… latency", &results, |it| &it.load.latencies);
-        table.median(
-            "… CPU of all servers per registration, µs",
-            &results,
-            |it| micros_each(it.total_cpu, it.acknowledged),
-        );
+        table.median("… CPU of all servers per registration, µs", &results, |it| {
+            micros_each(it.total_cpu, it.acknowledged)
+        });
         table.median("… server CPU, % of a core", &results, |it| {
             percent_of_core(it.load.server_cpu, it.load.elapsed)
         });
@@ -113,18 +109,14 @@ async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> R
             Case::Cluster => table.sum("… not acknowledged", &results, |it| {
                 it.load.latencies.len() - it.acknowledged
             }),
-            Case::Agent => table.fraction(
-                "… not in the catalog at the last response",
-                &results,
-                |it| (it.pending, it.acknowledged),
-            ),
+            Case::Agent => {
+                table.fraction("… not in the catalog at the last response", &results, |it| {
+                    (it.pending, it.acknowledged)
+                })
+            }
         };
         // This count is always 0, because a lost registration would already have failed the round.
-        table
-            .fraction("… acknowledged and lost", &results, |it| {
-                (0, it.acknowledged)
-            })
-            .target("0");
+        table.fraction("… acknowledged and lost", &results, |it| (0, it.acknowledged)).target("0");
     }
     table.print();
     Ok(())
@@ -144,17 +136,10 @@ pub(super) async fn measure_cluster(
     let connections = connect(from_leader.iter().chain(before), connections).await?;
     let cpu_before = wait_until_idle(&cluster.servers).await?;
     let (load, acknowledged) = register(cluster, connections, prefix, during(time)).await?;
-    let total_cpu = wait_until_idle(&cluster.servers)
-        .await?
-        .saturating_sub(cpu_before);
+    let total_cpu = wait_until_idle(&cluster.servers).await?.saturating_sub(cpu_before);
     cluster.verify(&acknowledged).await?;
     cluster.clear(prefix).await?;
-    Ok(Sample {
-        load,
-        total_cpu,
-        acknowledged: acknowledged.len(),
-        pending: 0,
-    })
+    Ok(Sample { load, total_cpu, acknowledged: acknowledged.len(), pending: 0 })
 }
 
 /// Registers new services in the catalog while `proceed` returns true. Returns the throughput and
@@ -199,9 +184,7 @@ async fn measure_agent(
     let register = async |connection: &mut Connection, number| {
         let (id, check) = (id(number), json!({"TTL": "30m", "Status": "passing"}));
         let body = json!({"ID": id, "Name": id, "Port": 8080, "Tags": ["bench"], "Check": check});
-        connection
-            .put("/v1/agent/service/register", body.to_string())
-            .await
+        connection.put("/v1/agent/service/register", body.to_string()).await
     };
     let connections = connect(agents, connections).await?;
     let cpu_before = wait_until_idle(agents).await?;
@@ -215,26 +198,15 @@ async fn measure_agent(
 
     let count = load.latencies.len();
     let acknowledged: BTreeSet<_> = (0..count).map(id).collect();
-    let is_complete = keys(agent, AGENT_SERVICES)
-        .await?
-        .is_superset(&acknowledged);
-    ensure!(
-        is_complete,
-        "{}: the agent has lost acknowledged services",
-        cluster.name
-    );
+    let is_complete = keys(agent, AGENT_SERVICES).await?.is_superset(&acknowledged);
+    ensure!(is_complete, "{}: the agent has lost acknowledged services", cluster.name);
     cluster.verify(&acknowledged).await?;
 
     let deregister = async |connection: &mut Connection, number| {
         let path = format!("/v1/agent/service/deregister/{}", id(number));
         connection.put(&path, String::new()).await
     };
-    drive(
-        connect(agents, 64).await?,
-        |number| number < count,
-        deregister,
-    )
-    .await?;
+    drive(connect(agents, 64).await?, |number| number < count, deregister).await?;
     for path in [AGENT_SERVICES, CATALOG_SERVICES] {
         wait_until_gone(agent, path, prefix).await?;
     }

@@ -40,16 +40,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     fill(&server, services).await?;
     let rate = per_second(instances, start.elapsed());
     table.row("registrations/s while filling", [format!("{rate:.0}")]);
-    table.row(
-        "RSS before the kill",
-        mebibytes(server.daemon.resident_bytes()?),
-    );
+    table.row("RSS before the kill", mebibytes(server.daemon.resident_bytes()?));
     table.row("… peak", mebibytes(server.daemon.peak_resident_bytes()?));
     server.daemon.process.kill()?;
-    table.row(
-        "data directory",
-        mebibytes(disk_usage(&server.data_directory)?),
-    );
+    table.row("data directory", mebibytes(disk_usage(&server.data_directory)?));
 
     let start = monotonic();
     server.daemon.process.restart()?;
@@ -65,15 +59,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     answered.await.with_context(|| server.daemon.log_tail())?;
     let elapsed = || [format!("{:.2?}", start.elapsed())];
     table
-        .row(
-            "time from the restart to the first correct DNS response",
-            elapsed(),
-        )
+        .row("time from the restart to the first correct DNS response", elapsed())
         .target("<= 5 s");
-    table.row(
-        "… peak RSS until then",
-        mebibytes(server.daemon.peak_resident_bytes()?),
-    );
+    table.row("… peak RSS until then", mebibytes(server.daemon.peak_resident_bytes()?));
 
     let body = json!({"Node": "after-restart", "Address": "10.255.255.255"});
     server.register(body.to_string()).await?;
@@ -112,9 +100,7 @@ async fn fill(server: &Agent, services: usize) -> Result<()> {
         })
     };
     server.register_all(nodes, node).await?;
-    server
-        .register_all(services * INSTANCES_PER_SERVICE, instance)
-        .await
+    server.register_all(services * INSTANCES_PER_SERVICE, instance).await
 }
 
 /// Checks that all instances are present and passing, for an evenly spaced sample of the services
@@ -124,10 +110,7 @@ async fn verify(server: &Agent, services: usize) -> Result<()> {
     for number in spread.chain([services - 1]) {
         let path = format!("/v1/health/service/service-{number}?stale&passing");
         let found = server.list(&path).await?.len();
-        ensure!(
-            found == INSTANCES_PER_SERVICE,
-            "{path} has {found} instances"
-        );
+        ensure!(found == INSTANCES_PER_SERVICE, "{path} has {found} instances");
     }
     Ok(())
 }
@@ -136,7 +119,5 @@ fn disk_usage(path: &Path) -> Result<u64> {
     if !path.is_dir() {
         return Ok(path.metadata()?.len());
     }
-    path.read_dir()?
-        .map(|entry| disk_usage(&entry?.path()))
-        .sum()
+    path.read_dir()?.map(|entry| disk_usage(&entry?.path())).sum()
 }

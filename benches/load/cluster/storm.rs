@@ -39,17 +39,11 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut programs = bench.programs()?;
     let results = interleave(options.rounds, &mut programs, measure).await?;
 
-    let title = format!(
-        "{} agents at once, {} rounds",
-        options.agents, options.rounds
-    );
+    let title = format!("{} agents at once, {} rounds", options.agents, options.rounds);
     let mut table = Table::new(title, programs.iter().map(|it| it.name));
     let cells = results.iter().map(|it| it.median_and_range(|time| *time));
     table
-        .row(
-            "time until all agents are in DNS and know each other: median (range)",
-            cells,
-        )
+        .row("time until all agents are in DNS and know each other: median (range)", cells)
         .target("<= 25 s");
     let title = format!("rounds abandoned after {limit:?}");
     table.sum(title, &results, |time| usize::from(*time == limit));

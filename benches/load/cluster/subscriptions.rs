@@ -42,35 +42,20 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let (latencies, subscription) = subscribe(&start(bench, options).await?, options).await?;
     let query = block(&start(bench, options).await?, options).await?;
 
-    let title = format!(
-        "{} subscriptions to {} services",
-        options.subscriptions, options.services
-    );
+    let title = format!("{} subscriptions to {} services", options.subscriptions, options.services);
     let mut table = Table::new(title, ["herald"]);
-    table.row(
-        "events, none of them for another service",
-        [latencies.len()],
-    );
+    table.row("events, none of them for another service", [latencies.len()]);
     table
-        .row(
-            "from sending a critical check to a subscriber: p50, p99, max",
-            [latencies],
-        )
+        .row("from sending a critical check to a subscriber: p50, p99, max", [latencies])
         .target("p99 <= 20 ms");
-    table
-        .row("memory of a subscription, bytes", [subscription])
-        .target("below a blocking query's");
+    table.row("memory of a subscription, bytes", [subscription]).target("below a blocking query's");
     table.row("memory of a blocking query over HTTP, bytes", [query]);
     table.print();
     Ok(())
 }
 
 fn registration(service: usize, number: usize) -> Value {
-    instance(
-        &format!("service-{service}"),
-        service * INSTANCES + number,
-        0,
-    )
+    instance(&format!("service-{service}"), service * INSTANCES + number, 0)
 }
 
 async fn start(bench: &Bench, options: &Options) -> Result<Agent> {
@@ -81,9 +66,7 @@ async fn start(bench: &Bench, options: &Options) -> Result<Agent> {
     )
     .await?;
     let body = |number| registration(number / INSTANCES, number % INSTANCES);
-    server
-        .register_all(options.services * INSTANCES, body)
-        .await?;
+    server.register_all(options.services * INSTANCES, body).await?;
     Ok(server)
 }
 
@@ -99,20 +82,10 @@ async fn subscribe(server: &Agent, options: &Options) -> Result<(Latencies, u64)
         try_join_all((0..options.connections).map(|_| Channel::open(server.rpc()))).await?;
     let (sender, mut events) = mpsc::channel(options.subscriptions);
     let mut readers = JoinSet::new();
-    for (number, channel) in channels
-        .iter()
-        .cycle()
-        .take(options.subscriptions)
-        .enumerate()
-    {
+    for (number, channel) in channels.iter().cycle().take(options.subscriptions).enumerate() {
         let service = number % options.services;
-        let mut subscription = channel
-            .subscribe(&request(&format!("service-{service}")))
-            .await?;
-        ensure!(
-            subscription.snapshot().await?.len() == INSTANCES,
-            "a snapshot is incomplete"
-        );
+        let mut subscription = channel.subscribe(&request(&format!("service-{service}"))).await?;
+        ensure!(subscription.snapshot().await?.len() == INSTANCES, "a snapshot is incomplete");
         let sender = sender.clone();
         readers.spawn(async move {
             while subscription.next().await.is_ok()
@@ -131,10 +104,7 @@ async fn subscribe(server: &Agent, options: &Options) -> Result<(Latencies, u64)
         for _ in 0..options.subscriptions / options.services {
             let event = tokio::time::timeout(Duration::from_secs(10), events.recv()).await?;
             let (woken, received) = event.expect("this function holds a sender");
-            ensure!(
-                woken == service,
-                "a change of service {service} woke a subscriber of {woken}"
-            );
+            ensure!(woken == service, "a change of service {service} woke a subscriber of {woken}");
             latencies.push(received - sent);
         }
     }
@@ -150,16 +120,10 @@ async fn block(server: &Agent, options: &Options) -> Result<u64> {
         let path = format!("/v1/health/service/service-{}", number % options.services);
         let mut connection = server.connect().await?;
         let (index, _) = connection.skim(&path).await?;
-        queries.spawn(async move {
-            connection
-                .skim(&format!("{path}?index={index}&wait=10m"))
-                .await
-        });
+        queries
+            .spawn(async move { connection.skim(&format!("{path}?index={index}&wait=10m")).await });
     }
     let bytes = settled_memory(server).await?.saturating_sub(before) / count as u64;
-    ensure!(
-        queries.try_join_next().is_none(),
-        "a blocking query has ended"
-    );
+    ensure!(queries.try_join_next().is_none(), "a blocking query has ended");
     Ok(bytes)
 }

@@ -88,9 +88,7 @@ async fn add_writes(
     };
     let results = interleave(options.rounds, &mut clusters, register).await?;
     let title = "registrations/s at three servers, 64 connections";
-    table.median(title, &results, |it| {
-        per_second(it.acknowledged, it.load.elapsed)
-    });
+    table.median(title, &results, |it| per_second(it.acknowledged, it.load.elapsed));
     Ok(())
 }
 

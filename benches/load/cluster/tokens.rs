@@ -53,10 +53,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let with_tokens = |name, program| with_acls(name, program, ttl);
     let mut programs = vec![
         with_tokens("tokens", &bench.herald),
-        Program {
-            name: "no tokens",
-            ..bench.herald.clone()
-        },
+        Program { name: "no tokens", ..bench.herald.clone() },
     ];
     if let Some(before) = &bench.before {
         programs.push(with_tokens("before, tokens", before));
@@ -85,19 +82,12 @@ pub(super) fn with_acls(name: &'static str, program: &Program, ttl: &str) -> Pro
         r#"-hcl=acl {{ enabled = true default_policy = "deny" token_ttl = "{ttl}"
             tokens {{ master = "root" default = "root" }} }}"#
     );
-    Program {
-        name,
-        flags: vec![acl],
-        ..program.clone()
-    }
+    Program { name, flags: vec![acl], ..program.clone() }
 }
 
 /// Returns the accessor ID or the secret of token `number`.
 pub(super) fn token_id(number: usize, is_accessor: bool) -> String {
-    format!(
-        "{number:08x}-0000-4000-800{}-000000000000",
-        u8::from(is_accessor)
-    )
+    format!("{number:08x}-0000-4000-800{}-000000000000", u8::from(is_accessor))
 }
 
 /// Creates the policy `p{number}`, and ten tokens for it from `10 * number` on.
@@ -110,12 +100,7 @@ pub(super) async fn create_tokens(
     let rules = format!(
         r#"{rules} key_prefix "{name}/" {{ policy = "write" }} service "{name}" {{ policy = "write" }}"#
     );
-    connection
-        .put(
-            "/v1/acl/policy",
-            json!({"Name": name, "Rules": rules}).to_string(),
-        )
-        .await?;
+    connection.put("/v1/acl/policy", json!({"Name": name, "Rules": rules}).to_string()).await?;
     for token in 10 * number..10 * number + 10 {
         let body = json!({"AccessorID": token_id(token, true), "SecretID": token_id(token, false), "Policies": [{"Name": name}]});
         connection.put("/v1/acl/token", body.to_string()).await?;
@@ -129,11 +114,7 @@ async fn start(bench: &Bench, program: &Program, launch: Launch, nodes: usize) -
     for node in 1..=nodes {
         agent.register(registration("web", node)).await?;
     }
-    agent
-        .connect()
-        .await?
-        .put("/v1/kv/a", "value".to_owned())
-        .await?;
+    agent.connect().await?.put("/v1/kv/a", "value".to_owned()).await?;
     Ok(agent)
 }
 
@@ -172,11 +153,7 @@ async fn requests(
     bench.pin_load()?;
     let mut agents = Vec::new();
     for program in programs {
-        let count = if program.is_consul {
-            1
-        } else {
-            options.processes
-        };
+        let count = if program.is_consul { 1 } else { options.processes };
         let mut processes = Vec::new();
         for _ in 0..count {
             processes.push(start_with_policies(bench, program, entry, options.policies).await?);
@@ -189,21 +166,14 @@ async fn requests(
     };
     let mut table = Table::new(title, programs.iter().map(|it| it.name));
     let all = 10 * options.policies;
-    for (path, tokens) in [
-        ("health/service/web", 1),
-        ("health/service/web", all),
-        ("kv/a", all),
-    ] {
+    for (path, tokens) in [("health/service/web", 1), ("health/service/web", all), ("kv/a", all)] {
         // The count goes on across rounds, or the same few tokens would stay in the CPU's cache.
         let next = Cell::new(0);
         let get = async |connection: &mut Connection, _| {
             let number = next.replace(next.get() + 1) % tokens;
             let path = format!("/v1/{path}?token={}", token_id(number, false));
             // A token without permissions would get an empty list.
-            ensure!(
-                connection.get(&path).await?.body().len() > 10,
-                "{path} is empty"
-            );
+            ensure!(connection.get(&path).await?.body().len() > 10, "{path} is empty");
             Ok(())
         };
         let measure = async |processes: &mut Vec<Vec<Agent>>, round: usize| {
@@ -250,14 +220,9 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
         launch.wrapper.extend(wrapper);
         subjects.push((start(bench, program, launch, 1).await?, callgrind));
     }
-    let mut table = Table::new(
-        format!("instructions for {QUESTION}"),
-        programs.iter().map(|it| it.name),
-    );
-    let cases = [
-        ("the DNS token reads everything", ""),
-        ("it has deny rules", DENY_SOME),
-    ];
+    let mut table =
+        Table::new(format!("instructions for {QUESTION}"), programs.iter().map(|it| it.name));
+    let cases = [("the DNS token reads everything", ""), ("it has deny rules", DENY_SOME)];
     for (number, (title, rules)) in cases.into_iter().enumerate() {
         for (program, (agent, _)) in programs.iter().zip(&subjects) {
             if program.flags.is_empty() {
@@ -266,20 +231,11 @@ async fn instructions(bench: &Bench, programs: &[Program]) -> Result<()> {
             let mut connection = agent.connect().await?;
             create_tokens(&mut connection, number, &format!("{READ_ALL} {rules}")).await?;
             let token = json!({"Token": token_id(10 * number, false)});
-            connection
-                .put("/v1/agent/token/dns", token.to_string())
-                .await?;
+            connection.put("/v1/agent/token/dns", token.to_string()).await?;
         }
         let count = async |(agent, callgrind): &mut (Agent, Callgrind), _| {
             agent.expect_addresses("web", 1).await?;
-            callgrind
-                .count(
-                    &agent.daemon,
-                    agent.dns(),
-                    &question,
-                    full_or_smoke(1_000, 10),
-                )
-                .await
+            callgrind.count(&agent.daemon, agent.dns(), &question, full_or_smoke(1_000, 10)).await
         };
         let results = interleave(1, &mut subjects, count).await?;
         table.median(title, &results, |it| it.0).target("<= 1.02");
@@ -321,9 +277,7 @@ async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
                         .await?;
                 }
                 let start = monotonic();
-                connection
-                    .delete(&format!("/v1/acl/token/{}", token_id(token, true)))
-                    .await?;
+                connection.delete(&format!("/v1/acl/token/{}", token_id(token, true))).await?;
                 for agent in agents() {
                     let attempt = async || is_refused(agent, "/v1/agent/self?").await;
                     retry(CONVERGENCE, Duration::from_millis(1), attempt).await?;
@@ -336,9 +290,7 @@ async fn revocation(bench: &Bench, programs: &[Program]) -> Result<()> {
         cells.push(format!("{longest:.1?}"));
     }
     let mut table = Table::new("a deleted token", programs.iter().map(|it| it.name));
-    table
-        .row("longest time until every agent refuses it", cells)
-        .target("<= 100 ms");
+    table.row("longest time until every agent refuses it", cells).target("<= 100 ms");
     table.print();
     Ok(())
 }

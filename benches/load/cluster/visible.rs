@@ -41,36 +41,22 @@ struct Delays {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut clusters = Cluster::start_each(bench, &bench.programs()?).await?;
-    let mut table = Table::new(
-        "time from acknowledgement until in DNS",
-        clusters.iter().map(|it| it.name),
-    );
+    let mut table =
+        Table::new("time from acknowledgement until in DNS", clusters.iter().map(|it| it.name));
     // `others` is the number of connections that register services in the background.
     for others in [0, full_or_smoke(64, 6)] {
         let measure = async |cluster: &mut Cluster, round| {
-            measure(
-                cluster,
-                &format!("visible-{others}-{round}"),
-                options.samples,
-                others,
-            )
-            .await
+            measure(cluster, &format!("visible-{others}-{round}"), options.samples, others).await
         };
         let results = interleave(options.rounds, &mut clusters, measure).await?;
         let title = format!("on all three servers, with {others} other connections registering");
-        table
-            .latencies(title, &results, |it| &it.all_servers)
-            .target("<= 20 ms");
+        table.latencies(title, &results, |it| &it.all_servers).target("<= 20 ms");
         table.latencies("… on the server that acknowledged", &results, |it| {
             &it.acknowledging_server
         });
         let stale = |it: &Delays| (it.stale, it.all_servers.len());
         table
-            .fraction(
-                "… missing from that server's first DNS response",
-                &results,
-                stale,
-            )
+            .fraction("… missing from that server's first DNS response", &results, stale)
             .target("0");
     }
     table.print();

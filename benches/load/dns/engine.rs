@@ -46,11 +46,7 @@ pub(crate) enum Mode {
     Single,
     /// The real responder, with the services `service-0`, `service-1` and so on, each of which has
     /// `instances` instances.
-    Filled {
-        services: usize,
-        instances: usize,
-        nodes: usize,
-    },
+    Filled { services: usize, instances: usize, nodes: usize },
     /// The engine with a handler that only sets the response bit.
     Identity,
     /// No engine: one receive and one send for each datagram.
@@ -60,11 +56,7 @@ pub(crate) enum Mode {
 impl Mode {
     /// Returns the `Filled` mode with one node for each instance, up to 10,000 nodes.
     pub(crate) fn filled(services: usize, instances: usize) -> Self {
-        Self::Filled {
-            services,
-            instances,
-            nodes: (services * instances).min(10_000),
-        }
+        Self::Filled { services, instances, nodes: (services * instances).min(10_000) }
     }
 }
 
@@ -103,11 +95,7 @@ impl Engine {
         let daemon = Daemon::spawn(bench, command)?;
         let control = daemon.wait_until(async || Ok(TcpStream::connect((ip, CONTROL_PORT))?));
         let control = control.await?;
-        Ok(Self {
-            address: (ip, DNS_PORT).into(),
-            daemon,
-            control: BufReader::new(control),
-        })
+        Ok(Self { address: (ip, DNS_PORT).into(), daemon, control: BufReader::new(control) })
     }
 
     pub(crate) fn take_outcomes(&mut self) -> Result<Outcomes> {
@@ -123,9 +111,7 @@ impl Engine {
     fn request<T: DeserializeOwned>(&mut self, command: &str) -> Result<T> {
         let mut line = String::new();
         // Send the line in a single write, because Nagle's algorithm would delay a second one.
-        self.control
-            .get_mut()
-            .write_all(format!("{command}\n").as_bytes())?;
+        self.control.get_mut().write_all(format!("{command}\n").as_bytes())?;
         self.control.read_line(&mut line)?;
         Ok(serde_json::from_str(&line)?)
     }
@@ -146,11 +132,9 @@ pub(crate) fn serve(options: &Options) -> Result<()> {
     let mode = serde_json::from_str(&options.mode)?;
     match mode {
         Mode::Single => support::apply(&mut writer, [support::register_web()]),
-        Mode::Filled {
-            services,
-            instances,
-            nodes,
-        } => support::fill(&mut writer, nodes, services, instances),
+        Mode::Filled { services, instances, nodes } => {
+            support::fill(&mut writer, nodes, services, instances);
+        }
         Mode::Identity => {}
         Mode::Echo => return echo(options.ip),
     }

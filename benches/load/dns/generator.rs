@@ -246,9 +246,7 @@ pub(crate) fn connect(server: SocketAddr) -> Result<UdpSocket> {
 
 /// Encodes `NAME TYPE` as a query with the id 0 and without EDNS.
 pub(crate) fn encode_query(question: &str) -> Result<Vec<u8>> {
-    let (name, record_type) = question
-        .split_once(' ')
-        .context("a question is NAME TYPE")?;
+    let (name, record_type) = question.split_once(' ').context("a question is NAME TYPE")?;
     // The header: ID 0, recursion desired, one question.
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.trim_end_matches('.').split('.').chain([""]) {

@@ -39,18 +39,12 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
     let (few, many) = (start(1, 10).await?, start(1, instances).await?);
     let (small, large) = (start(100, 10).await?, start(services, 10).await?);
-    let catalogs = format!(
-        "catalogs of {} and 1000 instances, querying one service",
-        services * 10
-    );
+    let catalogs =
+        format!("catalogs of {} and 1000 instances, querying one service", services * 10);
     // Each comparison has a title, two sides and a target ratio. A side is an engine and the number
     // of distinct services to query.
     let comparisons = [
-        (
-            format!("services of {instances} and 10 instances"),
-            [(&many, 1), (&few, 1)],
-            "<= 1.3",
-        ),
+        (format!("services of {instances} and 10 instances"), [(&many, 1), (&few, 1)], "<= 1.3"),
         (catalogs, [(&large, 1), (&small, 1)], "<= 1.1"),
         (
             "the same catalogs, querying random services".to_owned(),
@@ -66,12 +60,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         }
         let measure = async |(engine, questions): &mut (&Engine, PathBuf), _| {
             let cpu_time = || engine.daemon.cpu_time();
-            Cost::measure(
-                engine.address,
-                Load::Dnsperf(questions),
-                options.time,
-                cpu_time,
-            )
+            Cost::measure(engine.address, Load::Dnsperf(questions), options.time, cpu_time)
         };
         let results = interleave(options.rounds, &mut subjects, measure).await?;
         table.median(title, &results, Cost::micros).target(target);
@@ -83,18 +72,8 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 /// Writes a dnsperf input file. Each question names a service chosen at random from the first
 /// `services` services.
 fn write_questions(bench: &Bench, services: usize) -> Result<PathBuf> {
-    let question = |_| {
-        format!(
-            "service-{}.service.consul SRV\n",
-            rand::random_range(0..services)
-        )
-    };
+    let question = |_| format!("service-{}.service.consul SRV\n", rand::random_range(0..services));
     let path = bench.new_directory()?.join("questions");
-    fs::write(
-        &path,
-        (0..full_or_smoke(200_000, 2_000))
-            .map(question)
-            .collect::<String>(),
-    )?;
+    fs::write(&path, (0..full_or_smoke(200_000, 2_000)).map(question).collect::<String>())?;
     Ok(path)
 }

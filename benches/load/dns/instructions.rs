@@ -76,9 +76,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
                 question => (question, text.to_owned()),
             };
             let count = async |(engine, callgrind): &mut (Engine, Callgrind), _| {
-                callgrind
-                    .count(&engine.daemon, engine.address, &question, options.queries)
-                    .await
+                callgrind.count(&engine.daemon, engine.address, &question, options.queries).await
             };
             let results = interleave(1, &mut subjects, count).await?;
             table.median(title, &results, |(instructions, _)| *instructions);
@@ -121,17 +119,13 @@ impl Callgrind {
             // Only one query is in flight at a time, so that the engine cannot batch them.
             for _ in 0..queries {
                 let timeout = scaled(Duration::from_secs(40));
-                bytes = send_query(server, Transport::Udp, question, timeout)
-                    .await?
-                    .bytes;
+                bytes = send_query(server, Transport::Udp, question, timeout).await?.bytes;
             }
             output(&["vgdb", &prefix, &process, command])?;
         }
         self.dumps += 1;
         let totals = (1..100).filter_map(|thread| {
-            let file = self
-                .profile
-                .with_extension(format!("{}-{thread:02}", self.dumps));
+            let file = self.profile.with_extension(format!("{}-{thread:02}", self.dumps));
             number_after("\ntotals:", &fs::read_to_string(file).ok()?)
         });
         let total = totals.max().context("the profile has no totals")?;

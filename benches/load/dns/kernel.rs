@@ -44,22 +44,13 @@ pub(crate) async fn run(bench: &Bench, rounds: Rounds) -> Result<()> {
     require("ethtool", "ethtool")?;
     let with_kernel = |interface: &str| Program {
         name: "kernel",
-        flags: vec![format!(
-            r#"-hcl=dns_config {{ kernel_interfaces = ["{interface}"] }}"#
-        )],
+        flags: vec![format!(r#"-hcl=dns_config {{ kernel_interfaces = ["{interface}"] }}"#)],
         ..bench.herald.clone()
     };
-    let sockets = Program {
-        name: "socket",
-        ..bench.herald.clone()
-    };
+    let sockets = Program { name: "socket", ..bench.herald.clone() };
     let pinned = || Launch::default().pinned(bench);
     let kernel = Server::agent(bench, &with_kernel("lo"), pinned()).await?;
-    if let Some(line) = kernel
-        .daemon
-        .log_tail()
-        .lines()
-        .find(|it| it.contains("kernel_interfaces"))
+    if let Some(line) = kernel.daemon.log_tail().lines().find(|it| it.contains("kernel_interfaces"))
     {
         println!("\nThe kernel's answers are not measured: {line}");
         return Ok(());
@@ -67,58 +58,28 @@ pub(crate) async fn run(bench: &Bench, rounds: Rounds) -> Result<()> {
     let servers = vec![kernel, Server::agent(bench, &sockets, pinned()).await?];
     let round_trip = async |it: &Server| {
         exchange(it.address, 1, WARM_UP)?;
-        Ok(micros_each(
-            rounds.time,
-            exchange(it.address, 1, rounds.time)?,
-        ))
+        Ok(micros_each(rounds.time, exchange(it.address, 1, rounds.time)?))
     };
-    let row = (
-        "round trip of one lookup on loopback",
-        "<= 0.25 times socket",
-    );
+    let row = ("round trip of one lookup on loopback", "<= 0.25 times socket");
     compare(row, servers, QUESTION, rounds, round_trip).await?;
 
     let mut servers = Vec::new();
     for (link, program) in [(1, &with_kernel("s1")), (2, &sockets)] {
         let (ip, wrapper) = behind_link(bench, link);
-        let launch = Launch {
-            ip: Some(ip),
-            wrapper,
-            ..Launch::default()
-        };
+        let launch = Launch { ip: Some(ip), wrapper, ..Launch::default() };
         servers.push(Server::agent(bench, program, launch).await?);
     }
     let (ip, wrapper) = behind_link(bench, 3);
     let (address, daemon) = start_name_server(bench, ip, wrapper, KNOT, KNOT_CONFIG)?;
-    servers.push(Server {
-        name: "Knot",
-        address,
-        daemon,
-    });
-    let row = (
-        "CPU per answer over veth, with the kernel's receive thread",
-        "<= 0.45 times Knot",
-    );
-    compare(row, servers, QUESTION, rounds, async |it| {
-        cpu_per_answer(bench, it, rounds.time)
-    })
-    .await
+    servers.push(Server { name: "Knot", address, daemon });
+    let row = ("CPU per answer over veth, with the kernel's receive thread", "<= 0.45 times Knot");
+    compare(row, servers, QUESTION, rounds, async |it| cpu_per_answer(bench, it, rounds.time)).await
 }
 
 /// Returns the address of the server behind link number `link`, and the command that runs it there.
 fn behind_link(bench: &Bench, link: u8) -> (Ipv4Addr, Vec<String>) {
     let (number, outer) = (link.to_string(), std::process::id().to_string());
-    let shell = [
-        "unshare",
-        "--net",
-        "--mount",
-        "sh",
-        "-ec",
-        LINK_SCRIPT,
-        "sh",
-        &number,
-        &outer,
-    ];
+    let shell = ["unshare", "--net", "--mount", "sh", "-ec", LINK_SCRIPT, "sh", &number, &outer];
     let wrapper = shell.map(String::from).into_iter().chain(taskset(bench));
     (Ipv4Addr::new(10, 9, link, 1), wrapper.collect())
 }
@@ -126,26 +87,16 @@ fn behind_link(bench: &Bench, link: u8) -> (Ipv4Addr, Vec<String>) {
 /// Returns the CPU time of the server and of its link's receive thread per answer, in microseconds.
 fn cpu_per_answer(bench: &Bench, server: &Server, time: Duration) -> Result<f64> {
     let address = server.address.ip().to_string();
-    let link = address
-        .split('.')
-        .nth(2)
-        .context("the address has no link number")?;
+    let link = address.split('.').nth(2).context("the address has no link number")?;
     let thread = |end| -> Result<u32> {
-        Ok(output(&["pgrep", "-n", &format!("^napi/{end}{link}-")])?
-            .trim()
-            .parse()?)
+        Ok(output(&["pgrep", "-n", &format!("^napi/{end}{link}-")])?.trim().parse()?)
     };
     let counted = [server.daemon.process.id(), thread("s")?];
     pin(thread("c")?, bench.load_cpu)?;
     for process in counted {
         pin(process, bench.server_cpu)?;
     }
-    let total = || {
-        counted
-            .iter()
-            .map(|&id| Ok(cpu_time(id)?))
-            .sum::<Result<Duration>>()
-    };
+    let total = || counted.iter().map(|&id| Ok(cpu_time(id)?)).sum::<Result<Duration>>();
     exchange(server.address, SOCKETS, WARM_UP)?;
     let before = total()?;
     let answers = exchange(server.address, SOCKETS, time)?;

@@ -71,11 +71,7 @@ impl Cost {
             Load::Dnsperf(questions) => (dnsperf(server, questions, time)?, time),
         };
         ensure!(responses > 0, "{server} answered no query");
-        Ok(Self {
-            responses,
-            elapsed,
-            cpu: cpu_time()?.saturating_sub(cpu_before),
-        })
+        Ok(Self { responses, elapsed, cpu: cpu_time()?.saturating_sub(cpu_before) })
     }
 
     pub(crate) fn rate(&self) -> f64 {

@@ -36,22 +36,14 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     bench.pin_load()?;
-    let mode = Mode::Filled {
-        services: 1_000,
-        instances: 10,
-        nodes: 10,
-    };
+    let mode = Mode::Filled { services: 1_000, instances: 10, nodes: 10 };
     let mut engine = Engine::start(bench, mode).await?;
     let mut generator = Generator::new(engine.address, "service-0.service.consul SRV")?;
     let rate =
         LOAD * generator.saturation_rate(Duration::from_millis(full_or_smoke(2_000, 400)))?;
 
     let measure = async |has_changes: &mut bool, _| {
-        let change_time = if *has_changes {
-            options.time
-        } else {
-            Duration::ZERO
-        };
+        let change_time = if *has_changes { options.time } else { Duration::ZERO };
         let mut stats = LoadStats::default();
         let changes = std::thread::scope(|scope| {
             let changes = scope.spawn(|| fail_and_recover(&mut engine, change_time));
@@ -67,16 +59,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let columns = ["nothing changes", "the node fails and recovers"];
     let mut table = Table::new(format!("DNS at {rate:.0} queries/s while"), columns);
     table.sum("answered", &results, |(stats, _)| stats.responses());
-    table.sum("lost", &results, |(stats, _)| {
-        stats.sent.saturating_sub(stats.responses())
-    });
+    table.sum("lost", &results, |(stats, _)| stats.sent.saturating_sub(stats.responses()));
     table.latencies("latency", &results, |(stats, _)| &stats.latencies);
     table.sum("changes", &results, |(_, changes)| changes.len());
-    table.latencies(
-        "time until a change is visible to DNS",
-        &results,
-        |(_, changes)| changes,
-    );
+    table.latencies("time until a change is visible to DNS", &results, |(_, changes)| changes);
     table.print();
     Ok(())
 }

@@ -58,15 +58,9 @@ impl Server {
         mut launch: Launch,
     ) -> Result<Self> {
         "agent".clone_into(&mut launch.name);
-        launch
-            .flags
-            .extend(["-dev", "-log-level=warn"].map(String::from));
+        launch.flags.extend(["-dev", "-log-level=warn"].map(String::from));
         let agent = start_with_web(bench, program, launch).await?;
-        Ok(Self {
-            name: program.name,
-            address: agent.dns(),
-            daemon: agent.daemon,
-        })
+        Ok(Self { name: program.name, address: agent.dns(), daemon: agent.daemon })
     }
 
     /// Starts another name server on a loopback address.
@@ -79,29 +73,15 @@ impl Server {
     ) -> Result<Self> {
         let (address, daemon) =
             start_name_server(bench, bench.new_address(), wrapper, command, config)?;
-        Ok(Self {
-            name,
-            address,
-            daemon,
-        })
+        Ok(Self { name, address, daemon })
     }
 
     pub(super) async fn wait_for_answer(&self, question: &str) -> Result<()> {
         let question = question.parse()?;
         let answers = async || {
-            let response = send_query(
-                self.address,
-                Transport::Udp,
-                &question,
-                Duration::from_secs(1),
-            )
-            .await?;
-            ensure!(
-                !response.message.answers.is_empty(),
-                "{}: {}",
-                self.name,
-                response.code()
-            );
+            let response =
+                send_query(self.address, Transport::Udp, &question, Duration::from_secs(1)).await?;
+            ensure!(!response.message.answers.is_empty(), "{}: {}", self.name, response.code());
             Ok(())
         };
         self.daemon.wait_until(answers).await
@@ -154,28 +134,14 @@ pub(crate) async fn on_shared_cores(bench: &Bench, rounds: Rounds) -> Result<()>
     let cores = std::thread::available_parallelism()?;
     let per_core = NSD_CONFIG.replace("server-count: 1", &format!("server-count: {cores}"));
     servers.push(Server::peer(bench, "NSD", Vec::new(), NSD, &per_core)?);
-    servers.push(Server::peer(
-        bench,
-        "NSD, one process",
-        Vec::new(),
-        NSD,
-        NSD_CONFIG,
-    )?);
+    servers.push(Server::peer(bench, "NSD, one process", Vec::new(), NSD, NSD_CONFIG)?);
     let questions = bench.new_directory()?.join("questions");
     std::fs::write(&questions, format!("{QUESTION}\n"))?;
     let measure = async |it: &Server| {
-        Ok(Cost::measure(
-            it.address,
-            Load::Dnsperf(&questions),
-            rounds.time,
-            it.cpu_clock(),
-        )?
-        .micros())
+        Ok(Cost::measure(it.address, Load::Dnsperf(&questions), rounds.time, it.cpu_clock())?
+            .micros())
     };
-    let row = (
-        "CPU per answer over UDP, on cores shared with dnsperf",
-        "<= 1 times NSD",
-    );
+    let row = ("CPU per answer over UDP, on cores shared with dnsperf", "<= 1 times NSD");
     compare(row, servers, QUESTION, rounds, measure).await
 }
 
@@ -197,10 +163,8 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
     let zone = KNOT_CONFIG.replace("domain: consul.", "domain: example.");
     let recursor = Server::peer(bench, "recursor", Vec::new(), KNOT, &zone)?;
     recursor.wait_for_answer(OUTSIDE_QUESTION).await?;
-    let forwarding = || Launch {
-        flags: vec![format!("-recursor={}", recursor.address)],
-        ..pinned()
-    };
+    let forwarding =
+        || Launch { flags: vec![format!("-recursor={}", recursor.address)], ..pinned() };
     let mut servers = agents(bench, &bench.builds(), forwarding).await?;
     let config = UNBOUND_CONFIG.replace("RECURSOR", &recursor.address.ip().to_string());
     servers.push(Server::peer(
@@ -210,14 +174,9 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
         &["unbound", "-d", "-c"],
         &config,
     )?);
-    let row = (
-        "CPU per answer for a cached outside name",
-        "<= 1 times Unbound",
-    );
-    compare(row, servers, OUTSIDE_QUESTION, rounds, async |it| {
-        saturate(it, OUTSIDE_QUESTION)
-    })
-    .await?;
+    let row = ("CPU per answer for a cached outside name", "<= 1 times Unbound");
+    compare(row, servers, OUTSIDE_QUESTION, rounds, async |it| saturate(it, OUTSIDE_QUESTION))
+        .await?;
 
     let mut servers = agents(bench, &bench.builds(), pinned).await?;
     let knot = Server::peer(bench, "Knot", taskset(bench), KNOT, KNOT_CONFIG)?;
@@ -225,22 +184,14 @@ pub(crate) async fn on_one_core(bench: &Bench, glibc: &Program, rounds: Rounds) 
     // Knot sets the CPU affinity of its own threads.
     pin(knot.daemon.process.id(), bench.server_cpu)?;
     servers.push(knot);
-    let row = (
-        "CPU per answer over TCP, with a connection for each",
-        "<= 1 times Knot",
-    );
-    compare(row, servers, QUESTION, rounds, async |it| {
-        connect_each_time(it, rounds.time).await
-    })
-    .await?;
+    let row = ("CPU per answer over TCP, with a connection for each", "<= 1 times Knot");
+    compare(row, servers, QUESTION, rounds, async |it| connect_each_time(it, rounds.time).await)
+        .await?;
 
     let programs: Vec<_> = bench.builds().into_iter().chain([glibc]).collect();
     let servers = agents(bench, &programs, pinned).await?;
     let row = ("CPU per answer over UDP, saturated", "<= 1.02 times glibc");
-    compare(row, servers, QUESTION, rounds, async |it| {
-        saturate(it, QUESTION)
-    })
-    .await
+    compare(row, servers, QUESTION, rounds, async |it| saturate(it, QUESTION)).await
 }
 
 /// Has 16 clients open a connection for each query. Returns the CPU per answer, in microseconds.

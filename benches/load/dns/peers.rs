@@ -150,11 +150,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     ];
     let consul = consul.iter().map(|it| ("Consul", it.dns(), &it.daemon));
     let servers = servers.into_iter().chain(consul);
-    let servers = servers.map(|(name, address, daemon)| Server {
-        name,
-        address,
-        daemon,
-    });
+    let servers = servers.map(|(name, address, daemon)| Server { name, address, daemon });
     let mut servers = servers.collect_vec();
     compare_records(&servers, &options.question.parse()?).await?;
     // Knot sets the CPU affinity of its own threads, so pin it again now that it has started.
@@ -166,10 +162,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         let processes = process_tree(server.daemon.process.id());
         let cpu = || processes.iter().map(|&id| Ok(cpu_time(id)?)).sum();
         let cost = |load| Cost::measure(server.address, load, options.time, cpu);
-        Ok([
-            cost(Load::Saturating(&options.question))?,
-            cost(Load::Dnsperf(&questions))?,
-        ])
+        Ok([cost(Load::Saturating(&options.question))?, cost(Load::Dnsperf(&questions))?])
     };
     let results = interleave(options.rounds, &mut servers, measure).await?;
     for version in [["knotd", "--version"], ["nsd", "-v"]] {
@@ -203,9 +196,7 @@ pub(super) fn start_name_server(
 /// `web`. `threads` sets `GOMAXPROCS`, which only affects Consul.
 pub(crate) async fn start_agent(bench: &Bench, program: &Program, threads: usize) -> Result<Agent> {
     let mut launch = Launch::new("agent", &["-dev"]).pinned(bench);
-    launch
-        .wrapper
-        .extend(["env".to_owned(), format!("GOMAXPROCS={threads}")]);
+    launch.wrapper.extend(["env".to_owned(), format!("GOMAXPROCS={threads}")]);
     start_with_web(bench, program, launch).await
 }
 
@@ -226,19 +217,11 @@ pub(super) async fn start_with_web(
 /// differ from herald's.
 async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<()> {
     let mut expected = None;
-    for server in servers
-        .iter()
-        .filter(|it| !["identity", "echo"].contains(&it.name))
-    {
+    for server in servers.iter().filter(|it| !["identity", "echo"].contains(&it.name)) {
         let response = server.daemon.wait_until(async || {
             let timeout = Duration::from_secs(1);
             let response = send_query(server.address, Transport::Udp, question, timeout).await?;
-            ensure!(
-                u16::from(response.code()) == 0,
-                "{}: {}",
-                server.name,
-                response.code()
-            );
+            ensure!(u16::from(response.code()) == 0, "{}: {}", server.name, response.code());
             Ok(response)
         });
         let response = response.await?;
@@ -250,10 +233,7 @@ async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<
         });
         let expected = expected.get_or_insert_with(|| records.clone());
         if records != *expected {
-            eprintln!(
-                "warning: {} has {records:?}, but herald {expected:?}",
-                server.name
-            );
+            eprintln!("warning: {} has {records:?}, but herald {expected:?}", server.name);
         }
     }
     Ok(())
@@ -274,9 +254,7 @@ fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
     let mut table = Table::new("one UDP worker", servers.iter().map(|it| it.name));
     for (index, load) in loads.into_iter().enumerate() {
         let mut row = |title: &str, decimals: usize, metric: fn(&Cost) -> f64| {
-            let medians = results
-                .iter()
-                .map(|it| it.median(|costs| metric(&costs[index])));
+            let medians = results.iter().map(|it| it.median(|costs| metric(&costs[index])));
             table.row(title, medians.map(|median| format!("{median:.decimals$}")));
         };
         row(&format!("{load}: responses/s"), 0, Cost::rate);
@@ -294,9 +272,7 @@ fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
         if let Some((numerator, denominator)) = micros(first).zip(micros(second)) {
             let ratios =
                 [0, 1].map(|index| format!("{:.2}", numerator[index] / denominator[index]));
-            table
-                .row(format!("{first} / {second}"), ratios)
-                .target(target);
+            table.row(format!("{first} / {second}"), ratios).target(target);
         }
     }
     table.print();

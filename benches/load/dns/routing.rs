@@ -65,10 +65,7 @@ async fn count(
     options: &Options,
 ) -> Result<f64> {
     let question = question.parse::<Question>()?;
-    Ok(callgrind
-        .count(&agent.daemon, agent.dns(), &question, options.queries)
-        .await?
-        .0)
+    Ok(callgrind.count(&agent.daemon, agent.dns(), &question, options.queries).await?.0)
 }
 
 /// Compares the default settings with the earlier build, and with counting callers.
@@ -77,22 +74,14 @@ async fn settings(bench: &Bench, options: &Options) -> Result<()> {
     for program in bench.builds() {
         subjects.push(start_counted(bench, program, &[]).await?);
     }
-    let mut defaults = Table::new(
-        "instructions with nothing set",
-        bench.builds().iter().map(|it| it.name),
-    );
+    let mut defaults =
+        Table::new("instructions with nothing set", bench.builds().iter().map(|it| it.name));
     let mut callers = Table::new("instructions", ["counting callers", "not counting"]);
     for question in [QUESTION, "web.service.consul A", "no.service.consul A"] {
-        let results = interleave(3, &mut subjects, async |it, _| {
-            count(it, question, options).await
-        })
-        .await?;
-        defaults
-            .median(question, &results[1..], |it| *it)
-            .target("<= 1.01");
-        callers
-            .median(question, &results[..2], |it| *it)
-            .target("<= 1.03");
+        let results =
+            interleave(3, &mut subjects, async |it, _| count(it, question, options).await).await?;
+        defaults.median(question, &results[1..], |it| *it).target("<= 1.01");
+        callers.median(question, &results[..2], |it| *it).target("<= 1.03");
     }
     defaults.print();
     callers.print();
@@ -120,9 +109,7 @@ async fn zones(bench: &Bench, options: &Options) -> Result<()> {
             count(&mut subject, &format!("{name}.service.consul A"), options).await
         };
         let results = interleave(3, &mut names, measure).await?;
-        table
-            .median(format!("{size} instances"), &results, |it| *it)
-            .target("<= 1.15");
+        table.median(format!("{size} instances"), &results, |it| *it).target("<= 1.15");
     }
     table.print();
     Ok(())
@@ -131,19 +118,10 @@ async fn zones(bench: &Bench, options: &Options) -> Result<()> {
 /// Starts a dnstap reader that discards what it reads, and returns its socket.
 async fn start_reader(bench: &Bench) -> Result<(String, Daemon)> {
     let socket = bench.new_directory()?.join("s").display().to_string();
-    let reader = [
-        "fstrm_capture",
-        "-t",
-        "protobuf:dnstap.Dnstap",
-        "-u",
-        &socket,
-        "-w",
-        "/dev/null",
-    ];
+    let reader =
+        ["fstrm_capture", "-t", "protobuf:dnstap.Dnstap", "-u", &socket, "-w", "/dev/null"];
     let reader = Daemon::spawn(bench, reader.map(str::to_owned).to_vec())?;
-    reader
-        .wait_until(async || Ok(std::fs::metadata(&socket).map(drop)?))
-        .await?;
+    reader.wait_until(async || Ok(std::fs::metadata(&socket).map(drop)?)).await?;
     Ok((socket, reader))
 }
 
@@ -163,9 +141,7 @@ async fn dnstap(bench: &Bench, options: &Options) -> Result<()> {
         |config: &str| start_name_server(bench, bench.new_address(), taskset(bench), KNOT, config);
     let knots = [knot(&(module + KNOT_CONFIG))?, knot(KNOT_CONFIG)?];
     for (address, daemon) in &knots {
-        daemon
-            .wait_until(async || count_addresses(*address, "web").await)
-            .await?;
+        daemon.wait_until(async || count_addresses(*address, "web").await).await?;
         // Knot sets the CPU affinity of its own threads.
         pin(daemon.process.id(), bench.server_cpu)?;
     }
@@ -177,26 +153,17 @@ async fn dnstap(bench: &Bench, options: &Options) -> Result<()> {
         (knots[1].0, &knots[1].1),
     ];
     let measure = async |(address, daemon): &mut (_, &Daemon), _| {
-        Cost::measure(*address, Load::Saturating(QUESTION), options.time, || {
-            daemon.cpu_time()
-        })
+        Cost::measure(*address, Load::Saturating(QUESTION), options.time, || daemon.cpu_time())
     };
     let results = interleave(options.rounds, &mut servers, measure).await?;
     let mut table = Table::new("one saturated core", ["with dnstap", "without"]);
-    for (name, target, results) in [
-        ("herald", ">= 0.85", &results[..2]),
-        ("Knot", "", &results[2..]),
-    ] {
-        table
-            .median(format!("{name}: responses/s"), results, Cost::rate)
-            .target(target);
+    for (name, target, results) in
+        [("herald", ">= 0.85", &results[..2]), ("Knot", "", &results[2..])]
+    {
+        table.median(format!("{name}: responses/s"), results, Cost::rate).target(target);
         table.median("… CPU per response, µs", results, Cost::micros);
     }
-    let metrics = tapped
-        .connect()
-        .await?
-        .get("/v1/agent/metrics?format=prometheus")
-        .await?;
+    let metrics = tapped.connect().await?.get("/v1/agent/metrics?format=prometheus").await?;
     let dropped = crate::daemon::number_after(
         "\nherald_dns_log_dropped_total",
         &String::from_utf8_lossy(metrics.body()),

@@ -35,11 +35,7 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     bench.pin_load()?;
-    let mode = if options.identity {
-        Mode::Identity
-    } else {
-        Mode::Single
-    };
+    let mode = if options.identity { Mode::Identity } else { Mode::Single };
     let mut engine = Engine::start(bench, mode).await?;
     let mut generator = Generator::new(engine.address, QUESTION)?;
     let saturation = generator.saturation_rate(options.time.min(Duration::from_secs(5)))?;
@@ -67,31 +63,19 @@ fn overload(
     let drops = generator.kernel_drops()? - drops_before;
 
     let mut table = Table::new(format!("2 x saturation for {time:?}"), ["result"]);
-    let share = |rate: f64| {
-        [format!(
-            "{rate:.0}/s, {:.1} % of saturation",
-            100.0 * rate / saturation
-        )]
-    };
-    table
-        .row("offered", share(per_second(stats.sent, time)))
-        .target("200 %");
+    let share =
+        |rate: f64| [format!("{rate:.0}/s, {:.1} % of saturation", 100.0 * rate / saturation)];
+    table.row("offered", share(per_second(stats.sent, time))).target("200 %");
     table.row("goodput", share(goodput)).target(">= 90 %");
-    table
-        .row("latency: p50, p99, max", [&stats.latencies])
-        .target("p99 <= 10 ms");
+    table.row("latency: p50, p99, max", [&stats.latencies]).target("p99 <= 10 ms");
     let (sent, received) = (stats.sent, stats.responses());
     let (answered, shed, dropped) = (outcomes.answered, outcomes.shed, outcomes.kernel_dropped);
     let missing = |total: usize, known: usize| [total.cast_signed() - known.cast_signed()];
     let title =
         format!("sent {sent} - answered {answered} - shed {shed} - kernel-dropped {dropped}");
-    table
-        .row(title, missing(sent, answered + shed + dropped))
-        .target("0");
+    table.row(title, missing(sent, answered + shed + dropped)).target("0");
     let title = format!("answered - received {received} - dropped at the load generator {drops}");
-    table
-        .row(title, missing(answered, received + drops))
-        .target("0");
+    table.row(title, missing(answered, received + drops)).target("0");
     let memory = format!("{} KiB, {} KiB", memory_before >> 10, memory >> 10);
     table.row("RSS before, after", [memory]).target("flat");
     table.print();
@@ -110,10 +94,7 @@ fn pause(engine: &mut Engine, generator: &mut Generator, rate: f64) -> Result<()
     generator.drain(&mut stats);
     let outcomes = engine.take_outcomes()?;
 
-    let mut table = Table::new(
-        format!("SIGSTOP for {PAUSE:?} at half of saturation"),
-        ["result"],
-    );
+    let mut table = Table::new(format!("SIGSTOP for {PAUSE:?} at half of saturation"), ["result"]);
     table.row("sent", [stats.sent]);
     table.row("answered", [outcomes.answered]);
     table.row("shed", [outcomes.shed]);

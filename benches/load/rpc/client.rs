@@ -46,14 +46,7 @@ impl Session {
         let service = id.rsplit_once(':').map_or(id, |(service, _)| service);
         let body = encode(|writer| {
             writer.map(5);
-            write_pairs(
-                writer,
-                &[
-                    ("Address", "10.0.0.1"),
-                    ("Datacenter", "dc1"),
-                    ("Node", NODE),
-                ],
-            );
+            write_pairs(writer, &[("Address", "10.0.0.1"), ("Datacenter", "dc1"), ("Node", NODE)]);
             writer.string("Check");
             writer.map(5);
             let check = [
@@ -73,9 +66,7 @@ impl Session {
             writer.array(1);
             writer.string("bench");
         });
-        self.call("Catalog.Register", &body, TIMEOUT)
-            .await
-            .map(drop)
+        self.call("Catalog.Register", &body, TIMEOUT).await.map(drop)
     }
 
     /// Removes everything that [`Self::register`] has registered.
@@ -84,9 +75,7 @@ impl Session {
             writer.map(2);
             write_pairs(writer, &[("Datacenter", "dc1"), ("Node", NODE)]);
         });
-        self.call("Catalog.Deregister", &body, TIMEOUT)
-            .await
-            .map(drop)
+        self.call("Catalog.Deregister", &body, TIMEOUT).await.map(drop)
     }
 
     /// Calls `Health.ServiceNodes`, as a blocking query unless `index` is 0. Checks that the
@@ -103,11 +92,7 @@ impl Session {
             writer.string("MinQueryIndex");
             writer.unsigned(index);
         });
-        let timeout = if index == 0 {
-            TIMEOUT
-        } else {
-            BLOCKING_TIMEOUT
-        };
+        let timeout = if index == 0 { TIMEOUT } else { BLOCKING_TIMEOUT };
         let response = self.call("Health.ServiceNodes", &body, timeout).await?;
         let mut reader = Reader::new(&response);
         let (mut index, mut rows) = (0, 0);
@@ -121,10 +106,7 @@ impl Session {
                 _ => reader.skip()?,
             }
         }
-        ensure!(
-            rows == instances,
-            "{service} has {rows} instances, not {instances}"
-        );
+        ensure!(rows == instances, "{service} has {rows} instances, not {instances}");
         Ok(index)
     }
 

@@ -95,11 +95,7 @@ async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Tab
         Ok((bytes as f64 / 1_024.0 / count as f64, micros))
     };
     let results = side_by_side(1, servers, measure).await?;
-    table.median(
-        format!("{count} idle sessions: memory per session, KiB"),
-        &results,
-        |it| it.0,
-    );
+    table.median(format!("{count} idle sessions: memory per session, KiB"), &results, |it| it.0);
     table.median("… CPU per session, µs/s", &results, |it| it.1);
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())
@@ -133,28 +129,19 @@ async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Tabl
         queries: JoinSet::new(),
     };
     let mut watchers: Vec<_> = servers.iter().map(new_watchers).collect();
-    let memory = interleave(1, &mut watchers, async |it, _| {
-        it.start(count, &tasks).await
-    })
-    .await?;
+    let memory = interleave(1, &mut watchers, async |it, _| it.start(count, &tasks).await).await?;
     let change = async |it: &mut Watchers<'_>, round| it.change(round, count / SERVICES).await;
     let results = interleave(options.changes, &mut watchers, change).await?;
 
     let title = format!("{count} blocking queries: memory per query, KiB");
-    table.median(title, &memory, |bytes| {
-        *bytes as f64 / 1_024.0 / count as f64
-    });
+    table.median(title, &memory, |bytes| *bytes as f64 / 1_024.0 / count as f64);
     let title = format!(
         "time from a change to the responses of its service's {} queries",
         count / SERVICES
     );
     table.latencies(title, &results, |it| &it.latencies);
-    table.sum("… queries of other services woken", &results, |it| {
-        it.other_services
-    });
-    table.median("… CPU per change, ms", &results, |it| {
-        it.cpu.as_secs_f64() * 1e3
-    });
+    table.sum("… queries of other services woken", &results, |it| it.other_services);
+    table.median("… CPU per change, ms", &results, |it| it.cpu.as_secs_f64() * 1e3);
     drop(watchers);
     tasks.stop(Duration::from_secs(1)).await;
     Ok(())
@@ -166,9 +153,7 @@ impl Watchers<'_> {
     async fn start(&mut self, count: usize, tasks: &Tasks) -> Result<u64> {
         for service in 0..SERVICES {
             // Register one instance of each service, on port 1,000.
-            self.writer
-                .register(&format!("watched-{service}"), 1_000)
-                .await?;
+            self.writer.register(&format!("watched-{service}"), 1_000).await?;
         }
         let empty_bytes = self.server.daemon.resident_bytes()?;
         for first in (0..count).step_by(QUERIES_PER_SESSION) {
@@ -178,9 +163,7 @@ impl Watchers<'_> {
                 self.queries.spawn(async move {
                     let (service, mut index) = (number % SERVICES, 0);
                     loop {
-                        index = session
-                            .health(&format!("watched-{service}"), index, 1)
-                            .await?;
+                        index = session.health(&format!("watched-{service}"), index, 1).await?;
                         let mut responses = responses.lock().expect("the lock is never poisoned");
                         responses.push((service, monotonic()));
                     }
@@ -189,11 +172,7 @@ impl Watchers<'_> {
         }
         // The first query of each task returns at once.
         self.take_responses(count).await?;
-        Ok(self
-            .server
-            .daemon
-            .resident_bytes()?
-            .saturating_sub(empty_bytes))
+        Ok(self.server.daemon.resident_bytes()?.saturating_sub(empty_bytes))
     }
 
     /// Changes one service, and checks that exactly `expected` queries for that service are woken.
@@ -201,19 +180,14 @@ impl Watchers<'_> {
         // A new port in each round makes the registration a real change.
         let (service, port) = (round % SERVICES, 2_000 + u16::try_from(round)?);
         let (cpu_before, sent_at) = (self.server.daemon.cpu_time()?, monotonic());
-        self.writer
-            .register(&format!("watched-{service}"), port)
-            .await?;
+        self.writer.register(&format!("watched-{service}"), port).await?;
         let responses = self.take_responses(expected).await?;
         let mut latencies = Latencies::default();
         for (_, arrival) in responses.iter().filter(|(woken, _)| *woken == service) {
             latencies.push(arrival.duration_since(sent_at));
         }
         let woken = latencies.len();
-        ensure!(
-            woken == expected,
-            "a change woke {woken} queries, not {expected}"
-        );
+        ensure!(woken == expected, "a change woke {woken} queries, not {expected}");
         Ok(Wakeups {
             latencies,
             other_services: responses.len() - woken,
@@ -261,9 +235,7 @@ async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> R
                 // Every round starts from the same catalog.
                 session.deregister_all().await?;
                 for instance in 1..=3 {
-                    session
-                        .register(&format!("web:{instance}"), 8_000 + instance)
-                        .await?;
+                    session.register(&format!("web:{instance}"), 8_000 + instance).await?;
                 }
                 let load = drive(vec![session; streams], during(options.time), &call);
                 Throughput::measure(slice::from_ref(server), load).await

@@ -151,10 +151,7 @@ impl AccessControl {
     ) -> Result<Arc<Permissions>, AccessDenied> {
         let digest = Digest::of(token.map_or(ANONYMOUS_SECRET, |it| it));
         let entries = self.cache.read();
-        let cached = entries
-            .by_digest
-            .get(&digest)
-            .filter(|it| it.checked_at == acl.last_change());
+        let cached = entries.by_digest.get(&digest).filter(|it| it.checked_at == acl.last_change());
         let cached = cached.map(|it| Arc::clone(&it.permissions));
         drop(entries);
         let permissions = cached.map_or_else(|| self.refresh(acl, digest, token), Ok)?;
@@ -182,9 +179,8 @@ impl AccessControl {
         let unusable =
             |reason| AccessDenied::Refused(format!("the token cannot be resolved: {reason}"));
         let mut granted = Vec::new();
-        for policy in token
-            .effective_policies(roles, policies, &self.datacenter)
-            .map_err(unusable)?
+        for policy in
+            token.effective_policies(roles, policies, &self.datacenter).map_err(unusable)?
         {
             let text = policy.rules.as_deref().unwrap_or_default();
             let source = match &*policy.id {
@@ -214,11 +210,7 @@ impl AccessControl {
     /// # Errors
     /// As [`AccessControl::compile`].
     pub fn compile_stored(&self, acl: &Acl, token: &Token) -> Result<Permissions, AccessDenied> {
-        let roles: Vec<_> = token
-            .roles
-            .iter()
-            .filter_map(|it| Role::find(acl, &it.id))
-            .collect();
+        let roles: Vec<_> = token.roles.iter().filter_map(|it| Role::find(acl, &it.id)).collect();
         let ids = token.policy_ids(&roles).into_iter();
         let policies: Vec<_> = ids.filter_map(|id| Policy::find(acl, &id)).collect();
         self.compile(token, &roles, &policies)
@@ -258,11 +250,7 @@ impl AccessControl {
             *entries = Cache::default();
         }
         let permissions = Arc::new(permissions);
-        let entry = Cached {
-            permissions: Arc::clone(&permissions),
-            checked_at,
-            versions,
-        };
+        let entry = Cached { permissions: Arc::clone(&permissions), checked_at, versions };
         entries.by_digest.insert(digest, entry);
         Ok(permissions)
     }
@@ -284,9 +272,7 @@ mod tests {
         let mut token = Token::new("");
         assert!(AccessControl::default().compile(&token, &[], &[]).is_ok());
         token.legacy_rules = r#"key "" { policy = "deny" }"#.to_owned();
-        let refusal = AccessControl::default()
-            .compile(&token, &[], &[])
-            .unwrap_err();
+        let refusal = AccessControl::default().compile(&token, &[], &[]).unwrap_err();
         assert!(refusal.to_string().contains("legacy Rules"), "{refusal}");
     }
 }

@@ -77,10 +77,9 @@ impl AgentTokens {
     /// Loads the configured tokens, and those in `file`, which take precedence. This blocks.
     pub(crate) fn load(config: &Config, file: Option<PathBuf>) -> Result<Self, TokenFileError> {
         let persisted = match &file {
-            Some(path) => read(path).map_err(|source| TokenFileError {
-                path: path.clone(),
-                source,
-            })?,
+            Some(path) => {
+                read(path).map_err(|source| TokenFileError { path: path.clone(), source })?
+            }
             None => Tokens::default(),
         };
         let tokens = Self {
@@ -104,9 +103,7 @@ impl AgentTokens {
     pub fn get(&self, kind: TokenKind) -> Option<TokenSecret> {
         let in_use = self.in_use.borrow();
         let falls_back = !matches!(kind, TokenKind::Recovery | TokenKind::Replication);
-        let fallback = in_use[TokenKind::Default as usize]
-            .as_ref()
-            .filter(|_| falls_back);
+        let fallback = in_use[TokenKind::Default as usize].as_ref().filter(|_| falls_back);
         in_use[kind as usize].as_ref().or(fallback).cloned()
     }
 
@@ -129,14 +126,10 @@ impl AgentTokens {
                 pairs.filter_map(|(kind, token)| Some((kind.to_string(), token.as_deref()?)));
             let text = pairs.collect::<serde_json::Value>().to_string();
             let written = private_file::replace(path, text.as_bytes());
-            written.map_err(|source| TokenFileError {
-                path: path.clone(),
-                source,
-            })?;
+            written.map_err(|source| TokenFileError { path: path.clone(), source })?;
             sources.1 = persisted;
         }
-        self.in_use
-            .send_modify(|in_use| in_use[kind as usize] = token);
+        self.in_use.send_modify(|in_use| in_use[kind as usize] = token);
         Ok(())
     }
 
@@ -158,8 +151,7 @@ impl AgentTokens {
                 continue;
             }
             if persisted[slot].is_none() {
-                self.in_use
-                    .send_modify(|in_use| in_use[slot].clone_from(token));
+                self.in_use.send_modify(|in_use| in_use[slot].clone_from(token));
             } else if token.is_some() && persisted[slot] != *token {
                 tracing::warn!(
                     "acl.tokens.{kind} has no effect, because a persisted token overrides it"

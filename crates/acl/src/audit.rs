@@ -118,9 +118,7 @@ fn encode_line(event: &AuditEvent<'_>) -> Vec<u8> {
         operation: truncate_utf8(event.operation, MAX_TEXT_BYTES),
         subject: truncate_utf8(event.subject, MAX_TEXT_BYTES),
         permissions: &permissions,
-        error: event
-            .error
-            .map(|error| truncate_utf8(error, MAX_TEXT_BYTES)),
+        error: event.error.map(|error| truncate_utf8(error, MAX_TEXT_BYTES)),
         ..*event
     };
     let time = Utc::new(clock::since_epoch()).to_string();

@@ -131,30 +131,20 @@ fn renamed<T: FromField + 'static>(name: &'static str) -> Key<T> {
         let legacy = LEGACY_KEYS.iter().filter(|(_, current)| *current == name);
         let names = legacy.map(|(legacy, _)| *legacy).chain([name]);
         // Every name is taken, or it would count as unknown.
-        names.fold(None, |value, name| {
-            source.take(name).and_then(|mut it| it.get()).or(value)
-        })
+        names.fold(None, |value, name| source.take(name).and_then(|mut it| it.get()).or(value))
     })
 }
 
-#[expect(
-    clippy::option_option,
-    reason = "the outer option says whether the key is set"
-)]
+#[expect(clippy::option_option, reason = "the outer option says whether the key is set")]
 fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
     let mut sinks = field.map(|sink| {
         sink.object(|fields| {
             // Consul has no other values for these either.
-            for (key, only) in [
-                ("type", "file"),
-                ("format", "json"),
-                ("delivery_guarantee", "best-effort"),
-            ] {
-                let check = |text: &str| {
-                    (text == only)
-                        .then_some(())
-                        .ok_or(format!("expected {only}"))
-                };
+            for (key, only) in
+                [("type", "file"), ("format", "json"), ("delivery_guarantee", "best-effort")]
+            {
+                let check =
+                    |text: &str| (text == only).then_some(()).ok_or(format!("expected {only}"));
                 fields.get_with(key, |it| it.parse("a string", check));
             }
             // Ignoring the permissions could leave the log readable to more users than intended.
@@ -166,11 +156,7 @@ fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
             FileConfig {
                 path: fields.get("path"),
                 max_bytes: Some(fields.get("rotate_bytes")).filter(|bytes| *bytes > 0),
-                max_age: if max_age.is_zero() {
-                    default.max_age
-                } else {
-                    max_age
-                },
+                max_age: if max_age.is_zero() { default.max_age } else { max_age },
                 max_rotated_files: (max_files > 0).then_some(max_files),
             }
         })

@@ -45,11 +45,7 @@ pub(crate) struct Recorder {
 impl DryRun {
     /// Returns a recorder for `token`.
     pub(crate) fn recorder(&self, token: Option<TokenSecret>) -> Recorder {
-        Recorder {
-            token,
-            lacking: Arc::default(),
-            dry_run: self.clone(),
-        }
+        Recorder { token, lacking: Arc::default(), dry_run: self.clone() }
     }
 
     /// Removes and returns the recorded rules, by token.
@@ -91,12 +87,7 @@ impl Recorder {
         }
         if lacking.len() < MAX_RULES_PER_REPORT {
             let (resource, name, access) = (permission.resource, name.into(), permission.access);
-            lacking.insert(Rule {
-                resource,
-                is_prefix,
-                name,
-                access,
-            });
+            lacking.insert(Rule { resource, is_prefix, name, access });
         }
     }
 }
@@ -117,17 +108,10 @@ pub fn suggest_rules(lacking: &[Rule]) -> Vec<Rule> {
         let level = levels.entry(key).or_insert(rule.access);
         *level = rule.access.max(*level);
     }
-    let rules = levels
-        .iter()
-        .map(|(&(resource, name, is_prefix), &access)| {
-            let name = name.into();
-            Rule {
-                resource,
-                is_prefix,
-                name,
-                access,
-            }
-        });
+    let rules = levels.iter().map(|(&(resource, name, is_prefix), &access)| {
+        let name = name.into();
+        Rule { resource, is_prefix, name, access }
+    });
     let rules: Vec<_> = rules.collect();
     // A more specific rule takes precedence, so one that is weaker than its prefix would take away
     // what the prefix grants.

@@ -155,10 +155,7 @@ impl<'a> Permission<'a> {
     /// Extends the permission to every name that starts with its name.
     #[must_use]
     pub fn for_tree(self) -> Self {
-        Self {
-            is_tree: true,
-            ..self
-        }
+        Self { is_tree: true, ..self }
     }
 
     /// Returns whether this is a permission to write.
@@ -169,28 +166,19 @@ impl<'a> Permission<'a> {
     /// Marks the name as that of a stored object; see [`NameSource::State`].
     #[must_use]
     pub fn stored(self) -> Self {
-        Self {
-            source: NameSource::State,
-            ..self
-        }
+        Self { source: NameSource::State, ..self }
     }
 
     /// Marks the name as one that was found on `node`; see [`NameSource::Node`].
     #[must_use]
     pub fn stored_on(self, node: &'a str) -> Self {
-        Self {
-            source: NameSource::Node(node),
-            ..self
-        }
+        Self { source: NameSource::Node(node), ..self }
     }
 
     /// Accepts write permission on `node` instead.
     #[must_use]
     pub fn or_node(self, node: &'a str) -> Self {
-        Self {
-            or_node: Some(node),
-            ..self
-        }
+        Self { or_node: Some(node), ..self }
     }
 }
 

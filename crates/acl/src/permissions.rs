@@ -56,18 +56,12 @@ pub struct Viewer {
 impl Permissions {
     /// Returns the permissions of any caller while access is not controlled.
     pub fn unrestricted() -> Self {
-        Self {
-            reads_all: [true; Resource::COUNT],
-            ..Self::default()
-        }
+        Self { reads_all: [true; Resource::COUNT], ..Self::default() }
     }
 
     /// Merges `rules` into the permissions of the token `accessor`.
     pub(crate) fn new(accessor: &str, rules: impl IntoIterator<Item = SourcedRule>) -> Self {
-        let mut merged = Self {
-            accessor: Some(accessor.into()),
-            ..Self::default()
-        };
+        let mut merged = Self { accessor: Some(accessor.into()), ..Self::default() };
         for (rule, source) in rules {
             let NameRules { exact, prefixes } = &mut merged.rules[rule.resource as usize];
             let by_name = if rule.is_prefix { prefixes } else { exact };
@@ -89,9 +83,7 @@ impl Permissions {
 
     /// Returns whether the token has expired.
     pub fn has_expired(&self) -> bool {
-        self.expires
-            .known()
-            .is_some_and(|expiry| expiry <= clock::timestamp())
+        self.expires.known().is_some_and(|expiry| expiry <= clock::timestamp())
     }
 
     /// Returns whether rules let the token read every name of each of `resources`.
@@ -108,15 +100,8 @@ impl Permissions {
             };
             // A dry run records for each token what it has read.
             let recorded_for = self.recorder.as_ref().and(self.accessor.as_ref());
-            let flags = (
-                self.accessor.is_some(),
-                self.is_anonymous(),
-                self.allows_by_default,
-            );
-            Digest::of(&format!(
-                "{:?}",
-                (self.rules.each_ref().map(readable), flags, recorded_for)
-            ))
+            let flags = (self.accessor.is_some(), self.is_anonymous(), self.allows_by_default);
+            Digest::of(&format!("{:?}", (self.rules.each_ref().map(readable), flags, recorded_for)))
         })
     }
 
@@ -142,10 +127,7 @@ impl Permissions {
     ///
     /// Only the rules decide. If the mark depended on the rows that exist, it would confirm guesses.
     pub fn marks_filtered(&self, needed: &[Permission<'_>]) -> bool {
-        !needed
-            .iter()
-            .all(|permission| self.would_allow(*permission))
-            && !self.is_anonymous()
+        !needed.iter().all(|permission| self.would_allow(*permission)) && !self.is_anonymous()
     }
 
     /// Returns whether the token may learn that a node, service or query with this name exists or has
@@ -261,20 +243,14 @@ impl Permissions {
         if is_quoted {
             return missing.to_string();
         }
-        let Permission {
-            resource, access, ..
-        } = missing;
+        let Permission { resource, access, .. } = missing;
         format!("'{resource}:{access}' on a name that it may not read")
     }
 
     fn fold_reads(&self, resource: Resource) -> NameRules<bool> {
         let mut folded = NameRules::default();
         for (rule, _) in self.rules[resource as usize].below("") {
-            let by_name = if rule.is_prefix {
-                &mut folded.prefixes
-            } else {
-                &mut folded.exact
-            };
+            let by_name = if rule.is_prefix { &mut folded.prefixes } else { &mut folded.exact };
             let name = rule.name.to_ascii_lowercase().into();
             *by_name.entry(name).or_insert(true) &= rule.access.grants(Access::Read);
         }
@@ -344,10 +320,7 @@ mod tests {
         for (levels, expected) in [(["read", "write"], true), (["deny", "write"], false)] {
             let [first, second] = levels.map(rule);
             for order in [[&*first, &*second], [&*second, &*first]] {
-                assert_eq!(
-                    permissions(&order).allows(Resource::Service.write("a")),
-                    expected
-                );
+                assert_eq!(permissions(&order).allows(Resource::Service.write("a")), expected);
             }
         }
     }
@@ -358,10 +331,7 @@ mod tests {
             r#"key_prefix "a/" { policy = "write" } key "a/b/c" { policy = "read" }"#,
         ]);
         let writes_tree = |name| token.allows(Resource::Key.write(name).for_tree());
-        assert_eq!(
-            ["a", "a/", "a/b/", "a/c/"].map(writes_tree),
-            [false, false, false, true]
-        );
+        assert_eq!(["a", "a/", "a/b/", "a/c/"].map(writes_tree), [false, false, false, true]);
     }
 
     #[test]
@@ -389,17 +359,11 @@ mod tests {
         let write = |name| Resource::Service.write(name);
         for (needed, expected) in [
             (write("web").stored(), r#"'service:write' on "web""#),
-            (
-                write("db").stored(),
-                "'service:write' on a name that it may not read",
-            ),
+            (write("db").stored(), "'service:write' on a name that it may not read"),
             (write("web").stored_on("a"), r#"'service:write' on "web""#),
             (write("web").stored_on("b"), r#"'node:write' on "b""#),
             (write("db").stored_on("A"), r#"'node:write' on "A""#),
-            (
-                Resource::Node.write("a").stored_on("A"),
-                r#"'node:write' on "A""#,
-            ),
+            (Resource::Node.write("a").stored_on("A"), r#"'node:write' on "A""#),
         ] {
             assert_eq!(token.describe_missing(needed), expected);
         }
@@ -412,10 +376,7 @@ mod tests {
             r#"node "Web" { policy = "read" }"#,
         ]);
         let observes = |name| token.may_observe(Resource::Service, name);
-        assert_eq!(
-            ["Pay", "pay", "PAY", "shop"].map(observes),
-            [false, false, false, true]
-        );
+        assert_eq!(["Pay", "pay", "PAY", "shop"].map(observes), [false, false, false, true]);
         assert!(token.may_observe(Resource::Node, "web"));
         assert!(!token.may_observe(Resource::Node, "db"));
     }

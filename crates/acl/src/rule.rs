@@ -59,12 +59,7 @@ pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
                 for block in members(&entry.node, &key)? {
                     let access = block_access(resource, block)?;
                     let name = block.key.as_str().into();
-                    parsed.rules.push(Rule {
-                        resource,
-                        is_prefix,
-                        name,
-                        access,
-                    });
+                    parsed.rules.push(Rule { resource, is_prefix, name, access });
                 }
             }
             // Go's encoders write an unset resource as an empty string.
@@ -90,30 +85,20 @@ pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
 impl Rule {
     /// Returns the permission that the rule grants.
     pub fn permission(&self) -> Permission<'_> {
-        Permission {
-            is_tree: self.is_prefix,
-            ..self.resource.access(self.access, &self.name)
-        }
+        Permission { is_tree: self.is_prefix, ..self.resource.access(self.access, &self.name) }
     }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            resource, access, ..
-        } = self;
+        let Self { resource, access, .. } = self;
         if !resource.is_named() {
             return write!(formatter, "{resource} = \"{access}\"");
         }
         let suffix = if self.is_prefix { "_prefix" } else { "" };
         // HCL reads JSON's escapes. `$` is escaped too, since `${` would suspend them.
-        let name = serde_json::Value::from(&*self.name)
-            .to_string()
-            .replace('$', "\\u0024");
-        write!(
-            formatter,
-            "{resource}{suffix} {name} {{ policy = \"{access}\" }}"
-        )
+        let name = serde_json::Value::from(&*self.name).to_string().replace('$', "\\u0024");
+        write!(formatter, "{resource}{suffix} {name} {{ policy = \"{access}\" }}")
     }
 }
 
@@ -123,10 +108,7 @@ fn members<'a>(node: &'a Node, key: &str) -> Result<Vec<&'a Entry>, Problem> {
         Value::List(items) => items,
         _ => std::slice::from_ref(node),
     };
-    if objects
-        .iter()
-        .all(|it| matches!(it.value, Value::Object(_)))
-    {
+    if objects.iter().all(|it| matches!(it.value, Value::Object(_))) {
         return Ok(objects.iter().flat_map(Node::entries).collect());
     }
     let message = format!("expected a rule such as {key} \"name\" {{ policy = \"read\" }}");
@@ -159,22 +141,18 @@ fn level(resource: &str, node: &Node) -> Result<Access, Problem> {
     };
     let is_key = resource == "key";
     let access = text.to_ascii_lowercase().parse().ok();
-    access
-        .filter(|it| is_key || *it != Access::List)
-        .ok_or_else(|| {
-            let (text, list) = (quote_truncated(text), if is_key { "list, " } else { "" });
-            let message =
-                format!("Invalid {resource} policy: {text}, expected read, {list}write or deny");
-            Problem::at(node.location.clone(), message)
-        })
+    access.filter(|it| is_key || *it != Access::List).ok_or_else(|| {
+        let (text, list) = (quote_truncated(text), if is_key { "list, " } else { "" });
+        let message =
+            format!("Invalid {resource} policy: {text}, expected read, {list}write or deny");
+        Problem::at(node.location.clone(), message)
+    })
 }
 
 fn unknown_resource(entry: &Entry) -> Problem {
     let with_prefix = |it: &Resource| it.is_named().then(|| format!("{it}_prefix"));
     let names = Resource::VARIANTS.iter();
-    let names: Vec<_> = names
-        .flat_map(|it| [Some(it.to_string()), with_prefix(it)])
-        .collect();
+    let names: Vec<_> = names.flat_map(|it| [Some(it.to_string()), with_prefix(it)]).collect();
     let names: Vec<_> = names.iter().flatten().map(String::as_str).collect();
     let hint = match closest_match(&entry.key, &names) {
         Some(name) => format!("did you mean {name}?"),
@@ -189,20 +167,12 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> Vec<String> {
-        parse(text)
-            .unwrap()
-            .rules
-            .iter()
-            .map(Rule::to_string)
-            .collect()
+        parse(text).unwrap().rules.iter().map(Rule::to_string).collect()
     }
 
     #[test]
     fn hcl_and_both_forms_of_json_give_the_same_rules() {
-        let expected = [
-            r#"key_prefix "a/" { policy = "list" }"#,
-            r#"operator = "read""#,
-        ];
+        let expected = [r#"key_prefix "a/" { policy = "list" }"#, r#"operator = "read""#];
         for text in [
             &expected.join("\n"),
             r#"key_prefix = { "a/" = { policy = "list" } } operator = "READ""#,
@@ -215,10 +185,7 @@ mod tests {
 
     #[test]
     fn repeated_rules_are_all_retained() {
-        let rules = [
-            r#"service "a" { policy = "deny" }"#,
-            r#"service "a" { policy = "write" }"#,
-        ];
+        let rules = [r#"service "a" { policy = "deny" }"#, r#"service "a" { policy = "write" }"#];
         assert_eq!(shown(&rules.join(" ")), rules);
     }
 
@@ -226,12 +193,7 @@ mod tests {
     fn any_name_survives_printing_and_parsing() {
         for name in ["", "a\"b\\c", "${x\"}", "\n\u{1}ä"] {
             let (resource, access) = (Resource::Key, Access::Read);
-            let rule = Rule {
-                resource,
-                is_prefix: false,
-                name: name.into(),
-                access,
-            };
+            let rule = Rule { resource, is_prefix: false, name: name.into(), access };
             assert_eq!(parse(&rule.to_string()).unwrap().rules, [rule]);
         }
     }
@@ -239,10 +201,7 @@ mod tests {
     #[test]
     fn errors_name_the_line_and_the_reason() {
         for (text, error) in [
-            (
-                "\nkey \"a\" {",
-                "rules:2: key: expected a key, found end of input",
-            ),
+            ("\nkey \"a\" {", "rules:2: key: expected a key, found end of input"),
             (
                 r#"node "a" { policy = "list" }"#,
                 r#"rules:1: Invalid node policy: "list", expected read, write or deny"#,
@@ -251,14 +210,8 @@ mod tests {
                 r#"mesh = "bogus""#,
                 r#"rules:1: Invalid mesh policy: "bogus", expected read, write or deny"#,
             ),
-            (
-                r#"key "a" { polcy = "read" }"#,
-                r#"rules:1: unknown field "polcy""#,
-            ),
-            (
-                r#"service "a" { intentions = "read" }"#,
-                r#"rules:1: service "a" has no policy"#,
-            ),
+            (r#"key "a" { polcy = "read" }"#, r#"rules:1: unknown field "polcy""#),
+            (r#"service "a" { intentions = "read" }"#, r#"rules:1: service "a" has no policy"#),
             (
                 r#"key = "read""#,
                 r#"rules:1: expected a rule such as key "name" { policy = "read" }"#,
@@ -268,10 +221,7 @@ mod tests {
         }
         let parsed = parse(r#"keys "a" { policy = "read" } mesh = "read""#).unwrap();
         let unknown = parsed.unknown[0].to_string();
-        assert_eq!(
-            unknown,
-            r#"rules:1: unknown resource "keys", did you mean key?"#
-        );
+        assert_eq!(unknown, r#"rules:1: unknown resource "keys", did you mean key?"#);
         assert_eq!(parsed.ignored, ["mesh"]);
     }
 }

@@ -90,10 +90,7 @@ impl Template {
         ALL.iter().find(|it| it.name == name).ok_or_else(|| {
             let known: Vec<_> = ALL.iter().map(|it| it.name).collect();
             let name = herald_base::document::quote_truncated(name);
-            format!(
-                "no templated policy is named {name}, expected one of {}",
-                known.join(", ")
-            )
+            format!("no templated policy is named {name}, expected one of {}", known.join(", "))
         })
     }
 

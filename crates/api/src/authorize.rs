@@ -102,10 +102,7 @@ impl Api {
             _ if !permissions.is_watched => sleep(POLL_INTERVAL).await,
             Ok(server) => server.permissions_changed(context, permissions).await,
             Err(_) => {
-                let changed = self
-                    .caches
-                    .tokens
-                    .changed(context.token.as_ref(), permissions);
+                let changed = self.caches.tokens.changed(context.token.as_ref(), permissions);
                 until_expiry(permissions, changed).await;
             }
         }
@@ -126,16 +123,10 @@ impl Api {
 
     async fn token_changed(&self, token: Option<TokenSecret>) -> Result<(), MethodError> {
         let request = ObjectRequest::for_secret(token.as_deref().unwrap_or(ANONYMOUS_SECRET));
-        let mut context = RequestContext {
-            consistency: Consistency::Stale,
-            ..RequestContext::own(token)
-        };
+        let mut context =
+            RequestContext { consistency: Consistency::Stale, ..RequestContext::own(token) };
         loop {
-            let index = self
-                .read::<Get<Token>>(&context, &request)
-                .await?
-                .meta
-                .index;
+            let index = self.read::<Get<Token>>(&context, &request).await?.meta.index;
             if context.index.is_some_and(|known| known != index) {
                 return Ok(());
             }
@@ -251,9 +242,7 @@ impl Server {
         context: &RequestContext,
     ) -> Result<Arc<Permissions>, AccessDenied> {
         let (access, token) = (&self.config.access, context.token.as_ref());
-        let permissions = self
-            .reader
-            .peek(|state| access.resolve(&state.acl, token))?;
+        let permissions = self.reader.peek(|state| access.resolve(&state.acl, token))?;
         // A local token of this datacenter is unknown in the one that the call comes from.
         if permissions.is_local && context.crossed_wan {
             return Err(AccessDenied::UnknownToken);
@@ -288,10 +277,7 @@ impl Server {
         let Some(log) = &access.audit else { return };
         // A refused write has no author yet.
         let resolved = self.resolve(context).ok().filter(|_| access.config.enabled);
-        let accessor = context
-            .author
-            .clone()
-            .or_else(|| resolved?.accessor.clone());
+        let accessor = context.author.clone().or_else(|| resolved?.accessor.clone());
         let (accessor, client) = (accessor.as_deref(), context.source);
         log.record(AuditEvent {
             accessor,
@@ -371,10 +357,7 @@ impl Server {
         let mut watchers = scopes.map(|scope| self.reader.watch(&scope.into()));
         let changed = async {
             // Most changes of rules concern other tokens.
-            while self
-                .resolve(context)
-                .is_ok_and(|it| it.fingerprint == permissions.fingerprint)
-            {
+            while self.resolve(context).is_ok_and(|it| it.fingerprint == permissions.fingerprint) {
                 any_changed(&mut watchers).await;
             }
         };
@@ -405,9 +388,6 @@ fn count_denial<T>(
 
 /// Waits for `changed`, or until the token expires.
 async fn until_expiry(permissions: &Permissions, changed: impl Future<Output = ()>) {
-    let left = permissions
-        .expires
-        .known()
-        .map(|it| it.0.saturating_sub(clock::timestamp().0));
+    let left = permissions.expires.known().map(|it| it.0.saturating_sub(clock::timestamp().0));
     drop(timeout(left.map_or(Duration::MAX, Duration::from_millis), changed).await);
 }

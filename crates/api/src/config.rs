@@ -81,9 +81,7 @@ impl Config {
     pub(super) fn wait_time(&self, context: &RequestContext) -> Duration {
         // As in Consul, a zero wait means the default.
         let requested = context.wait.filter(|wait| !wait.is_zero());
-        requested
-            .unwrap_or(self.default_query_time)
-            .min(self.max_query_time)
+        requested.unwrap_or(self.default_query_time).min(self.max_query_time)
     }
 
     /// Returns the wait time plus a random jitter of up to 1/16 of it, so that clients with equal

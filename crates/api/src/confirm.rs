@@ -150,9 +150,8 @@ impl Replica<'_> {
                     },
                     ..NodeRequest::default()
                 });
-                let bytes = forwarder
-                    .read_at(address, context, NodeChecks::METHOD, &request)
-                    .await?;
+                let bytes =
+                    forwarder.read_at(address, context, NodeChecks::METHOD, &request).await?;
                 let reply: NodeChecksReply<'_> = decode(&bytes)?;
                 let mut checks = reply.checks.iter().flatten();
                 // Compare the IDs anyway, because the filter may be empty.

@@ -144,10 +144,7 @@ impl WanRouter {
             let new_addresses = by_datacenter.remove(datacenter).unwrap_or_default();
             if new_addresses != route.addresses {
                 route.forwarder.servers.set_consul(new_addresses.has_consul);
-                route
-                    .forwarder
-                    .servers
-                    .set(&new_addresses.alive, &new_addresses.failed);
+                route.forwarder.servers.set(&new_addresses.alive, &new_addresses.failed);
                 route.addresses = new_addresses;
             }
             // Retain an entry without servers while its forwarder is in use, so that the holders of
@@ -184,11 +181,7 @@ fn addresses_by_datacenter(members: &[Member]) -> BTreeMap<Datacenter, ServerAdd
     let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
     let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
     // Whether a live server now has this address.
-    let is_reused = |address| {
-        servers
-            .iter()
-            .any(|it| is_alive(it) && it.address == address)
-    };
+    let is_reused = |address| servers.iter().any(|it| is_alive(it) && it.address == address);
     let mut by_datacenter: BTreeMap<_, ServerAddresses> = BTreeMap::new();
     for server in &servers {
         let entry = by_datacenter.entry(server.datacenter.clone()).or_default();

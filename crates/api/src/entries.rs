@@ -43,9 +43,7 @@ impl Api {
                 CatalogSubset::All => Resource::Node.read_all(),
                 _ => Resource::Node.read(subset.node()),
             };
-            server
-                .authorize(context, &[nodes, Resource::Service.read_all()])
-                .await?;
+            server.authorize(context, &[nodes, Resource::Service.read_all()]).await?;
         }
         self.fetch_unchecked(context, subset).await
     }
@@ -60,8 +58,7 @@ impl Api {
         context: &RequestContext,
         node: &NodeName,
     ) -> Result<Arc<State>, MethodError> {
-        self.fetch_unchecked(context, CatalogSubset::Node(node))
-            .await
+        self.fetch_unchecked(context, CatalogSubset::Node(node)).await
     }
 
     async fn fetch_unchecked(
@@ -71,10 +68,7 @@ impl Api {
     ) -> Result<Arc<State>, MethodError> {
         let route = self.route(context)?;
         // Clear the Raft index that a blocking query would wait for, so that the read never blocks.
-        let context = RequestContext {
-            index: None,
-            ..context.clone()
-        };
+        let context = RequestContext { index: None, ..context.clone() };
         Ok(match route {
             Route::Local(server) => server.blocking_query(&context, &[]).await?.0,
             Route::Forward(remote) => Arc::new(remote.fetch_subset(&context, subset).await?),
@@ -86,8 +80,7 @@ impl Api {
     /// # Errors
     /// Fails if the caller is not an operator, or if this is a client agent.
     pub async fn local_state(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
-        self.authorize(context, &[Resource::Operator.read("")])
-            .await?;
+        self.authorize(context, &[Resource::Operator.read("")]).await?;
         Ok(self.server()?.reader.state())
     }
 
@@ -111,17 +104,13 @@ impl Api {
             drop(state);
             let result = match authorized {
                 Ok(permissions) => {
-                    server
-                        .commit(&with_author(context, &permissions), operations)
-                        .await
+                    server.commit(&with_author(context, &permissions), operations).await
                 }
                 Err(error) => Err(error),
             };
             if let Some(needed) = described {
                 let error = result.as_ref().err().map(ToString::to_string);
-                server
-                    .audit(context, ("Catalog.Apply", ""), &needed, error.as_deref())
-                    .await;
+                server.audit(context, ("Catalog.Apply", ""), &needed, error.as_deref()).await;
             }
             return Ok(result?.0);
         }
@@ -157,8 +146,7 @@ impl Api {
                 self.write(context, Register::from(*registration)).await
             }
             Operation::Deregister(deregistration) => {
-                self.write(context, Deregister::with_owner(node_id, deregistration))
-                    .await
+                self.write(context, Deregister::with_owner(node_id, deregistration)).await
             }
             // Neither needs a call: the node ID to check is sent with each deregistration, and only
             // servers mark nodes as unreachable.
@@ -242,10 +230,7 @@ mod tests {
 
     /// Returns an operation that deregisters a service.
     fn service(node: &str, id: &str) -> Operation {
-        Operation::Deregister(Deregistration::Service(
-            node.parse().unwrap(),
-            id.parse().unwrap(),
-        ))
+        Operation::Deregister(Deregistration::Service(node.parse().unwrap(), id.parse().unwrap()))
     }
 
     /// Returns an operation that deregisters a node.
@@ -255,14 +240,8 @@ mod tests {
 
     #[test]
     fn operations_on_different_entries_are_batched() {
-        assert_eq!(
-            independent_prefix_len(&[service("a", "x"), service("a", "y")]),
-            2
-        );
-        assert_eq!(
-            independent_prefix_len(&[node("a"), node("b"), service("c", "x")]),
-            3
-        );
+        assert_eq!(independent_prefix_len(&[service("a", "x"), service("a", "y")]), 2);
+        assert_eq!(independent_prefix_len(&[node("a"), node("b"), service("c", "x")]), 3);
         let many: Vec<_> = (0..40).map(|n| service("a", &format!("s{n}"))).collect();
         assert_eq!(independent_prefix_len(&many), MAX_IN_FLIGHT);
     }
@@ -270,15 +249,9 @@ mod tests {
     #[test]
     fn operations_on_one_entry_keep_their_order() {
         // Node names and service IDs are case-insensitive.
-        assert_eq!(
-            independent_prefix_len(&[service("a", "x"), service("A", "X")]),
-            1
-        );
+        assert_eq!(independent_prefix_len(&[service("a", "x"), service("A", "X")]), 1);
         assert_eq!(independent_prefix_len(&[node("a"), service("a", "x")]), 1);
         assert_eq!(independent_prefix_len(&[service("a", "x"), node("a")]), 1);
-        assert_eq!(
-            independent_prefix_len(&[service("b", "x"), service("a", "x"), node("b")]),
-            2
-        );
+        assert_eq!(independent_prefix_len(&[service("b", "x"), service("a", "x"), node("b")]), 2);
     }
 }

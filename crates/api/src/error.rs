@@ -134,10 +134,7 @@ impl MethodError {
             return Self::NoPathToDatacenter;
         }
         let lookup_errors = [QueryLookupError::NotFound, QueryLookupError::TemplateById];
-        if let Some(error) = lookup_errors
-            .into_iter()
-            .find(|it| bare_message == it.to_string())
-        {
+        if let Some(error) = lookup_errors.into_iter().find(|it| bare_message == it.to_string()) {
             return error.into();
         }
         if bare_message.starts_with("Cannot find ") && bare_message.ends_with(" to delete") {
@@ -169,10 +166,8 @@ impl MethodError {
     /// Returns whether this particular write was rejected, so that an immediate retry would fail
     /// while other writes may succeed.
     pub fn is_rejection(&self) -> bool {
-        matches!(
-            self,
-            Self::Rejected(_) | Self::Remote(RemoteError::Rejected(_))
-        ) || self.is_full()
+        matches!(self, Self::Rejected(_) | Self::Remote(RemoteError::Rejected(_)))
+            || self.is_full()
             || self.is_name_taken()
             || self.is_denied()
     }
@@ -195,10 +190,7 @@ impl MethodError {
     /// Returns whether the caller's token does not exist.
     pub fn is_unknown_token(&self) -> bool {
         // A missing permission ends in a quoted name or a full stop instead.
-        self.is_denied()
-            && self
-                .to_string()
-                .ends_with(&AccessDenied::UnknownToken.to_string())
+        self.is_denied() && self.to_string().ends_with(&AccessDenied::UnknownToken.to_string())
     }
 
     /// Restores a server's message about an invalid request, for the methods whose messages are
@@ -232,9 +224,8 @@ impl MethodError {
     pub fn is_name_taken(&self) -> bool {
         matches!(
             self,
-            Self::Rejected(StoreError::Catalog(
-                catalog::CatalogError::NodeNameTaken { .. }
-            )) | Self::Remote(RemoteError::NameTaken(_))
+            Self::Rejected(StoreError::Catalog(catalog::CatalogError::NodeNameTaken { .. }))
+                | Self::Remote(RemoteError::NameTaken(_))
         )
     }
 }

@@ -34,7 +34,5 @@ pub(super) async fn fire(lan: &Pool, name: &str, payload: &[u8]) -> Result<(), E
 
 /// Formats the error for an event that was not sent, as Consul does.
 pub fn broadcast_error_message(reason: &str) -> String {
-    multi_error(&[format!(
-        "error broadcasting event to segment \"\": {reason}"
-    )])
+    multi_error(&[format!("error broadcasting event to segment \"\": {reason}")])
 }

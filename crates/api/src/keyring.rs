@@ -49,10 +49,7 @@ impl KeyQueryOptions {
         if relay_factor > MAX_RELAY_FACTOR {
             return Err(RelayFactorError);
         }
-        Ok(Self {
-            relay_factor,
-            lan_only,
-        })
+        Ok(Self { relay_factor, lan_only })
     }
 }
 
@@ -87,11 +84,9 @@ impl Api {
         operation: &KeyOperation,
     ) -> Result<(), MethodError> {
         if *operation == KeyOperation::List {
-            self.authorize(context, &[Resource::Keyring.read("")])
-                .await?;
+            self.authorize(context, &[Resource::Keyring.read("")]).await?;
         } else {
-            self.authorize_change(context, &[Resource::Keyring.write("")])
-                .await?;
+            self.authorize_change(context, &[Resource::Keyring.write("")]).await?;
         }
         Ok(())
     }
@@ -108,8 +103,7 @@ impl Api {
     ) -> Vec<PoolKeys> {
         let wan = membership.wan.as_ref().filter(|_| !options.lan_only);
         let query_pool = async |pool: &Pool| {
-            pool.keyring_operation(operation.clone(), options.relay_factor)
-                .await
+            pool.keyring_operation(operation.clone(), options.relay_factor).await
         };
         let query_wan = async { Some(query_pool(wan?).await) };
         // Only a server can reach remote datacenters; a client agent skips them.
@@ -129,10 +123,7 @@ impl Api {
         // The `wan` parameter says whether the report comes from the WAN pool.
         let to_pool_keys = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
         let wan = wan.map(|report| to_pool_keys(true, report));
-        wan.into_iter()
-            .chain([to_pool_keys(false, lan)])
-            .chain(remote_results)
-            .collect()
+        wan.into_iter().chain([to_pool_keys(false, lan)]).chain(remote_results).collect()
     }
 }
 
@@ -146,10 +137,7 @@ impl Server {
     ) -> PoolKeys {
         // `false`: this is the result of a LAN pool.
         let mut result = PoolKeys::empty(false, &datacenter);
-        let context = RequestContext {
-            datacenter: Some(datacenter.clone()),
-            ..context.clone()
-        };
+        let context = RequestContext { datacenter: Some(datacenter.clone()), ..context.clone() };
         let remote_query = async {
             // Requests and responses contain gossip keys, so never exchange them with an unverified
             // peer.
@@ -158,16 +146,14 @@ impl Server {
                 return Err(MethodError::invalid(UNVERIFIED_TLS_MESSAGE));
             }
             let forwarder = self.remote(&datacenter)?;
-            let bytes = forwarder
-                .write(&context, KEYRING_OPERATION, &request)
-                .await?;
+            let bytes = forwarder.write(&context, KEYRING_OPERATION, &request).await?;
             let responses = decode::<KeyringReply<'_>>(&bytes)?.responses;
             // The WAN pool is shared and was already queried from here, so only the LAN result is
             // new.
             let lan = responses.into_iter().find(|response| !response.wan);
-            result.fill_from_response(lan.ok_or(MethodError::invalid(
-                "its server returned no result for the LAN pool",
-            ))?);
+            result.fill_from_response(
+                lan.ok_or(MethodError::invalid("its server returned no result for the LAN pool"))?,
+            );
             Ok(())
         };
         // Report the failure in this datacenter's result, so that the results of the other
@@ -209,9 +195,7 @@ impl PoolKeys {
     /// Converts the result to its agent RPC form.
     pub(super) fn to_response(&self) -> KeyringResponse<'_> {
         fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
-            let pairs = counts
-                .iter()
-                .map(|(key, count)| (key.into(), *count as u64));
+            let pairs = counts.iter().map(|(key, count)| (key.into(), *count as u64));
             Map(pairs.collect())
         }
         let messages = self.messages.iter();
@@ -233,14 +217,10 @@ impl PoolKeys {
         let to_usize = |count: u64| count.try_into().unwrap_or(usize::MAX);
         let counts = |map: Option<Map<'_, u64>>| {
             let pairs = map.unwrap_or_default().0.into_iter();
-            pairs
-                .map(|(key, count)| (key.into(), to_usize(count)))
-                .collect()
+            pairs.map(|(key, count)| (key.into(), to_usize(count))).collect()
         };
         let messages = response.messages.unwrap_or_default().0.into_iter();
-        self.messages = messages
-            .map(|(name, text)| (name.into(), text.into()))
-            .collect();
+        self.messages = messages.map(|(name, text)| (name.into(), text.into())).collect();
         (self.keys, self.primary_keys) = (counts(response.keys), counts(response.primary_keys));
         self.members = to_usize(response.members);
         self.error = (!response.error.is_empty()).then(|| response.error.into());
@@ -324,9 +304,7 @@ mod tests {
         let results = results.iter();
         let report = KeyReport {
             members,
-            responses: results
-                .map(|(name, result)| ((*name).to_owned(), result.clone()))
-                .collect(),
+            responses: results.map(|(name, result)| ((*name).to_owned(), result.clone())).collect(),
         };
         PoolKeys::new(wan, &"dc1".parse().unwrap(), Ok(report))
     }
@@ -337,25 +315,17 @@ mod tests {
             success: true,
             message: String::new(),
             keys: keys.iter().map(|key| (*key).to_owned()).collect(),
-            primary: keys
-                .first()
-                .map(|key| (*key).to_owned())
-                .unwrap_or_default(),
+            primary: keys.first().map(|key| (*key).to_owned()).unwrap_or_default(),
         }
     }
 
     fn failure(message: &str) -> KeyResponse {
-        KeyResponse {
-            message: message.to_owned(),
-            ..KeyResponse::default()
-        }
+        KeyResponse { message: message.to_owned(), ..KeyResponse::default() }
     }
 
     fn counts(pairs: &[(&str, usize)]) -> BTreeMap<String, usize> {
         let pairs = pairs.iter();
-        pairs
-            .map(|(key, count)| ((*key).to_owned(), *count))
-            .collect()
+        pairs.map(|(key, count)| ((*key).to_owned(), *count)).collect()
     }
 
     #[test]
@@ -372,10 +342,7 @@ mod tests {
     #[test]
     fn truncated_list_is_a_message_not_an_error() {
         let text = "truncated key list response, showing first 2 of 9 keys";
-        let truncated = KeyResponse {
-            message: text.to_owned(),
-            ..keys(&["YQ==", "Yg=="])
-        };
+        let truncated = KeyResponse { message: text.to_owned(), ..keys(&["YQ==", "Yg=="]) };
         let lan = pool_keys(false, 1, &[("n1", truncated)]);
         assert_eq!(keyring_errors(std::slice::from_ref(&lan)), [""; 0]);
         assert_eq!(lan.messages["n1"], text);
@@ -408,10 +375,7 @@ mod tests {
         let failed = [pool_keys(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
         assert_eq!(
             keyring_errors(&failed),
-            [
-                "dc1 (LAN) error: 1/2 nodes reported success",
-                "WAN error: the agent is stopping"
-            ]
+            ["dc1 (LAN) error: 1/2 nodes reported success", "WAN error: the agent is stopping"]
         );
     }
 

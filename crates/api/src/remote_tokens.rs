@@ -149,11 +149,7 @@ impl TokenWatches {
 
     /// Waits until a token's permissions are no longer `permissions`, or the servers are down.
     pub(super) async fn changed(&self, token: Option<&TokenSecret>, permissions: &Permissions) {
-        let status = self
-            .by_digest
-            .lock()
-            .get(&digest(token))
-            .map(|it| it.status.subscribe());
+        let status = self.by_digest.lock().get(&digest(token)).map(|it| it.status.subscribe());
         let Some(mut status) = status else { return };
         let was_down = status.borrow().is_down;
         let has_changed = |it: &Status| {
@@ -171,14 +167,10 @@ impl TokenWatches {
         (mut permissions, index): (Permissions, Index),
     ) -> Arc<Permissions> {
         let own_tokens = &servers.config.access.tokens;
-        let is_own = [
-            TokenKind::Default,
-            TokenKind::Agent,
-            TokenKind::Registration,
-            TokenKind::Dns,
-        ]
-        .into_iter()
-        .any(|kind| own_tokens.get(kind) == context.token);
+        let is_own =
+            [TokenKind::Default, TokenKind::Agent, TokenKind::Registration, TokenKind::Dns]
+                .into_iter()
+                .any(|kind| own_tokens.get(kind) == context.token);
         let digest = digest(context.token.as_ref());
         let mut by_digest = self.by_digest.lock();
         // Without a watch, DNS would learn of changes late, and fail while the servers are down.
@@ -194,13 +186,7 @@ impl TokenWatches {
                 is_down: false,
             });
             let last_used = clock::now();
-            by_digest.insert(
-                digest,
-                Watched {
-                    status: status.clone(),
-                    last_used,
-                },
-            );
+            by_digest.insert(digest, Watched { status: status.clone(), last_used });
             let (by_digest, servers) = (Arc::clone(&self.by_digest), servers.clone());
             tasks.spawn(async move {
                 let is_used = || {
@@ -279,11 +265,8 @@ async fn fetch_newer(
         return Ok((permissions, index));
     }
     // Either that server is outdated, or the cluster is new and its indexes have started over.
-    let context = RequestContext {
-        consistency: Consistency::Default,
-        index: None,
-        ..context.clone()
-    };
+    let context =
+        RequestContext { consistency: Consistency::Default, index: None, ..context.clone() };
     fetch(servers, &context).await
 }
 
@@ -342,10 +325,7 @@ async fn fetch_linked<T: Methods>(
     let mut reply = servers.read(context, T::RESOLVE, &request).await?;
     // The objects of another server may be older than the token's index says.
     if servers.current_server() != token_server {
-        let context = RequestContext {
-            consistency: Consistency::Default,
-            ..context.clone()
-        };
+        let context = RequestContext { consistency: Consistency::Default, ..context.clone() };
         reply = servers.read(&context, T::RESOLVE, &request).await?;
     }
     Ok(Vec::read(&mut response_field(&reply, T::LIST_FIELD)?)?)
@@ -371,14 +351,8 @@ mod tests {
         let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
         let servers = Forwarder::new(servers, Arc::new(config));
         let access = &servers.config.access;
-        access
-            .tokens
-            .set(TokenKind::Dns, Some("dns".into()))
-            .unwrap();
-        access
-            .tokens
-            .set(TokenKind::Agent, Some("agent".into()))
-            .unwrap();
+        access.tokens.set(TokenKind::Dns, Some("dns".into())).unwrap();
+        access.tokens.set(TokenKind::Agent, Some("agent".into())).unwrap();
         let watches = TokenWatches::default();
         watches.tasks.get_or_init(|| tasks.clone());
         let gets_watch = |secret: &str| {

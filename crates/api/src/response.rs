@@ -103,16 +103,12 @@ impl AnyResponse {
     ) -> impl Future<Output = Result<(Arc<T>, ReadMeta), MethodError>> + use<'a, T> {
         let origin = self.rows.origin.take();
         let identity =
-            origin
-                .zip(self.method.shared_resources())
-                .and_then(|(origin, resources)| {
-                    let (field, needed) = (self.method.field(), self.method.permissions());
-                    Identity::new(form, origin, &self.rows, (field, resources, &needed))
-                });
+            origin.zip(self.method.shared_resources()).and_then(|(origin, resources)| {
+                let (field, needed) = (self.method.field(), self.method.permissions());
+                Identity::new(form, origin, &self.rows, (field, resources, &needed))
+            });
         let meta = self.meta;
-        cache
-            .get_or_encode(identity, meta, self.encoding(encoder), limiter)
-            .err_into()
+        cache.get_or_encode(identity, meta, self.encoding(encoder), limiter).err_into()
     }
 
     fn encoding<T: 'static>(self, encoder: Encoder<T>) -> Encoding<T> {
@@ -120,11 +116,7 @@ impl AnyResponse {
             RowSource::State(state) => (self.method.row_estimate(state), 0),
             RowSource::Forwarded(bytes) => (bytes.len() / TYPICAL_ROW_BYTES, bytes.len()),
         };
-        Encoding {
-            estimated_rows,
-            forwarded_bytes,
-            encode: Box::new(move || encoder(&self)),
-        }
+        Encoding { estimated_rows, forwarded_bytes, encode: Box::new(move || encoder(&self)) }
     }
 
     fn encode_rows<M: Read, T>(

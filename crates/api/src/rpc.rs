@@ -21,10 +21,8 @@ use super::server::ReadMeta;
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, QueryOptions, encode};
 
 /// An entry of the method table: the method's name and its handler.
-pub type MethodEntry = (
-    &'static str,
-    for<'a> fn(&'a RpcService, Call<'a>) -> BoxFuture<'a, CallResult>,
-);
+pub type MethodEntry =
+    (&'static str, for<'a> fn(&'a RpcService, Call<'a>) -> BoxFuture<'a, CallResult>);
 
 /// The agent RPC service of one server.
 #[derive(Clone, Debug)]
@@ -92,12 +90,7 @@ pub(super) const fn read<M: Read>() -> MethodEntry {
             let context = service.context(call)?;
             Ok((service.api.prepare::<M>(&context, &request)?, context))
         });
-        Box::pin(serve_read(
-            service,
-            call,
-            prepared,
-            encoder(encode_rows::<M>),
-        ))
+        Box::pin(serve_read(service, call, prepared, encoder(encode_rows::<M>)))
     })
 }
 
@@ -112,10 +105,7 @@ async fn serve_read(
     let (field, shared) = {
         let response = service.api.execute(&context, Ok(read)).await?;
         let (field, form) = (response.method.field(), response_form(call, &context)?);
-        (
-            field,
-            response.encode_shared(&service.responses, &form, &service.limiter, encoder),
-        )
+        (field, response.encode_shared(&service.responses, &form, &service.limiter, encoder))
     };
     let (rows, meta) = shared.await?;
     Ok(reply(call, meta, field, &rows))
@@ -125,16 +115,8 @@ async fn serve_read(
 /// differ among callers.
 fn response_form(call: Call<'_>, context: &RequestContext) -> Result<Vec<u8>, MethodError> {
     let mut header = Header::default();
-    header.shared.datacenter = context
-        .datacenter
-        .as_ref()
-        .map_or("", |it| it.as_str())
-        .into();
-    Ok([
-        &wire::with_header(call.body, &header)?,
-        call.method.as_bytes(),
-    ]
-    .concat())
+    header.shared.datacenter = context.datacenter.as_ref().map_or("", |it| it.as_str()).into();
+    Ok([&wire::with_header(call.body, &header)?, call.method.as_bytes()].concat())
 }
 
 /// Returns the table entry for a write.
@@ -198,10 +180,7 @@ fn reply(call: Call<'_>, meta: ReadMeta, field: &str, rows: &SharedBytes) -> Rep
     // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
     let is_filtered =
         meta.is_filtered && decode::<QueryOptions<'_>>(call).is_ok_and(|it| it.filter.is_empty());
-    let meta = QueryMeta {
-        is_filtered,
-        ..meta.into()
-    };
+    let meta = QueryMeta { is_filtered, ..meta.into() };
     let mut fields = Vec::new();
     meta.collect_fields(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < field));
@@ -212,8 +191,5 @@ fn reply(call: Call<'_>, meta: ReadMeta, field: &str, rows: &SharedBytes) -> Rep
     writer.string(field);
     let rows_at = own.len();
     wire::record::write_pairs(after, &mut Writer::old_dialect(&mut own));
-    Reply {
-        own,
-        shared: Some((rows_at, rows.clone())),
-    }
+    Reply { own, shared: Some((rows_at, rows.clone())) }
 }

@@ -192,10 +192,7 @@ impl Server {
         context: &RequestContext,
         operations: Vec<Operation>,
     ) -> Result<(Index, Vec<Reply>), MethodError> {
-        let context = RequestContext {
-            leader_only: true,
-            ..context.clone()
-        };
+        let context = RequestContext { leader_only: true, ..context.clone() };
         self.commit(&context, operations).await
     }
 
@@ -267,9 +264,7 @@ impl Server {
     pub(super) async fn complete_state(&self, scopes: &[Scope]) -> Result<Arc<State>, MethodError> {
         let is_complete =
             wait_until(|| !self.reader.may_be_incomplete(&self.reader.state(), scopes)).await;
-        is_complete
-            .then(|| self.reader.state())
-            .ok_or(MethodError::NotReady)
+        is_complete.then(|| self.reader.state()).ok_or(MethodError::NotReady)
     }
 
     /// Returns the freshness of this server's state, if it meets `consistency` without waiting.

@@ -85,10 +85,7 @@ async fn read_web(
     api: &Api,
     context: &RequestContext,
 ) -> Result<ReadResponse<ServiceNodes>, MethodError> {
-    let request = ServiceRequest {
-        service_name: "web".into(),
-        ..ServiceRequest::default()
-    };
+    let request = ServiceRequest { service_name: "web".into(), ..ServiceRequest::default() };
     api.read(context, &request).await
 }
 
@@ -111,9 +108,7 @@ async fn write(api: &Api, operations: Vec<Operation>) -> Index {
 /// Returns whether `read` is still pending after all ready tasks have run.
 macro_rules! still_waits {
     ($read:expr) => {
-        tokio::time::timeout(Duration::from_millis(1), $read)
-            .await
-            .is_err()
+        tokio::time::timeout(Duration::from_millis(1), $read).await.is_err()
     };
 }
 
@@ -127,17 +122,8 @@ async fn acknowledged_write_is_visible_in_state_and_dns() {
         let reader = api.reader();
         assert_eq!(reader.applied(), index);
         let state = reader.state();
-        let instance = state
-            .catalog
-            .service(&web)
-            .unwrap()
-            .instances()
-            .next()
-            .unwrap();
-        assert_eq!(
-            (instance.service.port, instance.modify_index),
-            (port, index)
-        );
+        let instance = state.catalog.service(&web).unwrap().instances().next().unwrap();
+        assert_eq!((instance.service.port, instance.modify_index), (port, index));
         // DNS reads its own precomputed copy of the service. `eligible(false)` returns the
         // instances that DNS answers with, including those with a warning.
         let slot = reader.dns().service(b"web").unwrap();
@@ -164,38 +150,22 @@ async fn full_catalog_rejects_inserts_but_accepts_updates_and_removals() {
         error.to_string()
     };
     let message = rejection_message(register("db", 1)).await;
-    assert!(
-        message.starts_with("failed inserting service \"db\": "),
-        "{message}"
-    );
-    assert!(
-        message.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"),
-        "{message}"
-    );
+    assert!(message.starts_with("failed inserting service \"db\": "), "{message}");
+    assert!(message.ends_with("at most 1 are allowed (limits.catalog_max_bytes)"), "{message}");
     let mut with_new_check = register("web", 1);
     add_check(&mut with_new_check, "c", "web");
     let message = rejection_message(with_new_check).await;
-    assert!(
-        message.starts_with("failed inserting check \"c\": "),
-        "{message}"
-    );
+    assert!(message.starts_with("failed inserting check \"c\": "), "{message}");
     // Updates, maintenance checks and removals are still accepted.
     write(&api, register("web", 2)).await;
     let mut in_maintenance = register("web", 2);
     add_check(&mut in_maintenance, "_service_maintenance:web", "web");
     write(&api, in_maintenance).await;
     let node = "n1".parse().unwrap();
-    write(
-        &api,
-        vec![Operation::Deregister(Deregistration::Node(node))],
-    )
-    .await;
+    write(&api, vec![Operation::Deregister(Deregistration::Node(node))]).await;
     assert_eq!(api.reader().catalog().bytes(), 0);
     let message = rejection_message(register("web", 1)).await;
-    assert!(
-        message.starts_with("failed inserting node \"n1\": "),
-        "{message}"
-    );
+    assert!(message.starts_with("failed inserting node \"n1\": "), "{message}");
     // A limit of 0 means unlimited.
     api.capacity().catalog.set_max_bytes(0);
     write(&api, register("db", 1)).await;
@@ -219,10 +189,8 @@ async fn rejected_write_returns_the_store_error() {
 async fn unknown_datacenter_is_an_error() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
-    let context = RequestContext {
-        datacenter: Some("dc2".parse().unwrap()),
-        ..RequestContext::default()
-    };
+    let context =
+        RequestContext { datacenter: Some("dc2".parse().unwrap()), ..RequestContext::default() };
     let read = read_web(&api, &context).await;
     assert_eq!(read.err().unwrap(), MethodError::NoPathToDatacenter);
     let write = api.apply(&context, register("web", 1)).await;
@@ -234,10 +202,7 @@ async fn read_without_index_does_not_block() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     for index in [None, Some(Index::ZERO)] {
-        let context = RequestContext {
-            index,
-            ..RequestContext::default()
-        };
+        let context = RequestContext { index, ..RequestContext::default() };
         let response = read_web(&api, &context).await.unwrap();
         assert_eq!(response.meta.index, Index(1));
     }
@@ -321,17 +286,12 @@ mod waits {
     #[tokio::test(start_paused = true)]
     async fn query_with_a_future_index_returns_the_current_index_after_a_second() {
         let (elapsed, index) = timed_read(blocking(Index(1_000))).await;
-        assert!(
-            (FUTURE_INDEX_WAIT..FUTURE_INDEX_WAIT * 2).contains(&elapsed),
-            "{elapsed:?}"
-        );
+        assert!((FUTURE_INDEX_WAIT..FUTURE_INDEX_WAIT * 2).contains(&elapsed), "{elapsed:?}");
         assert_eq!(index, Index(1));
         // If the requested wait is shorter than that second, the query returns after the requested
         // wait.
-        let short = RequestContext {
-            wait: Some(Duration::from_millis(100)),
-            ..blocking(Index(1_000))
-        };
+        let short =
+            RequestContext { wait: Some(Duration::from_millis(100)), ..blocking(Index(1_000)) };
         assert!(timed_read(short).await.0 < Duration::from_millis(200));
     }
 
@@ -366,10 +326,8 @@ mod waits {
     async fn wait_time_has_a_default_and_a_maximum() {
         // Each case is the requested wait and the expected wait, in seconds.
         for (wait, expected) in [(None, 300), (Some(0), 300), (Some(9_999), 600)] {
-            let context = RequestContext {
-                wait: wait.map(Duration::from_secs),
-                ..blocking(Index(1))
-            };
+            let context =
+                RequestContext { wait: wait.map(Duration::from_secs), ..blocking(Index(1)) };
             let (elapsed, _) = timed_read(context).await;
             let expected = Duration::from_secs(expected);
             assert!((expected..=expected * 17 / 16 + Duration::from_millis(1)).contains(&elapsed));

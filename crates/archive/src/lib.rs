@@ -149,10 +149,7 @@ pub fn write(state: &State, term: u64, out: impl Write) -> io::Result<Meta> {
         format: state.cluster.format_kind(),
     };
     let meta_json = serde_json::to_vec(&meta)?;
-    let sums = [
-        (META, digest(&SHA256, &meta_json)),
-        (STATE, checksum.finish()),
-    ];
+    let sums = [(META, digest(&SHA256, &meta_json)), (STATE, checksum.finish())];
     let sums = sums.map(|(name, sum)| format!("{}  {name}\n", HEXLOWER.encode(sum.as_ref())));
     let mut builder = Builder::new(out);
     builder.add(META, &meta_json)?;
@@ -180,15 +177,9 @@ pub fn read(input: impl Read, max_state_bytes: u64) -> Result<Contents, ArchiveE
     for entry in tar.entries()?.raw(true) {
         let mut entry = entry?;
         let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let slot = files
-            .iter_mut()
-            .find(|(name, content)| *name == path && content.is_none());
+        let slot = files.iter_mut().find(|(name, content)| *name == path && content.is_none());
         let (name, content) = slot.ok_or(ArchiveError::UnexpectedFile(path))?;
-        let limit = if *name == STATE {
-            max_state_bytes
-        } else {
-            MAX_SMALL_FILE_BYTES
-        };
+        let limit = if *name == STATE { max_state_bytes } else { MAX_SMALL_FILE_BYTES };
         if entry.size() > limit {
             return Err(ArchiveError::TooLarge(name, entry.size(), limit));
         }
@@ -204,10 +195,7 @@ pub fn read(input: impl Read, max_state_bytes: u64) -> Result<Contents, ArchiveE
         files.map(|(name, it)| it.ok_or(ArchiveError::Integrity("file missing", name)));
     let (meta, state, sums) = (meta?, state?, sums?);
     for (name, content) in [(META, &meta), (STATE, &state)] {
-        let line = format!(
-            "{}  {name}",
-            HEXLOWER.encode(digest(&SHA256, content).as_ref())
-        );
+        let line = format!("{}  {name}", HEXLOWER.encode(digest(&SHA256, content).as_ref()));
         if !String::from_utf8_lossy(&sums).lines().any(|it| it == line) {
             return Err(ArchiveError::Integrity("hash check failed", name));
         }
@@ -232,10 +220,7 @@ impl Contents {
     /// The state is not herald's, is from a later release, or is inconsistent.
     pub fn decode(&self) -> Result<State, ArchiveError> {
         if self.meta.format > LATEST_KIND {
-            return Err(ArchiveError::Newer(
-                self.meta.format,
-                self.meta.release.clone(),
-            ));
+            return Err(ArchiveError::Newer(self.meta.format, self.meta.release.clone()));
         }
         snapshot::read(&mut &*self.state).map_err(|error| match error {
             SnapshotError::NotASnapshot => ArchiveError::Foreign,
@@ -317,14 +302,12 @@ pub fn spawn<T: Send + 'static>(
 ) -> io::Result<impl Future<Output = io::Result<T>>> {
     let (sender, result) = tokio::sync::oneshot::channel();
     // A pooled thread would not do, because only root can raise a priority again.
-    std::thread::Builder::new()
-        .name("herald-archive".to_owned())
-        .spawn(move || {
-            // Only on Linux does this concern the thread, and not the whole process.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::process::nice(10);
-            drop(sender.send(work()));
-        })?;
+    std::thread::Builder::new().name("herald-archive".to_owned()).spawn(move || {
+        // Only on Linux does this concern the thread, and not the whole process.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::nice(10);
+        drop(sender.send(work()));
+    })?;
     Ok(async { result.await.map_err(io::Error::other) })
 }
 

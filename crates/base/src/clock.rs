@@ -40,10 +40,7 @@ pub fn since_boot() -> Duration {
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.
 pub fn since_epoch() -> Duration {
     // A DNS worker reads this twice for each batch, and `SystemTime` would add a checked subtraction.
-    let now = ClockId::CLOCK_REALTIME
-        .now()
-        .ok()
-        .filter(|it| it.tv_sec() >= 0);
+    let now = ClockId::CLOCK_REALTIME.now().ok().filter(|it| it.tv_sec() >= 0);
     now.map_or(Duration::ZERO, Duration::from)
 }
 
@@ -68,8 +65,7 @@ impl Utc {
     /// Converts a timestamp. Returns `None` if the timestamp is 0, which means that the time is
     /// unknown.
     pub fn from_timestamp(time: Timestamp) -> Option<Self> {
-        time.known()
-            .map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))
+        time.known().map(|timestamp| Self::new(Duration::from_millis(timestamp.0)))
     }
 
     /// Parses an RFC 3339 time into a duration since the Unix epoch. An earlier time becomes zero.

@@ -35,10 +35,7 @@ impl Endpoint {
         } else if covers_all {
             address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
-        Self {
-            address,
-            is_dual_stack,
-        }
+        Self { address, is_dual_stack }
     }
 
     /// Returns the address to bind. For a wildcard, it may be that of the other family.

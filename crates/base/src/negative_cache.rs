@@ -22,12 +22,7 @@ pub struct NegativeCache<K> {
 impl<K: Clone + Eq + Hash> NegativeCache<K> {
     /// Creates an empty cache with the given capacity and TTL.
     pub fn new(max_entries: usize, ttl: Duration) -> Self {
-        Self {
-            expiries: HashMap::new(),
-            order: VecDeque::new(),
-            max_entries,
-            ttl,
-        }
+        Self { expiries: HashMap::new(), order: VecDeque::new(), max_entries, ttl }
     }
 
     /// Returns whether the name is known not to exist.

@@ -54,9 +54,7 @@ pub enum Level {
 
 /// Returns the CPU time of the current thread.
 pub fn thread_cpu_time() -> Duration {
-    ClockId::CLOCK_THREAD_CPUTIME_ID
-        .now()
-        .map_or(Duration::ZERO, Duration::from)
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or(Duration::ZERO, Duration::from)
 }
 
 /// The decisions of one worker. It starts at the highest level.
@@ -71,12 +69,7 @@ pub struct PriorityPolicy {
 impl PriorityPolicy {
     /// Starts with the totals `load`.
     pub fn new(load: Load) -> Self {
-        Self {
-            previous: load,
-            contended_at: None,
-            loaded_at: None,
-            level: Level::Realtime,
-        }
+        Self { previous: load, contended_at: None, loaded_at: None, level: Level::Realtime }
     }
 
     /// Returns whether the next decision is due.
@@ -89,18 +82,13 @@ impl PriorityPolicy {
     pub fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
         let previous = std::mem::replace(&mut self.previous, load);
         let elapsed = load.at - previous.at;
-        let agent_share = load
-            .agent_busy
-            .saturating_sub(previous.agent_busy)
-            .div_duration_f64(elapsed);
+        let agent_share =
+            load.agent_busy.saturating_sub(previous.agent_busy).div_duration_f64(elapsed);
         if is_standing || agent_share > BUSY_AGENT_SHARE {
             self.contended_at = Some(load.at);
         }
         let is_busy = (load.queries - previous.queries) as f64 >= BUSY_RATE * elapsed.as_secs_f64();
-        if load
-            .worker_busy
-            .saturating_sub(previous.worker_busy)
-            .div_duration_f64(elapsed)
+        if load.worker_busy.saturating_sub(previous.worker_busy).div_duration_f64(elapsed)
             > MAX_REALTIME_SHARE
         {
             self.loaded_at = Some(load.at);
@@ -140,11 +128,7 @@ impl ThreadPriority {
         }
         let wanted = normal - i32::from(levels);
         let raised = if set_nice(wanted) { wanted } else { normal };
-        (may_be_realtime || raised != normal).then_some(Self {
-            normal,
-            raised,
-            may_be_realtime,
-        })
+        (may_be_realtime || raised != normal).then_some(Self { normal, raised, may_be_realtime })
     }
 
     /// Changes the priority. A failure is only logged.
@@ -152,11 +136,7 @@ impl ThreadPriority {
         if self.may_be_realtime {
             set_realtime(level == Level::Realtime);
         }
-        set_nice(if level == Level::Normal {
-            self.normal
-        } else {
-            self.raised
-        });
+        set_nice(if level == Level::Normal { self.normal } else { self.raised });
     }
 }
 
@@ -224,29 +204,20 @@ mod tests {
 
     #[test]
     fn only_a_busy_worker_gives_up_its_priority() {
-        assert_eq!(
-            levels(&[LIGHT, BUSY, BUSY, LIGHT]),
-            [Realtime, Normal, Normal, Raised]
-        );
+        assert_eq!(levels(&[LIGHT, BUSY, BUSY, LIGHT]), [Realtime, Normal, Normal, Raised]);
     }
 
     #[test]
     fn contention_raises_the_priority_until_a_calm_second_has_passed() {
         for contended in [(2_000, 10, 10, false), (2_000, 10, 0, true)] {
             let windows = [&[BUSY, contended][..], &[BUSY; SECOND]].concat();
-            assert_eq!(
-                levels(&windows),
-                [&[Normal][..], &[Raised; SECOND], &[Normal]].concat()
-            );
+            assert_eq!(levels(&windows), [&[Normal][..], &[Raised; SECOND], &[Normal]].concat());
         }
     }
 
     #[test]
     fn few_expensive_queries_end_the_realtime_priority_for_a_second() {
         let windows = [&[LIGHT, (20, 18, 0, false)][..], &[LIGHT; SECOND]].concat();
-        assert_eq!(
-            levels(&windows),
-            [&[Realtime][..], &[Raised; SECOND], &[Realtime]].concat()
-        );
+        assert_eq!(levels(&windows), [&[Realtime][..], &[Raised; SECOND], &[Realtime]].concat());
     }
 }

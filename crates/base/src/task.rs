@@ -70,10 +70,7 @@ impl Tasks {
     /// [`Tasks::stopping`] token stops only the child's tasks.
     #[must_use]
     pub fn child(&self) -> Self {
-        Self {
-            stop: self.stop.child_token(),
-            ..self.clone()
-        }
+        Self { stop: self.stop.child_token(), ..self.clone() }
     }
 
     /// Returns the token that [`Tasks::stop`] cancels.

@@ -124,11 +124,7 @@ impl FromStr for HttpAddress {
             return Err(invalid());
         }
         let address = Self::Plain(target);
-        Ok(if is_secure {
-            address.with_tls()
-        } else {
-            address
-        })
+        Ok(if is_secure { address.with_tls() } else { address })
     }
 }
 
@@ -165,10 +161,7 @@ mod tests {
         }
         for text in ["", ":8500", "host:port", "a/b:1", "host:70000", "unix://"] {
             let error = text.parse::<HttpAddress>().unwrap_err().to_string();
-            assert!(
-                error.starts_with(&format!("address {text:?} is not")),
-                "{error}"
-            );
+            assert!(error.starts_with(&format!("address {text:?} is not")), "{error}");
         }
     }
 

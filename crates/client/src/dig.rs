@@ -82,10 +82,7 @@ pub fn mnemonic(code: ResponseCode) -> String {
 fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
     writeln!(formatter, ";; OPT PSEUDOSECTION:")?;
     let (version, bytes) = (edns.version(), edns.max_payload());
-    writeln!(
-        formatter,
-        "; EDNS: version: {version}, flags:; udp: {bytes}"
-    )?;
+    writeln!(formatter, "; EDNS: version: {version}, flags:; udp: {bytes}")?;
     for (code, text) in extended_errors(edns) {
         writeln!(formatter, "; EDE: {code}: ({text})")?;
     }

@@ -277,11 +277,5 @@ fn decode(
 ) -> Result<Answer, DnsQueryError> {
     let message = Message::from_vec(bytes)
         .map_err(|error| DnsQueryError::Decode(server, error.to_string()))?;
-    Ok(Answer {
-        message,
-        bytes: bytes.len(),
-        elapsed,
-        server,
-        transport,
-    })
+    Ok(Answer { message, bytes: bytes.len(), elapsed, server, transport })
 }

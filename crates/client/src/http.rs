@@ -124,19 +124,13 @@ impl HttpClient {
     /// `pipes`.
     pub fn in_process(pipes: mpsc::Sender<DuplexStream>, timeout: Duration) -> Self {
         let placeholder = HttpAddress::Plain(Target::new("localhost", 0));
-        Self {
-            pipes: Some(pipes),
-            ..Self::new(placeholder, None, timeout)
-        }
+        Self { pipes: Some(pipes), ..Self::new(placeholder, None, timeout) }
     }
 
     /// Returns a client that sends `token` instead of this client's token.
     #[must_use]
     pub fn with_token(&self, token: Option<&str>) -> Self {
-        Self {
-            token: token.map(str::to_owned),
-            ..self.clone()
-        }
+        Self { token: token.map(str::to_owned), ..self.clone() }
     }
 
     /// Sends a GET for `path`, which may include a query string, and decodes the JSON response.
@@ -233,9 +227,7 @@ impl HttpClient {
         path: &str,
         mut on_chunk: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), RequestError> {
-        let Lines {
-            mut body, label, ..
-        } = self.lines(path).await?;
+        let Lines { mut body, label, .. } = self.lines(path).await?;
         while let Some(bytes) = body.next().await.map_err(exchange_error(&label))? {
             if on_chunk(&bytes).is_break() {
                 break;
@@ -259,16 +251,9 @@ impl HttpClient {
             // The body of an error is its reason.
             let error_body = collect(label, response, MAX_ERROR_BODY_BYTES);
             let response = self.with_timeout(label, error_body).await??;
-            return Err(RequestError::Status {
-                status: response.status,
-                text: response.text(),
-            });
+            return Err(RequestError::Status { status: response.status, text: response.text() });
         }
-        Ok(Lines {
-            body: response.into_body(),
-            label: label.clone(),
-            pending: BytesMut::new(),
-        })
+        Ok(Lines { body: response.into_body(), label: label.clone(), pending: BytesMut::new() })
     }
 
     /// Sends `chunks` as the body of a PUT, taking each when the connection has room for it. The
@@ -283,13 +268,11 @@ impl HttpClient {
     ) -> Result<(), RequestError> {
         let label = &RequestLabel(Method::PUT, self.address.url(path));
         let frames = futures_util::stream::iter(chunks.map(|it| Ok(Frame::data(it.into()))));
-        let request = self
-            .build_request(label, path, Bytes::new())?
-            .map(|_| StreamBody::new(frames));
+        let request =
+            self.build_request(label, path, Bytes::new())?.map(|_| StreamBody::new(frames));
         let stream = self.with_timeout(label, self.connect(label)).await??;
-        let response = exchange::send(stream, request, None)
-            .await
-            .map_err(exchange_error(label))?;
+        let response =
+            exchange::send(stream, request, None).await.map_err(exchange_error(label))?;
         require_ok(collect(label, response, MAX_ERROR_BODY_BYTES).await?).map(drop)
     }
 
@@ -330,9 +313,7 @@ impl HttpClient {
         let tls = self.tls.as_ref();
         let tls =
             tls.ok_or_else(|| tls_error(io::Error::other("this client has no TLS settings")))?;
-        Ok(Box::new(
-            tls.connect(host, stream).await.map_err(tls_error)?,
-        ))
+        Ok(Box::new(tls.connect(host, stream).await.map_err(tls_error)?))
     }
 
     fn build_request(
@@ -401,12 +382,7 @@ impl Lines {
             } else if self.pending.len() > MAX_LINE_BYTES {
                 return Err(exchange_error(&self.label)("a line is too long".to_owned()));
             }
-            match self
-                .body
-                .next()
-                .await
-                .map_err(exchange_error(&self.label))?
-            {
+            match self.body.next().await.map_err(exchange_error(&self.label))? {
                 Some(bytes) => self.pending.extend_from_slice(&bytes),
                 None => return Ok(None),
             }
@@ -433,10 +409,7 @@ async fn collect(
 pub(super) fn require_ok(response: HttpResponse) -> Result<HttpResponse, RequestError> {
     match response.status {
         StatusCode::OK => Ok(response),
-        status => Err(RequestError::Status {
-            status,
-            text: response.text(),
-        }),
+        status => Err(RequestError::Status { status, text: response.text() }),
     }
 }
 
@@ -476,10 +449,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
         let client = HttpClient::new(address.parse().unwrap(), None, Duration::from_secs(5));
-        let error = client
-            .get::<serde_json::Value>("/v1/x?y=1")
-            .await
-            .unwrap_err();
+        let error = client.get::<serde_json::Value>("/v1/x?y=1").await.unwrap_err();
         assert_eq!(
             error.to_string(),
             format!(

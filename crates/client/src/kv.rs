@@ -99,8 +99,7 @@ impl KvClient {
         prefix: &str,
         blocking: Option<BlockingQuery>,
     ) -> Result<Indexed<Vec<Entry>>, RequestError> {
-        self.read(prefix, vec!["recurse=".to_owned()], blocking)
-            .await
+        self.read(prefix, vec!["recurse=".to_owned()], blocking).await
     }
 
     /// Lists the keys that start with `prefix`. If `separator` is not empty, each key is truncated

@@ -85,9 +85,7 @@ impl SessionClient {
             id: String,
         }
         let (path, created) = (self.path("create"), clock::now());
-        let response = self
-            .http
-            .send_and_decode(Method::PUT, &path, body.to_string());
+        let response = self.http.send_and_decode(Method::PUT, &path, body.to_string());
         let (_, Reply { id }) = response.await?;
         Ok(Session { id, ttl, created })
     }

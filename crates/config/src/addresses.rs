@@ -23,16 +23,12 @@ pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
 
 /// Declares a setting for an IPv4 address, or a template that yields one.
 pub(super) fn ipv4(name: &'static str) -> Key<Option<IpAddr>> {
-    key_with(name, |field| {
-        Some(ip_of_family(field, "IPv4", IpAddr::is_ipv4))
-    })
+    key_with(name, |field| Some(ip_of_family(field, "IPv4", IpAddr::is_ipv4)))
 }
 
 /// Declares a setting for an IPv6 address, or a template that yields one.
 pub(super) fn ipv6(name: &'static str) -> Key<Option<IpAddr>> {
-    key_with(name, |field| {
-        Some(ip_of_family(field, "IPv6", IpAddr::is_ipv6))
-    })
+    key_with(name, |field| Some(ip_of_family(field, "IPv6", IpAddr::is_ipv6)))
 }
 
 fn ip_of_family(
@@ -59,9 +55,7 @@ pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
 pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
     let expected = "IP addresses as a string, separated by spaces";
     let list = field.parse(expected, |text| match text.strip_prefix("unix://") {
-        Some(path) => Err(format!(
-            "only addresses.http can be a Unix socket, such as {path:?}"
-        )),
+        Some(path) => Err(format!("only addresses.http can be a Unix socket, such as {path:?}")),
         None => expand(text)?.split_whitespace().map(read_ip).collect(),
     });
     list.map(bindable).filter(|list| !list.is_empty())
@@ -77,9 +71,8 @@ fn bindable(mut ips: Vec<IpAddr>) -> Vec<IpAddr> {
 
 /// Reads space-separated IP addresses and `unix://` paths. An empty list counts as unset.
 pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<(Vec<IpAddr>, Vec<PathBuf>)> {
-    let lists = field.parse(
-        "IP addresses or Unix sockets as a string, separated by spaces",
-        |text| {
+    let lists =
+        field.parse("IP addresses or Unix sockets as a string, separated by spaces", |text| {
             let (mut ips, mut sockets) = (Vec::new(), Vec::new());
             for word in expand(text)?.split_whitespace() {
                 match word.strip_prefix("unix://") {
@@ -89,8 +82,7 @@ pub(super) fn ips_and_sockets(field: &mut Field<'_>) -> Option<(Vec<IpAddr>, Vec
                 }
             }
             Ok((bindable(ips), sockets))
-        },
-    );
+        });
     lists.filter(|(ips, sockets)| ips.len() + sockets.len() > 0)
 }
 
@@ -106,10 +98,7 @@ pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<JoinTarget>> {
 }
 
 fn read_targets(text: &str) -> Result<Vec<JoinTarget>, String> {
-    if Source::parse(text)
-        .map_err(|error| error.to_string())?
-        .is_some()
-    {
+    if Source::parse(text).map_err(|error| error.to_string())?.is_some() {
         return Ok(vec![text.to_owned()]);
     }
     let validated = |target: &str| validate_target(target).map(|()| target.to_owned());
@@ -126,9 +115,7 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
     let address = bare.unwrap_or(text).parse::<IpAddr>();
     // As in Go, `::ffff:10.0.0.1` is an IPv4 address.
-    address
-        .map(|ip| ip.to_canonical())
-        .map_err(|_| format!("{text:?} is not an IP address"))
+    address.map(|ip| ip.to_canonical()).map_err(|_| format!("{text:?} is not an IP address"))
 }
 
 const NO_ADDRESS: &str = "no address of this machine matches";
@@ -175,9 +162,7 @@ fn validate_target(target: &str) -> Result<(), String> {
         }
         port_suffix
     };
-    let number = port_suffix
-        .strip_prefix(':')
-        .and_then(|port_suffix| port_suffix.parse().ok());
+    let number = port_suffix.strip_prefix(':').and_then(|port_suffix| port_suffix.parse().ok());
     match number {
         Some(1_u16..) => Ok(()),
         None if port_suffix.is_empty() => Ok(()),
@@ -197,10 +182,7 @@ mod tests {
     #[test]
     fn template_that_matches_nothing_is_allowed_next_to_another_address() {
         let nothing = r#"{{ GetInterfaceIP "no-such-link" }}"#;
-        assert_eq!(
-            expand(&format!("{nothing} 127.0.0.1")).unwrap(),
-            "127.0.0.1"
-        );
+        assert_eq!(expand(&format!("{nothing} 127.0.0.1")).unwrap(), "127.0.0.1");
         assert!(expand(nothing).unwrap_err().ends_with(NO_ADDRESS));
         assert_eq!(read_targets(nothing), Ok(Vec::new()));
     }

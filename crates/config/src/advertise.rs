@@ -89,10 +89,8 @@ fn only(
     candidates: &[Candidate],
     is_suitable: impl Fn(IpAddr) -> bool,
 ) -> Result<IpAddr, ConfigError> {
-    let mut suitable: Vec<&Candidate> = candidates
-        .iter()
-        .filter(|(address, _)| is_suitable(*address))
-        .collect();
+    let mut suitable: Vec<&Candidate> =
+        candidates.iter().filter(|(address, _)| is_suitable(*address)).collect();
     // Sort, because `dedup_by_key` needs that, and so that the message is deterministic.
     suitable.sort();
     // One address on several interfaces is still a single candidate.
@@ -101,10 +99,7 @@ fn only(
     let reason = match suitable.as_slice() {
         [(address, _)] => return Ok(*address),
         [] if candidates.is_empty() => format!("No {kind} address found. {advice}."),
-        [] => format!(
-            "No {kind} address found among {}. {advice}.",
-            list(candidates.iter())
-        ),
+        [] => format!("No {kind} address found among {}. {advice}.", list(candidates.iter())),
         // `GetInterfaceIP` prefers IPv4, so it is no cure here.
         [(first @ IpAddr::V6(_), _), ..] => format!(
             "Multiple {kind} addresses found: {}. {advice}, as in -advertise {first}.",
@@ -139,9 +134,7 @@ fn candidates(wildcard: IpAddr) -> Vec<Candidate> {
             && interface.address.is_ipv4() == wildcard.is_ipv4()
             && !interface.address.is_loopback()
     });
-    all.into_iter()
-        .map(|interface| (interface.address, interface.name))
-        .collect()
+    all.into_iter().map(|interface| (interface.address, interface.name)).collect()
 }
 
 #[cfg(test)]
@@ -162,10 +155,7 @@ mod tests {
 
     #[test]
     fn ambiguous_address_error_lists_candidates_and_flags() {
-        let both = [
-            candidate([192, 168, 0, 1], "docker0"),
-            candidate([10, 1, 2, 3], "eth0"),
-        ];
+        let both = [candidate([192, 168, 0, 1], "docker0"), candidate([10, 1, 2, 3], "eth0")];
         assert_eq!(
             only_private(&both).unwrap_err().to_string(),
             "Multiple private IPv4 addresses found: 10.1.2.3 (eth0), 192.168.0.1 (docker0). Please \

@@ -35,11 +35,7 @@ pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
         fields.section("ui_config").get::<bool>("enabled");
         fields.section("ui_config").get::<String>("content_path");
         fields.section("ui_config").get::<String>("dir");
-        let mut source = Source {
-            fields,
-            is_wan: false,
-            reloadable: Vec::new(),
-        };
+        let mut source = Source { fields, is_wan: false, reloadable: Vec::new() };
         Values {
             host: HostSettings::read(&mut source),
             identity: Identity::read(&mut source),
@@ -100,10 +96,7 @@ pub(super) fn assemble(
 /// Chooses the addresses to connect from, so that servers see the same address for this agent as in
 /// gossip. The TLS settings of `rpc_pool` must be final.
 fn set_source_addresses(config: &mut Config, bind: IpAddr) {
-    let local: Vec<IpAddr> = interfaces::all()
-        .iter()
-        .map(|interface| interface.address)
-        .collect();
+    let local: Vec<IpAddr> = interfaces::all().iter().map(|interface| interface.address).collect();
     let lan_source = advertise::source(bind, config.identity.server_address.ip(), &local);
     config.rpc_pool.source = lan_source;
     // With IPv4, Raft leaves the choice to the routes.
@@ -161,9 +154,5 @@ fn validate_domains(options: &dns::Options) -> Result<(), ConfigError> {
         let message = format!("domain {domain:?} is the same as the domain setting");
         problems.push(Problem::for_key("alt_domain", message));
     }
-    if problems.is_empty() {
-        Ok(())
-    } else {
-        Err(ConfigError::Values(problems))
-    }
+    if problems.is_empty() { Ok(()) } else { Err(ConfigError::Values(problems)) }
 }

@@ -39,10 +39,7 @@ pub(super) fn load(config: &mut Config, tree: &Node) -> Result<(), ConfigError> 
     }
     if config.dns.iter().any(|dns| !dns.listen_tls.is_empty()) {
         let tls = read_listener(config, tree, Protocol::Dns, "ports.dns_tls")?;
-        config
-            .dns
-            .iter_mut()
-            .for_each(|dns| dns.tls = Some(tls.clone()));
+        config.dns.iter_mut().for_each(|dns| dns.tls = Some(tls.clone()));
     }
     Ok(())
 }

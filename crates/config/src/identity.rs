@@ -169,17 +169,13 @@ impl HostSettings {
         // A new ID is not saved here, since loading the configuration must have no side effects.
         // `Identity::persist_node_id` saves it later.
         let consul = self.data_dir.as_deref().and_then(Directory::detect);
-        let directory = consul
-            .map(|directory| directory.node_id_directory())
-            .or_else(|| self.data_dir.clone());
+        let directory =
+            consul.map(|directory| directory.node_id_directory()).or_else(|| self.data_dir.clone());
         let id = match self.node_id {
             Some(id) => id,
             None => node_id::load(directory.as_deref())?.unwrap_or_else(NodeId::random),
         };
-        Ok(Identity {
-            development,
-            ..Identity::new(self, node, id, lan, wan)
-        })
+        Ok(Identity { development, ..Identity::new(self, node, id, lan, wan) })
     }
 
     /// Returns the default DNS configuration, or `None` if DNS is disabled.
@@ -224,11 +220,7 @@ impl Identity {
 
     /// Returns the agent's role.
     pub fn role(&self) -> Role {
-        if self.server {
-            Role::Server
-        } else {
-            Role::Client
-        }
+        if self.server { Role::Server } else { Role::Client }
     }
 
     /// Rejects conflicting settings, and converts a `bootstrap_expect` of 1 into `bootstrap`.
@@ -268,9 +260,7 @@ impl Identity {
     /// empty if the port is disabled.
     fn endpoints(&self, addresses: Option<&[IpAddr]>, port: Option<u16>) -> Vec<SocketAddr> {
         let addresses = addresses.unwrap_or(&self.client_addresses).iter();
-        addresses
-            .filter_map(|ip| Some((*ip, port?).into()))
-            .collect()
+        addresses.filter_map(|ip| Some((*ip, port?).into())).collect()
     }
 
     /// Returns this node's catalog entry.
@@ -299,9 +289,7 @@ impl Identity {
             Some(locality) => locality.add_to(&self.meta),
             None => self.meta.clone(),
         };
-        let pairs = meta
-            .iter()
-            .map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let pairs = meta.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
         let version = (VERSION_KEY.to_owned(), self.consul_version.to_string());
         Meta::from_pairs(pairs.chain([version]))
     }

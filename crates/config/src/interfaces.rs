@@ -184,23 +184,12 @@ pub(super) fn rfc_networks(number: u32) -> Option<&'static [&'static str]> {
         3849 => &["2001:db8::/32"],
         3927 => &["169.254.0.0/16"],
         4193 => &["fc00::/7"],
-        4291 => &[
-            "::/96",
-            "::ffff:0:0/96",
-            "fe80::/10",
-            "fec0::/10",
-            "ff00::/8",
-        ],
+        4291 => &["::/96", "::ffff:0:0/96", "fe80::/10", "fec0::/10", "ff00::/8"],
         4380 => &["2001::/32"],
         4773 => &["2001::/23"],
         4843 => &["2001:10::/28"],
         5180 => &["2001:200::/48"],
-        5735 => &[
-            "192.0.2.0/24",
-            "198.51.100.0/24",
-            "203.0.113.0/24",
-            "198.18.0.0/15",
-        ],
+        5735 => &["192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24", "198.18.0.0/15"],
         5737 => &["192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24"],
         6052 => &["64:ff9b::/96"],
         6333 | 7335 => &["192.0.0.0/29"],
@@ -266,9 +255,7 @@ mod tests {
     #[test]
     fn network_contains_addresses_with_its_prefix() {
         let contains = |network: &str, address: &str| {
-            parse_network(network)
-                .unwrap()
-                .contains(&address.parse::<IpAddr>().unwrap())
+            parse_network(network).unwrap().contains(&address.parse::<IpAddr>().unwrap())
         };
         assert!(contains("10.0.0.0/8", "10.255.0.1"));
         assert!(!contains("10.0.0.0/8", "11.0.0.0"));
@@ -293,10 +280,7 @@ mod tests {
     fn this_machine_has_a_loopback_address() {
         let loopback = IpAddr::from([127, 0, 0, 1]);
         let found = all();
-        let interface = found
-            .iter()
-            .find(|found| found.address == loopback)
-            .unwrap();
+        let interface = found.iter().find(|found| found.address == loopback).unwrap();
         assert!(interface.has_flag(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
         assert!(!interface.is_forwardable());
         assert_eq!(

@@ -296,10 +296,7 @@ impl Config {
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
         let file_versions = flags.file_versions();
         let (tree, warnings) = load::merge(flags)?;
-        Ok(Self {
-            file_versions,
-            ..assemble::assemble(&tree, &warnings, flags)?
-        })
+        Ok(Self { file_versions, ..assemble::assemble(&tree, &warnings, flags)? })
     }
 
     /// Loads files that may hold only part of a configuration, such as one service. Use the result
@@ -371,10 +368,7 @@ impl Config {
     /// Returns the name in the certificates of this datacenter's agents with `role`, such as
     /// `server.dc1.consul`. This is Consul's convention.
     pub fn certificate_name(&self, role: herald_pki::Role) -> String {
-        format!(
-            "{role}.{}.{}",
-            self.identity.datacenter, self.dns_options.domain
-        )
+        format!("{role}.{}.{}", self.identity.datacenter, self.dns_options.domain)
     }
 
     /// Returns the current networks of this machine's interfaces, for
@@ -395,10 +389,8 @@ impl Config {
     }
 
     fn dns_addresses(&self) -> Vec<SocketAddr> {
-        let endpoints = self
-            .dns
-            .iter()
-            .flat_map(|dns| dns.addresses.iter().map(|ip| (*ip, dns.port)));
+        let endpoints =
+            self.dns.iter().flat_map(|dns| dns.addresses.iter().map(|ip| (*ip, dns.port)));
         endpoints.map(SocketAddr::from).collect()
     }
 

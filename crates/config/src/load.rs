@@ -112,10 +112,7 @@ pub enum SettingValue {
 
 /// Merges all sources named by `flags` into one tree. Also returns warnings about the files.
 pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> {
-    let mut merged = Node {
-        location: SourceLocation::default(),
-        value: Value::Object(Vec::new()),
-    };
+    let mut merged = Node { location: SourceLocation::default(), value: Value::Object(Vec::new()) };
     if flags.development {
         merged = merged.merge(Node::parse("flag -dev", DEV_DEFAULTS)?);
     }
@@ -193,11 +190,7 @@ impl Flags {
             let file = fs::metadata(&path).ok()?;
             Some((path, file.len(), file.modified().ok()?))
         };
-        find_files(&self.files, self.format)
-            .ok()?
-            .into_iter()
-            .map(version)
-            .collect()
+        find_files(&self.files, self.format).ok()?.into_iter().map(version).collect()
     }
 }
 
@@ -205,10 +198,7 @@ impl Setting {
     /// Builds the tree of an equivalent configuration file.
     fn to_node(&self) -> Node {
         let location = SourceLocation::new(format!("flag -{}", self.flag), None);
-        let node = |value| Node {
-            location: location.clone(),
-            value,
-        };
+        let node = |value| Node { location: location.clone(), value };
         let leaf = match self.value.clone() {
             SettingValue::Text(text) => node(Value::Text(text)),
             SettingValue::Number(number) => node(Value::Number(number.into())),
@@ -317,10 +307,7 @@ impl ServiceFile {
             }
         });
         let present = nodes.filter(|node| !matches!(node.value, Value::Null));
-        Self {
-            services: present.map(|node| node.to_json()).collect(),
-            warnings,
-        }
+        Self { services: present.map(|node| node.to_json()).collect(), warnings }
     }
 }
 
@@ -336,11 +323,7 @@ fn read(path: &Path, format: Format) -> Result<Node, ConfigError> {
     // Check the size first, so that a wrong path cannot fill the memory.
     let bytes = fs::metadata(path).map_err(cannot_read(path))?.len();
     if bytes > MAX_FILE_BYTES {
-        return Err(ConfigError::Size {
-            path: path.to_owned(),
-            bytes,
-            max: MAX_FILE_BYTES,
-        });
+        return Err(ConfigError::Size { path: path.to_owned(), bytes, max: MAX_FILE_BYTES });
     }
     let text = fs::read_to_string(path).map_err(cannot_read(path))?;
     Ok(format.parse(&path.display().to_string(), &text)?)

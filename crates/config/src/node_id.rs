@@ -51,10 +51,7 @@ pub(super) fn save(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
         return Ok(());
     }
     let write = || {
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(data_dir)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
         // Write a temporary file and rename it, because a half-written ID after a crash would
         // prevent the agent from starting.
         let temporary = path.with_extension("new");

@@ -49,9 +49,7 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
         resolved.map_err(|error| format!("not an IP address, and cannot be resolved: {error}"))?;
     // Prefer IPv4, as Go does: `localhost` often resolves to both IPv4 and IPv6, and a local server
     // may listen on only one of them.
-    let mut address = resolved
-        .min_by_key(SocketAddr::is_ipv6)
-        .ok_or("the name has no address")?;
+    let mut address = resolved.min_by_key(SocketAddr::is_ipv6).ok_or("the name has no address")?;
     match (address.ip(), port) {
         (ip, _) if !ip.is_unspecified() => {}
         (_, None) => return Err("cannot send queries to a wildcard address".to_owned()),
@@ -70,10 +68,7 @@ mod tests {
     fn accepts_every_form_that_consul_accepts() {
         for (entry, expected) in [
             ("192.0.2.1 192.0.2.2:54", "192.0.2.1:53 192.0.2.2:54"),
-            (
-                "fd00::1 [fd00::2] [::1]:54",
-                "[fd00::1]:53 [fd00::2]:53 [::1]:54",
-            ),
+            ("fd00::1 [fd00::2] [::1]:54", "[fd00::1]:53 [fd00::2]:53 [::1]:54"),
             // `lo` is the interface with index 1.
             ("fe80::1%lo [fe80::2%1]:54", "[fe80::1%1]:53 [fe80::2%1]:54"),
             ("localhost localhost:domain", "127.0.0.1:53"),

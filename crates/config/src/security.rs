@@ -61,38 +61,27 @@ fn store(data_dir: &Path, name: &str) -> Store {
 }
 
 fn join_secret(field: &mut Field<'_>) -> Option<JoinSecret> {
-    field
-        .non_empty()?
-        .parse("a join secret as a string", |text| {
-            let secret = resolve_key_argument(text)?.parse::<JoinSecret>();
-            secret.map_err(|error| error.to_string())
-        })
+    field.non_empty()?.parse("a join secret as a string", |text| {
+        let secret = resolve_key_argument(text)?.parse::<JoinSecret>();
+        secret.map_err(|error| error.to_string())
+    })
 }
 
 /// Chooses the source of the certificate, and adapts the TLS settings of RPC to it.
 pub(super) fn resolve(config: &mut Config, tree: &Node) -> Result<(), Problem> {
     if let Some(store) = closed_cluster(config, tree)? {
-        config
-            .tls
-            .use_issued(store.identity_file(), Some(store.ca_file()));
+        config.tls.use_issued(store.identity_file(), Some(store.ca_file()));
         config.security.source = CertificateSource::ClosedCluster(store);
     } else if config.tls.requests_certificate {
         let reject = |message| tree.problem("auto_encrypt.tls", message);
         if config.identity.server {
-            return Err(reject(
-                "is for client agents: a server sets auto_encrypt.allow_tls",
-            ));
+            return Err(reject("is for client agents: a server sets auto_encrypt.allow_tls"));
         }
         if !config.tls.rpc().has_ca() {
-            return Err(reject(
-                "needs ca_file or ca_path, to verify the server that it asks",
-            ));
+            return Err(reject("needs ca_file or ca_path, to verify the server that it asks"));
         }
         let data_dir = config.identity.data_dir.as_deref();
-        let store = store(
-            data_dir.ok_or_else(|| reject("needs data_dir"))?,
-            "auto-encrypt",
-        );
+        let store = store(data_dir.ok_or_else(|| reject("needs data_dir"))?, "auto-encrypt");
         config.tls.use_issued(store.identity_file(), None);
         if !config.http.listen_tls.is_empty() {
             config.tls.use_issued_for_https(store.https_file());
@@ -117,16 +106,11 @@ fn closed_cluster(config: &Config, tree: &Node) -> Result<Option<Store>, Problem
     let reject = |message| Err(tree.problem(key, message));
     let has_files = [&config.security.ca_file, &config.security.ca_key_file].map(Option::is_some);
     if has_files != [false; 2] && (has_files != [true; 2] || !secure || secret.is_some()) {
-        return Err(tree.problem(
-            "secure_ca",
-            "needs cert_file, key_file and secure, and no join_secret",
-        ));
+        return Err(
+            tree.problem("secure_ca", "needs cert_file, key_file and secure, and no join_secret")
+        );
     }
-    let store = config
-        .identity
-        .data_dir
-        .as_deref()
-        .map(closed_cluster_store);
+    let store = config.identity.data_dir.as_deref().map(closed_cluster_store);
     // An agent that has been in a closed cluster must not open up because a flag is missing.
     let is_member = store.as_ref().is_some_and(|it| it.ca_file().exists());
     let has_own_ca = config.tls.rpc().has_ca();

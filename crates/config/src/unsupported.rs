@@ -24,52 +24,20 @@ const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[
 /// Settings that are accepted with any value and have no effect, by section.
 const IGNORED_KEYS: &[(&str, &[&str])] = &[
     // herald always replicates tokens, and `acl.token_ttl` also covers policies and roles.
-    (
-        "acl",
-        &[
-            "disabled_ttl",
-            "enable_token_replication",
-            "policy_ttl",
-            "role_ttl",
-        ],
-    ),
+    ("acl", &["disabled_ttl", "enable_token_replication", "policy_ttl", "role_ttl"]),
     ("acl.tokens", &["managed_service_provider"]),
     ("", IGNORED_TOP_LEVEL),
     ("addresses", &["grpc", "grpc_tls"]),
-    (
-        "autopilot",
-        &[
-            "disable_upgrade_migration",
-            "redundancy_zone_tag",
-            "upgrade_version_tag",
-        ],
-    ),
-    (
-        "connect",
-        &[
-            "ca_config",
-            "ca_provider",
-            "test_ca_leaf_root_change_spread",
-        ],
-    ),
+    ("autopilot", &["disable_upgrade_migration", "redundancy_zone_tag", "upgrade_version_tag"]),
+    ("connect", &["ca_config", "ca_provider", "test_ca_leaf_root_change_spread"]),
     // DNS always answers from memory, which blocking queries keep current.
-    (
-        "dns_config",
-        &["cache_max_age", "prefer_namespace", "use_cache"],
-    ),
+    ("dns_config", &["cache_max_age", "prefer_namespace", "use_cache"]),
     ("http_config", &["use_cache"]),
-    (
-        "limits",
-        &["rpc_client_timeout", "rpc_max_burst", "rpc_rate"],
-    ),
+    ("limits", &["rpc_client_timeout", "rpc_max_burst", "rpc_rate"]),
     ("peering", &["test_allow_peer_registrations"]),
     (
         "performance",
-        &[
-            "enable_xds_load_balancing",
-            "grpc_keepalive_interval",
-            "grpc_keepalive_timeout",
-        ],
+        &["enable_xds_load_balancing", "grpc_keepalive_interval", "grpc_keepalive_timeout"],
     ),
     (
         "ports",
@@ -96,10 +64,7 @@ const IGNORED_KEYS: &[(&str, &[&str])] = &[
     ("tls", &["grpc"]),
     ("tls.defaults", &["use_auto_cert"]),
     // Two of these concern outgoing HTTPS connections, which herald does not make.
-    (
-        "tls.https",
-        &["use_auto_cert", "verify_outgoing", "verify_server_hostname"],
-    ),
+    ("tls.https", &["use_auto_cert", "verify_outgoing", "verify_server_hostname"]),
     ("tls.internal_rpc", &["use_auto_cert"]),
     (
         "ui_config",
@@ -163,20 +128,13 @@ const IGNORED_TOP_LEVEL: &[&str] = &[
 ];
 
 /// The ignored settings whose feature herald has, and cannot turn off.
-const ALWAYS_ON: [&str; 3] = [
-    "disable_coordinates",
-    "enable_acl_replication",
-    "enable_token_replication",
-];
+const ALWAYS_ON: [&str; 3] =
+    ["disable_coordinates", "enable_acl_replication", "enable_token_replication"];
 
 /// The settings that switch on the service mesh. Most published files have them without using it, so
 /// they share one warning. A service that does use the mesh is rejected.
-const MESH_SWITCHES: [&str; 4] = [
-    "connect.enabled",
-    "peering.enabled",
-    "ports.grpc",
-    "ports.grpc_tls",
-];
+const MESH_SWITCHES: [&str; 4] =
+    ["connect.enabled", "peering.enabled", "ports.grpc", "ports.grpc_tls"];
 
 /// The `telemetry` settings that configure other metrics sinks.
 const TELEMETRY: [&str; 14] = [
@@ -241,9 +199,7 @@ fn asks_for_effect(key: &str, value: &Value) -> bool {
 
 /// Returns one warning for all settings in `tree` that switch on the service mesh.
 pub(super) fn mesh_warning(tree: &Node) -> Option<String> {
-    let paths = active(tree, &MESH_SWITCHES)
-        .map(|(path, _)| path)
-        .join(", ");
+    let paths = active(tree, &MESH_SWITCHES).map(|(path, _)| path).join(", ");
     (!paths.is_empty()).then(|| {
         format!(
             "herald has no service mesh, cluster peering or gRPC port, so these settings have no effect: {paths}. \
@@ -257,8 +213,6 @@ fn active<'a>(
     tree: &'a Node,
     paths: &'static [&'static str],
 ) -> impl Iterator<Item = (&'static str, &'a Node)> {
-    let found = paths
-        .iter()
-        .filter_map(|path| Some((*path, tree.find(path)?)));
+    let found = paths.iter().filter_map(|path| Some((*path, tree.find(path)?)));
     found.filter(|(path, node)| !is_no_op(path, &node.value))
 }

@@ -52,10 +52,7 @@ fn incomplete_features(tree: &Node, config: &Config) -> Vec<String> {
     };
     let https_port = tree.find("ports.https").map(Node::to_json);
     if https_port.is_some_and(|port| port.as_u64().is_some()) && config.http.tls.is_none() {
-        warn(
-            "ports.https",
-            "cert_file and key_file, in tls.defaults or tls.https",
-        );
+        warn("ports.https", "cert_file and key_file, in tls.defaults or tls.https");
     }
     if config.acl.audit_enabled && config.acl.audit_file.is_none() {
         warn("audit.enabled", "audit { sink \"name\" { path = \"…\" } }");
@@ -79,12 +76,10 @@ fn invalid_check_urls(definitions: &FileDefinitions) -> Vec<String> {
     });
     let checks = definitions.checks.iter();
     let standalone = checks.map(|entry| (&entry.location, &entry.definition));
-    let warnings = service_checks
-        .chain(standalone)
-        .filter_map(|(place, check)| {
-            let error = check.validate_url().err()?;
-            Some(format!("{place}: {error}. The check will stay critical."))
-        });
+    let warnings = service_checks.chain(standalone).filter_map(|(place, check)| {
+        let error = check.validate_url().err()?;
+        Some(format!("{place}: {error}. The check will stay critical."))
+    });
     warnings.collect()
 }
 
@@ -145,9 +140,7 @@ fn unreachable_address(bind: IpAddr, advertised: IpAddr) -> Option<String> {
         return None;
     }
     let is_own = advertised.is_loopback()
-        || interfaces::all()
-            .iter()
-            .any(|interface| interface.address == advertised);
+        || interfaces::all().iter().any(|interface| interface.address == advertised);
     let could_be_nat = !is_own && !bind.is_loopback() && bind.is_ipv4() == advertised.is_ipv4();
     if could_be_nat {
         return None;
@@ -283,18 +276,11 @@ fn acl_warnings(tree: &Node, config: &Config) -> Vec<String> {
         !config.acl.enabled && config.acl.default_policy == herald_acl::DefaultPolicy::Deny;
     let open =
         is_open.then(|| "acl.default_policy has no effect without acl.enabled = true".to_owned());
-    let legacy_tokens = tree
-        .entries()
-        .iter()
-        .filter(|it| it.key.starts_with("acl_") && it.key.ends_with("_token"));
-    let tokens = tree
-        .find("acl.tokens")
-        .into_iter()
-        .flat_map(Node::entries)
-        .chain(legacy_tokens);
-    let sources = tokens
-        .filter(|it| it.node.to_json() != "")
-        .filter_map(|it| it.node.location.source());
+    let legacy_tokens =
+        tree.entries().iter().filter(|it| it.key.starts_with("acl_") && it.key.ends_with("_token"));
+    let tokens = tree.find("acl.tokens").into_iter().flat_map(Node::entries).chain(legacy_tokens);
+    let sources =
+        tokens.filter(|it| it.node.to_json() != "").filter_map(|it| it.node.location.source());
     let exposed = sources.unique().filter_map(|source| {
         if source.starts_with("flag ") {
             return Some("An ACL token is on the command line, where every user of this machine can read it: move it to a configuration file.".to_owned());

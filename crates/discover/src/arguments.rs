@@ -38,9 +38,7 @@ impl Arguments {
         while !rest.is_empty() {
             let position = values.len() + 1;
             let key = take_text(&mut rest).ok_or(ParseError::Malformed(position))?;
-            let after_equals = rest
-                .strip_prefix('=')
-                .ok_or(ParseError::Malformed(position))?;
+            let after_equals = rest.strip_prefix('=').ok_or(ParseError::Malformed(position))?;
             rest = after_equals.trim_start();
             let value = take_text(&mut rest).ok_or(ParseError::Malformed(position))?;
             if values.insert(key, value).is_some() {
@@ -60,16 +58,12 @@ impl Arguments {
 
     /// Returns the value of `name`. An empty one counts as unset.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0
-            .get(name)
-            .map(String::as_str)
-            .filter(|value| !value.is_empty())
+        self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
     /// Returns whether `name` has the value `expected`, in any case.
     pub(crate) fn has(&self, name: &str, expected: &str) -> bool {
-        self.get(name)
-            .is_some_and(|value| value.eq_ignore_ascii_case(expected))
+        self.get(name).is_some_and(|value| value.eq_ignore_ascii_case(expected))
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {

@@ -57,15 +57,9 @@ pub struct Source {
 }
 
 enum Method {
-    Program {
-        program: String,
-        arguments: Vec<String>,
-    },
+    Program { program: String, arguments: Vec<String> },
     Ec2(Arguments),
-    Discover {
-        entry: String,
-        arguments: Arguments,
-    },
+    Discover { entry: String, arguments: Arguments },
 }
 
 impl Source {
@@ -79,10 +73,7 @@ impl Source {
             let program = words.next().ok_or(ParseError::NoProgram)?;
             return Ok(Some(Self {
                 name: format!("{EXEC_PREFIX}{program}"),
-                method: Method::Program {
-                    program,
-                    arguments: words.collect(),
-                },
+                method: Method::Program { program, arguments: words.collect() },
             }));
         }
         if !entry.contains("provider=") {
@@ -97,10 +88,7 @@ impl Source {
         let method = if provider == "aws" && arguments.get("service") != Some("ecs") {
             Method::Ec2(arguments)
         } else {
-            Method::Discover {
-                entry: entry.to_owned(),
-                arguments,
-            }
+            Method::Discover { entry: entry.to_owned(), arguments }
         };
         Ok(Some(Self { name, method }))
     }
@@ -167,14 +155,8 @@ mod tests {
     #[test]
     fn arguments_are_not_shown() {
         let aws = source("secret_access_key=hunter2 provider=aws");
-        assert_eq!(
-            format!("{aws} {aws:?}"),
-            "provider=aws Source(provider=aws)"
-        );
-        assert_eq!(
-            source("exec=find-servers hunter2").to_string(),
-            "exec=find-servers"
-        );
+        assert_eq!(format!("{aws} {aws:?}"), "provider=aws Source(provider=aws)");
+        assert_eq!(source("exec=find-servers hunter2").to_string(), "exec=find-servers");
     }
 
     #[test]

@@ -83,11 +83,7 @@ async fn execute(program: &str, arguments: &[String], log: Stdio) -> Result<Outp
         read_pipe(child.stderr.take(), MAX_LOG_BYTES),
     )?;
     let status = child.wait().await?;
-    Ok(Output {
-        status,
-        stdout,
-        stderr,
-    })
+    Ok(Output { status, stdout, stderr })
 }
 
 async fn read_pipe(

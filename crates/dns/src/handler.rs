@@ -34,10 +34,7 @@ impl ReceivedQuery {
 
 /// The properties of a query that are recorded in metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each has a counter of its own"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each has a counter of its own")]
 pub struct QuerySummary {
     /// The query type, or `None` if the message was not a query with one question.
     pub qtype: Option<u16>,

@@ -90,20 +90,10 @@ impl Container {
             _ => "15".to_owned(),
         };
         let name = own.trim_start_matches("SIG");
-        let real_time = || {
-            Some(
-                34 + name
-                    .strip_prefix("RTMIN+")?
-                    .parse::<u8>()
-                    .map(usize::from)
-                    .ok()?,
-            )
-        };
-        let number = SIGNALS
-            .split(' ')
-            .position(|it| it == name)
-            .map(|it| it + 1)
-            .or_else(real_time);
+        let real_time =
+            || Some(34 + name.strip_prefix("RTMIN+")?.parse::<u8>().map(usize::from).ok()?);
+        let number =
+            SIGNALS.split(' ').position(|it| it == name).map(|it| it + 1).or_else(real_time);
         signal == "9" || signal == number.map_or(own, |it| it.to_string())
     }
 }

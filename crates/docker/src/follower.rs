@@ -81,11 +81,7 @@ impl Mailbox {
         let mail = mail.get_or_insert_default();
         match action {
             "die" => {
-                *mail = Mail {
-                    has_died: true,
-                    is_missing: true,
-                    ..Mail::default()
-                };
+                *mail = Mail { has_died: true, is_missing: true, ..Mail::default() };
             }
             "kill" if !mail.signals.iter().any(|it| it == signal) => {
                 mail.signals.push(signal.to_owned());
@@ -197,13 +193,8 @@ impl<'a> Follower<'a> {
         };
         let is_stop = self.signals.drain(..).any(|it| container.stops_on(&it));
         if is_stop {
-            let own_timeout = Duration::from_secs(
-                container
-                    .config
-                    .stop_timeout
-                    .clamp(0, 86_400)
-                    .cast_unsigned(),
-            );
+            let own_timeout =
+                Duration::from_secs(container.config.stop_timeout.clamp(0, 86_400).cast_unsigned());
             self.stopping = Some(clock::now() + STOP_TIME.max(own_timeout));
         }
         is_stop
@@ -215,14 +206,11 @@ impl<'a> Follower<'a> {
             .container
             .as_ref()
             .is_none_or(|it| it.state.started_at == container.state.started_at);
-        self.stopping
-            .take_if(|until| !is_same_run || *until <= clock::now());
+        self.stopping.take_if(|until| !is_same_run || *until <= clock::now());
         let mapped = match Phase::of(&container.state.status) {
-            Phase::Running => Some(mapping::instances(
-                &container,
-                &self.shared.config,
-                &self.shared.host,
-            )),
+            Phase::Running => {
+                Some(mapping::instances(&container, &self.shared.config, &self.shared.host))
+            }
             Phase::Changing => None,
             Phase::Ended => Some(Ok(Vec::new())),
         };
@@ -261,11 +249,7 @@ impl<'a> Follower<'a> {
         let (skip, known) = (registered.as_ref().err().cloned(), self.skip.take());
         if let (Some(skip), Some(container)) = (&skip, &self.container) {
             if known.as_ref() != Some(skip) {
-                tracing::warn!(
-                    "container {} is not registered: {}",
-                    container.name(),
-                    skip.reason
-                );
+                tracing::warn!("container {} is not registered: {}", container.name(), skip.reason);
             }
             let marker = Vec::from_iter(mapping::skipped(container, skip, &self.shared.host));
             registered = self.register(marker, Status::Warning).await?;
@@ -289,31 +273,20 @@ impl<'a> Follower<'a> {
             reason,
         };
         // Another attempt would put the acceptable ones into DNS for a moment.
-        if let Some((_, skip)) = self
-            .rejected
-            .as_ref()
-            .filter(|(rejected, _)| *rejected == wanted)
+        if let Some((_, skip)) = self.rejected.as_ref().filter(|(rejected, _)| *rejected == wanted)
         {
             return Ok(Err(skip.clone()));
         }
         let complete = wanted.iter().map(|it| {
-            registry
-                .define(container, it.clone(), status)
-                .map_err(|reason| skip(it, reason))
+            registry.define(container, it.clone(), status).map_err(|reason| skip(it, reason))
         });
         let complete: Vec<_> = match complete.collect() {
             Ok(complete) => complete,
             Err(skip) => return Ok(Err(skip)),
         };
-        if let Some(taken) = complete
-            .iter()
-            .find(|it| !registry.is_free_for(it, container))
-        {
+        if let Some(taken) = complete.iter().find(|it| !registry.is_free_for(it, container)) {
             self.has_conflict = true;
-            return Ok(Err(skip(
-                taken,
-                format!("the ID {} is in use", taken.service.id),
-            )));
+            return Ok(Err(skip(taken, format!("the ID {} is in use", taken.service.id))));
         }
         let results = join_all(complete.iter().map(|it| registry.register(container, it))).await;
         for (definition, result) in complete.iter().zip(results) {
@@ -354,19 +327,12 @@ impl<'a> Follower<'a> {
     }
 
     async fn report(&self) {
-        let (registry, ids) = (
-            &self.shared.registry,
-            self.shared.registry.instances_of(&self.id),
-        );
+        let (registry, ids) = (&self.shared.registry, self.shared.registry.instances_of(&self.id));
         let reports = ids.iter().map(async |id| {
             let (health, output) = match (&self.skip, &self.container) {
                 (Some(skip), Some(container)) if self.registered.contains(id) => (
                     Health::Running(Status::Warning),
-                    format!(
-                        "Container {} is not registered: {}",
-                        container.name(),
-                        skip.reason
-                    ),
+                    format!("Container {} is not registered: {}", container.name(), skip.reason),
                 ),
                 _ => self.result(),
             };

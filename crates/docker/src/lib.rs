@@ -93,10 +93,7 @@ impl Containers {
     /// Finds the instances of containers among the restored services. `ip` is the address of this node.
     pub async fn restore(config: Config, local: Local, ip: IpAddr) -> Self {
         let shared = Shared {
-            host: Host {
-                name: local.node_name().to_string(),
-                ip,
-            },
+            host: Host { name: local.node_name().to_string(), ip },
             engine: HttpClient::new(
                 HttpAddress::Socket(config.socket.clone()),
                 None,
@@ -112,9 +109,7 @@ impl Containers {
         let output = "The machine has restarted, and the container engine has not answered yet";
         let registry = &shared.registry;
         let outdated = registry.of_earlier_boots();
-        let reports = outdated
-            .iter()
-            .map(|id| registry.report(id, Health::Down, output));
+        let reports = outdated.iter().map(|id| registry.report(id, Health::Down, output));
         join_all(reports).await;
         Self(shared)
     }
@@ -205,10 +200,7 @@ impl Shared {
     async fn connect(&self) -> Result<(Lines, bool), RequestError> {
         let version: serde_json::Value = self.engine.get("/version").await?;
         // A replay with `since` would be incomplete without saying so.
-        Ok((
-            self.engine.lines("/events").await?,
-            version.to_string().contains("Podman"),
-        ))
+        Ok((self.engine.lines("/events").await?, version.to_string().contains("Podman")))
     }
 
     /// Wakes followers until the engine goes away. The events are open before the first list, so nothing falls
@@ -217,11 +209,8 @@ impl Shared {
         // The states in the last list. Removing a container from it has the next list wake its follower.
         let states = Mutex::new(HashMap::new());
         let read_events = async {
-            while let Some(Event {
-                kind,
-                action,
-                actor,
-            }) = events.next().await.map_err(|it| it.to_string())?
+            while let Some(Event { kind, action, actor }) =
+                events.next().await.map_err(|it| it.to_string())?
             {
                 let id = match &*kind {
                     "container" => &actor.id,
@@ -256,9 +245,7 @@ impl Shared {
         let mut full_at = clock::now();
         loop {
             let listed: Vec<Summary> = self.engine.get(path).await?;
-            let living = listed
-                .into_iter()
-                .filter(|it| Phase::of(&it.state) != Phase::Ended);
+            let living = listed.into_iter().filter(|it| Phase::of(&it.state) != Phase::Ended);
             let new: HashMap<_, _> = living.map(|it| (it.id, it.state)).collect();
             let old = std::mem::replace(&mut *states.lock(), new.clone());
             let is_full = full_at <= clock::now();
@@ -269,11 +256,7 @@ impl Shared {
                 .iter()
                 .filter(|(id, state)| is_full || old.get(*id) != Some(state))
                 .map(|(id, _)| id.clone());
-            let missing = self
-                .registry
-                .containers()
-                .into_iter()
-                .filter(|it| !new.contains_key(it));
+            let missing = self.registry.containers().into_iter().filter(|it| !new.contains_key(it));
             changed.for_each(|id| self.post(&id, "", ""));
             missing.for_each(|id| self.post(&id, follower::MISSING, ""));
             sleep(interval).await;
@@ -291,13 +274,8 @@ impl Shared {
     }
 
     async fn probe(&self, id: &ServiceId) {
-        let Some(service) = self
-            .registry
-            .local
-            .state()
-            .service(id)
-            .filter(|it| !it.has_tag("udp"))
-            .cloned()
+        let Some(service) =
+            self.registry.local.state().service(id).filter(|it| !it.has_tag("udp")).cloned()
         else {
             return;
         };
@@ -314,9 +292,7 @@ impl Shared {
             (Status::Critical, "does not accept")
         };
         let output = format!("The container engine is away, and {target} {verb} connections");
-        self.registry
-            .report(id, Health::Running(status), &output)
-            .await;
+        self.registry.report(id, Health::Running(status), &output).await;
     }
 }
 

@@ -63,19 +63,11 @@ impl<'a> Settings<'a> {
         // Later ones win: labels over variables, and those of the port over the general ones.
         let (own, others): (Vec<_>, Vec<_>) = entries(container).partition(|it| it.0 == port);
         let general = others.into_iter().filter(|it| it.0.is_empty());
-        Self(
-            general
-                .chain(own)
-                .map(|(_, key, value)| (key, value))
-                .collect(),
-        )
+        Self(general.chain(own).map(|(_, key, value)| (key, value)).collect())
     }
 
     fn get(&self, key: &str) -> Option<&'a str> {
-        self.0
-            .get(key)
-            .map(|(value, _)| *value)
-            .filter(|it| !it.is_empty())
+        self.0.get(key).map(|(value, _)| *value).filter(|it| !it.is_empty())
     }
 
     fn is_set(&self, key: &str) -> bool {
@@ -90,21 +82,14 @@ pub(crate) fn instances(
     host: &Host,
 ) -> Result<Vec<ServiceDefinition>, Skip> {
     // `compose run` inherits the labels of its service.
-    let is_one_off = container
-        .config
-        .labels
-        .get("com.docker.compose.oneoff")
-        .is_some_and(|it| it == "True");
+    let is_one_off =
+        container.config.labels.get("com.docker.compose.oneoff").is_some_and(|it| it == "True");
     let general = Settings::of(container, "");
     if is_one_off || general.is_set("ignore") {
         return Ok(Vec::new());
     }
-    let image = container
-        .config
-        .image
-        .rsplit('/')
-        .next()
-        .and_then(|it| it.split([':', '@']).next());
+    let image =
+        container.config.image.rsplit('/').next().and_then(|it| it.split([':', '@']).next());
     let common_name = general.get("name").or(image.filter(|_| config.all));
     let ports = ports(container, config);
     let reachable = ports.iter().filter(|it| it.reached.is_ok()).count();
@@ -121,10 +106,7 @@ pub(crate) fn instances(
             (None, Some(name)) if reachable > 1 => format!("{name}-{}", port.number),
             (Some(name), _) | (None, Some(name)) => name.to_owned(),
         };
-        let skip = |reason| Skip {
-            service: name.clone(),
-            reason,
-        };
+        let skip = |reason| Skip { service: name.clone(), reason };
         let (address, number) = match port.reached.clone() {
             Ok(reached) => reached,
             // Images expose ports that nobody means to publish.
@@ -141,10 +123,7 @@ pub(crate) fn instances(
             &named_ports(container, port, &ports),
         )
         .map_err(skip)?;
-        if definitions
-            .iter()
-            .any(|it| it.service.id == definition.service.id)
-        {
+        if definitions.iter().any(|it| it.service.id == definition.service.id) {
             return Err(skip(format!(
                 "two ports have the ID {}: use {PREFIX}{}_ID",
                 quote_truncated(definition.service.id.as_str()),
@@ -201,10 +180,7 @@ fn definition(
     );
     let mut tags = source::split_tags(settings.get("tags").unwrap_or_default());
     tags.extend(port.is_udp.then(|| "udp".to_owned()));
-    let checks = checks(
-        settings,
-        SocketAddr::new(address.unwrap_or(host.ip), number),
-    )?;
+    let checks = checks(settings, SocketAddr::new(address.unwrap_or(host.ip), number))?;
     let body = json!({"ID": id, "Name": name, "Address": address, "Port": number, "Ports": named_ports, "Tags": tags, "Meta": meta(settings), "Checks": checks});
     validate(&body)
 }
@@ -250,30 +226,19 @@ fn stated_names(container: &Container) -> impl Iterator<Item = (&str, &str)> {
 /// Fails if the container names a service for a port that it does not have.
 fn require_named_ports(container: &Container, ports: &[Port<'_>]) -> Result<(), Skip> {
     let exists = |port: &str| ports.iter().any(|it| port.is_empty() || it.number == port);
-    stated_names(container)
-        .find(|(port, _)| !exists(port))
-        .map_or(Ok(()), |(port, name)| {
-            Err(Skip {
-                service: name.to_owned(),
-                reason: format!("it exposes no port {port}").trim_end().to_owned(),
-            })
+    stated_names(container).find(|(port, _)| !exists(port)).map_or(Ok(()), |(port, name)| {
+        Err(Skip {
+            service: name.to_owned(),
+            reason: format!("it exposes no port {port}").trim_end().to_owned(),
         })
+    })
 }
 
 fn ports<'a>(container: &'a Container, config: &Config) -> Vec<Port<'a>> {
-    let keys = container
-        .config
-        .exposed_ports
-        .keys()
-        .merge(container.network.ports.keys())
-        .dedup();
+    let keys = container.config.exposed_ports.keys().merge(container.network.ports.keys()).dedup();
     let ports = keys.map(|key| {
         let (number, protocol) = key.split_once('/').unwrap_or((key, "tcp"));
-        let own = || {
-            number
-                .parse()
-                .map_err(|_| format!("{} is not a port", quote_truncated(key)))
-        };
+        let own = || number.parse().map_err(|_| format!("{} is not a port", quote_truncated(key)));
         let reached = match &config.network {
             _ if container.host.network_mode == "host" => own().map(|it| (None, it)),
             Some(network) => {
@@ -281,11 +246,7 @@ fn ports<'a>(container: &'a Container, config: &Config) -> Vec<Port<'a>> {
             }
             None => published(container, key),
         };
-        Port {
-            number,
-            is_udp: protocol == "udp",
-            reached,
-        }
+        Port { number, is_udp: protocol == "udp", reached }
     });
     ports.collect()
 }
@@ -297,19 +258,10 @@ fn network_address(container: &Container, name: &str) -> Result<IpAddr, String> 
 }
 
 fn published(container: &Container, key: &str) -> Result<(Option<IpAddr>, u16), String> {
-    let bindings = container
-        .network
-        .ports
-        .get(key)
-        .into_iter()
-        .flatten()
-        .flatten();
+    let bindings = container.network.ports.get(key).into_iter().flatten().flatten();
     let bindings = bindings.filter_map(|it| {
         Some((
-            it.ip
-                .parse::<IpAddr>()
-                .ok()
-                .filter(|it| !it.is_unspecified()),
+            it.ip.parse::<IpAddr>().ok().filter(|it| !it.is_unspecified()),
             it.port.parse().ok()?,
         ))
     });
@@ -329,10 +281,7 @@ fn published(container: &Container, key: &str) -> Result<(Option<IpAddr>, u16), 
 fn meta<'a>(settings: &'a Settings<'_>) -> BTreeMap<&'a str, &'a str> {
     let is_field =
         |key: &str| matches!(key, "name" | "id" | "tags" | "ignore") || key.starts_with("check_");
-    let labels = settings
-        .0
-        .iter()
-        .filter(|(key, (_, is_label))| *is_label && !is_field(key));
+    let labels = settings.0.iter().filter(|(key, (_, is_label))| *is_label && !is_field(key));
     labels
         .map(|(key, (value, _))| (key.as_str(), *value))
         .chain([(source::META_KEY, SOURCE)])
@@ -374,10 +323,7 @@ fn checks(settings: &Settings<'_>, target: SocketAddr) -> Result<Vec<Value>, Str
         };
         check["Status"] = json!(settings.get("check_initial_status"));
         if key != "ttl" {
-            check["Interval"] = settings
-                .get("check_interval")
-                .unwrap_or(DEFAULT_INTERVAL)
-                .into();
+            check["Interval"] = settings.get("check_interval").unwrap_or(DEFAULT_INTERVAL).into();
             check["Timeout"] = json!(settings.get("check_timeout"));
             check["TLSSkipVerify"] = is_set("tls_skip_verify").into();
         }

@@ -63,10 +63,7 @@ fn check_id(id: &ServiceId) -> Option<CheckId> {
 /// Returns the instance, the container and the boot, if `local` is the check of a container.
 fn origin(local: &LocalCheck) -> Option<(&ServiceId, &str, &str)> {
     let (check, id) = (&local.check, local.check.service_id.as_ref()?);
-    let (container, boot) = check
-        .notes
-        .strip_prefix("Container ")?
-        .split_once(", boot ")?;
+    let (container, boot) = check.notes.strip_prefix("Container ")?.split_once(", boot ")?;
     (check_id(id)? == check.id).then_some((id, container, boot))
 }
 
@@ -114,10 +111,7 @@ impl Registry {
     pub(crate) fn of_earlier_boots(&self) -> Vec<ServiceId> {
         let state = self.local.state();
         let origins = state.checks().filter_map(|local| origin(local));
-        origins
-            .filter(|(.., boot)| *boot != self.boot)
-            .map(|(id, ..)| id.clone())
-            .collect()
+        origins.filter(|(.., boot)| *boot != self.boot).map(|(id, ..)| id.clone()).collect()
     }
 
     /// Returns whether the agent has the instance `id`, and nobody has replaced it with a service of their own.
@@ -140,11 +134,7 @@ impl Registry {
     ) -> Result<ServiceDefinition, String> {
         // The other checks get the IDs that they would have without this one, which TTL clients rely on.
         let ids = definition.check_ids().map_err(|it| it.to_string())?;
-        definition
-            .checks
-            .iter_mut()
-            .zip(ids)
-            .for_each(|(check, id)| check.id = Some(id));
+        definition.checks.iter_mut().zip(ids).for_each(|(check, id)| check.id = Some(id));
         definition.checks.push(CheckDefinition {
             id: Some(check_id(&definition.service.id).ok_or("the ID is too long")?),
             name: CHECK_NAME.into(),
@@ -160,10 +150,7 @@ impl Registry {
     /// Returns whether the IDs of an instance and of its checks belong to nothing but `container`.
     pub(crate) fn is_free_for(&self, definition: &ServiceDefinition, container: &str) -> bool {
         let (id, state) = (&definition.service.id, self.local.state());
-        let mut checks = definition
-            .checks
-            .iter()
-            .filter_map(|it| state.check(it.id.as_ref()?));
+        let mut checks = definition.checks.iter().filter_map(|it| state.check(it.id.as_ref()?));
         let is_free = match self.owners.lock().get(id) {
             Some(owner) => owner == container && (self.has(id) || state.service(id).is_none()),
             None => state.service(id).is_none(),
@@ -175,20 +162,15 @@ impl Registry {
     fn is_current(&self, definition: &ServiceDefinition) -> bool {
         let state = self.local.state();
         let has_check = |wanted: &CheckDefinition| {
-            let found = wanted
-                .id
-                .as_ref()
-                .and_then(|it| state.check(it))
-                .map(|it| &it.definition);
+            let found = wanted.id.as_ref().and_then(|it| state.check(it)).map(|it| &it.definition);
             found.is_some_and(|it| {
                 (&it.kind, &it.notes, &it.token) == (&wanted.kind, &wanted.notes, &wanted.token)
             })
         };
         // The agent adds tagged addresses of its own.
-        let service = state.service(&definition.service.id).map(|it| Service {
-            tagged_addresses: None,
-            ..Service::clone(it)
-        });
+        let service = state
+            .service(&definition.service.id)
+            .map(|it| Service { tagged_addresses: None, ..Service::clone(it) });
         service.as_ref() == Some(&definition.service) && definition.checks.iter().all(has_check)
     }
 
@@ -205,11 +187,7 @@ impl Registry {
         if self.is_current(definition) {
             return Ok(());
         }
-        let is_new = self
-            .owners
-            .lock()
-            .insert(id.clone(), container.to_owned())
-            .is_none();
+        let is_new = self.owners.lock().insert(id.clone(), container.to_owned()).is_none();
         let registered = self.local.register_service(definition.clone(), true).await;
         if is_new && registered.is_err() {
             self.owners.lock().remove(id);
@@ -238,11 +216,7 @@ impl Registry {
         if is_different {
             let output = output.into();
             // This fails only if somebody has just removed the check.
-            drop(
-                self.local
-                    .update_ttl(&id, CheckResult { status, output })
-                    .await,
-            );
+            drop(self.local.update_ttl(&id, CheckResult { status, output }).await);
         }
     }
 
@@ -251,19 +225,14 @@ impl Registry {
         let Ok(drain_id) = ServiceMaintenance::Drain.check_id(id) else {
             return;
         };
-        let current_reason = self
-            .local
-            .state()
-            .check(&drain_id)
-            .map(|drain| drain.check.notes.to_string());
+        let current_reason =
+            self.local.state().check(&drain_id).map(|drain| drain.check.notes.to_string());
         let reason = match current_reason.as_deref() {
             None if is_down => Some(DRAIN_REASON),
             Some(DRAIN_REASON) if !is_down => None,
             _ => return,
         };
-        let changed = self
-            .local
-            .set_service_maintenance(id, ServiceMaintenance::Drain, reason);
+        let changed = self.local.set_service_maintenance(id, ServiceMaintenance::Drain, reason);
         if let Err(error) = changed.await {
             tracing::warn!("cannot change the drain of the instance {id} of a container: {error}");
         }
@@ -276,11 +245,7 @@ impl Registry {
         {
             tracing::warn!("cannot remove the instance {id} of a container: {error}");
             return self
-                .report(
-                    id,
-                    Health::Down,
-                    "The container no longer has this instance",
-                )
+                .report(id, Health::Down, "The container no longer has this instance")
                 .await;
         }
         self.owners.lock().remove(id);

@@ -99,10 +99,7 @@ mod tests {
 
     #[test]
     fn reply_keys_match_consul() {
-        let location = JobLocation {
-            prefix: "/_rexec/".to_owned(),
-            session: "s".to_owned(),
-        };
+        let location = JobLocation { prefix: "/_rexec/".to_owned(), session: "s".to_owned() };
         // The node is named `out`, like the output folder, to test that the two are not confused.
         for (reply, key) in [
             (Reply::Ack, "_rexec/s/out/ack"),

@@ -163,13 +163,11 @@ impl Worker {
             // Report a failure to start as output, so that the caller sees the reason.
             Err(reason) => {
                 let line = reason + "\n";
-                self.reply(&location, Reply::Output(0), line.as_bytes())
-                    .await?;
+                self.reply(&location, Reply::Output(0), line.as_bytes()).await?;
                 NOT_STARTED
             }
         };
-        self.reply(&location, Reply::Exit, code.to_string().as_bytes())
-            .await?;
+        self.reply(&location, Reply::Exit, code.to_string().as_bytes()).await?;
         Ok(code)
     }
 
@@ -256,11 +254,7 @@ impl ScriptFile {
         let content = content.map_err(std::io::Error::other)?;
         let path = std::env::temp_dir().join(format!("herald-exec-{}", uuid::Uuid::new_v4()));
         let mut options = File::options();
-        let mut file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o700)
-            .open(&path)?;
+        let mut file = options.write(true).create_new(true).mode(0o700).open(&path)?;
         // Create the guard first, so that the file is removed if the write fails.
         let script = Self(path);
         file.write_all(&content)?;

@@ -71,14 +71,7 @@ pub(super) struct Lexer<'a> {
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        Self {
-            text,
-            position: Position {
-                line: 1,
-                column: 1,
-                offset: 0,
-            },
-        }
+        Self { text, position: Position { line: 1, column: 1, offset: 0 } }
     }
 
     /// Returns the next token and its position. Keeps returning [`Token::End`] at the end of the

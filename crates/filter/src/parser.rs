@@ -15,15 +15,8 @@ const EXPECTED_AFTER_EXPRESSION: &[&str] = &["\"and\"", "\"or\"", SPACE, "EOF"];
 const EXPECTED_AFTER_INNER: &[&str] = &["\")\"", "\"and\"", "\"or\"", SPACE];
 const EXPECTED_AT_START: &[&str] = &["\"(\"", "\"not\"", SPACE, "selector", "value"];
 const EXPECTED_VALUE: &[&str] = &["number", "string", "word"];
-const EXPECTED_AFTER_SELECTOR: &[&str] = &[
-    "\"!=\"",
-    "\"==\"",
-    "\"contains\"",
-    "\"in\"",
-    "\"is\"",
-    "\"matches\"",
-    "\"not\"",
-];
+const EXPECTED_AFTER_SELECTOR: &[&str] =
+    &["\"!=\"", "\"==\"", "\"contains\"", "\"in\"", "\"is\"", "\"matches\"", "\"not\""];
 
 /// Parses a complete filter.
 ///
@@ -32,12 +25,7 @@ const EXPECTED_AFTER_SELECTOR: &[&str] = &[
 pub(super) fn parse(text: &str) -> Result<Expression> {
     let mut lexer = Lexer::new(text);
     let (token, position) = lexer.next_token()?;
-    let mut parser = Parser {
-        lexer,
-        token,
-        position,
-        conditions: 0,
-    };
+    let mut parser = Parser { lexer, token, position, conditions: 0 };
     let expression = parser.parse_or(0)?;
     // Trailing input is an error, or a typo would silently shorten the filter.
     match parser.token {
@@ -230,9 +218,5 @@ fn join_unless_single(
 }
 
 fn condition(parts: Vec<String>, operator: Operator, negated: bool) -> Condition {
-    Condition {
-        selector: Selector(parts),
-        operator,
-        negated,
-    }
+    Condition { selector: Selector(parts), operator, negated }
 }

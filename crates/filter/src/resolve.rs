@@ -18,11 +18,7 @@ pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Filter, 
     let mut resolver = Resolver { kind, regex_count };
     let predicate = resolver.resolve_expression(expression)?;
     let expensive = resolver.regex_count > 0;
-    Ok(Filter {
-        kind,
-        predicate,
-        expensive,
-    })
+    Ok(Filter { kind, predicate, expensive })
 }
 
 struct Resolver {
@@ -95,11 +91,7 @@ impl Resolver {
             }
             _ => return Err(invalid_operator()),
         };
-        Ok(Condition {
-            target,
-            comparison,
-            negated: condition.negated,
-        })
+        Ok(Condition { target, comparison, negated: condition.negated })
     }
 
     fn compile(&mut self, expression: &str) -> Result<Pattern, FilterError> {
@@ -145,8 +137,6 @@ fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(format!(
-            "strconv.ParseBool: parsing {text:?}: invalid syntax"
-        )),
+        _ => Err(format!("strconv.ParseBool: parsing {text:?}: invalid syntax")),
     }
 }

@@ -72,10 +72,8 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
         );
         println!("  packets in the first run {}", pools[0].traffic.packets);
         if fast_probing {
-            let times: Result<Vec<_>, _> = pools
-                .iter_mut()
-                .map(scenarios::false_unreachable_marks)
-                .collect();
+            let times: Result<Vec<_>, _> =
+                pools.iter_mut().map(scenarios::false_unreachable_marks).collect();
             print_times("wrongly marked unreachable: cleared after", times?.concat());
         }
     }
@@ -89,12 +87,7 @@ fn large(count: usize) -> Result<(), String> {
     println!(
         "{count} members, 1 % fail in each of {minutes} minutes: no survivor dead or marked unreachable"
     );
-    print_cost(
-        count,
-        Duration::from_secs(60) * minutes,
-        attrition.traffic,
-        start.elapsed(),
-    );
+    print_cost(count, Duration::from_secs(60) * minutes, attrition.traffic, start.elapsed());
     print_times("marked unreachable after", attrition.unreachable_after);
     print_times("declared dead by all after", attrition.declared_dead_after);
     Ok(())
@@ -123,10 +116,7 @@ fn properties_and_costs(smoke: bool) -> ExitCode {
         failed |= !check_property(property, seeds);
     }
     if seed.is_none() {
-        let results = [
-            storm(if smoke { 30 } else { 1_000 }),
-            cost(if smoke { 20 } else { 200 }),
-        ];
+        let results = [storm(if smoke { 30 } else { 1_000 }), cost(if smoke { 20 } else { 200 })];
         for error in results.into_iter().filter_map(Result::err) {
             println!("failed: {error}");
             failed = true;
@@ -210,15 +200,10 @@ fn cost(count: usize) -> Result<(), String> {
     // Let the broadcast queues drain, so that the steady state is measured.
     network.run_for(Duration::from_secs(60));
     let allocated = region.change();
-    let bytes = allocated
-        .bytes_allocated
-        .saturating_sub(allocated.bytes_deallocated);
+    let bytes = allocated.bytes_allocated.saturating_sub(allocated.bytes_deallocated);
     idle_minute(&mut network)?;
     let per_member = bytes / count;
-    println!(
-        "memory: {per_member} bytes per member, {} per known node",
-        per_member / count
-    );
+    println!("memory: {per_member} bytes per member, {} per known node", per_member / count);
     Ok(())
 }
 

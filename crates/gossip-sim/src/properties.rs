@@ -34,12 +34,7 @@ pub(crate) struct RunStats {
 
 impl RunStats {
     fn new(network: &Network, took: Duration, bound: Duration) -> Self {
-        Self {
-            took,
-            bound,
-            false_deaths: network.false_deaths,
-            refutations: network.refutations(),
-        }
+        Self { took, bound, false_deaths: network.false_deaths, refutations: network.refutations() }
     }
 }
 
@@ -50,10 +45,7 @@ pub(crate) type Property = (&'static str, fn(u64) -> Result<RunStats, String>);
 pub(crate) const ALL: [Property; 3] = [
     ("live members converge after faults", recovery),
     ("a dead member is detected by all in time", detection),
-    (
-        "survivors stay alive when a third of a pool fails",
-        survival,
-    ),
+    ("survivors stay alive when a third of a pool fails", survival),
 ];
 
 /// Builds a converged pool of `count` members.
@@ -83,10 +75,7 @@ fn recovery(seed: u64) -> Result<RunStats, String> {
     network.conditions = Conditions {
         loss: network.random.random_range(0.0..0.3),
         duplication: network.random.random_range(0.0..0.2),
-        delay: (
-            Duration::from_micros(100),
-            Duration::from_millis(1) + extra_delay,
-        ),
+        delay: (Duration::from_micros(100), Duration::from_millis(1) + extra_delay),
     };
     for _ in 0..network.random.random_range(2..10) {
         inject_fault(&mut network);

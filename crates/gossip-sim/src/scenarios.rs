@@ -85,9 +85,7 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     }
     let since_death = |time: &dyn Fn(usize) -> Duration| {
         let times = deaths.iter();
-        times
-            .map(|(victim, death)| time(*victim).saturating_sub(*death))
-            .collect()
+        times.map(|(victim, death)| time(*victim).saturating_sub(*death)).collect()
     };
     Ok(Attrition {
         traffic,

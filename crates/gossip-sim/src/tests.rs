@@ -37,10 +37,7 @@ fn nobody_is_marked_unreachable_under_heavy_loss_and_a_forced_mark_is_cleared_wi
     let times = scenarios::false_unreachable_marks(&mut pool).unwrap();
     // One time for each of the 20 members except the three servers.
     assert_eq!(times.len(), 17);
-    assert!(
-        times.iter().all(|time| time.as_millis() <= 500),
-        "{times:?}"
-    );
+    assert!(times.iter().all(|time| time.as_millis() <= 500), "{times:?}");
 }
 
 #[test]

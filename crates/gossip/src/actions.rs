@@ -68,11 +68,7 @@ impl Actions {
         let start = self.bytes.len();
         write(&mut self.bytes);
         let range = start..self.bytes.len();
-        self.packets.push(Packet {
-            to,
-            checksum,
-            range,
-        });
+        self.packets.push(Packet { to, checksum, range });
     }
 
     /// Iterates over the queued packets in order, as destination, checksum flag and payload.

@@ -84,12 +84,7 @@ pub fn read_payload(payload: &[u8]) -> Result<Coordinate, PayloadError> {
         b"Height" => height = reader.float()?,
         b"Vec" => vector = Some(read_vector(&mut reader)?),
     });
-    Ok(Coordinate {
-        vector: vector.ok_or(PayloadError::Dimensions(0))?,
-        error,
-        adjustment,
-        height,
-    })
+    Ok(Coordinate { vector: vector.ok_or(PayloadError::Dimensions(0))?, error, adjustment, height })
 }
 
 fn read_vector(reader: &mut Reader<'_>) -> Result<[f64; DIMENSIONS], PayloadError> {
@@ -343,10 +338,7 @@ mod tests {
     #[test]
     fn real_agent_coordinate_round_trips_exactly() {
         let coordinate = read_payload(&payload()).unwrap();
-        assert!(
-            (coordinate.error - 0.165_407).abs() < 1e-5,
-            "{coordinate:?}"
-        );
+        assert!((coordinate.error - 0.165_407).abs() < 1e-5, "{coordinate:?}");
         assert!(coordinate.height >= MIN_HEIGHT);
         let mut encoded = Vec::new();
         write_payload(&coordinate, &mut encoded);
@@ -362,10 +354,7 @@ mod tests {
         assert_eq!(read_payload(&other), Err(PayloadError::Version));
         // Version 1, then the MessagePack map `{"Vec": [0, 0, 0, 0, 0, 0, 0]}`.
         let seven_dimensions = b"\x01\x81\xa3Vec\x97\x00\x00\x00\x00\x00\x00\x00";
-        assert_eq!(
-            read_payload(seven_dimensions),
-            Err(PayloadError::Dimensions(7))
-        );
+        assert_eq!(read_payload(seven_dimensions), Err(PayloadError::Dimensions(7)));
         // Version 1, then an empty map.
         assert_eq!(read_payload(b"\x01\x80"), Err(PayloadError::Dimensions(0)));
     }
@@ -392,9 +381,7 @@ mod tests {
         let mut vivaldi = Vivaldi::new(1);
         let mut other = Coordinate::ORIGIN;
         other.vector = [1e308; DIMENSIONS];
-        vivaldi
-            .measure(&name(1), other, Duration::from_millis(1))
-            .unwrap();
+        vivaldi.measure(&name(1), other, Duration::from_millis(1)).unwrap();
         assert_eq!(vivaldi.resets(), 1);
         assert_eq!(vivaldi.own(), Coordinate::ORIGIN);
     }
@@ -418,9 +405,7 @@ mod tests {
         let mut vivaldi = Vivaldi::new(7);
         let other = Coordinate::ORIGIN;
         for _ in 0..200 {
-            vivaldi
-                .measure(&name(1), other, Duration::from_millis(100))
-                .unwrap();
+            vivaldi.measure(&name(1), other, Duration::from_millis(100)).unwrap();
         }
         let estimated = vivaldi.own().distance(&other).as_secs_f64();
         assert!((estimated - 0.1).abs() < 0.005, "{estimated}");
@@ -434,11 +419,7 @@ mod tests {
         let before = length(&vivaldi.own.vector);
         vivaldi.apply_gravity();
         assert!(length(&vivaldi.own.vector) < before);
-        assert!(
-            vivaldi.own.vector[1..]
-                .iter()
-                .all(|component| *component == 0.0)
-        );
+        assert!(vivaldi.own.vector[1..].iter().all(|component| *component == 0.0));
     }
 
     #[test]
@@ -472,9 +453,7 @@ mod tests {
                 // Each node measures the round trip to a random other node.
                 let other = (one + random.random_range(1..NODES)) % NODES;
                 let remote = nodes[other].own();
-                nodes[one]
-                    .measure(&name(other), remote, round_trip(one, other))
-                    .unwrap();
+                nodes[one].measure(&name(other), remote, round_trip(one, other)).unwrap();
             }
         }
         let (mut relative_error, mut pairs) = (0.0, 0.0);
@@ -486,11 +465,7 @@ mod tests {
                 pairs += 1.0;
             }
         }
-        assert!(
-            relative_error / pairs < 0.1,
-            "mean error {}",
-            relative_error / pairs
-        );
+        assert!(relative_error / pairs < 0.1, "mean error {}", relative_error / pairs);
         assert!(nodes.iter().all(|vivaldi| vivaldi.resets() == 0));
     }
 

@@ -137,9 +137,7 @@ impl Keyring {
             return Err(KeyringError::Unknown);
         }
         let others = self.keys.iter().filter(|other| *other != key);
-        Ok(Self {
-            keys: [key].into_iter().chain(others).cloned().collect(),
-        })
+        Ok(Self { keys: [key].into_iter().chain(others).cloned().collect() })
     }
 
     /// Returns a keyring without `key`, which need not be installed.
@@ -189,10 +187,7 @@ impl Keyring {
     /// The file could not be written. Either the old file is intact, or the new one is in place but
     /// may not survive a power failure.
     pub fn save(&self, path: &Path) -> Result<(), SaveError> {
-        let to_error = |source| SaveError {
-            path: path.to_owned(),
-            source,
-        };
+        let to_error = |source| SaveError { path: path.to_owned(), source };
         let encoded_keys: Vec<String> = self.keys.iter().map(Key::to_base64).collect();
         let text =
             serde_json::to_vec_pretty(&encoded_keys).map_err(|error| to_error(error.into()))?;
@@ -311,10 +306,7 @@ mod tests {
 
     #[test]
     fn any_key_but_the_primary_can_be_removed() {
-        assert_eq!(
-            three_keys().remove(&key(2)).unwrap().keys(),
-            [key(1), key(3)]
-        );
+        assert_eq!(three_keys().remove(&key(2)).unwrap().keys(), [key(1), key(3)]);
         assert_eq!(three_keys().remove(&key(4)), Ok(three_keys()));
         assert_eq!(three_keys().remove(&key(1)), Err(KeyringError::Primary));
     }
@@ -353,11 +345,7 @@ mod tests {
         let error = three_keys().save(&path).unwrap_err();
         assert_eq!(error.path, path);
         assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
-        assert!(
-            three_keys()
-                .save(&path.join("missing").join("file"))
-                .is_err()
-        );
+        assert!(three_keys().save(&path.join("missing").join("file")).is_err());
     }
 
     #[test]
@@ -376,10 +364,7 @@ mod tests {
         assert!(matches!(second, Err(LoadError::Key { number: 2, .. })));
         let twice = load(&format!(r#"["{good}", "{good}"]"#)).unwrap();
         assert_eq!(twice, Keyring::new(key(1)));
-        assert!(matches!(
-            load(&" ".repeat(20_000)),
-            Err(LoadError::TooLarge)
-        ));
+        assert!(matches!(load(&" ".repeat(20_000)), Err(LoadError::TooLarge)));
         let many: Vec<_> = (0..65).map(|byte| key(byte).to_base64()).collect();
         let many = serde_json::to_string(&many).unwrap();
         assert!(matches!(load(&many), Err(LoadError::TooManyKeys)));

@@ -365,11 +365,7 @@ mod tests {
 
     fn sample_records() -> PendingRecords {
         PendingRecords {
-            addresses: [
-                ("a".into(), Some(address("10.0.0.1:8301"))),
-                ("b".into(), None),
-            ]
-            .into(),
+            addresses: [("a".into(), Some(address("10.0.0.1:8301"))), ("b".into(), None)].into(),
             members: BTreeMap::new(),
             clock: Some(5),
             event_clock: Some(6),
@@ -392,9 +388,7 @@ mod tests {
         assert_eq!(
             saved_state,
             SavedState {
-                alive: alive
-                    .map(|(name, text)| (name.into(), address(text)))
-                    .into(),
+                alive: alive.map(|(name, text)| (name.into(), address(text))).into(),
                 clock: 3,
                 event_clock: 4,
                 query_clock: 5,
@@ -411,10 +405,7 @@ mod tests {
         snapshot_file.append(&sample_records()).unwrap();
         let names = Vec::from_iter(directory.saved_state(false).alive);
         let expected = [("a", "10.0.0.1:8301"), ("z", "10.0.0.9:1")];
-        assert_eq!(
-            names,
-            expected.map(|(name, text)| (name.into(), address(text)))
-        );
+        assert_eq!(names, expected.map(|(name, text)| (name.into(), address(text))));
     }
 
     #[test]
@@ -428,10 +419,7 @@ mod tests {
         snapshot_file.append(&sample_records()).unwrap_err();
         writable.write_all(b"alive: a 10.0").unwrap();
         snapshot_file.file = writable;
-        let next = PendingRecords {
-            clock: Some(9),
-            ..PendingRecords::default()
-        };
+        let next = PendingRecords { clock: Some(9), ..PendingRecords::default() };
         snapshot_file.append(&next).unwrap();
         let saved_state = directory.saved_state(false);
         assert_eq!((saved_state.alive.len(), saved_state.clock), (1, 9));
@@ -468,10 +456,7 @@ mod tests {
         let state = snapshot_file.state.clone();
         assert_eq!(state.clock, 999);
         drop(snapshot_file);
-        assert_eq!(
-            SnapshotFile::open(&directory.file(), false).unwrap().state,
-            state
-        );
+        assert_eq!(SnapshotFile::open(&directory.file(), false).unwrap().state, state);
     }
 
     #[tokio::test]
@@ -481,19 +466,13 @@ mod tests {
         let snapshot = Arc::new(Snapshot::default());
         snapshot.record(SnapshotRecord::Alive("a".into(), address("10.0.0.1:8301")));
         // This record is dropped, because its name would inject a `leave` line.
-        snapshot.record(SnapshotRecord::Alive(
-            "evil\nleave".into(),
-            address("10.0.0.2:8301"),
-        ));
+        snapshot.record(SnapshotRecord::Alive("evil\nleave".into(), address("10.0.0.2:8301")));
         snapshot.record(SnapshotRecord::Clock(9));
         let stopping = CancellationToken::new();
         stopping.cancel();
         snapshot.run_writer(snapshot_file, stopping).await;
         let saved_state = directory.saved_state(false);
-        assert_eq!(
-            saved_state.alive,
-            [("a".into(), address("10.0.0.1:8301"))].into()
-        );
+        assert_eq!(saved_state.alive, [("a".into(), address("10.0.0.1:8301"))].into());
         assert_eq!(saved_state.clock, 9);
     }
 }

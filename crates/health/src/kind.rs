@@ -18,9 +18,8 @@ const DEFAULT_SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
 /// The standard HTTP methods (RFC 9110 §9, RFC 5789). They are matched case-insensitively, because
 /// many guides write `Get`.
-const METHODS: [&str; 9] = [
-    "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
-];
+const METHODS: [&str; 9] =
+    ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 /// The unvalidated check parameters of a registration. Empty strings and zero durations mean that a
 /// field is unset.
@@ -311,10 +310,7 @@ impl CheckKind {
             port => format!(":{port}"),
         };
         let url = format!("http://{host}{port}{path}").into();
-        let http = HttpCheck {
-            url,
-            ..HttpCheck::clone(http)
-        };
+        let http = HttpCheck { url, ..HttpCheck::clone(http) };
         Some(Self::Http(*schedule, Box::new(http)))
     }
 
@@ -372,14 +368,8 @@ impl CheckKind {
 
 impl CheckSettings {
     fn has_target(&self) -> bool {
-        let targets = [
-            &self.http,
-            &self.tcp,
-            &self.udp,
-            &self.grpc,
-            &self.h2ping,
-            &self.os_service,
-        ];
+        let targets =
+            [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping, &self.os_service];
         !self.args.is_empty() || targets.iter().any(|target| !target.is_empty())
     }
 
@@ -394,10 +384,7 @@ impl CheckSettings {
             let configured = self.interval;
             tracing::warn!("check interval {configured:?} is too short, using {MIN_INTERVAL:?}");
         }
-        Schedule {
-            interval: self.interval.max(MIN_INTERVAL),
-            timeout,
-        }
+        Schedule { interval: self.interval.max(MIN_INTERVAL), timeout }
     }
 }
 
@@ -443,10 +430,7 @@ mod tests {
         assert_eq!(error(|_| ()), CheckKindError::NoTtl);
         assert_eq!(error(|s| s.interval = TEN_SECONDS), CheckKindError::NoTtl);
         assert_eq!(error(|s| s.http = "x".into()), CheckKindError::NoInterval);
-        assert_eq!(
-            error(|s| s.args = vec!["x".into()]),
-            CheckKindError::NoInterval
-        );
+        assert_eq!(error(|s| s.args = vec!["x".into()]), CheckKindError::NoInterval);
         assert_eq!(
             error(|s| (s.ttl, s.interval) = (TEN_SECONDS, TEN_SECONDS)),
             CheckKindError::IntervalAndTtl
@@ -466,10 +450,7 @@ mod tests {
         let both = settings(|s| {
             (s.http, s.tcp, s.interval) = ("http://a/".into(), "a:1".into(), TEN_SECONDS);
         });
-        assert_eq!(
-            CheckKind::from_settings(both).unwrap().check_type(),
-            CheckType::Http
-        );
+        assert_eq!(CheckKind::from_settings(both).unwrap().check_type(), CheckType::Http);
     }
 
     #[test]
@@ -477,10 +458,7 @@ mod tests {
         let both = settings(|s| {
             (s.http, s.grpc, s.interval) = ("http://a/".into(), "a:1".into(), TEN_SECONDS);
         });
-        assert_eq!(
-            CheckKind::from_settings(both).unwrap().check_type(),
-            CheckType::Grpc
-        );
+        assert_eq!(CheckKind::from_settings(both).unwrap().check_type(), CheckType::Grpc);
     }
 
     #[test]
@@ -500,10 +478,7 @@ mod tests {
         // Returns the resolved URL, or an empty string if the check needs no resolving.
         let resolve = |url: &str, host, port| {
             let http = settings(|s| (s.http, s.interval) = (url.into(), TEN_SECONDS));
-            match CheckKind::from_settings(http)
-                .unwrap()
-                .resolve_path(host, port)
-            {
+            match CheckKind::from_settings(http).unwrap().resolve_path(host, port) {
                 Some(CheckKind::Http(_, http)) => http.url.to_string(),
                 _ => String::new(),
             }
@@ -512,10 +487,7 @@ mod tests {
             resolve("/q/health/live?a=1", "10.0.0.1", 8080),
             "http://10.0.0.1:8080/q/health/live?a=1"
         );
-        assert_eq!(
-            resolve("/x", "2001:db8::1", 80),
-            "http://[2001:db8::1]:80/x"
-        );
+        assert_eq!(resolve("/x", "2001:db8::1", 80), "http://[2001:db8::1]:80/x");
         assert_eq!(resolve("/x", "web.example", 0), "http://web.example/x");
         assert_eq!(resolve("http://a/x", "10.0.0.1", 80), "");
     }

@@ -78,10 +78,7 @@ impl App {
             path if path.starts_with(KV_PREFIX) => limits.max_value_bytes,
             _ => return self.body_limits,
         };
-        body::BodyLimits {
-            max_bytes,
-            ..self.body_limits
-        }
+        body::BodyLimits { max_bytes, ..self.body_limits }
     }
 }
 

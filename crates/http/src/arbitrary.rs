@@ -19,11 +19,7 @@ fn object(
     value: impl Strategy<Value = Value>,
 ) -> impl Strategy<Value = Value> {
     let known = (proptest::sample::select(names), any::<bool>()).prop_map(|(name, lowercase)| {
-        if lowercase {
-            name.to_ascii_lowercase()
-        } else {
-            name.to_owned()
-        }
+        if lowercase { name.to_ascii_lowercase() } else { name.to_owned() }
     });
     let key = prop_oneof![9 => known, 1 => ".{0,8}"];
     proptest::collection::vec((key, value), 0..8)

@@ -39,9 +39,7 @@ impl Call {
     /// Requires `access` to this agent.
     pub(crate) async fn authorize_agent(&self, access: Access) -> ApiResult<()> {
         let node = self.app.local.node_name().as_str();
-        self.authorize(&[Resource::Agent.access(access, node)])
-            .await
-            .map(drop)
+        self.authorize(&[Resource::Agent.access(access, node)]).await.map(drop)
     }
 
     /// Makes a server catch up with its leader, so that a deleted token cannot change its services.
@@ -84,11 +82,7 @@ impl Call {
     ) -> ApiResult<()> {
         let state = self.app.local.state();
         let mut needed = Vec::from_iter(service.and_then(|id| service_permission(&state, id)));
-        needed.extend(
-            checks
-                .iter()
-                .filter_map(|id| self.check_permission(&state, id)),
-        );
+        needed.extend(checks.iter().filter_map(|id| self.check_permission(&state, id)));
         self.authorize(&needed).await.map(drop)
     }
 
@@ -119,8 +113,7 @@ impl Call {
         let permissions = self.authorize(&[]).await?;
         let read_node = Resource::Node.read(self.app.local.node_name().as_str());
         if !permissions.reads_any(Resource::Service) && !permissions.would_allow(read_node) {
-            self.authorize(&[Resource::Service.access(access, "").stored()])
-                .await?;
+            self.authorize(&[Resource::Service.access(access, "").stored()]).await?;
         }
         Ok(None)
     }
@@ -168,9 +161,7 @@ pub(crate) async fn has_valid_token(api: &Api, uri: &Uri, headers: &HeaderMap) -
     let Some(token) = query.and_then(|query| own_token(headers, &query)) else {
         return false;
     };
-    let permissions = api
-        .authorize(&RequestContext::with_token(Some(token)), &[])
-        .await;
+    let permissions = api.authorize(&RequestContext::with_token(Some(token)), &[]).await;
     permissions.is_ok_and(|it| it.accessor.is_some() && !it.is_anonymous())
 }
 
@@ -188,28 +179,16 @@ impl AuditedRequest {
         app: &'a App,
         request: &Request,
     ) -> Option<impl Future<Output = Self> + use<'a>> {
-        app.api
-            .access()
-            .audit
-            .as_ref()
-            .filter(|_| !request.method().is_safe())?;
+        app.api.access().audit.as_ref().filter(|_| !request.method().is_safe())?;
         let query = Query::parse(request.uri().query().unwrap_or_default()).unwrap_or_default();
         let context = token_context(&app.api, request.headers(), &query);
-        let (method, path) = (
-            request.method().to_string(),
-            without_token_id(request.uri().path()),
-        );
+        let (method, path) = (request.method().to_string(), without_token_id(request.uri().path()));
         let client = request.extensions().get().copied();
         Some(async move {
             // Resolve the token now, because the request may delete it.
             let permissions = app.api.authorize(&context, &[]).await;
             let accessor = permissions.ok().and_then(|it| it.accessor.clone());
-            Self {
-                accessor,
-                client,
-                method,
-                path,
-            }
+            Self { accessor, client, method, path }
         })
     }
 

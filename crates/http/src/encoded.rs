@@ -79,14 +79,9 @@ impl EncodedResponse {
         let mut response = Response::new(Body::from(self.body.bytes.clone()));
         *response.status_mut() = self.status;
         let build = || self.read_headers(app, meta, consistency);
-        let (usual, headers) = self
-            .usual_headers
-            .get_or_init(|| ((meta, consistency), build()));
-        *response.headers_mut() = if *usual == (meta, consistency) {
-            headers.clone()
-        } else {
-            build()
-        };
+        let (usual, headers) = self.usual_headers.get_or_init(|| ((meta, consistency), build()));
+        *response.headers_mut() =
+            if *usual == (meta, consistency) { headers.clone() } else { build() };
         // The budget charges all senders of these bytes once. Small responses are exempt from it.
         if self.size() > MAX_EXEMPT_HTTP2_BYTES {
             response.extensions_mut().insert(self.body.clone());
@@ -113,9 +108,7 @@ impl Cacheable for EncodedResponse {
 pub(crate) fn response_form(path: &str, query: &Query, presentation: Presentation) -> Vec<u8> {
     let mut form = Vec::with_capacity(path.len() + 64);
     form.push(presentation.accepts_gzip.into());
-    let pairs = query
-        .pairs()
-        .filter(|(name, _)| !CALLER_PARAMETERS.contains(name));
+    let pairs = query.pairs().filter(|(name, _)| !CALLER_PARAMETERS.contains(name));
     for part in std::iter::once(path).chain(pairs.flat_map(<[_; 2]>::from)) {
         form.extend_from_slice(part.as_bytes());
         // UTF-8 never contains this byte.

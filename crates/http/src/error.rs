@@ -39,13 +39,7 @@ pub(crate) struct ApiError {
 impl ApiError {
     /// Creates an error with this status and `text` as the whole body.
     pub(crate) fn new(status: StatusCode, text: impl Into<Cow<'static, str>>) -> Self {
-        Self {
-            status,
-            text: text.into(),
-            retry: false,
-            close: false,
-            indexed: false,
-        }
+        Self { status, text: text.into(), retry: false, close: false, indexed: false }
     }
 
     /// 400: the request is invalid, and a retry would be rejected too.
@@ -230,25 +224,16 @@ mod tests {
     /// Returns the status of the error's response, and whether the response has `Retry-After`.
     fn status_of(error: impl Into<ApiError>) -> (u16, bool) {
         let response = error.into().into_response();
-        (
-            response.status().as_u16(),
-            response.headers().contains_key(RETRY_AFTER),
-        )
+        (response.status().as_u16(), response.headers().contains_key(RETRY_AFTER))
     }
 
     #[test]
     fn retryable_write_errors_set_retry_after() {
-        assert_eq!(
-            status_of(MethodError::Propose(ProposeError::NoLeader)),
-            (500, true)
-        );
+        assert_eq!(status_of(MethodError::Propose(ProposeError::NoLeader)), (500, true));
         let busy = ProposeError::Busy { limit: 1 };
         assert_eq!(status_of(MethodError::Propose(busy)), (429, true));
         let limit = Duration::from_secs(1);
-        assert_eq!(
-            status_of(MethodError::Propose(ProposeError::Deadline { limit })),
-            (500, false)
-        );
+        assert_eq!(status_of(MethodError::Propose(ProposeError::Deadline { limit })), (500, false));
     }
 
     #[test]
@@ -270,17 +255,9 @@ mod tests {
 
     #[test]
     fn client_errors_are_400() {
-        assert_eq!(
-            status_of(ApiError::from_read(MethodError::NoPathToDatacenter)),
-            (400, false)
-        );
+        assert_eq!(status_of(ApiError::from_read(MethodError::NoPathToDatacenter)), (400, false));
         assert_eq!(status_of(MethodError::NoPathToDatacenter), (400, false));
-        let rejection = CatalogError::MissingService {
-            node: "a".to_owned(),
-        };
-        assert_eq!(
-            status_of(MethodError::Rejected(rejection.into())),
-            (400, false)
-        );
+        let rejection = CatalogError::MissingService { node: "a".to_owned() };
+        assert_eq!(status_of(MethodError::Rejected(rejection.into())), (400, false));
     }
 }

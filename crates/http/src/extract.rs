@@ -157,8 +157,7 @@ impl<T: ApiBody> FromRequest<SharedApp> for ApiJson<T> {
         let caller = Caller(request.extensions().get().copied());
         let RawBody(bytes) = RawBody::from_request(request, app).await?;
         let (body, ignored) = decode_body_with_unknown(&bytes)?;
-        app.rejection_log
-            .log_ignored_field(uri.path(), caller, ignored);
+        app.rejection_log.log_ignored_field(uri.path(), caller, ignored);
         Ok(Self(body))
     }
 }
@@ -300,16 +299,10 @@ mod tests {
     async fn invalid_index_and_wait_are_rejected() {
         // `%2B1` decodes to `+1`, and the last value is `u64::MAX + 1`.
         for text in ["abc", "-1", "1.5", "%2B1", "18446744073709551616"] {
-            assert_eq!(
-                query(&format!("index={text}")).await.unwrap_err(),
-                "Invalid index"
-            );
+            assert_eq!(query(&format!("index={text}")).await.unwrap_err(), "Invalid index");
         }
         for text in ["abc", "5", "s"] {
-            assert_eq!(
-                query(&format!("wait={text}")).await.unwrap_err(),
-                "Invalid wait time"
-            );
+            assert_eq!(query(&format!("wait={text}")).await.unwrap_err(), "Invalid wait time");
         }
     }
 
@@ -327,23 +320,16 @@ mod tests {
             query("stale&consistent").await.unwrap_err(),
             "Cannot specify ?stale with ?consistent, conflicting semantics."
         );
-        assert_eq!(
-            query("max_stale=zz").await.unwrap_err(),
-            "Invalid max_stale value \"zz\""
-        );
+        assert_eq!(query("max_stale=zz").await.unwrap_err(), "Invalid max_stale value \"zz\"");
     }
 
     #[tokio::test]
     async fn tokens_come_from_query_or_headers() {
         let request = || axum::http::Request::builder().uri("/");
         let token = |context: RequestContext| context.token.map(|token| token.to_string());
-        let from_header = context(request().header("X-Consul-Token", "a"))
-            .await
-            .unwrap();
+        let from_header = context(request().header("X-Consul-Token", "a")).await.unwrap();
         assert_eq!(token(from_header).as_deref(), Some("a"));
-        let bearer = context(request().header("Authorization", "Bearer b"))
-            .await
-            .unwrap();
+        let bearer = context(request().header("Authorization", "Bearer b")).await.unwrap();
         assert_eq!(token(bearer).as_deref(), Some("b"));
         assert_eq!(token(query("token=c").await.unwrap()).as_deref(), Some("c"));
         assert_eq!(token(query("token=").await.unwrap()), None);
@@ -351,10 +337,7 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_datacenter_name_is_reported_like_an_unknown_one() {
-        assert_eq!(
-            query("dc=DC1").await.unwrap().datacenter,
-            "dc1".parse().ok()
-        );
+        assert_eq!(query("dc=DC1").await.unwrap().datacenter, "dc1".parse().ok());
         assert_eq!(query("dc=").await.unwrap().datacenter, None);
         assert_eq!(query("dc=a.b").await.unwrap_err(), "No path to datacenter");
         // `datacenter` takes precedence over `dc`, in either order.

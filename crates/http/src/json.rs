@@ -35,10 +35,7 @@ pub(crate) struct Json<T>(pub(crate) T);
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        to_vec(&self.0)
-            .map(body_response)
-            .map_err(ApiError::from)
-            .into_response()
+        to_vec(&self.0).map(body_response).map_err(ApiError::from).into_response()
     }
 }
 
@@ -114,10 +111,7 @@ impl FieldWriter for RecordWriter {
     #[inline]
     fn field(&mut self, prefix: &str, value: &impl Serialize) -> serde_json::Result<()> {
         self.0.extend_from_slice(prefix.as_bytes());
-        value.serialize(&mut Serializer::with_formatter(
-            &mut self.0,
-            HtmlSafeFormatter,
-        ))
+        value.serialize(&mut Serializer::with_formatter(&mut self.0, HtmlSafeFormatter))
     }
 }
 
@@ -319,10 +313,7 @@ mod tests {
     ]
 }
 "#;
-        assert_eq!(
-            String::from_utf8(indent(&to_vec(&value).unwrap())).unwrap(),
-            expected
-        );
+        assert_eq!(String::from_utf8(indent(&to_vec(&value).unwrap())).unwrap(), expected);
         assert_eq!(indent(b"true"), b"true\n");
     }
 
@@ -333,10 +324,7 @@ mod tests {
         for start in [0, large.len() / 2, large.len() * 2] {
             let hint = AtomicUsize::new(start);
             assert_eq!(record_list(records(2_000), &hint).unwrap(), large);
-            assert_eq!(
-                record_list(records(2), &hint).unwrap(),
-                list(records(2)).unwrap()
-            );
+            assert_eq!(record_list(records(2), &hint).unwrap(), list(records(2)).unwrap());
             assert_eq!(hint.into_inner(), large.len());
         }
     }

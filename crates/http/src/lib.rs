@@ -291,10 +291,9 @@ pub async fn start(
     let mut unix_listeners = Vec::new();
     for path in &config.listen_unix {
         let listener = server::unix::listen(path, &config.unix_sockets).await;
-        unix_listeners.push(listener.map_err(|source| StartError::ListenUnix {
-            path: path.clone(),
-            source,
-        })?);
+        unix_listeners.push(
+            listener.map_err(|source| StartError::ListenUnix { path: path.clone(), source })?,
+        );
     }
     let [addresses, tls_addresses] =
         [&listeners, &tls_listeners].map(|all| all.iter().map(|(address, _)| *address).collect());
@@ -333,12 +332,7 @@ pub async fn start(
         http_metrics,
         tasks,
     );
-    Ok(Handle {
-        addresses,
-        tls_addresses,
-        clients,
-        client,
-    })
+    Ok(Handle { addresses, tls_addresses, clients, client })
 }
 
 #[cfg(test)]

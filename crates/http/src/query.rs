@@ -96,11 +96,8 @@ pub(crate) fn parse_bool(text: &str) -> Option<bool> {
 /// Decodes a name or value of a query string, in which `+` stands for a space.
 fn decode_form(text: &str) -> ApiResult<String> {
     // Replace `+` before decoding escapes, so that `%2B` stays a plus sign.
-    let spaced = if text.contains('+') {
-        Cow::Owned(text.replace('+', " "))
-    } else {
-        Cow::Borrowed(text)
-    };
+    let spaced =
+        if text.contains('+') { Cow::Owned(text.replace('+', " ")) } else { Cow::Borrowed(text) };
     decode_percent(&spaced)
 }
 
@@ -148,11 +145,7 @@ mod tests {
     #[test]
     fn malformed_escapes_are_rejected() {
         for text in ["a=%", "a=%4", "a=%zz", "%ff=1"] {
-            assert_eq!(
-                Query::parse(text).unwrap_err().status().as_u16(),
-                400,
-                "{text}"
-            );
+            assert_eq!(Query::parse(text).unwrap_err().status().as_u16(), 400, "{text}");
         }
     }
 

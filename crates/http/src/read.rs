@@ -56,10 +56,7 @@ impl Get {
     /// Omits `X-Consul-Effective-Consistency`. The coordinate, KV and session endpoints do not send
     /// it, nor do Consul's `/v1/internal/ui` endpoints.
     pub(crate) fn without_consistency_header(self) -> Self {
-        Self {
-            reports_consistency: false,
-            ..self
-        }
+        Self { reports_consistency: false, ..self }
     }
 
     /// Returns the consistency level to report in the response. Although `?cached` makes the read
@@ -189,9 +186,7 @@ impl Get {
         let options = HeaderOptions {
             consistency: self.reports_consistency,
             // With a filter, the flag of a Consul server could reveal whether a hidden row matches it.
-            filtering: !["filter", "node-meta", "tag"]
-                .iter()
-                .any(|it| self.query.has(it)),
+            filtering: !["filter", "node-meta", "tag"].iter().any(|it| self.query.has(it)),
         };
         let encode = Box::new(move |result: &AnyResponse| {
             let response = encoder(result)?.unwrap_or_else(|it| ApiError::from(it).into_response());
@@ -209,9 +204,7 @@ impl Get {
 
     /// Adds the headers of a read to a response that was not built by [`Get::respond`].
     pub(crate) fn with_read_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
-        let consistency = self
-            .reports_consistency
-            .then(|| self.reported_consistency());
+        let consistency = self.reports_consistency.then(|| self.reported_consistency());
         reply::set_read_headers(response.headers_mut(), &self.app, meta, consistency);
         self.with_cache_headers(response, meta)
     }
@@ -281,11 +274,7 @@ fn parse_selectors<'a>(
     });
     let near = query.get("near").unwrap_or_default();
     let passing = query.flag("passing")?;
-    let health = if passing {
-        HealthFilter::Passing
-    } else {
-        HealthFilter::All
-    };
+    let health = if passing { HealthFilter::Passing } else { HealthFilter::All };
     Ok(ServiceRequest {
         tag_filter: !tags.is_empty(),
         service_tags: Some(tags),
@@ -340,10 +329,7 @@ mod tests {
             })
         };
         assert!(validate("filter=").is_ok() && validate("filter=Node%20==%20a").is_ok());
-        assert_eq!(
-            request("filter=Node%20==%20a").unwrap().options.filter,
-            "Node == a"
-        );
+        assert_eq!(request("filter=Node%20==%20a").unwrap().options.filter, "Node == a");
         // A filter that consists of one space is not empty, and does not parse.
         let error = ApiError::from_read(validate("filter=%20").unwrap_err());
         assert_eq!(error.status().as_u16(), 400);
@@ -354,9 +340,6 @@ mod tests {
         let health = |text| HealthFilter::from_wire(request(text).unwrap().health_filter);
         assert_eq!(health("passing"), HealthFilter::Passing);
         assert_eq!(health("passing=0"), HealthFilter::All);
-        assert_eq!(
-            request("passing=x").unwrap_err().text(),
-            "Invalid value for ?passing"
-        );
+        assert_eq!(request("passing=x").unwrap_err().text(), "Invalid value for ?passing");
     }
 }

@@ -35,10 +35,7 @@ pub(crate) fn set_read_headers(
     set_index_header(headers, meta.index);
     set_freshness_headers(headers, meta.known_leader, meta.last_contact);
     if let Some(consistency) = consistency {
-        headers.insert(
-            CONSISTENCY,
-            HeaderValue::from_static(consistency_name(consistency)),
-        );
+        headers.insert(CONSISTENCY, HeaderValue::from_static(consistency_name(consistency)));
     }
     set_filtered_header(headers, meta.is_filtered);
     // This tells clients that rows from remote datacenters carry WAN addresses.

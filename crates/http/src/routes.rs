@@ -154,9 +154,7 @@ async fn common_middleware(
     // A route has at most one parameter: the wildcard tail.
     let tail = match &tail {
         Ok(parts) => Ok(parts.iter().next().map_or("", |(_, tail)| tail)),
-        Err(_) => Err(ApiError::bad_request(
-            "path is not UTF-8 once it is decoded",
-        )),
+        Err(_) => Err(ApiError::bad_request("path is not UTF-8 once it is decoded")),
     };
     // Decide this now, because the handler consumes the request.
     let mut presentation = Presentation::new(&app, request.headers(), &Query::default());
@@ -198,10 +196,7 @@ fn validate_head(app: &App, request: &Request) -> ApiResult<Query> {
     validate_namespace(&query, request.headers())?;
     // Clients recognise this status and text.
     if !app.api.access().config.enabled && is_acl_path(request.uri().path()) {
-        return Err(ApiError::new(
-            StatusCode::UNAUTHORIZED,
-            "ACL support disabled",
-        ));
+        return Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
     }
     Ok(query)
 }
@@ -233,11 +228,7 @@ impl Presentation {
         Self {
             is_pretty: app.control.description().development || query.has("pretty"),
             accepts_gzip: accepts_gzip(headers),
-            default_policy: if acl.enabled {
-                acl.default_policy.into()
-            } else {
-                "allow"
-            },
+            default_policy: if acl.enabled { acl.default_policy.into() } else { "allow" },
         }
     }
 
@@ -245,10 +236,7 @@ impl Presentation {
         headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
         // Responses can echo user data, which a browser must not reinterpret as HTML.
         headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
-        headers.insert(
-            DEFAULT_POLICY,
-            HeaderValue::from_static(self.default_policy),
-        );
+        headers.insert(DEFAULT_POLICY, HeaderValue::from_static(self.default_policy));
     }
 
     /// Indents a JSON body and compresses it, as requested, and updates its `headers`.
@@ -273,9 +261,7 @@ impl Presentation {
     /// Applies [`Presentation::transform`] to a response.
     async fn transform_response(self, response: Response) -> Response {
         // Streams have no known length and pass through unchanged, as do empty bodies.
-        let length = axum::body::HttpBody::size_hint(response.body())
-            .exact()
-            .unwrap_or(0);
+        let length = axum::body::HttpBody::size_hint(response.body()).exact().unwrap_or(0);
         let may_compress = self.accepts_gzip && length >= MIN_GZIP_BYTES as u64;
         if length == 0 || !(self.is_pretty || may_compress) {
             return response;

@@ -15,14 +15,8 @@ const NO_LEGACY_ACLS: &str =
 
 /// Unsupported path prefixes, each with a reason. Remove an entry when you add its route.
 const UNSUPPORTED: &[(&str, &str)] = &[
-    (
-        "/api",
-        "herald has no resource API, which Consul uses for its service mesh",
-    ),
-    (
-        "/debug/pprof",
-        "herald is no Go program, and has no profiles for pprof",
-    ),
+    ("/api", "herald has no resource API, which Consul uses for its service mesh"),
+    ("/debug/pprof", "herald is no Go program, and has no profiles for pprof"),
     ("/v1/acl/clone", NO_LEGACY_ACLS),
     ("/v1/acl/create", NO_LEGACY_ACLS),
     ("/v1/acl/destroy", NO_LEGACY_ACLS),
@@ -30,10 +24,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("/v1/acl/list", NO_LEGACY_ACLS),
     ("/v1/acl/rules/translate", NO_LEGACY_ACLS),
     ("/v1/acl/update", NO_LEGACY_ACLS),
-    (
-        "/v1/agent/metrics/stream",
-        "herald does not stream its metrics yet",
-    ),
+    ("/v1/agent/metrics/stream", "herald does not stream its metrics yet"),
     ("/v1/agent/connect", NO_MESH),
     ("/v1/catalog/gateway-services", NO_MESH),
     ("/v1/config", NO_MESH),
@@ -51,10 +42,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("/v1/internal/ui/exported-services", NO_PEERING),
     ("/v1/exported-services", NO_PEERING),
     ("/v1/imported-services", NO_PEERING),
-    (
-        "/v1/operator/utilization",
-        "herald has no licence to report on",
-    ),
+    ("/v1/operator/utilization", "herald has no licence to report on"),
     ("/v1/peering", NO_PEERING),
     ("/v1/peerings", NO_PEERING),
 ];

@@ -28,14 +28,8 @@ const TOKENS_FILE: &str = "acl-tokens.json";
 const LAN_KEYRING: &str = "serf/local.keyring";
 const WAN_KEYRING: &str = "serf/remote.keyring";
 /// The files that herald has in the same format.
-const COPIED: [&str; 6] = [
-    NODE_ID_FILE,
-    TOKENS_FILE,
-    MEMBERS_FILE,
-    LAN_KEYRING,
-    "serf/remote.snapshot",
-    WAN_KEYRING,
-];
+const COPIED: [&str; 6] =
+    [NODE_ID_FILE, TOKENS_FILE, MEMBERS_FILE, LAN_KEYRING, "serf/remote.snapshot", WAN_KEYRING];
 
 /// What herald takes over from an agent, whether client or server.
 pub struct AgentFiles {
@@ -81,11 +75,7 @@ pub(crate) fn read(data_dir: &Path, is_server: bool) -> Result<AgentFiles, Impor
             copies.push((name, content));
         }
     }
-    Ok(AgentFiles {
-        registrations,
-        skipped,
-        copies,
-    })
+    Ok(AgentFiles { registrations, skipped, copies })
 }
 
 /// Returns whether the takeover leaves out the node ID in `data_dir`.
@@ -210,9 +200,7 @@ fn parse<T>(value: &Value, reader: fn(&mut Fields<'_>) -> T) -> Result<T, Reason
 }
 
 fn token(file: &Value) -> Option<TokenSecret> {
-    Some(text(&file["Token"]))
-        .filter(|it| !it.is_empty())
-        .map(|it| it.to_owned().into())
+    Some(text(&file["Token"])).filter(|it| !it.is_empty()).map(|it| it.to_owned().into())
 }
 
 fn text(value: &Value) -> &str {

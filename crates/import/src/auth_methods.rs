@@ -121,12 +121,7 @@ mod tests {
     fn names(term: u64, commands: &[(u64, &[u8])]) -> Vec<String> {
         let mut search = Search::new(LogPosition { term: 2, index: 3 });
         for &(index, data) in commands {
-            search.visit(&LogEntry {
-                index,
-                term,
-                data: Blob(data.into()),
-                ..LogEntry::default()
-            });
+            search.visit(&LogEntry { index, term, data: Blob(data.into()), ..LogEntry::default() });
         }
         search.found.into_keys().collect()
     }

@@ -136,9 +136,7 @@ impl<'a> Bolt<'a> {
         }
         let start = bytes.len();
         bytes.resize(start + to_usize(self.page_bytes), 0);
-        let read = self
-            .file
-            .read_exact_at(&mut bytes[start..], page * self.page_bytes);
+        let read = self.file.read_exact_at(&mut bytes[start..], page * self.page_bytes);
         read.map_err(|error| format!("page {page}: {error}"))
     }
 

@@ -87,10 +87,7 @@ impl Converter {
             return Ok(());
         }
         let parts = self.parts.remove(&key).unwrap_or_default();
-        self.replay_command(
-            entry.index,
-            &parts.into_values().collect::<Vec<_>>().concat(),
-        )
+        self.replay_command(entry.index, &parts.into_values().collect::<Vec<_>>().concat())
     }
 
     fn replay_command(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
@@ -134,23 +131,17 @@ impl Converter {
                     return Ok(Some(Vec::new()));
                 }
                 let registration = self.registration(record);
-                return Ok(Some(
-                    registration.map(|it| self.register(it)).unwrap_or_default(),
-                ));
+                return Ok(Some(registration.map(|it| self.register(it)).unwrap_or_default()));
             }
             1 if !field::<Text<'_>>(body, "PeerName")?.is_empty() => None,
             1 => {
-                let target = DeregisterRequest::read(&mut unlimited(body))?
-                    .validate()
-                    .ok();
+                let target = DeregisterRequest::read(&mut unlimited(body))?.validate().ok();
                 target.map(|(_, it)| catalog::Operation::Deregister(it).into())
             }
             2 => {
                 let record: KeyRecord<'_> = field(body, "DirEnt")?;
                 let operation = verb()?.parse().ok().map(|verb| record.to_operation(verb));
-                operation
-                    .and_then(|it| self.keep("keys", &record.key, it))
-                    .map(Operation::Key)
+                operation.and_then(|it| self.keep("keys", &record.key, it)).map(Operation::Key)
             }
             3 if verb()? == "create" => self.session(&field(body, "Session")?),
             3 => {
@@ -160,9 +151,7 @@ impl Converter {
             // As in a snapshot: deleted keys, and round-trip estimates. 21 only gives a certificate an index.
             5 | 6 | 21 => None,
             7 if verb()? == "delete" => {
-                let id = field::<PreparedQuery<'_>>(body, "Query")?
-                    .id
-                    .to_ascii_lowercase();
+                let id = field::<PreparedQuery<'_>>(body, "Query")?.id.to_ascii_lowercase();
                 Some(query::Operation::Delete(id.into()).into())
             }
             7 => self.query(field(body, "Query")?),
@@ -209,11 +198,7 @@ impl Converter {
             27 => self.put_all::<AuthMethod>(field(body, "AuthMethods")?, Self::auth_method),
             28 => {
                 let names: Vec<String> = field(body, "AuthMethodNames")?;
-                [
-                    delete(Kind::AuthMethod, "AuthMethodNames")?,
-                    self.delete_logins(&names),
-                ]
-                .concat()
+                [delete(Kind::AuthMethod, "AuthMethodNames")?, self.delete_logins(&names)].concat()
             }
             _ => return Ok(None),
         }))
@@ -232,10 +217,7 @@ impl Converter {
                 row => row.map(|it| {
                     acl::Operation::Delete(
                         Kind::Token,
-                        Token::from_row(table, it)
-                            .accessor
-                            .to_ascii_lowercase()
-                            .into(),
+                        Token::from_row(table, it).accessor.to_ascii_lowercase().into(),
                     )
                 }),
             };
@@ -247,23 +229,15 @@ impl Converter {
         objects: Vec<T>,
         convert: fn(&mut Self, T) -> Option<Operation>,
     ) -> Vec<Operation> {
-        objects
-            .into_iter()
-            .filter_map(|it| convert(self, it))
-            .collect()
+        objects.into_iter().filter_map(|it| convert(self, it)).collect()
     }
 
     /// Deletes the tokens of these auth methods. The table does that only for methods that it has.
     fn delete_logins(&self, methods: &[String]) -> Vec<Operation> {
         let table = &self.import.state().acl;
-        let tokens = table
-            .all(Kind::Token)
-            .map(|row| Token::from_row(table, row));
-        let logins = tokens.filter(|it| {
-            methods
-                .iter()
-                .any(|name| name.eq_ignore_ascii_case(&it.auth_method))
-        });
+        let tokens = table.all(Kind::Token).map(|row| Token::from_row(table, row));
+        let logins = tokens
+            .filter(|it| methods.iter().any(|name| name.eq_ignore_ascii_case(&it.auth_method)));
         logins
             .map(|it| {
                 acl::Operation::Delete(Kind::Token, it.accessor.to_ascii_lowercase().into()).into()
@@ -287,10 +261,7 @@ impl Converter {
             let is_external =
                 holder.is_some_and(|it| !it.node_checks().any(|it| it.check.is_serf_health()));
             if is_external && catalog.is_name_taken(&node.name, node.id) {
-                let node = Node {
-                    id: None,
-                    ..node.clone()
-                };
+                let node = Node { id: None, ..node.clone() };
                 operations.push(
                     Registration {
                         node,
@@ -308,11 +279,8 @@ impl Converter {
 
     fn transaction(&mut self, operations: Vec<TxnOperation<'_>>) -> Option<Operation> {
         // Secondary datacenters replicate intentions in transactions. Those steps decode as empty.
-        let known = operations
-            .into_iter()
-            .filter(|it| *it != TxnOperation::default());
+        let known = operations.into_iter().filter(|it| *it != TxnOperation::default());
         let steps = known.map(TxnOperation::validate).collect();
-        self.keep("transactions", "", steps)
-            .map(Operation::Transaction)
+        self.keep("transactions", "", steps).map(Operation::Transaction)
     }
 }

@@ -141,12 +141,7 @@ mod tests {
     }
 
     fn set_roots(expected_index: u64, roots: Vec<Root>) -> Change {
-        Change {
-            verb: "set-roots".to_owned(),
-            expected_index,
-            roots,
-            ..Change::default()
-        }
+        Change { verb: "set-roots".to_owned(), expected_index, roots, ..Change::default() }
     }
 
     fn set_key(root: &str) -> Change {
@@ -179,10 +174,7 @@ mod tests {
 
         let authority = records.convert().unwrap();
         assert_eq!(authority.trust_domain, "id.consul");
-        let active = AgentRoot {
-            key: "key of new".to_owned(),
-            ..root("new", true).to_model()
-        };
+        let active = AgentRoot { key: "key of new".to_owned(), ..root("new", true).to_model() };
         assert_eq!(authority.roots, [active, root("old", false).to_model()]);
     }
 }

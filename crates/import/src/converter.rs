@@ -64,12 +64,7 @@ impl Imported {
 
 impl Display for Imported {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "{} at index {}",
-            self.kept(),
-            self.position.index
-        )?;
+        write!(formatter, "{} at index {}", self.kept(), self.position.index)?;
         if !self.left_out.is_empty() {
             write!(formatter, "; left out: {}", self.left_out)?;
         }
@@ -97,8 +92,7 @@ impl Converter {
         for row in table.all(Kind::AuthMethod) {
             let mut method = AuthMethod::from_row(table, row);
             if let Err(reason) = method.prepare(None, table) {
-                self.left_out
-                    .reject("logins through auth methods", &method.name, reason);
+                self.left_out.reject("logins through auth methods", &method.name, reason);
             }
         }
         self.import_connect_ca(Index(position.index));
@@ -117,9 +111,7 @@ impl Converter {
         name: &str,
         result: Result<T, impl Display>,
     ) -> Option<T> {
-        result
-            .map_err(|reason| self.left_out.reject(what, name, reason))
-            .ok()
+        result.map_err(|reason| self.left_out.reject(what, name, reason)).ok()
     }
 
     pub(crate) fn registration(&mut self, record: CatalogRecord<'_>) -> Option<Registration> {
@@ -141,12 +133,7 @@ impl Converter {
         let service = request.service.and_then(|it| self.service(it));
         let checks = request.checks.into_iter().flatten().chain(request.check);
         let checks = checks.filter_map(|it| self.check(it)).collect();
-        Some(Registration {
-            node,
-            skip_node_update: request.skip_node_update,
-            service,
-            checks,
-        })
+        Some(Registration { node, skip_node_update: request.skip_node_update, service, checks })
     }
 
     fn service(&mut self, row: NodeService<'_>) -> Option<Service> {
@@ -155,9 +142,7 @@ impl Converter {
             return None;
         }
         let name = row.service.clone();
-        let service = row
-            .into_model()
-            .and_then(|it| it.name.reject_reserved().map(|()| it));
+        let service = row.into_model().and_then(|it| it.name.reject_reserved().map(|()| it));
         self.keep("services", &name, service)
     }
 
@@ -177,12 +162,10 @@ impl Converter {
     pub(crate) fn query(&mut self, record: PreparedQuery<'_>) -> Option<Operation> {
         let name = record.name.clone();
         let query = self.keep("prepared queries", &name, query::validate(record))?;
-        Some(Operation::Query(
-            match self.import.state().queries.find(&query.id) {
-                Some(_) => herald_store::query::Operation::Update(query),
-                None => herald_store::query::Operation::Create(query, u64::MAX),
-            },
-        ))
+        Some(Operation::Query(match self.import.state().queries.find(&query.id) {
+            Some(_) => herald_store::query::Operation::Update(query),
+            None => herald_store::query::Operation::Create(query, u64::MAX),
+        }))
     }
 
     pub(crate) fn autopilot(&self, record: &AutopilotConfig) -> Operation {
@@ -202,11 +185,7 @@ impl Converter {
 
     /// Returns the index at which the settings of autopilot were last changed, or 0.
     pub(crate) fn autopilot_index(&self) -> Index {
-        self.import
-            .state()
-            .cluster
-            .autopilot()
-            .map_or(Index::ZERO, |row| row.modify_index)
+        self.import.state().cluster.autopilot().map_or(Index::ZERO, |row| row.modify_index)
     }
 
     pub(crate) fn token(&mut self, mut token: Token) -> Option<Operation> {
@@ -223,12 +202,7 @@ impl Converter {
         let mut operation = token.to_operation(Mode::Overwrite);
         // A token outlives an auth method that was left out.
         if let acl::Operation::Put(_, object, _) = &mut operation
-            && self
-                .import
-                .state()
-                .acl
-                .find(Kind::AuthMethod, &object.auth_method)
-                .is_none()
+            && self.import.state().acl.find(Kind::AuthMethod, &object.auth_method).is_none()
         {
             object.auth_method = "".into();
         }
@@ -237,11 +211,7 @@ impl Converter {
 
     pub(crate) fn auth_method(&mut self, method: AuthMethod) -> Option<Operation> {
         if method.method_type != "jwt" {
-            self.left_out.reject(
-                "auth methods",
-                &method.name,
-                "only the type jwt is supported",
-            );
+            self.left_out.reject("auth methods", &method.name, "only the type jwt is supported");
             return None;
         }
         self.acl_object(method)
@@ -254,14 +224,7 @@ impl Converter {
     )]
     pub(crate) fn acl_object<T: Object>(&mut self, object: T) -> Option<Operation> {
         let method = object.keys().auth_method;
-        if !method.is_empty()
-            && self
-                .import
-                .state()
-                .acl
-                .find(Kind::AuthMethod, &method)
-                .is_none()
-        {
+        if !method.is_empty() && self.import.state().acl.find(Kind::AuthMethod, &method).is_none() {
             let reason = format!("its auth method {} is missing", quote_truncated(&method));
             self.left_out.reject("binding rules", object.id(), reason);
             return None;

@@ -50,9 +50,7 @@ impl Directory {
     pub fn detect(data_dir: &Path) -> Option<Self> {
         let has = |name: &str| data_dir.join(name).exists();
         let is_consuls = !HERALDS.into_iter().any(has)
-            && [LOG_FILE, WAL_DIRECTORY, MEMBERS_FILE, "services", "checks"]
-                .into_iter()
-                .any(has);
+            && [LOG_FILE, WAL_DIRECTORY, MEMBERS_FILE, "services", "checks"].into_iter().any(has);
         (is_consuls || has(&format!("{OWN_DIRECTORY}/local"))).then(|| Self(data_dir.to_owned()))
     }
 
@@ -153,10 +151,7 @@ impl Directory {
         let own = self.own();
         let is_new = !own.try_exists().in_file(&own)?;
         let recorded = fs::read_to_string(own.join(STAMP_FILE)).ok();
-        if recorded
-            .zip(self.stamp())
-            .is_some_and(|(recorded, stamp)| recorded != stamp)
-        {
+        if recorded.zip(self.stamp()).is_some_and(|(recorded, stamp)| recorded != stamp) {
             let own = own.display();
             let reason = format!(
                 "Consul has run since herald took over. To take over Consul's current state, remove {own}; to go \
@@ -175,20 +170,12 @@ impl Directory {
             Some(log) if needs_state => read_state(&self.0, log)?,
             _ => None,
         };
-        let agent = if is_new {
-            Some(agent::read(&self.0, is_server)?)
-        } else {
-            None
-        };
+        let agent = if is_new { Some(agent::read(&self.0, is_server)?) } else { None };
         Ok(Takeover { imported, agent })
     }
 
     fn create(&self, agent: AgentFiles, is_pending: bool) -> Result<(), ImportError> {
-        let AgentFiles {
-            registrations,
-            skipped,
-            copies: mut files,
-        } = agent;
+        let AgentFiles { registrations, skipped, copies: mut files } = agent;
         files.extend(self.stamp().map(|stamp| (STAMP_FILE, stamp.into_bytes())));
         if is_pending {
             files.push((PENDING_FILE, Vec::new()));
@@ -201,10 +188,7 @@ impl Directory {
             if new.exists() {
                 fs::remove_dir_all(&new)?;
             }
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(new.join("serf"))?;
+            DirBuilder::new().recursive(true).mode(0o700).create(new.join("serf"))?;
             for (name, content) in files {
                 private_file::replace(&new.join(name), &content)?;
             }

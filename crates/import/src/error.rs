@@ -15,10 +15,7 @@ pub struct ImportError {
 
 impl ImportError {
     pub(crate) fn new(path: impl Into<PathBuf>, reason: impl Display) -> Self {
-        Self {
-            path: path.into(),
-            reason: reason.to_string(),
-        }
+        Self { path: path.into(), reason: reason.to_string() }
     }
 }
 

@@ -71,10 +71,7 @@ impl LeftOut {
 
     /// Describes each kind of thing that users may miss, such as `intentions (3)`.
     pub fn losses(&self) -> impl Iterator<Item = String> {
-        let lost = self
-            .0
-            .iter()
-            .filter(|(what, _)| !INTERNAL.contains(&what.as_str()));
+        let lost = self.0.iter().filter(|(what, _)| !INTERNAL.contains(&what.as_str()));
         lost.map(describe)
     }
 

@@ -58,23 +58,16 @@ impl Converter {
     /// Loads the contents of `state.bin`. An error has the offset of the damaged record.
     pub(crate) fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), String> {
         let mut reader = unlimited(bytes);
-        let header = reader
-            .raw()
-            .ok()
-            .and_then(|it| response_field(it, "LastIndex").ok());
+        let header = reader.raw().ok().and_then(|it| response_field(it, "LastIndex").ok());
         if header.is_none_or(|mut it| it.nil()) {
             return Err("it is not a snapshot of Consul or of herald".to_owned());
         }
-        let mut deferred = Deferred {
-            methods: std::mem::take(&mut self.logged_methods),
-            ..Deferred::default()
-        };
+        let mut deferred =
+            Deferred { methods: std::mem::take(&mut self.logged_methods), ..Deferred::default() };
         while let Ok(&[record_type]) = reader.take(1) {
             let offset = bytes.len() - reader.remaining().len() - 1;
             if record_type > 127 {
-                return Err(format!(
-                    "the byte at offset {offset} is not a type of record"
-                ));
+                return Err(format!("the byte at offset {offset} is not a type of record"));
             }
             let loaded = self.load_record(record_type, &mut reader, &mut deferred);
             loaded.map_err(|error| {
@@ -118,10 +111,8 @@ impl Converter {
             5 | 6 | 15 => reader.skip()?,
             7 => {
                 let record = PreparedQuery::read(reader)?;
-                let (name, indexes) = (
-                    record.name.clone(),
-                    (record.create_index, record.modify_index),
-                );
+                let (name, indexes) =
+                    (record.name.clone(), (record.create_index, record.modify_index));
                 let operation = self.query(record);
                 self.load("prepared queries", &name, indexes, operation);
             }
@@ -166,9 +157,7 @@ impl Converter {
         operation: Option<Operation>,
     ) {
         if let Some(operation) = operation {
-            let loaded = self
-                .import
-                .load((Index(created), Index(modified)), operation);
+            let loaded = self.import.load((Index(created), Index(modified)), operation);
             self.keep(what, name, loaded);
         }
     }
@@ -176,26 +165,15 @@ impl Converter {
     fn load_catalog(&mut self, record: CatalogRecord<'_>) {
         let request = &record.request;
         let (what, name, indexes) = match (&request.service, &request.check) {
-            (Some(it), _) => (
-                "services",
-                it.id.clone(),
-                (it.create_index, it.modify_index),
-            ),
+            (Some(it), _) => ("services", it.id.clone(), (it.create_index, it.modify_index)),
             (_, Some(it)) => ("checks", it.id.clone(), (it.create_index, it.modify_index)),
-            _ => (
-                "nodes",
-                request.node.clone(),
-                (request.create_index, request.modify_index),
-            ),
+            _ => ("nodes", request.node.clone(), (request.create_index, request.modify_index)),
         };
         let registration = self.registration(record).map(|mut it| {
             // Each record repeats its node, which must keep its own indexes.
             it.skip_node_update = true;
             // Early releases let two nodes share an ID. Here, the second would rename the first.
-            let owner = it
-                .node
-                .id
-                .and_then(|id| self.import.state().catalog.node_by_id(id));
+            let owner = it.node.id.and_then(|id| self.import.state().catalog.node_by_id(id));
             if owner.is_some_and(|owner| owner.node.name != it.node.name) {
                 it.node.id = None;
             }
@@ -214,8 +192,7 @@ impl Converter {
                 lock_index: record.lock_index,
                 session: record.session.parse().ok(),
             };
-            self.import
-                .load_key(&record.key, entry, Index(record.modify_index));
+            self.import.load_key(&record.key, entry, Index(record.modify_index));
         }
     }
 

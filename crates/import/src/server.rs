@@ -39,10 +39,7 @@ impl FromStr for LogPosition {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (term, index) = text.split_once('-').unwrap_or_default();
-        Ok(Self {
-            term: term.parse()?,
-            index: index.parse()?,
-        })
+        Ok(Self { term: term.parse()?, index: index.parse()? })
     }
 }
 
@@ -85,13 +82,8 @@ pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>,
                 position.index
             )));
         }
-        position = LogPosition {
-            term: entry.term,
-            index,
-        };
-        converter
-            .replay(entry)
-            .map_err(|reason| log.error(format!("entry {index}: {reason}")))
+        position = LogPosition { term: entry.term, index };
+        converter.replay(entry).map_err(|reason| log.error(format!("entry {index}: {reason}")))
     });
     match damaged {
         // The log cannot make up for the snapshot, so the snapshot is the cause.
@@ -120,31 +112,19 @@ fn load_newest_snapshot(
     // The names are `TERM-INDEX-TIME`. Unfinished snapshots end in `.tmp`.
     let position = |path: &PathBuf| {
         let (position, time) = path.file_name()?.to_str()?.rsplit_once('-')?;
-        Some((
-            position.parse::<LogPosition>().ok()?,
-            time.parse::<u64>().ok()?,
-        ))
+        Some((position.parse::<LogPosition>().ok()?, time.parse::<u64>().ok()?))
     };
-    let snapshots = list(directory)?
-        .into_iter()
-        .filter_map(|path| Some((position(&path)?, path)));
+    let snapshots = list(directory)?.into_iter().filter_map(|path| Some((position(&path)?, path)));
     let mut damaged = None;
-    for ((named, _), path) in snapshots
-        .collect::<std::collections::BTreeMap<_, _>>()
-        .into_iter()
-        .rev()
+    for ((named, _), path) in
+        snapshots.collect::<std::collections::BTreeMap<_, _>>().into_iter().rev()
     {
         match read_snapshot(&path) {
             Ok((meta, state)) => {
-                let servers = meta.configuration["Servers"]
-                    .as_array()
-                    .into_iter()
-                    .flatten();
+                let servers = meta.configuration["Servers"].as_array().into_iter().flatten();
                 converter.voters = servers.filter(|it| it["Suffrage"] == 0).count();
                 converter.logged_methods = auth_methods::find(log, meta.position);
-                converter
-                    .load_snapshot(&state)
-                    .in_file(&path.join("state.bin"))?;
+                converter.load_snapshot(&state).in_file(&path.join("state.bin"))?;
                 return Ok((meta.position, damaged));
             }
             Err(error) => damaged = damaged.or(Some((named.index, error))),
@@ -159,10 +139,7 @@ fn read_snapshot(directory: &Path) -> Result<(SnapshotMeta, Vec<u8>), ImportErro
     let meta: SnapshotMeta = serde_json::from_slice(&meta).in_file(&meta_path)?;
     let state = fs::read(&state_path).in_file(&state_path)?;
     if BASE64.encode(&CRC.checksum(&state).to_be_bytes()) != meta.checksum {
-        return Err(ImportError::new(
-            state_path,
-            "it does not match its checksum",
-        ));
+        return Err(ImportError::new(state_path, "it does not match its checksum"));
     }
     Ok((meta, state))
 }
@@ -171,8 +148,8 @@ fn read_snapshot(directory: &Path) -> Result<(SnapshotMeta, Vec<u8>), ImportErro
 pub(crate) fn list(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries
-            .and_then(|all| all.map(|it| Ok(it?.path())).collect())
-            .in_file(directory),
+        entries => {
+            entries.and_then(|all| all.map(|it| Ok(it?.path())).collect()).in_file(directory)
+        }
     }
 }

@@ -167,11 +167,7 @@ impl Segment {
             let last = self.max_index;
             return Err(SegmentError::Incomplete { missing, last });
         }
-        let last = if self.is_sealed() {
-            self.max_index
-        } else {
-            u64::MAX
-        };
+        let last = if self.is_sealed() { self.max_index } else { u64::MAX };
         let mut entries = Vec::new();
         for (index, payload) in (self.base_index..=last).zip(payloads) {
             if index >= self.min_index {
@@ -249,13 +245,7 @@ mod tests {
     const WRITE_BYTES: usize = 24;
 
     fn segment(min_index: u64, max_index: u64) -> Segment {
-        Segment {
-            id: 7,
-            base_index: 10,
-            min_index,
-            max_index,
-            codec: CODEC,
-        }
+        Segment { id: 7, base_index: 10, min_index, max_index, codec: CODEC }
     }
 
     /// Returns a file with one write for each of `indexes`.
@@ -328,10 +318,7 @@ mod tests {
     #[test]
     fn file_must_be_the_one_that_is_listed() {
         let mut other = segment(10, 0);
-        assert_eq!(
-            indexes(&other, &file(&[10, 12])),
-            Err(SegmentError::Entry(11))
-        );
+        assert_eq!(indexes(&other, &file(&[10, 12])), Err(SegmentError::Entry(11)));
         other.id = 8;
         assert_eq!(indexes(&other, &file(&[10])), Err(SegmentError::Header));
         other.codec = 2;
@@ -340,9 +327,6 @@ mod tests {
 
     #[test]
     fn entry_cannot_announce_more_than_it_has() {
-        assert_eq!(
-            decode_entry(&[10, 2, 0, 0xff, 0xff, 0xff, 0xff, 0x7f]),
-            None
-        );
+        assert_eq!(decode_entry(&[10, 2, 0, 0xff, 0xff, 0xff, 0xff, 0x7f]), None);
     }
 }

@@ -57,10 +57,9 @@ pub fn start(
     #[cfg(not(feature = "bpf"))]
     let started = Err::<(), _>((StartError::NotBuilt, dns, sources, metrics, tasks).0);
     match started {
-        Ok(()) => tracing::info!(
-            "the kernel answers frequent DNS queries on {}",
-            interfaces.join(", ")
-        ),
+        Ok(()) => {
+            tracing::info!("the kernel answers frequent DNS queries on {}", interfaces.join(", "));
+        }
         Err(error) => tracing::warn!(
             "dns_config.kernel_interfaces has no effect, and the sockets answer all queries: {error}"
         ),

@@ -48,10 +48,8 @@ impl Program {
     /// Loads the program and attaches it to `interfaces`.
     pub(crate) fn attach(interfaces: &[String]) -> Result<Self, StartError> {
         let load = || -> Result<Self, Box<dyn Error>> {
-            let mut ebpf = Ebpf::load(aya::include_bytes_aligned!(concat!(
-                env!("OUT_DIR"),
-                "/answer.o"
-            )))?;
+            let mut ebpf =
+                Ebpf::load(aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/answer.o")))?;
             classifier(&mut ebpf).load()?;
             let mut map = |name| ebpf.take_map(name).expect("the program has this map");
             Ok(Self {
@@ -68,10 +66,7 @@ impl Program {
             let failed = |reason| StartError::Attach(name.clone(), reason);
             let all = getifaddrs().into_iter().flatten();
             let named: Vec<_> = all.filter(|it| it.interface_name == *name).collect();
-            match named
-                .iter()
-                .find_map(|it| Some(it.address?.as_link_addr()?.hatype()))
-            {
+            match named.iter().find_map(|it| Some(it.address?.as_link_addr()?.hatype())) {
                 Some(ARPHRD_ETHER | ARPHRD_LOOPBACK) => {}
                 None if named.is_empty() => {
                     return Err(failed("there is no such interface".to_owned()));
@@ -104,10 +99,7 @@ fn describe(mut error: &dyn Error) -> String {
         error = source;
     }
     // The verifier's log ends with its objection, and then with statistics.
-    match text
-        .split_once("\nverification time")
-        .and_then(|(log, _)| log.lines().last())
-    {
+    match text.split_once("\nverification time").and_then(|(log, _)| log.lines().last()) {
         Some(objection) => format!("{error}: {objection}"),
         None => error.to_string(),
     }
@@ -121,19 +113,14 @@ pub(crate) fn listeners(addresses: &[SocketAddr]) -> Vec<Listener> {
     for address in addresses {
         let mut ips = vec![address.ip()];
         if address.ip().is_unspecified() {
-            let own = getifaddrs()
-                .into_iter()
-                .flatten()
-                .filter_map(|it| it.address);
+            let own = getifaddrs().into_iter().flatten().filter_map(|it| it.address);
             let own = own.filter_map(|it| {
                 it.as_sockaddr_in()
                     .map(|it| IpAddr::from(it.ip()))
                     .or_else(|| Some(it.as_sockaddr_in6()?.ip().into()))
             });
             // `::` covers IPv4 too, unless that has an address of its own.
-            ips = own
-                .filter(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4)
-                .collect();
+            ips = own.filter(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4).collect();
         }
         for ip in ips {
             let mapped = match ip {
@@ -165,31 +152,16 @@ pub(crate) struct Query {
 impl Query {
     /// Builds the query, unless `question` is malformed or of another type.
     pub(crate) fn new(question: &Question) -> Option<Self> {
-        let (
-            name,
-            &[
-                type0,
-                type1,
-                class0,
-                class1,
-                flags0,
-                flags1,
-                has_edns,
-                edns_flags,
-            ],
-        ) = question.split_last_chunk()?;
+        let (name, &[type0, type1, class0, class1, flags0, flags1, has_edns, edns_flags]) =
+            question.split_last_chunk()?;
         let mut name_end = 0;
         while let length @ 1..=63 = *name.get(name_end)? {
             name_end += 1 + usize::from(length);
         }
         // The program takes the first zero byte for the end of the name.
-        name.iter()
-            .position(|byte| *byte == 0)
-            .filter(|at| *at == name_end)?;
-        let type_index = (0..)
-            .zip(QUERY_TYPES)
-            .find(|(_, it)| it.to_be_bytes() == [type0, type1])?
-            .0;
+        name.iter().position(|byte| *byte == 0).filter(|at| *at == name_end)?;
+        let type_index =
+            (0..).zip(QUERY_TYPES).find(|(_, it)| it.to_be_bytes() == [type0, type1])?.0;
         let header = [0, 0, flags0, flags1, 0, 1, 0, 0, 0, 0, 0, has_edns];
         let mut message = [
             &header[..],
@@ -204,21 +176,14 @@ impl Query {
             // The largest size, so that only an answer from which nothing was omitted fits the table.
             message.extend([0, 0, 41, 0xff, 0xff, 0, 0, edns_flags, 0, 0, 0]);
         }
-        Some(Self {
-            message,
-            question_end,
-            type_index,
-        })
+        Some(Self { message, question_end, type_index })
     }
 
     /// Returns a value without messages that expires at `expires_at` on the boot clock.
     pub(crate) fn empty_answers(&self, expires_at: Duration) -> Answers {
         let mut answers = [0; _];
-        answers[..8].copy_from_slice(
-            &u64::try_from(expires_at.as_nanos())
-                .unwrap_or(0)
-                .to_ne_bytes(),
-        );
+        answers[..8]
+            .copy_from_slice(&u64::try_from(expires_at.as_nanos()).unwrap_or(0).to_ne_bytes());
         answers[8..12].copy_from_slice(&self.type_index.to_ne_bytes());
         answers
     }
@@ -234,11 +199,7 @@ impl Query {
             return None;
         }
         // The program leaves the query's own question in the packet.
-        let stored = [
-            message.get(..HEADER_BYTES)?,
-            message.get(self.question_end..)?,
-        ]
-        .concat();
+        let stored = [message.get(..HEADER_BYTES)?, message.get(self.question_end..)?].concat();
         answers[MESSAGES_OFFSET + order * MAX_ANSWER_BYTES..][..stored.len()]
             .copy_from_slice(&stored);
         let length = u16::try_from(stored.len()).ok()?;

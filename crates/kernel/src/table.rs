@@ -72,11 +72,8 @@ pub(crate) fn start(
     tasks: &Tasks,
 ) -> Result<(), StartError> {
     let program = Program::attach(interfaces)?;
-    let entries = Entries {
-        answers: program.answers,
-        dependencies: HashMap::new(),
-        by_name: HashMap::new(),
-    };
+    let entries =
+        Entries { answers: program.answers, dependencies: HashMap::new(), by_name: HashMap::new() };
     let table = Arc::new(Table(Mutex::new(entries)));
     for copies in [&sources.catalog.dns().copies, &sources.freshness.copies] {
         copies.get_or_init(|| Arc::<Table>::clone(&table));
@@ -84,10 +81,7 @@ pub(crate) fn start(
     let mut refresher = Refresher {
         table,
         // The socket reports partial answers when it sends them.
-        responder: Responder::new(Sources {
-            partial_answer_log: None,
-            ..sources
-        }),
+        responder: Responder::new(Sources { partial_answer_log: None, ..sources }),
         buffer: vec![0; u16::MAX.into()],
         dns: dns.clone(),
         demand: program.demand,
@@ -153,8 +147,7 @@ impl Refresher {
         for order in 0..ORDERS {
             self.buffer[..query.message.len()].copy_from_slice(&query.message);
             let (length, used) =
-                self.responder
-                    .precompute(&mut self.buffer, query.message.len(), LIFETIME)?;
+                self.responder.precompute(&mut self.buffer, query.message.len(), LIFETIME)?;
             query.set_answer(&mut answers, order, &self.buffer[..length])?;
             names.extend(used);
         }
@@ -206,19 +199,12 @@ impl Entries {
     /// Records the names that `question` depends on. Without names, it is forgotten.
     fn set_dependencies(&mut self, question: &Question, names: Dependencies) {
         for name in self.dependencies.remove(question).unwrap_or_default() {
-            if self
-                .by_name
-                .get_mut(&name)
-                .is_some_and(|it| it.remove(question) && it.is_empty())
-            {
+            if self.by_name.get_mut(&name).is_some_and(|it| it.remove(question) && it.is_empty()) {
                 self.by_name.remove(&name);
             }
         }
         for name in &names {
-            self.by_name
-                .entry(name.clone())
-                .or_default()
-                .insert(*question);
+            self.by_name.entry(name.clone()).or_default().insert(*question);
         }
         if !names.is_empty() {
             self.dependencies.insert(*question, names);
@@ -230,12 +216,9 @@ impl AnswerCopies for Table {
     fn invalidate(&self, names: Option<&[Box<[u8]>]>, change: Box<dyn FnOnce() + '_>) {
         let mut entries = self.0.lock();
         let outdated: Vec<Question> = match names {
-            Some(names) => names
-                .iter()
-                .filter_map(|it| entries.by_name.get(it))
-                .flatten()
-                .copied()
-                .collect(),
+            Some(names) => {
+                names.iter().filter_map(|it| entries.by_name.get(it)).flatten().copied().collect()
+            }
             None => entries.dependencies.keys().copied().collect(),
         };
         for question in &outdated {

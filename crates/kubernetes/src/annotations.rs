@@ -112,12 +112,7 @@ impl<'a> Settings<'a> {
         if !is_synced {
             ignored.retain(|annotation| annotation.key == "sync");
         }
-        Self {
-            is_synced,
-            template: Arc::new(template),
-            port,
-            ignored,
-        }
+        Self { is_synced, template: Arc::new(template), port, ignored }
     }
 }
 
@@ -179,9 +174,7 @@ fn parse_go_integer(text: &str) -> Option<u16> {
 /// Adds a pair, unless the sync sets its key. After an error, `meta` is unchanged.
 fn add_meta(meta: &mut BTreeMap<String, String>, key: &str, value: &str) -> Result<(), Reason> {
     let mut extended = meta.clone();
-    extended
-        .entry(key.to_owned())
-        .or_insert_with(|| value.to_owned());
+    extended.entry(key.to_owned()).or_insert_with(|| value.to_owned());
     Meta::from_pairs(extended.clone()).validate_for_service()?;
     *meta = extended;
     Ok(())

@@ -75,38 +75,21 @@ impl Catalog {
     pub(crate) async fn read(&self) -> Result<Option<BTreeMap<Key, Instances>>, RequestError> {
         let node = encode(&self.node);
         let checks: Vec<CheckRow> = self.client.get(&format!("/v1/health/node/{node}")).await?;
-        let mut checks: HashMap<_, _> = checks
-            .into_iter()
-            .map(|it| (it.id, (it.status, it.output)))
-            .collect();
+        let mut checks: HashMap<_, _> =
+            checks.into_iter().map(|it| (it.id, (it.status, it.output))).collect();
         let Some(NodeServices { services }) =
             self.client.get(&format!("/v1/catalog/node/{node}")).await?
         else {
             return Ok(None);
         };
-        let (mut all, mut previous) = (
-            BTreeMap::<Key, Instances>::new(),
-            Arc::<Template>::default(),
-        );
+        let (mut all, mut previous) =
+            (BTreeMap::<Key, Instances>::new(), Arc::<Template>::default());
         for (id, row) in services {
             // A row that cannot be read differs from every wanted one, so it is replaced.
-            let ServiceRow {
-                name,
-                tags,
-                meta,
-                weights,
-                address,
-                port,
-                ports,
-                locality,
-            } = serde_json::from_slice(row.get().as_bytes()).unwrap_or_default();
+            let ServiceRow { name, tags, meta, weights, address, port, ports, locality } =
+                serde_json::from_slice(row.get().as_bytes()).unwrap_or_default();
             // Instances of one Service are adjacent, and share their template.
-            let template = Template {
-                name,
-                tags,
-                meta,
-                weight: weights.passing,
-            };
+            let template = Template { name, tags, meta, weight: weights.passing };
             if template != *previous {
                 previous = Arc::new(template);
             }
@@ -140,10 +123,7 @@ impl Catalog {
             encode("CheckID == ``")
         );
         let (headers, _): (_, Value) = client.send_and_decode(Method::GET, &path, "").await?;
-        Ok(headers
-            .get("X-Consul-Index")
-            .and_then(|it| it.to_str().ok()?.parse().ok())
-            .unwrap_or(0))
+        Ok(headers.get("X-Consul-Index").and_then(|it| it.to_str().ok()?.parse().ok()).unwrap_or(0))
     }
 
     /// Applies at most [`MAX_CHANGES`] atomically, if the session still has the lock. `creates_node` says that the
@@ -178,9 +158,8 @@ impl Catalog {
                 continue;
             };
             let ports = ports.iter().map(|named| json!({"Name": named.name, "Port": named.port, "Default": named.is_default}));
-            let locality = locality
-                .as_ref()
-                .map(|place| json!({"Region": place.region, "Zone": place.zone}));
+            let locality =
+                locality.as_ref().map(|place| json!({"Region": place.region, "Zone": place.zone}));
             let service = json!({
                 "ID": id, "Service": template.name, "Address": address, "Port": port, "Tags": template.tags, "Meta": template.meta,
                 "Weights": {"Passing": template.weight, "Warning": 1}, "Ports": ports.collect::<Vec<_>>(), "Locality": locality,

@@ -116,9 +116,7 @@ impl Kind for Service {
     }
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
-        objects
-            .dirty
-            .extend(replace(&mut objects.services, key.clone(), object).then_some(key));
+        objects.dirty.extend(replace(&mut objects.services, key.clone(), object).then_some(key));
     }
 }
 
@@ -134,14 +132,8 @@ impl Kind for Slice {
     }
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
-        let owner = object
-            .as_ref()
-            .map(|it| (key.0.clone(), it.metadata.labels.service.clone()));
-        let former = objects
-            .owners
-            .get(&key)
-            .filter(|it| Some(*it) != owner.as_ref())
-            .cloned();
+        let owner = object.as_ref().map(|it| (key.0.clone(), it.metadata.labels.service.clone()));
+        let former = objects.owners.get(&key).filter(|it| Some(*it) != owner.as_ref()).cloned();
         replace(&mut objects.owners, key.clone(), owner.clone());
         for (service, slice) in [(former, None), (owner, object)] {
             let Some(service) = service else { continue };
@@ -168,13 +160,10 @@ impl Kind for Node {
 
     fn put(objects: &mut Objects, key: Key, object: Option<Self>) {
         // The endpoints of any Service take their region from their node.
-        let known_region = objects
-            .nodes
-            .get(&key)
-            .map_or("", |node| node.metadata.labels.region.as_str());
-        let has_new_region = object
-            .as_ref()
-            .is_some_and(|node| node.metadata.labels.region != known_region);
+        let known_region =
+            objects.nodes.get(&key).map_or("", |node| node.metadata.labels.region.as_str());
+        let has_new_region =
+            object.as_ref().is_some_and(|node| node.metadata.labels.region != known_region);
         if replace(&mut objects.nodes, key, object) {
             let affected = objects
                 .services
@@ -280,17 +269,9 @@ impl Cluster {
     async fn list<K: Kind>(&self, api: &ApiServer) -> Result<String, ReadError> {
         let (mut listed, mut next_page) = (BTreeMap::new(), String::new());
         let version = loop {
-            let path = format!(
-                "{}?limit={PAGE_LENGTH}&continue={}",
-                K::PATH,
-                encode(&next_page)
-            );
+            let path = format!("{}?limit={PAGE_LENGTH}&continue={}", K::PATH, encode(&next_page));
             let page: Page<K> = api.authorized()?.get(&path).await?;
-            listed.extend(
-                page.items
-                    .into_iter()
-                    .map(|it| (it.metadata().key(), Some(it))),
-            );
+            listed.extend(page.items.into_iter().map(|it| (it.metadata().key(), Some(it))));
             next_page = page.metadata.next_page;
             if next_page.is_empty() {
                 break page.metadata.version;

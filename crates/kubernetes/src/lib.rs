@@ -116,10 +116,7 @@ impl Replica {
     /// [`RequestError`].
     pub async fn purge(&self) -> Result<(), RequestError> {
         self.herald
-            .put(
-                "/v1/catalog/deregister",
-                &json!({"Node": self.node.as_str()}),
-            )
+            .put("/v1/catalog/deregister", &json!({"Node": self.node.as_str()}))
             .await
             .map(drop)
     }
@@ -164,9 +161,7 @@ impl Replica {
     /// Waits for the lock, and syncs until it is lost.
     async fn lead(&self, takes_all: bool) -> Result<Infallible, String> {
         // A replica that cannot read Kubernetes must leave the lock to one that can.
-        self.cluster
-            .wait_until_complete_is(true, Duration::ZERO)
-            .await;
+        self.cluster.wait_until_complete_is(true, Duration::ZERO).await;
         // Writes check the lock, so no lock-delay is needed, and the health of an agent does not matter.
         let body = json!({"Name": self.node.as_str(), "TTL": format!("{}s", TTL.as_secs()), "LockDelay": "1ms", "NodeChecks": []});
         let (sessions, text) = (self.sessions(), |it: RequestError| it.to_string());
@@ -204,19 +199,12 @@ impl Replica {
         loop {
             let read = kv.get(&self.lock, blocking).await?;
             let is_free = read.content.is_none_or(|it| it.session.is_none());
-            if is_free
-                && kv
-                    .put(&self.lock, b"", 0, Condition::Acquire(session))
-                    .await?
-            {
+            if is_free && kv.put(&self.lock, b"", 0, Condition::Acquire(session)).await? {
                 return Ok(());
             } else if blocking.is_none() {
                 tracing::info!("another replica is syncing, so this one stands by");
             }
-            blocking = Some(BlockingQuery {
-                index: read.index,
-                wait: RETRY_DELAY,
-            });
+            blocking = Some(BlockingQuery { index: read.index, wait: RETRY_DELAY });
         }
     }
 }

@@ -43,16 +43,12 @@ pub(crate) type Health = (Status, std::borrow::Cow<'static, str>);
 pub(crate) type Instances = BTreeMap<String, Instance>;
 
 /// The health of a load balancer whose Service has no endpoint.
-pub(crate) const NO_ENDPOINT: Health = (
-    Status::Critical,
-    std::borrow::Cow::Borrowed("The Service has no endpoint"),
-);
+pub(crate) const NO_ENDPOINT: Health =
+    (Status::Critical, std::borrow::Cow::Borrowed("The Service has no endpoint"));
 
 /// The health of a pod that is being deleted.
-pub(crate) const TERMINATING: Health = (
-    Status::Critical,
-    std::borrow::Cow::Borrowed("The pod is terminating"),
-);
+pub(crate) const TERMINATING: Health =
+    (Status::Critical, std::borrow::Cow::Borrowed("The pod is terminating"));
 
 fn health(conditions: &Conditions) -> Health {
     // With `publishNotReadyAddresses`, an endpoint is always ready, even while it terminates.
@@ -61,10 +57,7 @@ fn health(conditions: &Conditions) -> Health {
     }
     let (status, output) = match (conditions.ready, conditions.serving) {
         (Some(false), _) => (Status::Critical, "The endpoint is not ready"),
-        (_, Some(false)) => (
-            Status::Warning,
-            "The endpoint is published, but not serving",
-        ),
+        (_, Some(false)) => (Status::Warning, "The endpoint is published, but not serving"),
         _ => (Status::Passing, "The endpoint is ready"),
     };
     (status, output.into())
@@ -73,10 +66,7 @@ fn health(conditions: &Conditions) -> Health {
 /// Returns the Service that an instance's ID belongs to.
 pub(crate) fn key_of(id: &str) -> Key {
     let mut parts = id.split(':').map(str::to_owned);
-    (
-        parts.next().unwrap_or_default(),
-        parts.next().unwrap_or_default(),
-    )
+    (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
 }
 
 /// Returns the instance that tells operators why `service` is not registered.
@@ -84,12 +74,7 @@ pub(crate) fn skipped(service: &Service, reason: &str) -> Instances {
     let (namespace, own_name) = service.metadata.key();
     let template = Template {
         name: source::SKIPPED_SERVICE.to_owned(),
-        tags: vec![
-            annotations::service_name(service)
-                .chars()
-                .take(63)
-                .collect(),
-        ],
+        tags: vec![annotations::service_name(service).chars().take(63).collect()],
         meta: [(source::META_KEY.to_owned(), SOURCE.to_owned())].into(),
         weight: 1,
     };
@@ -121,11 +106,7 @@ pub(crate) fn instances(
     objects: &Objects,
 ) -> Result<Instances, NameError> {
     let (namespace, name) = service.metadata.key();
-    let mapper = Mapper {
-        service,
-        settings,
-        objects,
-    };
+    let mapper = Mapper { service, settings, objects };
     let mut instances = Instances::new();
     for instance in mapper.instances() {
         if Address::from_text(&instance.address).is_none() {
@@ -134,10 +115,7 @@ pub(crate) fn instances(
         let id = format!("{namespace}:{name}:{}:{}", instance.address, instance.port);
         id.parse::<ServiceId>()?;
         // While slices change, an address can be in two of them, or twice in one.
-        if instances
-            .get(&id)
-            .is_none_or(|known| instance.health < known.health)
-        {
+        if instances.get(&id).is_none_or(|known| instance.health < known.health) {
             instances.insert(id, instance);
         }
     }
@@ -146,11 +124,8 @@ pub(crate) fn instances(
 
 /// Returns whether the Service has slices that no controller updates any more.
 pub(crate) fn has_abandoned_slices(service: &Service, objects: &Objects) -> bool {
-    let mut slices = objects
-        .slices
-        .get(&service.metadata.key())
-        .into_iter()
-        .flat_map(BTreeMap::values);
+    let mut slices =
+        objects.slices.get(&service.metadata.key()).into_iter().flat_map(BTreeMap::values);
     service.spec.selector.is_empty()
         && slices.any(|it| it.metadata.labels.manager == SELECTOR_CONTROLLER)
 }
@@ -175,11 +150,7 @@ impl Mapper<'_> {
             "LoadBalancer" => {
                 let ingresses = self.service.status.balancer.ingress.iter();
                 self.at_service_port(ingresses.map(|ingress| {
-                    if ingress.ip.is_empty() {
-                        &*ingress.hostname
-                    } else {
-                        &*ingress.ip
-                    }
+                    if ingress.ip.is_empty() { &*ingress.hostname } else { &*ingress.ip }
                 }))
             }
             "NodePort" => self.at_nodes(),
@@ -252,9 +223,7 @@ impl Mapper<'_> {
     }
 
     fn node(&self, endpoint: &Endpoint) -> Option<&Node> {
-        self.objects
-            .nodes
-            .get(&(String::new(), endpoint.node.clone()))
+        self.objects.nodes.get(&(String::new(), endpoint.node.clone()))
     }
 
     /// Returns an instance without an address. `number` returns where clients reach a port of the
@@ -293,13 +262,8 @@ impl Mapper<'_> {
     /// Returns `base` at `address`, with the health and the locality of `endpoint`.
     fn of_endpoint(&self, base: &Instance, endpoint: &Endpoint, address: &str) -> Instance {
         // Zones match only within a region, and an endpoint states just its zone.
-        let region = self
-            .node(endpoint)
-            .map(|node| node.metadata.labels.region.clone());
-        let locality = Locality {
-            region: region.unwrap_or_default(),
-            zone: endpoint.zone.clone(),
-        };
+        let region = self.node(endpoint).map(|node| node.metadata.labels.region.clone());
+        let locality = Locality { region: region.unwrap_or_default(), zone: endpoint.zone.clone() };
         Instance {
             address: address.to_owned(),
             locality: (locality != Locality::default()).then_some(locality),
@@ -311,11 +275,7 @@ impl Mapper<'_> {
 
 /// Only the sole port of a Service may lack a name. It gets the one that consul-k8s gives it.
 fn port_name(port: &Port) -> &str {
-    if port.name.is_empty() {
-        "port1"
-    } else {
-        &port.name
-    }
+    if port.name.is_empty() { "port1" } else { &port.name }
 }
 
 /// Returns the number at which the endpoints of `slice` serve `port` of their Service.

@@ -83,12 +83,7 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(crate) fn new(catalog: &'a Catalog, cluster: &'a Cluster, takes_all: bool) -> Self {
-        Self {
-            catalog,
-            cluster,
-            takes_all,
-            state: Mutex::default(),
-        }
+        Self { catalog, cluster, takes_all, state: Mutex::default() }
     }
 
     /// Syncs until the lock is lost, or a write has an unknown outcome.
@@ -116,9 +111,7 @@ impl<'a> Writer<'a> {
                 tracing::warn!("cannot read the catalog, will retry: {error}");
             }
             sleep(
-                RETRY_DELAY
-                    .max(read.unwrap_or_default() * READ_PAUSE_FACTOR)
-                    .min(REJECTION_DELAY),
+                RETRY_DELAY.max(read.unwrap_or_default() * READ_PAUSE_FACTOR).min(REJECTION_DELAY),
             )
             .await;
         }
@@ -128,20 +121,13 @@ impl<'a> Writer<'a> {
     fn accept(&self, found: Option<BTreeMap<Key, Instances>>) {
         let state = &mut *self.state.lock();
         state.has_node = found.is_some();
-        let (mut found, mut known) = (
-            found.unwrap_or_default(),
-            state.written.take().unwrap_or_default(),
-        );
+        let (mut found, mut known) =
+            (found.unwrap_or_default(), state.written.take().unwrap_or_default());
         for key in &state.touched {
             found.insert(key.clone(), known.remove(key).unwrap_or_default());
         }
         let mut objects = self.cluster.objects.lock();
-        let keys = objects
-            .services
-            .keys()
-            .chain(found.keys())
-            .cloned()
-            .collect::<Vec<_>>();
+        let keys = objects.services.keys().chain(found.keys()).cloned().collect::<Vec<_>>();
         objects.dirty.extend(keys.into_iter().filter(|it| {
             !state.touched.contains(it) && (known.is_empty() || known.get(it) != found.get(it))
         }));
@@ -159,11 +145,7 @@ impl<'a> Writer<'a> {
                 }
                 continue;
             }
-            let all: Vec<_> = planned
-                .iter()
-                .flat_map(|(_, changes)| changes)
-                .cloned()
-                .collect();
+            let all: Vec<_> = planned.iter().flat_map(|(_, changes)| changes).cloned().collect();
             let result = match self.write(&all).await {
                 // One Service must not hold up the others.
                 Err(WriteError::Rejected(_)) => self.write_each(planned).await,
@@ -206,9 +188,7 @@ impl<'a> Writer<'a> {
     async fn write(&self, changes: &[Change]) -> Result<(), WriteError> {
         for changes in changes.chunks(MAX_CHANGES) {
             let touch = |state: &mut State| {
-                state
-                    .touched
-                    .extend(changes.iter().map(|(id, _)| mapping::key_of(id)));
+                state.touched.extend(changes.iter().map(|(id, _)| mapping::key_of(id)));
             };
             // A read that overlaps the write in any way may have missed it.
             touch(&mut self.state.lock());
@@ -218,11 +198,8 @@ impl<'a> Writer<'a> {
             touch(state);
             state.has_node = true;
             for (id, instance) in changes.iter().cloned() {
-                let instances = state
-                    .written
-                    .get_or_insert_default()
-                    .entry(mapping::key_of(&id))
-                    .or_default();
+                let instances =
+                    state.written.get_or_insert_default().entry(mapping::key_of(&id)).or_default();
                 match instance {
                     Some(instance) => instances.insert(id, instance),
                     None => instances.remove(&id),
@@ -234,20 +211,13 @@ impl<'a> Writer<'a> {
 
     /// Returns the changes of some Services, and when more are due without an event.
     fn plan(&self) -> (Vec<(Key, Vec<Change>)>, Option<Instant>) {
-        let (state, objects, now) = (
-            &mut *self.state.lock(),
-            &mut *self.cluster.objects.lock(),
-            clock::now(),
-        );
+        let (state, objects, now) =
+            (&mut *self.state.lock(), &mut *self.cluster.objects.lock(), clock::now());
         if state.written.is_none() || !objects.is_complete() {
             return (Vec::new(), None);
         }
         objects.dirty.extend(
-            state
-                .rejected
-                .iter()
-                .filter(|(_, it)| it.1 <= now)
-                .map(|(key, _)| key.clone()),
+            state.rejected.iter().filter(|(_, it)| it.1 <= now).map(|(key, _)| key.clone()),
         );
         state.rejected.retain(|_, (_, until)| now < *until);
         objects.dirty.extend(
@@ -318,19 +288,12 @@ impl<'a> Writer<'a> {
         let is_synced = instances.is_some();
 
         let empty = Instances::new();
-        let written = state
-            .written
-            .as_ref()
-            .and_then(|it| it.get(key))
-            .unwrap_or(&empty);
+        let written = state.written.as_ref().and_then(|it| it.get(key)).unwrap_or(&empty);
         let mut wanted = instances.unwrap_or_default();
         if let (Some(service), Some(reason)) = (service, &reason) {
             // What the servers accepted earlier stays while it lives.
             wanted.retain(|id, it| {
-                written
-                    .get(id)
-                    .inspect(|old| it.template = Arc::clone(&old.template))
-                    .is_some()
+                written.get(id).inspect(|old| it.template = Arc::clone(&old.template)).is_some()
             });
             wanted.extend(mapping::skipped(service, reason));
         }
@@ -338,14 +301,10 @@ impl<'a> Writer<'a> {
             .iter()
             .filter(|(id, it)| written.get(*id) != Some(it))
             .map(|(id, it)| (id.clone(), Some(it.clone())));
-        let removals = written
-            .keys()
-            .filter(|id| !wanted.contains_key(*id))
-            .map(|id| (id.clone(), None));
-        let (was_missing, mut missing) = (
-            state.missing.remove(key).unwrap_or_default(),
-            HashMap::new(),
-        );
+        let removals =
+            written.keys().filter(|id| !wanted.contains_key(*id)).map(|id| (id.clone(), None));
+        let (was_missing, mut missing) =
+            (state.missing.remove(key).unwrap_or_default(), HashMap::new());
         let changes = additions.chain(removals).filter(|(id, instance)| {
             let is_lost = instance.as_ref().is_none_or(|it| it.health == NO_ENDPOINT);
             let had_endpoint = written.get(id).is_some_and(|it| !it.address.is_empty());
@@ -355,9 +314,7 @@ impl<'a> Writer<'a> {
             !waits
         });
         let changes = changes.collect();
-        state
-            .missing
-            .extend((!missing.is_empty()).then(|| (key.clone(), missing)));
+        state.missing.extend((!missing.is_empty()).then(|| (key.clone(), missing)));
         changes
     }
 }

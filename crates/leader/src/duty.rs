@@ -17,10 +17,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Commits an operation only if this server is still the leader. The operation is never forwarded
 /// to a later leader. Returns `None` on failure.
 pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
-    let context = RequestContext {
-        leader_only: true,
-        ..RequestContext::own(None)
-    };
+    let context = RequestContext { leader_only: true, ..RequestContext::own(None) };
     let command = Command::new(rand::random(), [operation]);
     raft.propose(&context, command).await.ok().map(drop)
 }

@@ -16,9 +16,7 @@ pub(super) fn serf_health_check(alive: bool) -> Check {
         (Status::Critical, "Agent not live or unreachable")
     };
     Check {
-        id: SERF_HEALTH
-            .parse()
-            .expect("the constant is a valid check ID"),
+        id: SERF_HEALTH.parse().expect("the constant is a valid check ID"),
         name: "Serf Health Status".into(),
         status,
         notes: Box::default(),
@@ -42,12 +40,8 @@ pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
         ("serf_protocol_min", min.to_string()),
         ("version", server.build.to_string()),
     ];
-    let id = SERVERS_SERVICE
-        .parse()
-        .expect("the constant is a valid service ID");
-    let name = SERVERS_SERVICE
-        .parse()
-        .expect("the constant is a valid service name");
+    let id = SERVERS_SERVICE.parse().expect("the constant is a valid service ID");
+    let name = SERVERS_SERVICE.parse().expect("the constant is a valid service name");
     Service {
         port: server.address.port(),
         meta: Meta::from_pairs(meta.map(|(key, value)| (key.to_owned(), value))),

@@ -16,10 +16,7 @@ pub(super) fn id(number: u8) -> ServerId {
 
 /// Returns the name and address of server `number`.
 pub(super) fn peer(number: u8) -> Peer {
-    Peer {
-        name: format!("s{number}"),
-        address: SocketAddr::from(([10, 0, 0, number], 8300)),
-    }
+    Peer { name: format!("s{number}"), address: SocketAddr::from(([10, 0, 0, number], 8300)) }
 }
 
 /// Returns server `number` as the local server.

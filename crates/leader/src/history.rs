@@ -57,51 +57,24 @@ mod tests {
 
     #[test]
     fn history_waits_for_older_or_unknown_server() {
-        let in_log = |number| Server {
-            id: id(number),
-            peer: peer(number),
-            voter: number == 1,
-        };
-        let status = Status {
-            servers: vec![in_log(1), in_log(2)],
-            ..Status::default()
-        };
+        let in_log = |number| Server { id: id(number), peer: peer(number), voter: number == 1 };
+        let status = Status { servers: vec![in_log(1), in_log(2)], ..Status::default() };
         // The `cmd` tag advertises the newest operation kind that a server can apply.
         // `server(number, 0)` is a member that advertises an older kind than `KIND_LEAD`.
         let upgraded = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
-        assert!(all_can_apply(
-            KIND_LEAD,
-            &status,
-            &[upgraded(1), upgraded(2)]
-        ));
+        assert!(all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2)]));
         // Server 2 is not upgraded.
-        assert!(!all_can_apply(
-            KIND_LEAD,
-            &status,
-            &[upgraded(1), server(2, 0)]
-        ));
+        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), server(2, 0)]));
         // Server 2 is in the cluster, but gossip does not list it.
-        assert!(!all_can_apply(
-            KIND_LEAD,
-            &status,
-            &[upgraded(1), upgraded(3)]
-        ));
+        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(3)]));
         // An older server is about to be added to the cluster.
-        assert!(!all_can_apply(
-            KIND_LEAD,
-            &status,
-            &[upgraded(1), upgraded(2), server(3, 0)]
-        ));
+        assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2), server(3, 0)]));
         // Ordinary writes ignore such a server, since its claim is unverified.
         let newest = |members: &[_]| crate::newest_kind(&"dc1".parse().unwrap(), &status, members);
         let old = |number| with_tag(server(number, 0), "cmd", "1");
         assert_eq!(newest(&[upgraded(1), upgraded(2), old(3)]), KIND_LEAD);
         assert_eq!(newest(&[upgraded(1), old(2)]), 1);
         // There is no cluster yet.
-        assert!(!all_can_apply(
-            KIND_LEAD,
-            &Status::default(),
-            &[upgraded(1)]
-        ));
+        assert!(!all_can_apply(KIND_LEAD, &Status::default(), &[upgraded(1)]));
     }
 }

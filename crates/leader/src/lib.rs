@@ -74,10 +74,7 @@ pub fn start(
     raft: &Raft,
     tasks: &Tasks,
 ) {
-    let expiry = restarts::RestartExpiry {
-        reader: reader.clone(),
-        raft: raft.clone(),
-    };
+    let expiry = restarts::RestartExpiry { reader: reader.clone(), raft: raft.clone() };
     expiry.start(raft, tasks);
     nodes::Reconciler::new(config, members, reader, raft.clone()).start(raft, tasks);
 }
@@ -91,11 +88,6 @@ pub fn start_servers(
     tasks: &Tasks,
 ) {
     tasks.spawn(bootstrap::run(local.clone(), members.clone(), raft.clone()));
-    let voters = voters::VoterReconciler {
-        local,
-        members,
-        reader,
-        raft: raft.clone(),
-    };
+    let voters = voters::VoterReconciler { local, members, reader, raft: raft.clone() };
     voters.start(raft, tasks);
 }

@@ -89,9 +89,7 @@ pub fn newest_kind(datacenter: &Datacenter, status: &Status, members: &[Member])
     let servers = members.iter().filter_map(tags::Server::from_member);
     let servers = servers
         .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
-    let kinds = servers
-        .filter(is_in_cluster)
-        .filter_map(|server| server.max_command_kind);
+    let kinds = servers.filter(is_in_cluster).filter_map(|server| server.max_command_kind);
     kinds.min().unwrap_or(store::LATEST_KIND)
 }
 
@@ -142,10 +140,7 @@ pub(super) fn other_servers(
     peers.filter_map(|server| {
         Some(GossipServer {
             id: server.id.map(ServerId::from).filter(|id| *id != local.id)?,
-            peer: Peer {
-                name: server.name,
-                address: server.address,
-            },
+            peer: Peer { name: server.name, address: server.address },
             expect: server.expect,
             bootstrap: server.bootstrap,
             may_vote: !server.read_replica,

@@ -35,14 +35,10 @@ pub(crate) fn is_node_of_a_member(entry: &NodeEntry) -> bool {
 }
 
 fn is_created_by_leader(entry: &NodeEntry) -> bool {
-    let has_serf_health = entry
-        .node_checks()
-        .any(|stored| stored.check.is_serf_health());
+    let has_serf_health = entry.node_checks().any(|stored| stored.check.is_serf_health());
     has_serf_health && entry.node.meta.is_empty() && entry.node.tagged_addresses.is_empty()
 }
 
 fn has_services(entry: &NodeEntry) -> bool {
-    entry
-        .instances()
-        .any(|instance| !is_servers_service(&instance.service))
+    entry.instances().any(|instance| !is_servers_service(&instance.service))
 }

@@ -51,12 +51,7 @@ pub fn start_zone(
     raft: &Raft,
     tasks: &Tasks,
 ) {
-    let publisher = Publisher {
-        config,
-        reader,
-        raft: raft.clone(),
-        failed_polls: BTreeMap::new(),
-    };
+    let publisher = Publisher { config, reader, raft: raft.clone(), failed_polls: BTreeMap::new() };
     publisher.start(raft, tasks);
 }
 
@@ -119,21 +114,15 @@ impl Publisher {
         };
         propose(&self.raft, Operation::Zone(version)).await?;
         // Read the serial back, since the store decides the final value.
-        let published = self
-            .reader
-            .peek(|state| Some(state.zone.version()?.serial))?;
+        let published = self.reader.peek(|state| Some(state.zone.version()?.serial))?;
         tracing::info!("republished zone {} with serial {published}", config.domain);
-        seen.get_or_insert_default()
-            .extend(serials.iter().map(|(address, _)| address));
+        seen.get_or_insert_default().extend(serials.iter().map(|(address, _)| address));
         Some(())
     }
 
     /// Returns the serials of the secondaries that report one.
     async fn query_secondaries(&mut self, config: &ZoneConfig) -> Vec<(SocketAddr, Serial)> {
-        let queries = config
-            .secondaries
-            .iter()
-            .map(|it| query_serial(*it, &config.domain));
+        let queries = config.secondaries.iter().map(|it| query_serial(*it, &config.domain));
         let mut serials = Vec::new();
         for (address, serial) in config.secondaries.iter().zip(join_all(queries).await) {
             let failed_polls = self.failed_polls.entry(*address).or_default();

@@ -20,10 +20,7 @@ enum Target {
 
 impl AliasIndex {
     pub(super) fn new(node: NodeName) -> Self {
-        Self {
-            node,
-            by_target: BTreeMap::new(),
-        }
+        Self { node, by_target: BTreeMap::new() }
     }
 
     pub(super) fn add(&mut self, id: &CheckId, kind: &CheckKind) {
@@ -78,21 +75,15 @@ mod tests {
     use super::*;
 
     fn alias(node: &str, service: &str) -> CheckKind {
-        CheckKind::Alias {
-            node: node.into(),
-            service: service.into(),
-        }
+        CheckKind::Alias { node: node.into(), service: service.into() }
     }
 
     #[test]
     fn aliases_are_indexed_by_local_target() {
         let mut aliases = AliasIndex::new("n1".parse().unwrap());
-        for (id, node, service) in [
-            ("a", "", "web"),
-            ("b", "N1", "web"),
-            ("c", "n2", "web"),
-            ("d", "n1", ""),
-        ] {
+        for (id, node, service) in
+            [("a", "", "web"), ("b", "N1", "web"), ("c", "n2", "web"), ("d", "n1", "")]
+        {
             aliases.add(&id.parse().unwrap(), &alias(node, service));
         }
         let watching_ids = |aliases: &AliasIndex, service: Option<&str>| {

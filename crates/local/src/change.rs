@@ -18,21 +18,12 @@ use super::journal::Record;
 /// disables maintenance.
 #[derive(Debug)]
 pub(super) enum Change {
-    RegisterService {
-        definition: Box<ServiceDefinition>,
-        replace_checks: bool,
-    },
+    RegisterService { definition: Box<ServiceDefinition>, replace_checks: bool },
     DeregisterService(ServiceId),
     RegisterCheck(Box<CheckDefinition>),
     DeregisterCheck(CheckId),
-    NodeMaintenance {
-        reason: Option<String>,
-    },
-    ServiceMaintenance {
-        id: ServiceId,
-        kind: ServiceMaintenance,
-        reason: Option<String>,
-    },
+    NodeMaintenance { reason: Option<String> },
+    ServiceMaintenance { id: ServiceId, kind: ServiceMaintenance, reason: Option<String> },
 }
 
 /// Why a change was rejected. Each kind of change has one type of error.
@@ -61,10 +52,9 @@ impl Change {
     /// Returns the records to persist before the change is applied.
     pub(super) fn plan(&self, core: &Core) -> Result<Vec<Record>, Rejection> {
         Ok(match self {
-            Self::RegisterService {
-                definition,
-                replace_checks,
-            } => core.plan_register_service(definition, *replace_checks)?,
+            Self::RegisterService { definition, replace_checks } => {
+                core.plan_register_service(definition, *replace_checks)?
+            }
             Self::DeregisterService(id) => core.plan_deregister_service(id)?,
             Self::RegisterCheck(definition) => core.plan_register_check(definition)?,
             Self::DeregisterCheck(id) => core.plan_deregister_check(id)?,
@@ -78,10 +68,9 @@ impl Change {
     /// Applies the change in memory.
     pub(super) fn apply(self, core: &mut Core, now: Instant) -> Result<(), Rejection> {
         match self {
-            Self::RegisterService {
-                definition,
-                replace_checks,
-            } => core.register_service(now, *definition, replace_checks)?,
+            Self::RegisterService { definition, replace_checks } => {
+                core.register_service(now, *definition, replace_checks)?;
+            }
             Self::DeregisterService(id) => core.deregister_service(now, &id)?,
             Self::RegisterCheck(definition) => core.register_check(now, *definition)?,
             Self::DeregisterCheck(id) => core.deregister_check(now, &id)?,

@@ -109,10 +109,11 @@ pub struct SyncConfig {
 impl Limits {
     /// Passes on the limits that `runner` enforces.
     pub fn apply_to(&self, runner: &CheckRunner) {
-        runner.set_agent_tls(self.agent_tls.clone().map(|tls| AgentTls {
-            tls,
-            server_name: self.server_name.clone(),
-        }));
+        runner.set_agent_tls(
+            self.agent_tls
+                .clone()
+                .map(|tls| AgentTls { tls, server_name: self.server_name.clone() }),
+        );
         runner.set_allowed_networks(self.check_allowed_networks.clone());
         runner.set_restrictions(Restrictions {
             env_vars: self.check_env_vars.clone(),

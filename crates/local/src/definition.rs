@@ -114,13 +114,11 @@ impl ServiceDefinition {
     /// A default ID is too long.
     pub fn check_ids(&self) -> Result<Vec<CheckId>, NameError> {
         let service = &self.service.id;
-        let ids = (1..)
-            .zip(&self.checks)
-            .map(|(number, check)| match &check.id {
-                Some(id) => Ok(id.clone()),
-                None if self.checks.len() > 1 => format!("service:{service}:{number}").parse(),
-                None => format!("service:{service}").parse(),
-            });
+        let ids = (1..).zip(&self.checks).map(|(number, check)| match &check.id {
+            Some(id) => Ok(id.clone()),
+            None if self.checks.len() > 1 => format!("service:{service}:{number}").parse(),
+            None => format!("service:{service}").parse(),
+        });
         ids.collect()
     }
 }
@@ -131,9 +129,7 @@ pub(super) fn assign_check_ids(
     definition: ServiceDefinition,
 ) -> Result<(Service, Checks), NameError> {
     let ids = definition.check_ids()?;
-    let ServiceDefinition {
-        service, checks, ..
-    } = definition;
+    let ServiceDefinition { service, checks, .. } = definition;
     let mut checks_by_id = BTreeMap::new();
     for (id, mut check) in ids.into_iter().zip(checks) {
         check.id = None;
@@ -217,11 +213,7 @@ pub(super) mod tests {
         assert_eq!(ids(&[ttl("", 1)]), [("service:w1".into(), 1)]);
         assert_eq!(
             ids(&[ttl("", 1), ttl("own", 2), ttl("", 3)]),
-            [
-                ("own".into(), 2),
-                ("service:w1:1".into(), 1),
-                ("service:w1:3".into(), 3)
-            ]
+            [("own".into(), 2), ("service:w1:1".into(), 1), ("service:w1:3".into(), 3)]
         );
     }
 
@@ -243,14 +235,8 @@ pub(super) mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
-        assert_eq!(
-            tagged("10.0.0.1"),
-            "lan_ipv4=10.0.0.1:80 wan_ipv4=10.0.0.1:80"
-        );
-        assert_eq!(
-            tagged("2001:db8::1"),
-            "lan_ipv6=2001:db8::1:80 wan_ipv6=2001:db8::1:80"
-        );
+        assert_eq!(tagged("10.0.0.1"), "lan_ipv4=10.0.0.1:80 wan_ipv4=10.0.0.1:80");
+        assert_eq!(tagged("2001:db8::1"), "lan_ipv6=2001:db8::1:80 wan_ipv6=2001:db8::1:80");
         // An IPv4-mapped address counts as IPv4, but keeps its notation.
         assert_eq!(
             tagged("::ffff:10.0.0.1"),
@@ -264,10 +250,7 @@ pub(super) mod tests {
     fn explicit_tagged_addresses_are_retained() {
         let mut service = service("web", "w1");
         service.address = Address::from_text("10.0.0.1");
-        let wan_address = TaggedAddress {
-            address: Address::from_text("192.0.2.1"),
-            port: 8080,
-        };
+        let wan_address = TaggedAddress { address: Address::from_text("192.0.2.1"), port: 8080 };
         let explicit = TaggedAddresses::from([("wan_ipv4".into(), wan_address.clone())]);
         service.tagged_addresses = Some(Box::new(explicit));
         add_tagged_addresses(&mut service);

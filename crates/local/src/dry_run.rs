@@ -22,10 +22,7 @@ pub(super) async fn run(shared: Arc<Shared>, api: Api) {
         let mut needed: HashMap<_, Vec<_>> = HashMap::new();
         for (service, token) in &services {
             let permission = Resource::Service.write(service.name.as_str());
-            needed
-                .entry(token.secret(&api))
-                .or_default()
-                .push(permission);
+            needed.entry(token.secret(&api)).or_default().push(permission);
         }
         // This also covers the checks of the node.
         let agent_token = api.access().tokens.get(TokenKind::Agent);

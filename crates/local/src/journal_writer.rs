@@ -221,8 +221,7 @@ impl JournalWriter {
     async fn append_registrations(&self, registrations: Vec<Vec<Record>>) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
         let snapshot = move || shared.core().all_registrations();
-        self.write(move |files| files.append_registrations(registrations, snapshot))
-            .await
+        self.write(move |files| files.append_registrations(registrations, snapshot)).await
     }
 
     async fn append_states(&self, states: Vec<Record>) -> Result<(), String> {
@@ -231,8 +230,7 @@ impl JournalWriter {
             let (now, wall_time) = (clock::now(), clock::since_epoch());
             shared.core().all_states(now, wall_time)
         };
-        self.write(move |files| files.append_states(states, snapshot))
-            .await
+        self.write(move |files| files.append_states(states, snapshot)).await
     }
 
     /// Runs a write on a blocking thread.

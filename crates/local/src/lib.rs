@@ -225,10 +225,7 @@ impl Local {
     /// has been authorized with.
     #[must_use]
     pub fn on_behalf_of(&self, token: Option<TokenSecret>) -> Self {
-        Self {
-            author: token,
-            ..self.clone()
-        }
+        Self { author: token, ..self.clone() }
     }
 
     /// Returns the latest state of the local services and checks. Lock-free.
@@ -270,16 +267,8 @@ impl Local {
         let id = definition.service.id.clone();
         // Note this first, because the sync starts as soon as the change is applied.
         let number = self.shared.next_registration_number();
-        let is_noted = self
-            .shared
-            .new_registrations
-            .lock()
-            .insert(id.clone(), number)
-            .is_none();
-        let change = Change::RegisterService {
-            definition: Box::new(definition),
-            replace_checks,
-        };
+        let is_noted = self.shared.new_registrations.lock().insert(id.clone(), number).is_none();
+        let change = Change::RegisterService { definition: Box::new(definition), replace_checks };
         let result = self.commit(change).await;
         if result.is_err() && is_noted {
             self.shared.new_registrations.lock().remove(&id);
@@ -333,10 +322,7 @@ impl Local {
         };
         let (result, generation) = self.shared.change(apply_report);
         let state_changes = result?;
-        tokio::join!(
-            self.wait_until_synced(generation),
-            self.wait_until_persisted(state_changes)
-        );
+        tokio::join!(self.wait_until_synced(generation), self.wait_until_persisted(state_changes));
         Ok(())
     }
 
@@ -364,11 +350,8 @@ impl Local {
         kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<MaintenanceError>> {
-        let change = Change::ServiceMaintenance {
-            id: id.clone(),
-            kind,
-            reason: reason.map(str::to_owned),
-        };
+        let change =
+            Change::ServiceMaintenance { id: id.clone(), kind, reason: reason.map(str::to_owned) };
         self.commit(change).await
     }
 
@@ -405,11 +388,7 @@ impl Local {
         if node.meta == meta && node.locality == locality {
             return;
         }
-        let node = Node {
-            meta,
-            locality,
-            ..Node::clone(&node)
-        };
+        let node = Node { meta, locality, ..Node::clone(&node) };
         self.shared.node.store(Arc::new(node));
         self.change(|core, _| core.mark_node_dirty()).await;
     }
@@ -445,12 +424,7 @@ impl Local {
         let reservation = self.backlog.try_reserve(change.estimate_bytes());
         let reservation = reservation.ok_or(backlog_full)?;
         let (reply, outcome) = oneshot::channel();
-        let queued = QueuedChange {
-            change,
-            author: self.author.clone(),
-            reservation,
-            reply,
-        };
+        let queued = QueuedChange { change, author: self.author.clone(), reservation, reply };
         let limit = MAX_QUEUED_CHANGES;
         queue.try_send(queued).map_err(|error| match error {
             TrySendError::Full(_) => ChangeError::Persist(PersistError::Busy { limit }),

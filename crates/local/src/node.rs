@@ -8,13 +8,10 @@ use herald_types::{Address, Meta, Node, NodeId, NodeName, SEGMENT_KEY};
 /// addresses, under labels with and without the address family, as in `wan` and `wan_ipv4`. The
 /// metadata gets an empty `consul-network-segment`, as in Consul.
 pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &Meta) -> Node {
-    let tagged = [("lan", lan), ("wan", wan)]
-        .into_iter()
-        .flat_map(|(pool, ip)| {
-            let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
-            [pool.to_owned(), format!("{pool}_{family}")]
-                .map(|label| (label.into(), Address::from(ip)))
-        });
+    let tagged = [("lan", lan), ("wan", wan)].into_iter().flat_map(|(pool, ip)| {
+        let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
+        [pool.to_owned(), format!("{pool}_{family}")].map(|label| (label.into(), Address::from(ip)))
+    });
     let segment = (SEGMENT_KEY.to_owned(), String::new());
     let pairs = meta.iter();
     let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -44,12 +41,7 @@ mod tests {
             .collect();
         assert_eq!(
             tagged,
-            [
-                "lan=10.0.0.1",
-                "lan_ipv4=10.0.0.1",
-                "wan=2001:db8::1",
-                "wan_ipv6=2001:db8::1"
-            ]
+            ["lan=10.0.0.1", "lan_ipv4=10.0.0.1", "wan=2001:db8::1", "wan_ipv6=2001:db8::1"]
         );
         assert_eq!(node.meta.get("consul-network-segment"), Some(""));
         assert_eq!(node.meta.get("rack"), Some("7"));

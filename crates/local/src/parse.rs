@@ -126,11 +126,7 @@ impl RawService {
                 }
             }
         }
-        Self {
-            service,
-            checks,
-            token,
-        }
+        Self { service, checks, token }
     }
 
     /// Validates the service and its checks.
@@ -213,10 +209,7 @@ impl RawCheck {
         let (service_id, raw) = field.object(|fields| {
             // A nested check belongs to the enclosing service, whatever its own `ServiceID` says.
             let id_field = if is_file { "ID" } else { "CheckID" };
-            (
-                ignored_field(fields, "ServiceID"),
-                Self::read(fields, id_field),
-            )
+            (ignored_field(fields, "ServiceID"), Self::read(fields, id_field))
         })?;
         if service_id.is_empty() && raw == Self::default() {
             return None;
@@ -252,9 +245,7 @@ impl RawCheck {
             failures_before_critical: fields.get_with("FailuresBeforeCritical", threshold),
             max_output_bytes: fields
                 .get_with("OutputMaxSize", |it| it.integer(0..=i32::MAX.into())),
-            token: (fields.dialect() == Dialect::File)
-                .then(|| read_token(fields))
-                .flatten(),
+            token: (fields.dialect() == Dialect::File).then(|| read_token(fields)).flatten(),
             ..Self::default()
         }
     }

@@ -21,10 +21,7 @@ pub(super) struct DirtyEntries {
 
 impl DirtyEntries {
     pub(super) fn new(max_len: usize) -> Self {
-        Self {
-            max_len,
-            ..Self::default()
-        }
+        Self { max_len, ..Self::default() }
     }
 
     pub(super) fn add_service(&mut self, id: ServiceId) {
@@ -62,9 +59,7 @@ impl DirtyEntries {
 
     /// Returns whether the maintenance or the drain of a service is among the checks.
     pub(super) fn has_service_maintenance(&self) -> bool {
-        self.checks
-            .iter()
-            .any(|id| id.as_str().starts_with(SERVICE_MAINTENANCE))
+        self.checks.iter().any(|id| id.as_str().starts_with(SERVICE_MAINTENANCE))
     }
 
     /// Returns the number of IDs.

@@ -79,10 +79,7 @@ impl AliasProbe {
             return unknown(format!("{node:?} is not a valid node name"));
         };
         // A stale read lets any server answer, so aliases keep working without a leader.
-        let context = RequestContext {
-            consistency: Consistency::Stale,
-            ..self.context()
-        };
+        let context = RequestContext { consistency: Consistency::Stale, ..self.context() };
         let subset = CatalogSubset::Checks(&name);
         let state = self.api.fetch_catalog(&context, subset).await;
         let state = state.map_err(|error| error.to_string())?;
@@ -108,11 +105,7 @@ fn known_target<'a>(checks: impl Iterator<Item = &'a Check>) -> AliasTarget {
 }
 
 fn aliased(check: &Check) -> AliasedCheck {
-    AliasedCheck {
-        name: check.name.clone(),
-        status: check.status,
-        output: check.output.clone(),
-    }
+    AliasedCheck { name: check.name.clone(), status: check.status, output: check.output.clone() }
 }
 
 fn unknown_service(node: &str, service: &str) -> AliasTarget {

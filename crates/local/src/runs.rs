@@ -53,10 +53,9 @@ impl RunDispatcher {
     /// Spawns the dispatch task of each run class.
     pub(super) fn start(self, limits: &Limits) {
         let all_permits = Arc::new(Semaphore::new(limits.max_runs));
-        for (class, max_runs) in [
-            (RunClass::Light, limits.max_runs),
-            (RunClass::Heavy, limits.max_programs),
-        ] {
+        for (class, max_runs) in
+            [(RunClass::Light, limits.max_runs), (RunClass::Heavy, limits.max_programs)]
+        {
             let all_permits = Arc::clone(&all_permits);
             let dispatch = self.clone().dispatch(class, max_runs, all_permits);
             self.tasks.spawn(dispatch);
@@ -114,11 +113,8 @@ impl RunDispatcher {
     async fn execute(&self, job: RunJob, mut guard: RunGuard) {
         let delay = clock::now().saturating_duration_since(job.run.due);
         self.metrics.start_delay.observe(delay.as_secs_f64());
-        let probe = AliasProbe {
-            shared: Arc::clone(&self.shared),
-            api: self.api.clone(),
-            id: job.run.id,
-        };
+        let probe =
+            AliasProbe { shared: Arc::clone(&self.shared), api: self.api.clone(), id: job.run.id };
         let service_id = job.definition.service_id.as_ref();
         let service = service_id.and_then(|id| self.shared.published.load().service(id).cloned());
         let service = service.as_deref();
@@ -177,7 +173,6 @@ impl Drop for RunGuard {
         let result = report.as_ref().map_or("abandoned", |it| it.status.as_str());
         self.metrics.runs.with([self.kind, result]).inc();
         let (id, number) = (&self.id, self.number);
-        self.shared
-            .change(|core, now| core.finish_run(now, id, number, report));
+        self.shared.change(|core, now| core.finish_run(now, id, number, report));
     }
 }

@@ -164,13 +164,8 @@ impl RunQueue {
         // An earlier run must give up its place.
         self.cancel(id);
         self.last_number += 1;
-        let run = Run {
-            number: self.last_number,
-            due,
-            class,
-            service: service.cloned(),
-            started: None,
-        };
+        let run =
+            Run { number: self.last_number, due, class, service: service.cloned(), started: None };
         self.queue(class).add(id.clone(), &run);
         self.runs.insert(id.clone(), run);
         true
@@ -188,12 +183,7 @@ impl RunQueue {
             // Removing the entry from `runs` drops this guard, which cancels the run.
             run.started = Some(stop.clone().drop_guard());
             let due = run.due;
-            return Some(ScheduledRun {
-                id,
-                number,
-                due,
-                stop,
-            });
+            return Some(ScheduledRun { id, number, due, stop });
         }
     }
 

@@ -70,9 +70,7 @@ pub(super) fn catalog_id(id: &CheckId) -> CheckId {
         return id.clone();
     };
     // A drain is refused if this ID would be too long.
-    format!("{SERVICE_MAINTENANCE}{service}")
-        .parse()
-        .unwrap_or_else(|_| id.clone())
+    format!("{SERVICE_MAINTENANCE}{service}").parse().unwrap_or_else(|_| id.clone())
 }
 
 impl LocalState {
@@ -101,11 +99,7 @@ impl LocalState {
     pub fn checks_affecting(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
         let ids_of_service = self.checks_by_service.get(&Some(service.clone()));
         let ids_of_node = self.checks_by_service.get(&None);
-        let mut ids: Vec<_> = ids_of_service
-            .into_iter()
-            .chain(ids_of_node)
-            .flatten()
-            .collect();
+        let mut ids: Vec<_> = ids_of_service.into_iter().chain(ids_of_node).flatten().collect();
         ids.sort();
         let checks = ids.into_iter().filter_map(|id| self.checks.get(id));
         checks.collect()
@@ -150,10 +144,7 @@ impl LocalState {
     /// Returns the check that the catalog is to have under `id`.
     pub(super) fn catalog_check(&self, id: &CheckId) -> Option<Check> {
         let check = &self.check_for_catalog(id)?.check;
-        Some(Check {
-            id: catalog_id(&check.id),
-            ..check.clone()
-        })
+        Some(Check { id: catalog_id(&check.id), ..check.clone() })
     }
 
     /// Returns the IDs of a service's checks.

@@ -34,10 +34,7 @@ impl Activity {
     /// Starts to sample `totals`.
     pub fn start(totals: impl Fn() -> Counts + Send + Sync + 'static, tasks: &Tasks) -> Arc<Self> {
         let samples = Mutex::new([totals()].into());
-        let activity = Arc::new(Self {
-            totals: Box::new(totals),
-            samples,
-        });
+        let activity = Arc::new(Self { totals: Box::new(totals), samples });
         let shared = Arc::clone(&activity);
         tasks.spawn(async move {
             loop {
@@ -58,9 +55,7 @@ impl Activity {
         let totals = samples.iter().copied().chain([(self.totals)()]);
         let difference = |(start, end): (Counts, Counts)| Counts {
             queries: end.queries.saturating_sub(start.queries),
-            changes: end
-                .changes
-                .map(|it| it.saturating_sub(start.changes.unwrap_or(it))),
+            changes: end.changes.map(|it| it.saturating_sub(start.changes.unwrap_or(it))),
         };
         totals.tuple_windows().map(difference).collect()
     }
@@ -75,10 +70,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_last_hour_is_kept() {
         let start = clock::now();
-        let totals = move || Counts {
-            queries: (clock::now() - start).as_secs(),
-            changes: None,
-        };
+        let totals = move || Counts { queries: (clock::now() - start).as_secs(), changes: None };
         let activity = Activity::start(totals, &Tasks::new());
         tokio::time::sleep(Duration::from_secs(2 * 3_600 + 10)).await;
         let queries: Vec<_> = activity.minutes().iter().map(|it| it.queries).collect();

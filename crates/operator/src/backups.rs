@@ -91,17 +91,13 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
     let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     metrics.interval.set(seconds(config.interval).max(1));
     // A node name may contain anything.
-    let prefix = node.replace(
-        |it: char| !it.is_ascii_alphanumeric() && !".-".contains(it),
-        "_",
-    ) + "-";
+    let prefix =
+        node.replace(|it: char| !it.is_ascii_alphanumeric() && !".-".contains(it), "_") + "-";
     let (directory, started) = (Directory { path, prefix }, clock::since_epoch());
     // The schedule continues across restarts, or a crash loop would rotate all old backups out.
     let listed = directory.clone();
-    let mut last_success = blocking(move || listed.last_modified())
-        .await
-        .ok()
-        .map(|it| it.min(started));
+    let mut last_success =
+        blocking(move || listed.last_modified()).await.ok().map(|it| it.min(started));
     let mut error = String::new();
     loop {
         let age = clock::since_epoch().saturating_sub(last_success.unwrap_or(started));
@@ -133,10 +129,8 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
             }
             Err(failure) => {
                 metrics.failures.inc();
-                let text = format!(
-                    "cannot save a snapshot in {}: {failure}",
-                    directory.path.display()
-                );
+                let text =
+                    format!("cannot save a snapshot in {}: {failure}", directory.path.display());
                 if std::mem::replace(&mut error, text) != error {
                     tracing::error!("{error}");
                 }
@@ -159,17 +153,10 @@ struct Directory {
 
 impl Directory {
     fn save(&self, state: &State, term: u64, retain: usize) -> io::Result<PathBuf> {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&self.path)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         // A crash during a save leaves such a file.
-        self.list(&format!("{EXTENSION}.tmp"))?
-            .iter()
-            .try_for_each(fs::remove_file)?;
-        let time = Utc::new(clock::since_epoch())
-            .to_string()
-            .replace(['-', ':'], "");
+        self.list(&format!("{EXTENSION}.tmp"))?.iter().try_for_each(fs::remove_file)?;
+        let time = Utc::new(clock::since_epoch()).to_string().replace(['-', ':'], "");
         let path = self.path.join(format!("{}{time}{EXTENSION}", self.prefix));
         private_file::replace_with(&path, |file, temporary| {
             archive::write(state, term, file)?;
@@ -187,15 +174,12 @@ impl Directory {
         let mut paths = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let name = entry?.file_name();
-            let time = name
-                .to_str()
-                .and_then(|it| it.strip_prefix(&self.prefix)?.strip_suffix(suffix));
+            let time =
+                name.to_str().and_then(|it| it.strip_prefix(&self.prefix)?.strip_suffix(suffix));
             // The prefix of `s1` is also that of `s1-b`, and operators keep files of their own here.
             let is_time = |it: &str| {
                 it.len() == TIME_LENGTH
-                    && it
-                        .chars()
-                        .all(|it| it.is_ascii_digit() || "T.Z".contains(it))
+                    && it.chars().all(|it| it.is_ascii_digit() || "T.Z".contains(it))
             };
             if time.is_some_and(is_time) {
                 paths.push(self.path.join(name));
@@ -208,11 +192,7 @@ impl Directory {
     /// Returns when the newest snapshot was saved, as the time since the Unix epoch.
     fn last_modified(&self) -> io::Result<Duration> {
         let newest = self.list(EXTENSION)?.pop().ok_or(io::ErrorKind::NotFound)?;
-        newest
-            .metadata()?
-            .modified()?
-            .duration_since(UNIX_EPOCH)
-            .map_err(io::Error::other)
+        newest.metadata()?.modified()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)
     }
 }
 
@@ -228,22 +208,13 @@ mod tests {
             "s1-b-20200101T000000.000Z.snap",
             "s1-before-upgrade.snap",
         ];
-        let deleted = [
-            "s1-20200101T000000.000Z.snap",
-            "s1-20200104T000000.000Z.snap.tmp",
-        ];
+        let deleted = ["s1-20200101T000000.000Z.snap", "s1-20200104T000000.000Z.snap.tmp"];
         for name in kept.iter().chain(&deleted) {
             folder.write(name, "");
         }
-        let directory = Directory {
-            path: folder.0.clone(),
-            prefix: "s1-".to_owned(),
-        };
+        let directory = Directory { path: folder.0.clone(), prefix: "s1-".to_owned() };
         let saved = directory.save(&State::default(), 1, 2).unwrap();
-        archive::read(File::open(saved).unwrap(), 1_000)
-            .unwrap()
-            .decode()
-            .unwrap();
+        archive::read(File::open(saved).unwrap(), 1_000).unwrap().decode().unwrap();
         assert!(kept.iter().all(|it| folder.0.join(it).exists()));
         assert!(!deleted.iter().any(|it| folder.0.join(it).exists()));
     }

@@ -67,11 +67,9 @@ pub fn check_format(directory: &Path) -> Result<(), NewerFormat> {
     let text = std::fs::read_to_string(directory.join(FORMAT_FILE)).unwrap_or_default();
     let (kind, release) = text.trim().split_once(' ').unwrap_or_default();
     match kind.parse() {
-        Ok(kind) if kind > LATEST_KIND => Err(NewerFormat {
-            directory: directory.to_owned(),
-            kind,
-            release: release.to_owned(),
-        }),
+        Ok(kind) if kind > LATEST_KIND => {
+            Err(NewerFormat { directory: directory.to_owned(), kind, release: release.to_owned() })
+        }
         _ => Ok(()),
     }
 }
@@ -115,9 +113,7 @@ pub fn start(
 }
 
 fn enforce_reserve(config: Config, (free, total): (u64, u64), api: &Api, metrics: &DiskMetrics) {
-    let reserve = config
-        .reserve_bytes
-        .unwrap_or(DEFAULT_RESERVE_BYTES.min(total / 10));
+    let reserve = config.reserve_bytes.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / 10));
     let is_low = free < reserve;
     match (api.capacity().is_disk_low(), is_low) {
         (false, true) => tracing::error!(
@@ -135,15 +131,9 @@ fn enforce_reserve(config: Config, (free, total): (u64, u64), api: &Api, metrics
 }
 
 /// Returns the available and the total bytes of the file system that holds `path`.
-#[allow(
-    clippy::useless_conversion,
-    reason = "the counts have 32 bits on macOS"
-)]
+#[allow(clippy::useless_conversion, reason = "the counts have 32 bits on macOS")]
 fn space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-    Ok((
-        bytes(disk.blocks_available().into()),
-        bytes(disk.blocks().into()),
-    ))
+    Ok((bytes(disk.blocks_available().into()), bytes(disk.blocks().into())))
 }

@@ -66,12 +66,7 @@ pub enum Status {
 impl Status {
     /// Creates a finding with this status.
     pub fn finding(self, check: &str, text: impl Into<String>, fix: impl Into<String>) -> Finding {
-        Finding {
-            check: check.to_owned(),
-            status: self,
-            text: text.into(),
-            fix: fix.into(),
-        }
+        Finding { check: check.to_owned(), status: self, text: text.into(), fix: fix.into() }
     }
 }
 
@@ -111,10 +106,8 @@ impl Doctor {
         if let Some(directory) = self.raft_directory.clone() {
             findings.push(check_sync(blocking(move || time_sync(&directory)).await));
         }
-        let expiries = self
-            .certificates
-            .iter()
-            .filter_map(|(protocol, tls)| Some((*protocol, tls.expiry()?)));
+        let expiries =
+            self.certificates.iter().filter_map(|(protocol, tls)| Some((*protocol, tls.expiry()?)));
         findings.extend(expiries.map(check_certificate));
         findings
     }
@@ -141,17 +134,10 @@ impl Doctor {
         }
         let results = join_all(pings).await;
         let describe = |it: &Member| {
-            format!(
-                "{} ({})",
-                it.name,
-                std::net::SocketAddr::new(it.address, it.port)
-            )
+            format!("{} ({})", it.name, std::net::SocketAddr::new(it.address, it.port))
         };
         let finding = |(position, transport): (usize, &str)| {
-            let silent = others
-                .iter()
-                .zip(&results)
-                .filter(|(_, acks)| !acks[position]);
+            let silent = others.iter().zip(&results).filter(|(_, acks)| !acks[position]);
             let check = format!("gossip over {transport}");
             match list(silent.map(|(it, _)| describe(it))) {
                 None => Status::Ok.finding(&check, format!("{0} of {0} other live agents respond", others.len()), ""),
@@ -162,21 +148,15 @@ impl Doctor {
                 ),
             }
         };
-        ["UDP", "TCP"]
-            .into_iter()
-            .enumerate()
-            .map(finding)
-            .collect()
+        ["UDP", "TCP"].into_iter().enumerate().map(finding).collect()
     }
 }
 
 /// Joins the first few of `items`. Returns `None` if there are none.
 fn list(items: impl Iterator<Item = String>) -> Option<String> {
     let items = items.collect_vec();
-    let more = items
-        .get(MAX_NAMES..)
-        .filter(|it| !it.is_empty())
-        .map(|it| format!("{} more", it.len()));
+    let more =
+        items.get(MAX_NAMES..).filter(|it| !it.is_empty()).map(|it| format!("{} more", it.len()));
     (!items.is_empty()).then(|| items.into_iter().take(MAX_NAMES).chain(more).join(", "))
 }
 
@@ -211,20 +191,15 @@ fn check_voters(summary: &Summary) -> Finding {
         let fix = "start the servers that `herald status` misses; if they are lost, see `herald operator raft recover -h`";
         return Status::Failure.finding(CHECK, "no leader responds", fix);
     };
-    let (voters, spare) = (
-        health.servers.iter().filter(|it| it.is_voter).count(),
-        health.failure_tolerance,
-    );
+    let (voters, spare) =
+        (health.servers.iter().filter(|it| it.is_voter).count(), health.failure_tolerance);
     let unhealthy = health.servers.iter().filter(|it| !it.is_healthy);
     if let Some(names) = list(unhealthy.map(|it| format!("{}: {}", it.name, it.problem))) {
         let fix =
             "bring the server back, or start a replacement and `herald force-leave` the old one";
         Status::Warning.finding(CHECK, format!("{names}; {spare} more may fail"), fix)
     } else if voters.is_multiple_of(2) {
-        let text = format!(
-            "{voters} voters survive no more failures than {}",
-            voters - 1
-        );
+        let text = format!("{voters} voters survive no more failures than {}", voters - 1);
         Status::Warning.finding(CHECK, text, "add a server, so that their number is odd")
     } else if voters == 1 {
         Status::Warning.finding(
@@ -233,24 +208,15 @@ fn check_voters(summary: &Summary) -> Finding {
             "run three or five servers",
         )
     } else {
-        Status::Ok.finding(
-            CHECK,
-            format!("{voters} voters, of which {spare} may fail"),
-            "",
-        )
+        Status::Ok.finding(CHECK, format!("{voters} voters, of which {spare} may fail"), "")
     }
 }
 
 fn check_clocks(servers: &[&ServerReport]) -> Finding {
-    let skewed = servers
-        .iter()
-        .filter(|it| it.clock_offset.unsigned_abs() > MAX_CLOCK_OFFSET_MILLIS);
+    let skewed =
+        servers.iter().filter(|it| it.clock_offset.unsigned_abs() > MAX_CLOCK_OFFSET_MILLIS);
     let describe = |it: &&ServerReport| {
-        let direction = if it.clock_offset > 0 {
-            "ahead of"
-        } else {
-            "behind"
-        };
+        let direction = if it.clock_offset > 0 { "ahead of" } else { "behind" };
         format!(
             "{} is {} s {direction} this host",
             it.name,
@@ -268,12 +234,7 @@ fn check_clocks(servers: &[&ServerReport]) -> Finding {
 }
 
 fn check_disks(servers: &[&ServerReport]) -> Finding {
-    match list(
-        servers
-            .iter()
-            .filter(|it| it.is_disk_low)
-            .map(|it| it.name.clone()),
-    ) {
+    match list(servers.iter().filter(|it| it.is_disk_low).map(|it| it.name.clone())) {
         Some(names) => Status::Failure.finding(
             "disk space",
             format!("only the reserve is left on {names}, so new data is rejected there"),
@@ -291,11 +252,7 @@ fn check_problems(server: &ServerReport) -> impl Iterator<Item = Finding> {
 
 fn check_backups(servers: &[&ServerReport]) -> Finding {
     const CHECK: &str = "backup";
-    let backups = || {
-        servers
-            .iter()
-            .filter_map(|it| Some((&it.name, it.backup.as_ref()?)))
-    };
+    let backups = || servers.iter().filter_map(|it| Some((&it.name, it.backup.as_ref()?)));
     let Some((name, newest)) = backups().max_by_key(|(_, it)| it.last_success) else {
         let fix =
             "set snapshots { dir = \"…\" } on a server, unless a job runs `herald snapshot save`";
@@ -313,11 +270,7 @@ fn check_backups(servers: &[&ServerReport]) -> Finding {
         (false, None) => return Status::Ok.finding(CHECK, text, ""),
     };
     let text = [text].into_iter().chain(errors).join("; ");
-    status.finding(
-        CHECK,
-        text,
-        "make sure that snapshots.dir is writable and has space",
-    )
+    status.finding(CHECK, text, "make sure that snapshots.dir is writable and has space")
 }
 
 fn check_descriptors() -> Option<Finding> {
@@ -342,9 +295,7 @@ fn time_sync(directory: &Path) -> io::Result<Duration> {
     let mut file = File::create(&path)?;
     let time_one = |_| {
         let start = clock::monotonic();
-        file.write_all(&[0; 4_096])
-            .and_then(|()| file.sync_data())
-            .map(|()| start.elapsed())
+        file.write_all(&[0; 4_096]).and_then(|()| file.sync_data()).map(|()| start.elapsed())
     };
     let times: io::Result<Vec<_>> = (0..5).map(time_one).collect();
     fs::remove_file(path)?;

@@ -80,10 +80,8 @@ const MEMORY_FIELDS: [(&str, &str); 26] = [
 /// Converts the text of `/proc/meminfo` to Consul's memory statistics, in bytes.
 fn memory(text: &str) -> Value {
     let bytes = |name: &str| number(text, name).saturating_mul(KIB);
-    let mut memory: Map<String, Value> = MEMORY_FIELDS
-        .into_iter()
-        .map(|(key, name)| (key.to_owned(), bytes(name).into()))
-        .collect();
+    let mut memory: Map<String, Value> =
+        MEMORY_FIELDS.into_iter().map(|(key, name)| (key.to_owned(), bytes(name).into())).collect();
     let total = bytes("MemTotal");
     // Used memory excludes buffers and reclaimable caches.
     let cached = bytes("Cached").saturating_add(bytes("SReclaimable"));
@@ -154,15 +152,10 @@ fn system(read_errors: &mut ReadErrors) -> Value {
 
 fn process_count() -> usize {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
-        .filter(|it| it.file_name().to_string_lossy().parse::<u32>().is_ok())
-        .count()
+    entries.filter(|it| it.file_name().to_string_lossy().parse::<u32>().is_ok()).count()
 }
 
-#[allow(
-    clippy::useless_conversion,
-    reason = "the counts have 32 bits on macOS"
-)]
+#[allow(clippy::useless_conversion, reason = "the counts have 32 bits on macOS")]
 fn disk(path: &Path, read_errors: &mut ReadErrors) -> Value {
     // A directory that does not exist yet will be on the file system of its nearest ancestor.
     let existing_ancestor = path.ancestors().find(|path| path.exists());

@@ -75,10 +75,7 @@ fn open_descriptors() -> f64 {
 }
 
 fn constant(name: SysconfVar) -> f64 {
-    let value = sysconf(name)
-        .ok()
-        .flatten()
-        .and_then(|it| u32::try_from(it).ok());
+    let value = sysconf(name).ok().flatten().and_then(|it| u32::try_from(it).ok());
     value.map_or(f64::NAN, f64::from)
 }
 
@@ -93,9 +90,7 @@ fn cpu_seconds() -> f64 {
 fn start_seconds() -> f64 {
     let since_boot = from_stat(|stat| stat.starttime) / constant(SysconfVar::CLK_TCK);
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let boot = stat
-        .lines()
-        .find_map(|it| it.strip_prefix("btime ")?.parse().ok());
+    let boot = stat.lines().find_map(|it| it.strip_prefix("btime ")?.parse().ok());
     boot.unwrap_or(f64::NAN) + since_boot
 }
 

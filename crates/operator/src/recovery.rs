@@ -72,13 +72,9 @@ pub struct Recovery {
 impl Recovery {
     /// Returns the files that the Raft directories have. This does blocking I/O.
     pub fn find_files(directories: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {
-        let paths = directories
-            .into_iter()
-            .map(|directory| directory.join(FILE));
+        let paths = directories.into_iter().map(|directory| directory.join(FILE));
         // A file that cannot be examined is reported when it is read.
-        paths
-            .filter(|path| path.try_exists().unwrap_or(true))
-            .collect()
+        paths.filter(|path| path.try_exists().unwrap_or(true)).collect()
     }
 
     /// Reads the first of `files`, if there is one, for the server `own_id`, whose log is in
@@ -97,12 +93,7 @@ impl Recovery {
         let text = std::fs::read(file).map_err(|error| error.to_string());
         let peers = text.and_then(|text| parse(&text, own_id));
         let peers = peers.map_err(|reason| RecoveryError::File(file.clone(), reason))?;
-        Ok(Some(Self {
-            files,
-            directory: directory.to_owned(),
-            own_id,
-            peers,
-        }))
+        Ok(Some(Self { files, directory: directory.to_owned(), own_id, peers }))
     }
 
     /// Agrees with the other listed servers on a log, prepares this server's directory, and deletes the
@@ -116,9 +107,7 @@ impl Recovery {
             Err(RecoverError::Missing(_) | RecoverError::NoMembership) => None,
             opened => Some(opened?),
         };
-        let position = server
-            .as_ref()
-            .map_or((0, 0), StoppedServer::last_term_and_index);
+        let position = server.as_ref().map_or((0, 0), StoppedServer::last_term_and_index);
         let ((term, index), survivor) = self.choose(membership, position).await;
         // A later recovery must not take this position for a current one.
         let pools = membership.clone();
@@ -128,10 +117,9 @@ impl Recovery {
         });
         let result = match &mut server {
             _ if (term, index) == (0, 0) => Err(RecoverError::Missing(self.directory.clone())),
-            Some(server) if survivor == self.own_id => server
-                .force_new_cluster(None)
-                .await
-                .map(|_| self.directory.clone()),
+            Some(server) if survivor == self.own_id => {
+                server.force_new_cluster(None).await.map(|_| self.directory.clone())
+            }
             Some(server) => server.move_aside(),
             None => Ok(self.directory.clone()),
         };
@@ -156,31 +144,18 @@ impl Recovery {
     /// Returns the position and the ID of the listed server with the most recent log.
     async fn choose(&self, membership: &Membership, own: Position) -> (Position, NodeId) {
         let lan = &membership.lan;
-        drop(
-            membership
-                .set_tag(tags::RECOVERY, &format!("{}:{}", own.0, own.1))
-                .await,
-        );
+        drop(membership.set_tag(tags::RECOVERY, &format!("{}:{}", own.0, own.1)).await);
         let mut polls = 0_u32;
         loop {
             let members = lan.members();
             let position = |id| {
-                if id == self.own_id {
-                    Some(own)
-                } else {
-                    announced(&members, id)
-                }
+                if id == self.own_id { Some(own) } else { announced(&members, id) }
             };
-            let missing = self
-                .peers
-                .iter()
-                .filter(|peer| position(peer.id).is_none())
-                .collect_vec();
+            let missing =
+                self.peers.iter().filter(|peer| position(peer.id).is_none()).collect_vec();
             if missing.is_empty() {
-                let candidates = self
-                    .peers
-                    .iter()
-                    .filter_map(|peer| Some((position(peer.id)?, peer.id)));
+                let candidates =
+                    self.peers.iter().filter_map(|peer| Some((position(peer.id)?, peer.id)));
                 return candidates
                     .max_by_key(|(position, id)| (*position, id.as_u128()))
                     .unwrap_or((own, self.own_id));
@@ -191,9 +166,8 @@ impl Recovery {
                     "waiting for {hosts} to start with the same {FILE}; list only the servers that survive"
                 );
                 // The file has no gossip ports, but servers usually share theirs.
-                let targets = missing
-                    .iter()
-                    .map(|peer| format!("{}:{}", peer.host, lan.address().port()));
+                let targets =
+                    missing.iter().map(|peer| format!("{}:{}", peer.host, lan.address().port()));
                 lan.join(&targets.collect_vec(), true).await;
             }
             polls = polls.wrapping_add(1);
@@ -244,9 +218,7 @@ fn parse(text: &[u8], own_id: NodeId) -> Result<Vec<Peer>, String> {
         });
     }
     if !peers.iter().any(|peer| peer.id == own_id) {
-        return Err(format!(
-            "it does not list this server, whose ID is {own_id}"
-        ));
+        return Err(format!("it does not list this server, whose ID is {own_id}"));
     }
     Ok(peers)
 }
@@ -280,10 +252,7 @@ mod tests {
         for (text, reason) in [
             ("garbage", "expected value at line 1"),
             ("[]", "Need at least one voter"),
-            (
-                r#"["10.0.0.1:8300"]"#,
-                "expected an object with id and address",
-            ),
+            (r#"["10.0.0.1:8300"]"#, "expected an object with id and address"),
             (&entry(&"s1"), r#""s1" is not a node ID"#),
             (&entry(&other), "does not list this server"),
         ] {

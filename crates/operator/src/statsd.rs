@@ -36,19 +36,14 @@ keys! {
     }
 }
 
-#[expect(
-    clippy::option_option,
-    reason = "a key's reader returns None to leave the default"
-)]
+#[expect(clippy::option_option, reason = "a key's reader returns None to leave the default")]
 fn address(field: &mut Field<'_>) -> Option<Option<String>> {
-    field
-        .non_empty()?
-        .parse("a string", |text| match text.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                Ok(Some(text.to_owned()))
-            }
-            _ => Err(format!("{text:?} is not of the form host:port")),
-        })
+    field.non_empty()?.parse("a string", |text| match text.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+            Ok(Some(text.to_owned()))
+        }
+        _ => Err(format!("{text:?} is not of the form host:port")),
+    })
 }
 
 /// One receiver.
@@ -63,21 +58,15 @@ struct Sink {
 
 /// Starts to push `metrics` to the configured receivers.
 pub fn start(config: &Config, metrics: &Metrics, tasks: &Tasks) {
-    for (address, tags) in [
-        (&config.address, None),
-        (&config.dogstatsd_address, Some(config.tags.clone())),
-    ] {
+    for (address, tags) in
+        [(&config.address, None), (&config.dogstatsd_address, Some(config.tags.clone()))]
+    {
         let Some(address) = address.clone() else {
             continue;
         };
         let (metrics, interval) = (metrics.clone(), config.interval);
         tasks.spawn(async move {
-            let mut sink = Some(Sink {
-                address,
-                tags,
-                totals: HashMap::new(),
-                has_failed: false,
-            });
+            let mut sink = Some(Sink { address, tags, totals: HashMap::new(), has_failed: false });
             while let Some(mut current) = sink {
                 tokio::time::sleep(interval).await;
                 let metrics = metrics.clone();
@@ -110,11 +99,7 @@ impl Sink {
 
     /// Looks the address up anew, since a receiver in a container may have moved.
     fn connect(&self) -> io::Result<StatsdClient> {
-        let target = self
-            .address
-            .to_socket_addrs()?
-            .next()
-            .ok_or(io::ErrorKind::NotFound)?;
+        let target = self.address.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
         let any: SocketAddr = if target.is_ipv4() {
             (Ipv4Addr::UNSPECIFIED, 0).into()
         } else {
@@ -124,10 +109,7 @@ impl Sink {
             BufferedUdpMetricSink::from(target, UdpSocket::bind(any)?).map_err(io::Error::other)?;
         let tags = self.tags.iter().flatten();
         Ok(tags
-            .fold(
-                StatsdClient::builder("", sink),
-                cadence::StatsdClientBuilder::with_tag_value,
-            )
+            .fold(StatsdClient::builder("", sink), cadence::StatsdClientBuilder::with_tag_value)
             .build())
     }
 
@@ -142,11 +124,7 @@ impl Sink {
         for sample in family.samples.iter().filter(|it| it.suffix != "_bucket") {
             let (mut name, mut labels) = (family.name.clone(), &sample.labels[..]);
             if self.tags.is_none() {
-                name.extend(
-                    std::mem::take(&mut labels)
-                        .iter()
-                        .flat_map(|(_, value)| [".", value]),
-                );
+                name.extend(std::mem::take(&mut labels).iter().flat_map(|(_, value)| [".", value]));
             }
             let key = format!("{name}{}{labels:?}", sample.suffix);
             let mut increase =
@@ -155,11 +133,7 @@ impl Sink {
                 (Kind::Histogram, "_sum") => sum = increase(),
                 (Kind::Histogram, _) => {
                     let count = increase();
-                    let scale = if family.name.ends_with("_seconds") {
-                        1_000.0
-                    } else {
-                        1.0
-                    };
+                    let scale = if family.name.ends_with("_seconds") { 1_000.0 } else { 1.0 };
                     if count > 0.0 {
                         let timer =
                             client.time_with_tags(&name, (sum / count * scale).round() as u64);
@@ -184,8 +158,5 @@ fn emit<'a, T: Metric + From<String>>(
     metric: MetricBuilder<'a, '_, T>,
     labels: &'a [(String, String)],
 ) {
-    labels
-        .iter()
-        .fold(metric, |metric, (name, value)| metric.with_tag(name, value))
-        .send();
+    labels.iter().fold(metric, |metric, (name, value)| metric.with_tag(name, value)).send();
 }

@@ -26,14 +26,8 @@ const CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// For each type of key, a signature scheme and rcgen's name for it. rcgen lacks P-521, but the name
 /// in a certificate stands only for the hash function, so such a key signs as one of P-384 does.
 static SCHEMES: [(SignatureScheme, &SignatureAlgorithm); 4] = [
-    (
-        SignatureScheme::ECDSA_NISTP256_SHA256,
-        &rcgen::PKCS_ECDSA_P256_SHA256,
-    ),
-    (
-        SignatureScheme::ECDSA_NISTP384_SHA384,
-        &rcgen::PKCS_ECDSA_P384_SHA384,
-    ),
+    (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
     (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
     (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
 ];
@@ -144,9 +138,7 @@ pub fn common_params(common_name: &str, lifetime: Option<Duration>) -> Certifica
         params.not_after = (now + lifetime).into();
     }
     params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, common_name);
+    params.distinguished_name.push(DnType::CommonName, common_name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.is_ca = IsCa::ExplicitNoCa;
     params

@@ -107,9 +107,7 @@ pub async fn enrol(
         send(&mut connection, &request).await?;
         receive(&mut connection, MAX_RESPONSE_BYTES).await
     };
-    let response = timeout(TIMEOUT, exchange)
-        .await
-        .map_err(io::Error::from)??;
+    let response = timeout(TIMEOUT, exchange).await.map_err(io::Error::from)??;
     let save = move || match response {
         Response::Certificate(chain) => Ok(store.save_identity(&chain, &key)?),
         Response::Authority { key, generation } => Ok(store.save_authority(&key, generation)?),
@@ -169,14 +167,10 @@ impl Issuer {
     /// Answers a request whose token, if it has one, is authorized. Does blocking I/O.
     fn issue(&self, request: &Request) -> Result<Response, PkiError> {
         let sign = |authority: Authority, lifetime| {
-            let key = BASE64
-                .decode(request.public_key.as_bytes())
-                .unwrap_or_default();
+            let key = BASE64.decode(request.public_key.as_bytes()).unwrap_or_default();
             let params = agent_params(&request.node, &self.client_name, lifetime)?;
             Ok::<_, PkiError>(
-                authority
-                    .sign(&params, &SubjectPublicKeyInfo::from_der(&key)?)?
-                    .pem(),
+                authority.sign(&params, &SubjectPublicKeyInfo::from_der(&key)?)?.pem(),
             )
         };
         Ok(match (&request.credential, &self.store, &self.delegation) {
@@ -283,9 +277,7 @@ async fn receive<T: DeserializeOwned>(
     max_bytes: u64,
 ) -> io::Result<T> {
     let mut line = Vec::new();
-    BufReader::new(connection.take(max_bytes))
-        .read_until(b'\n', &mut line)
-        .await?;
+    BufReader::new(connection.take(max_bytes)).read_until(b'\n', &mut line).await?;
     // The parser's error is left out, because it can quote a secret.
     serde_json::from_slice(&line).map_err(|_| io::Error::other("invalid enrolment message"))
 }

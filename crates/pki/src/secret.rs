@@ -63,11 +63,7 @@ pub struct SecretError;
 impl JoinSecret {
     /// Returns the secret as one line of text.
     pub fn reveal(&self) -> String {
-        let Proof {
-            role,
-            generation,
-            mac,
-        } = &self.proof;
+        let Proof { role, generation, mac } = &self.proof;
         let key = BASE64URL_NOPAD.encode(self.gossip_key.as_bytes());
         let authority = BASE64URL_NOPAD.encode(&self.authority);
         format!("{PREFIX}.{role}.{generation}.{mac}.{key}.{authority}")
@@ -112,9 +108,8 @@ impl RootKey {
         let root = hkdf::Salt::new(hkdf::HKDF_SHA256, PREFIX.as_bytes()).extract(ca_key);
         let expand = |purpose: &[u8]| {
             let mut bytes = [0; 32];
-            let filled = root
-                .expand(&[purpose], hkdf::HKDF_SHA256)
-                .and_then(|it| it.fill(&mut bytes));
+            let filled =
+                root.expand(&[purpose], hkdf::HKDF_SHA256).and_then(|it| it.fill(&mut bytes));
             filled.expect("32 bytes are the length of SHA-256");
             bytes
         };
@@ -131,11 +126,7 @@ impl RootKey {
 
     pub(crate) fn proof(&self, role: Role, generation: u32) -> Proof {
         let mac = self.sign(&role.to_string(), generation);
-        Proof {
-            role,
-            generation,
-            mac,
-        }
+        Proof { role, generation, mac }
     }
 
     /// Returns whether this cluster made `proof`, in whichever generation.
@@ -153,8 +144,7 @@ impl RootKey {
     pub fn read_announcement(&self, text: &str) -> Option<u32> {
         let (generation, mac) = text.split_once('.')?;
         let generation = generation.parse().ok()?;
-        self.verify(ANNOUNCEMENT, generation, mac)
-            .then_some(generation)
+        self.verify(ANNOUNCEMENT, generation, mac).then_some(generation)
     }
 
     fn sign(&self, purpose: &str, generation: u32) -> String {
@@ -185,11 +175,7 @@ mod tests {
         assert!(!RootKey::derive(b"other").is_genuine(&proof));
         for (role, generation) in [(Role::Server, 1), (Role::Client, 2)] {
             let mac = proof.mac.clone();
-            assert!(!root.is_genuine(&Proof {
-                role,
-                generation,
-                mac
-            }));
+            assert!(!root.is_genuine(&Proof { role, generation, mac }));
         }
     }
 
@@ -212,10 +198,7 @@ mod tests {
         let secret = JoinSecret {
             proof: root.proof(Role::Server, 7),
             gossip_key: root.gossip_key(),
-            authority: crate::ca_params(None, None)
-                .self_signed(&key)
-                .unwrap()
-                .into(),
+            authority: crate::ca_params(None, None).self_signed(&key).unwrap().into(),
         };
         let text = secret.reveal();
         assert_eq!(text.parse(), Ok(secret.clone()));

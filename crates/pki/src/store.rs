@@ -34,10 +34,7 @@ pub struct Store {
 impl Store {
     /// Refers to `directory`. `keyring_file` is where the LAN pool saves its gossip keys, if it does.
     pub fn new(directory: PathBuf, keyring_file: PathBuf) -> Self {
-        Self {
-            directory,
-            keyring_file,
-        }
+        Self { directory, keyring_file }
     }
 
     /// Returns the path of the CA's certificate.
@@ -109,10 +106,7 @@ impl Store {
     ) -> Result<(), PkiError> {
         Authority::read(certificate_file, key_file)?;
         self.save_authority(&read_text(key_file)?, 0)?;
-        self.write(
-            &self.ca_file(),
-            &certificate_pem(&read_pem("certificate", certificate_file)?),
-        )
+        self.write(&self.ca_file(), &certificate_pem(&read_pem("certificate", certificate_file)?))
     }
 
     /// Saves the CA's key, and the generation without which the key would admit old secrets.
@@ -219,16 +213,9 @@ impl Store {
         // The name is random, because the agent and `herald join-secret` may write concurrently.
         let temporary = path.with_extension(format!("{:08x}", rand::random::<u32>()));
         let write = || -> io::Result<()> {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&self.directory)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
             let mut options = OpenOptions::new();
-            let mut file = options
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&temporary)?;
+            let mut file = options.write(true).create_new(true).mode(0o600).open(&temporary)?;
             // If root runs the command, the agent's user must still be able to read the file.
             let owner = self.directory.metadata()?.uid();
             if file.metadata()?.uid() == 0 && owner != 0 {

@@ -49,10 +49,7 @@ pub(crate) fn encode_leader(leader: &LeaderId<u64, ServerId>, out: &mut Encoder)
 pub(crate) fn decode_leader(
     from: &mut Decoder<'_>,
 ) -> Result<LeaderId<u64, ServerId>, StoredError> {
-    Ok(LeaderId {
-        term: from.required()?,
-        node_id: from.required()?,
-    })
+    Ok(LeaderId { term: from.required()?, node_id: from.required()? })
 }
 
 pub(crate) fn encode_log_id(id: &LogId, out: &mut Encoder) {
@@ -70,23 +67,17 @@ pub(crate) fn encode_vote(vote: &Vote, out: &mut Encoder) {
 }
 
 pub(crate) fn decode_vote(from: &mut Decoder<'_>) -> Result<Vote, StoredError> {
-    Ok(Vote {
-        leader_id: decode_leader(from)?,
-        committed: from.required()?,
-    })
+    Ok(Vote { leader_id: decode_leader(from)?, committed: from.required()? })
 }
 
 /// Encodes the sets of voters, of which there are two during joint consensus, and then all servers.
 pub(crate) fn encode_membership(membership: &Membership<ServerId, Peer>, out: &mut Encoder) {
     let voter_sets = membership.get_joint_config().iter();
-    let voter_sets: Vec<Vec<ServerId>> = voter_sets
-        .map(|voters| voters.iter().copied().collect())
-        .collect();
+    let voter_sets: Vec<Vec<ServerId>> =
+        voter_sets.map(|voters| voters.iter().copied().collect()).collect();
     voter_sets.encode(out);
-    let servers: BTreeMap<ServerId, Peer> = membership
-        .nodes()
-        .map(|(id, peer)| (*id, peer.clone()))
-        .collect();
+    let servers: BTreeMap<ServerId, Peer> =
+        membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
     servers.encode(out);
 }
 
@@ -95,10 +86,7 @@ pub(crate) fn decode_membership(
 ) -> Result<Membership<ServerId, Peer>, StoredError> {
     let voter_sets: Vec<Vec<ServerId>> = from.required()?;
     let servers: BTreeMap<ServerId, Peer> = from.required()?;
-    let voter_sets = voter_sets
-        .into_iter()
-        .map(FromIterator::from_iter)
-        .collect();
+    let voter_sets = voter_sets.into_iter().map(FromIterator::from_iter).collect();
     Membership::new(voter_sets, servers).map_err(|_| from.malformed("a voter has no address"))
 }
 

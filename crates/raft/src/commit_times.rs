@@ -17,11 +17,7 @@ impl CommitTimes {
     pub(crate) fn new(metrics: &Metrics) -> Self {
         let new: fn() -> Histogram = || Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
         let help = "Time from proposing a command on this server to its outcome, by table";
-        Self(metrics.register(
-            "raft_commit_seconds",
-            help,
-            Family::new_with_constructor(new),
-        ))
+        Self(metrics.register("raft_commit_seconds", help, Family::new_with_constructor(new)))
     }
 
     /// Returns the function that records the time that `command` has taken since now.
@@ -37,9 +33,7 @@ impl CommitTimes {
         let start = clock::monotonic();
         move || {
             let elapsed = clock::monotonic().duration_since(start);
-            self.0
-                .get_or_create(&[("table", table)])
-                .observe(elapsed.as_secs_f64());
+            self.0.get_or_create(&[("table", table)]).observe(elapsed.as_secs_f64());
         }
     }
 }

@@ -61,10 +61,7 @@ impl Clocks {
         // In this order, a delay between the two readings makes converted times too early, which
         // only shortens the lease.
         let since_boot = clock::since_boot();
-        Self {
-            since_boot,
-            monotonic: clock::monotonic(),
-        }
+        Self { since_boot, monotonic: clock::monotonic() }
     }
 
     /// Returns the earliest time since boot at which the monotonic clock can have shown `later`.
@@ -94,21 +91,14 @@ impl Lease {
     /// Call this before asking openraft.
     pub(crate) fn begin_renewal(&self, now: Clocks, acked: Option<Instant>) -> Renewal {
         let mut state = self.state.lock();
-        let start = state
-            .reference
-            .and_then(|reference| reference.earliest_since_boot(acked?));
-        let until = start
-            .map(|start| start + READ_LEASE)
-            .filter(|until| now.since_boot < *until);
+        let start = state.reference.and_then(|reference| reference.earliest_since_boot(acked?));
+        let until = start.map(|start| start + READ_LEASE).filter(|until| now.since_boot < *until);
         // After a suspend, the old reference would make every acknowledgement look too old.
         let looks_expired = start.is_some() && until.is_none();
         if looks_expired || state.reference.is_none() {
             state.reference = Some(now);
         }
-        Renewal {
-            revocations: state.revocations,
-            until,
-        }
+        Renewal { revocations: state.revocations, until }
     }
 
     /// Records openraft's confirmation of the leadership, with its read index. That extends the
@@ -173,10 +163,7 @@ mod tests {
         let now = Clocks::now();
         let lease = renewed_at(now);
         let end = now.since_boot + READ_LEASE;
-        assert_eq!(
-            lease.read_index(now.since_boot + MILLISECOND),
-            Some(Index(7))
-        );
+        assert_eq!(lease.read_index(now.since_boot + MILLISECOND), Some(Index(7)));
         assert_eq!(lease.read_index(end), None);
         lease.revoke();
         assert_eq!(lease.read_index(now.since_boot), None);

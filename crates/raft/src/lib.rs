@@ -157,10 +157,7 @@ impl Config {
     /// Returns the settings for a single server with an in-memory log, for tests and `-dev`.
     pub fn in_memory(id: NodeId, name: &str, address: SocketAddr) -> Self {
         let name = name.to_owned();
-        Self {
-            multiplier: 1,
-            ..Self::new(id.into(), Peer { name, address }, None)
-        }
+        Self { multiplier: 1, ..Self::new(id.into(), Peer { name, address }, None) }
     }
 }
 
@@ -400,10 +397,8 @@ impl Raft {
             return;
         }
         // With a full disk the record has to wait, but the server must not.
-        let (recorded, ()) = tokio::join!(
-            self.node.log.set_left_out(true),
-            self.node.core.stand_down()
-        );
+        let (recorded, ()) =
+            tokio::join!(self.node.log.set_left_out(true), self.node.core.stand_down());
         if let Err(error) = recorded {
             tracing::warn!("cannot record that a recovery has left this server out: {error}");
         }
@@ -490,10 +485,7 @@ impl Raft {
         let node = Arc::clone(&self.node);
         let step_down = async move { node.step_down().await };
         // A stopped server is not the leader.
-        self.node
-            .run_on_raft_thread(step_down)
-            .await
-            .unwrap_or(true)
+        self.node.run_on_raft_thread(step_down).await.unwrap_or(true)
     }
 
     /// If this server is the leader, makes one attempt to transfer leadership to `target`, or else to

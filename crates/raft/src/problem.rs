@@ -105,10 +105,7 @@ impl Problems {
     pub(crate) fn report(&self, problem: Problem) {
         let kind = problem.discriminant();
         let mut problems = self.0.lock();
-        if let Some(known) = problems
-            .iter_mut()
-            .find(|known| known.discriminant() == kind)
-        {
+        if let Some(known) = problems.iter_mut().find(|known| known.discriminant() == kind) {
             *known = problem;
             return;
         }
@@ -120,10 +117,7 @@ impl Problems {
     /// Ends the problem of this kind, if there is one.
     pub(crate) fn resolve(&self, kind: ProblemKind) {
         let mut problems = self.0.lock();
-        let Some(position) = problems
-            .iter()
-            .position(|known| known.discriminant() == kind)
-        else {
+        let Some(position) = problems.iter().position(|known| known.discriminant() == kind) else {
             return;
         };
         let problem = problems.remove(position);

@@ -100,13 +100,7 @@ impl StoppedServer {
         let log = LogStore::open(Some(directory), &tasks).map_err(open_error)?;
         let id = log.owner().ok_or(RecoverError::NoMembership)?;
         let servers = read_membership(&log, directory).await?;
-        Ok(Self {
-            directory: directory.to_owned(),
-            log,
-            tasks,
-            id,
-            servers,
-        })
+        Ok(Self { directory: directory.to_owned(), log, tasks, id, servers })
     }
 
     /// Returns the id of this server.
@@ -160,9 +154,7 @@ impl StoppedServer {
         self.log.save_vote(&vote).await?;
         if last_kept != last_log_id {
             let committed = self.log.read_committed().await?;
-            self.log
-                .save_committed(committed.min(Some(last_kept)))
-                .await?;
+            self.log.save_committed(committed.min(Some(last_kept))).await?;
             self.log.truncate_after(Some(last_kept)).await?;
         }
         let entry = Entry {
@@ -182,11 +174,7 @@ impl StoppedServer {
         let snapshot_end = latest_snapshot(&self.directory)?.and_then(|meta| meta.last_log_id);
         // Entry 0 is the first membership, so there is always an entry to keep.
         let first = snapshot_end.map_or(1, |end| end.index + 1);
-        let not_discardable = RecoverError::NotDiscardable {
-            index,
-            first,
-            last: last.index,
-        };
+        let not_discardable = RecoverError::NotDiscardable { index, first, last: last.index };
         if !(first..=last.index).contains(&index) {
             return Err(not_discardable);
         }
@@ -197,10 +185,7 @@ impl StoppedServer {
             return Ok(end);
         }
         let entries = self.log.try_get_log_entries(index - 1..index).await?;
-        entries
-            .first()
-            .map(|entry| entry.log_id)
-            .ok_or(not_discardable)
+        entries.first().map(|entry| entry.log_id).ok_or(not_discardable)
     }
 
     /// Renames the log directory, so that this server starts as a new one. Returns the new path.

@@ -156,10 +156,7 @@ impl SimulatedNetwork {
         let longest = u64::try_from(state.max_delay.as_micros()).unwrap();
         let delay = Duration::from_micros(state.rng.random_range(0..=longest));
         let lost = state.rng.random_range(0..1_000) < state.loss_per_mille;
-        Delivery {
-            delay,
-            arrives: !lost && !state.cut.contains(&(from, to)),
-        }
+        Delivery { delay, arrives: !lost && !state.cut.contains(&(from, to)) }
     }
 }
 
@@ -195,11 +192,7 @@ impl Connection {
         tokio::time::sleep(delivery.delay).await;
         let node = self.network.state().servers.get(&self.to).cloned();
         let node = node.and_then(|node| node.upgrade());
-        let is_blocked = self
-            .network
-            .state()
-            .blocked_calls
-            .contains(&(self.from, self.to));
+        let is_blocked = self.network.state().blocked_calls.contains(&(self.from, self.to));
         let node = match node {
             Some(node) if delivery.arrives && !is_blocked => node,
             _ => {
@@ -278,8 +271,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.raft_call(async |node| node.vote(request, false).await)
-            .await
+        self.raft_call(async |node| node.vote(request, false).await).await
     }
 
     async fn pre_vote(
@@ -287,8 +279,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.raft_call(async |node| node.vote(request, true).await)
-            .await
+        self.raft_call(async |node| node.vote(request, true).await).await
     }
 
     async fn full_snapshot(
@@ -317,8 +308,7 @@ impl RaftNetworkV2<Types> for Connection {
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.signals.lease.revoke();
-        self.raft_call(async |node| node.transfer_leadership(request).await)
-            .await
+        self.raft_call(async |node| node.transfer_leadership(request).await).await
     }
 }
 
@@ -339,9 +329,7 @@ impl PeerClient for Connection {
         commands: Vec<Bytes>,
     ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
         let connection = self.with_target(leader);
-        connection
-            .peer_call(async |node| node.propose(commands).await)
-            .await
+        connection.peer_call(async |node| node.propose(commands).await).await
     }
 
     async fn read_index(
@@ -351,9 +339,7 @@ impl PeerClient for Connection {
         consistency: Consistency,
     ) -> Result<Result<Index, FreshnessError>, PeerError> {
         let connection = self.with_target(leader);
-        connection
-            .peer_call(async |node| PeerService::read_index(&*node, consistency).await)
-            .await
+        connection.peer_call(async |node| PeerService::read_index(&*node, consistency).await).await
     }
 
     async fn admit(
@@ -364,16 +350,12 @@ impl PeerClient for Connection {
     ) -> Result<(), PeerError> {
         let connection = self.with_target(id);
         let admitted = connection.peer_call(async |node| node.admit(admission).await);
-        admitted
-            .await?
-            .map_err(|failure| PeerError::Unknown(failure.0))
+        admitted.await?.map_err(|failure| PeerError::Unknown(failure.0))
     }
 
     async fn check_in(&self, leader: ServerId, _: SocketAddr) -> Result<(), PeerError> {
         let connection = self.with_target(leader);
-        connection
-            .peer_call(async |node| node.check_in(self.from))
-            .await
+        connection.peer_call(async |node| node.check_in(self.from)).await
     }
 
     async fn is_in_cluster(&self, _: SocketAddr) -> io::Result<bool> {

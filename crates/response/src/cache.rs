@@ -167,13 +167,7 @@ impl Identity {
                 };
                 let owned = |it: &Permission<'_>| {
                     let unnamed = it.resource.access(it.access, "");
-                    (
-                        Permission {
-                            is_tree: it.is_tree,
-                            ..unnamed
-                        },
-                        it.name.into(),
-                    )
+                    (Permission { is_tree: it.is_tree, ..unnamed }, it.name.into())
                 };
                 let read = LocalRead {
                     scopes,
@@ -182,11 +176,7 @@ impl Identity {
                     dry_run_period: audience.dry_run_period(),
                     acl_index: state.acl.last_change(),
                 };
-                Some(Self {
-                    key: audience.key(form),
-                    version: Version::Local(read),
-                    own_bytes: 0,
-                })
+                Some(Self { key: audience.key(form), version: Version::Local(read), own_bytes: 0 })
             }
             (Origin::Remote { token, is_shared }, RowSource::Forwarded(bytes)) => {
                 // Skip the fields before the rows, among which is the ever-changing last contact.
@@ -224,11 +214,7 @@ impl<T> Entry<T> {
             }
             _ => false,
         };
-        is_usable.then_some(ReadMeta {
-            index: self.index,
-            is_filtered: self.is_filtered,
-            ..meta
-        })
+        is_usable.then_some(ReadMeta { index: self.index, is_filtered: self.is_filtered, ..meta })
     }
 }
 
@@ -243,10 +229,7 @@ impl<T: Cacheable> ResponseCache<T> {
     pub fn with_capacity(max_bytes: u64, transport: &'static str, metrics: &Metrics) -> Self {
         let mut options = OptionsBuilder::new();
         // An entry must fit in its shard, so there is only one.
-        options
-            .shards(1)
-            .weight_capacity(max_bytes)
-            .estimated_items_capacity(1_024);
+        options.shards(1).weight_capacity(max_bytes).estimated_items_capacity(1_024);
         let options = options.build().expect("the options are complete");
         let all = metrics.get_or_register(CacheMetrics::new);
         Self {
@@ -295,11 +278,7 @@ impl<T: Cacheable> ResponseCache<T> {
             found => found?,
         };
         self.hits.inc();
-        let meta = ReadMeta {
-            index: entry.index,
-            is_filtered: entry.is_filtered,
-            ..meta
-        };
+        let meta = ReadMeta { index: entry.index, is_filtered: entry.is_filtered, ..meta };
         Some((Arc::clone(&entry.response), meta))
     }
 
@@ -315,12 +294,7 @@ impl<T: Cacheable> ResponseCache<T> {
         limiter: &EncodeLimiter,
     ) -> Result<(Arc<T>, ReadMeta), EncodeError> {
         let encode = async || Ok((Arc::new(encoding.run(limiter).await?), meta));
-        let Some(Identity {
-            key,
-            version,
-            own_bytes,
-        }) = identity
-        else {
+        let Some(Identity { key, version, own_bytes }) = identity else {
             return encode().await;
         };
         let (slot, read_at) = (self.slot(&key), clock::monotonic());

@@ -44,10 +44,7 @@ impl Default for EncodeLimiter {
 
 impl EncodeLimiter {
     fn new(count: usize) -> Self {
-        Self {
-            permits: Arc::new(Semaphore::new(count)),
-            backlog: Quota::new(MAX_BACKLOG_BYTES),
-        }
+        Self { permits: Arc::new(Semaphore::new(count)), backlog: Quota::new(MAX_BACKLOG_BYTES) }
     }
 
     /// Reserves `bytes` for a forwarded response that is waiting to be encoded, until the
@@ -60,9 +57,7 @@ impl EncodeLimiter {
         // are counted. One response counts for at most half of `MAX_BACKLOG_BYTES`, so that even
         // the largest can be admitted.
         let counted_bytes = bytes.saturating_sub(MAX_INLINE_ROWS * TYPICAL_ROW_BYTES);
-        let reservation = self
-            .backlog
-            .try_reserve(counted_bytes.min(MAX_BACKLOG_BYTES / 2));
+        let reservation = self.backlog.try_reserve(counted_bytes.min(MAX_BACKLOG_BYTES / 2));
         reservation.ok_or(EncodeLimitError::Busy)
     }
 
@@ -134,10 +129,7 @@ mod tests {
         let limiter = EncodeLimiter::default();
         // Each of these reservations is capped at half of the limit, so together they fill it.
         let huge = [(); 2].map(|()| limiter.reserve(usize::MAX).unwrap());
-        assert_eq!(
-            limiter.reserve(1 << 20).unwrap_err(),
-            EncodeLimitError::Busy
-        );
+        assert_eq!(limiter.reserve(1 << 20).unwrap_err(), EncodeLimitError::Busy);
         // A small response is not counted.
         assert!(limiter.reserve(1_000).is_ok());
         drop(huge);
@@ -147,9 +139,6 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_for_a_permit_times_out() {
         let limiter = EncodeLimiter::new(0);
-        assert_eq!(
-            limiter.run(|| ()).await.unwrap_err(),
-            EncodeLimitError::Busy
-        );
+        assert_eq!(limiter.run(|| ()).await.unwrap_err(), EncodeLimitError::Busy);
     }
 }

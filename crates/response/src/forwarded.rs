@@ -117,9 +117,7 @@ impl ForwardedResponses {
     /// Returns the number of responses and their total size.
     fn size(&self) -> (usize, usize) {
         let by_read = &self.0.lock().by_read;
-        let sizes = by_read
-            .iter()
-            .map(|(read, it)| read.request.len() + it.borrow().body.len());
+        let sizes = by_read.iter().map(|(read, it)| read.request.len() + it.borrow().body.len());
         (by_read.len(), sizes.sum())
     }
 }

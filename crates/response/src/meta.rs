@@ -35,11 +35,8 @@ impl ReadMeta {
     };
 
     /// The metadata of a server that has just caught up with the leader.
-    pub const FRESH: Self = Self {
-        known_leader: true,
-        last_contact: Duration::ZERO,
-        ..Self::NEVER_CONTACTED
-    };
+    pub const FRESH: Self =
+        Self { known_leader: true, last_contact: Duration::ZERO, ..Self::NEVER_CONTACTED };
 }
 
 impl From<QueryMeta<'_>> for ReadMeta {

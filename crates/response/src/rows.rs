@@ -73,8 +73,6 @@ impl<T: Send + 'static> Encoding<T> {
     /// [`EncodeError`].
     pub async fn run(self, limiter: &EncodeLimiter) -> Result<T, EncodeError> {
         let _reservation = limiter.reserve(self.forwarded_bytes)?;
-        Ok(limiter
-            .run_sized(self.estimated_rows, self.encode)
-            .await??)
+        Ok(limiter.run_sized(self.estimated_rows, self.encode).await??)
     }
 }

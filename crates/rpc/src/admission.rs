@@ -81,13 +81,7 @@ impl Limits {
             handshakes.displace_one();
         }
         let number = handshakes.insert(peer, displaced.clone());
-        Some(Admission {
-            limits: Arc::clone(self),
-            peer,
-            number,
-            displaced,
-            permit,
-        })
+        Some(Admission { limits: Arc::clone(self), peer, number, displaced, permit })
     }
 }
 
@@ -118,19 +112,14 @@ impl Handshakes {
         let number = self.next_number;
         self.next_number += 1;
         self.count += 1;
-        self.by_address
-            .entry(peer)
-            .or_default()
-            .push_back((number, displaced));
+        self.by_address.entry(peer).or_default().push_back((number, displaced));
         number
     }
 
     /// Removes a handshake, if it is there, and returns its token.
     fn remove(&mut self, peer: IpAddr, number: u64) -> Option<CancellationToken> {
         let queue = self.by_address.get_mut(&peer)?;
-        let position = queue
-            .binary_search_by_key(&number, |(number, _)| *number)
-            .ok()?;
+        let position = queue.binary_search_by_key(&number, |(number, _)| *number).ok()?;
         let (_, displaced) = queue.remove(position)?;
         if queue.is_empty() {
             self.by_address.remove(&peer);
@@ -173,16 +162,8 @@ mod tests {
 
         assert!(!slow.displaced.is_cancelled());
         let (oldest, newest) = idle.split_at(91);
-        assert!(
-            oldest
-                .iter()
-                .all(|admission| admission.displaced.is_cancelled())
-        );
-        assert!(
-            newest
-                .iter()
-                .all(|admission| !admission.displaced.is_cancelled())
-        );
+        assert!(oldest.iter().all(|admission| admission.displaced.is_cancelled()));
+        assert!(newest.iter().all(|admission| !admission.displaced.is_cancelled()));
     }
 
     #[test]

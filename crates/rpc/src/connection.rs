@@ -192,8 +192,7 @@ impl Server {
         }
         self.finish_handshake(admission, protocol_byte, peer)?;
         let verified = tls.is_verified(&tls_stream);
-        self.dispatch(protocol_byte, tls_stream, peer, verified)
-            .await
+        self.dispatch(protocol_byte, tls_stream, peer, verified).await
     }
 
     /// Serves a request for a certificate. The caller has none yet, so this connection reaches no
@@ -232,10 +231,7 @@ impl Server {
         let tls = tls.for_enrolment();
         let stream = self.accept_tls(&tls, connection, peer, deadline).await?;
         self.metrics.accepted.with(["enrolment"]).inc();
-        let calls = CallServer {
-            max_request_bytes: MAX_AUTO_ENCRYPT_BYTES,
-            ..self.calls.clone()
-        };
+        let calls = CallServer { max_request_bytes: MAX_AUTO_ENCRYPT_BYTES, ..self.calls.clone() };
         let context = self.peer_context(peer, false);
         let serving = calls.serve_only(AUTO_ENCRYPT_SIGN, stream, &context);
         let result = timeout(AUTO_ENCRYPT_TIMEOUT, serving).await;
@@ -272,12 +268,10 @@ impl Server {
         deadline: Instant,
     ) -> Result<ServerStream<C>, RejectReason> {
         let accepted = timeout_at(deadline, tls.accept(connection)).await;
-        accepted
-            .map_err(|_| RejectReason::Silent)?
-            .map_err(|error| {
-                self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
-                RejectReason::Tls
-            })
+        accepted.map_err(|_| RejectReason::Silent)?.map_err(|error| {
+            self.warn_rejected(peer, &format!("the TLS handshake failed: {error}"));
+            RejectReason::Tls
+        })
     }
 
     /// Returns the identity and quotas of a caller. `verified` says whether the caller
@@ -337,10 +331,7 @@ impl Server {
             }
             protocol::CONSUL_RAFT => return Err(RejectReason::ForeignRaft),
             protocol::SUBSCRIBE => {
-                let handler = self
-                    .subscriptions
-                    .as_ref()
-                    .ok_or(RejectReason::ProtocolByte)?;
+                let handler = self.subscriptions.as_ref().ok_or(RejectReason::ProtocolByte)?;
                 self.metrics.accepted.with(["subscriptions"]).inc();
                 handler.serve(Box::new(connection), peer).await;
             }
@@ -416,7 +407,5 @@ async fn read_protocol_byte(
     deadline: Instant,
 ) -> Result<u8, RejectReason> {
     let protocol_byte = timeout_at(deadline, connection.read_u8()).await;
-    protocol_byte
-        .map_err(|_| RejectReason::Silent)?
-        .map_err(|_| RejectReason::Gone)
+    protocol_byte.map_err(|_| RejectReason::Silent)?.map_err(|_| RejectReason::Gone)
 }

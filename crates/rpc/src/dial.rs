@@ -14,9 +14,8 @@ use herald_base::tls::Tls;
 use super::{IoStream, protocol};
 
 /// TCP keepalive: the idle time before the first probe, and the interval between probes.
-const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
-    .with_time(Duration::from_secs(30))
-    .with_interval(Duration::from_secs(30));
+const KEEP_ALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(30));
 
 /// Enables `TCP_NODELAY` and keepalive on `socket`.
 pub(super) fn set_socket_options(socket: &Socket) {
@@ -77,9 +76,7 @@ async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpSt
     socket.set_nonblocking(true)?;
     // Only the source address matters, so port 0 lets the kernel pick the port.
     socket.bind(&SocketAddr::new(source, 0).into())?;
-    TcpSocket::from_std_stream(socket.into())
-        .connect(server)
-        .await
+    TcpSocket::from_std_stream(socket.into()).connect(server).await
 }
 
 /// Returns the error for a connection attempt that timed out.

@@ -94,10 +94,7 @@ impl StreamPermit {
     }
 
     fn take(quota: &Quota, is_reserved: bool) -> Option<Self> {
-        Some(Self {
-            _reservation: quota.try_reserve(1)?,
-            is_reserved,
-        })
+        Some(Self { _reservation: quota.try_reserve(1)?, is_reserved })
     }
 }
 
@@ -172,21 +169,16 @@ impl CallServer {
         let (header, body) = self.receive(&mut reader).await?;
         let outcome = match body {
             Ok(body) if header.method == method => {
-                let call = Call {
-                    method,
-                    body: &body,
-                    peer: context.peer,
-                    verified: context.verified,
-                };
+                let call =
+                    Call { method, body: &body, peer: context.peer, verified: context.verified };
                 self.call(call).await
             }
-            Ok(_) => Err(ServiceError::BadRequest(format!(
-                "rpc: this connection serves only {method}"
-            ))),
+            Ok(_) => {
+                Err(ServiceError::BadRequest(format!("rpc: this connection serves only {method}")))
+            }
             Err(error) => Err(ServiceError::BadRequest(error.to_string())),
         };
-        self.send(reader.stream(), header, outcome, &context.response_memory)
-            .await?;
+        self.send(reader.stream(), header, outcome, &context.response_memory).await?;
         Ok(reader.stream().shutdown().await?)
     }
 
@@ -201,10 +193,7 @@ impl CallServer {
             let request = self.receive(reader);
             let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
             let outcome = match body {
-                Ok(body) => {
-                    self.handle(reader, &header, &body, context, transport)
-                        .await?
-                }
+                Ok(body) => self.handle(reader, &header, &body, context, transport).await?,
                 // The header was valid, so the error can still be sent to the caller.
                 Err(error) => Err(ServiceError::BadRequest(error.to_string())),
             };
@@ -247,12 +236,8 @@ impl CallServer {
         context: &PeerContext,
         transport: &mut CallTransport,
     ) -> Result<CallResult, ServeError> {
-        let call = Call {
-            method: &header.method,
-            body,
-            peer: context.peer,
-            verified: context.verified,
-        };
+        let call =
+            Call { method: &header.method, body, peer: context.peer, verified: context.verified };
         if let CallTransport::Stream(permit) = transport
             && permit.is_reserved
             && !header.is_own_query
@@ -325,9 +310,7 @@ impl CallServer {
         // Cap the charge, or a response larger than the quota could never be sent.
         let units = |bytes: usize| match bytes {
             ..=UNMETERED_RESPONSE_BYTES => 0,
-            _ => bytes
-                .min(MAX_RESPONSE_MEMORY_PER_PEER)
-                .div_ceil(RESPONSE_QUOTA_UNIT),
+            _ => bytes.min(MAX_RESPONSE_MEMORY_PER_PEER).div_ceil(RESPONSE_QUOTA_UNIT),
         };
         // Fail rather than wait: the response is already in memory, and waiting would keep it
         // there.
@@ -404,18 +387,10 @@ async fn write_response(
     let length = body.parts().iter().map(|part| part.len()).sum::<usize>();
     // A copy of shared bytes is charged to no quota, so it must be small.
     let coalesce = length
-        <= if body.shared.is_some() {
-            UNMETERED_RESPONSE_BYTES
-        } else {
-            MAX_COALESCED_BYTES
-        };
+        <= if body.shared.is_some() { UNMETERED_RESPONSE_BYTES } else { MAX_COALESCED_BYTES };
     let strings_len = error.len() + header.method.len();
     let mut buffer = Vec::with_capacity(64 + strings_len + if coalesce { length } else { 0 });
-    let header = ResponseHeader {
-        error,
-        method: header.method,
-        sequence: header.sequence,
-    };
+    let header = ResponseHeader { error, method: header.method, sequence: header.sequence };
     header.write(&mut buffer);
     if coalesce {
         for part in body.parts() {

@@ -39,12 +39,7 @@ pub(super) async fn serve(
     let Some(body) = request.await.map_err(io::Error::from)?? else {
         return Ok(());
     };
-    let call = Call {
-        method: "Snapshot",
-        body: &body,
-        peer: peer.peer,
-        verified: peer.verified,
-    };
+    let call = Call { method: "Snapshot", body: &body, peer: peer.peer, verified: peer.verified };
     let (buffered, mut stream) = reader.into_parts();
     let mut upload = Cursor::new(buffered).chain(&mut stream);
     let (header, archive) = service.snapshot(call, &mut upload).await;
@@ -81,9 +76,7 @@ impl SnapshotClient {
                 response?
             }
         };
-        let header = response
-            .map_err(io::Error::other)?
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        let header = response.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let (buffered, input) = reader.into_parts();
         Ok((header, Box::new(Cursor::new(buffered).chain(input))))
     }

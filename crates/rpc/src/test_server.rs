@@ -74,11 +74,8 @@ impl TestServer {
             tasks: Tasks::new(),
             shutdown: CancellationToken::new(),
         };
-        let (stats, tasks, shutdown) = (
-            server.stats.clone(),
-            server.tasks.clone(),
-            server.shutdown.clone(),
-        );
+        let (stats, tasks, shutdown) =
+            (server.stats.clone(), server.tasks.clone(), server.shutdown.clone());
         server.tasks.spawn(async move {
             while let Some(Ok((connection, _))) =
                 shutdown.run_until_cancelled(listener.accept()).await
@@ -217,11 +214,7 @@ fn response_for(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
 
 fn response(sequence: u64, method: &str, error: &str, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let header = ResponseHeader {
-        error: error.to_owned(),
-        method: method.to_owned(),
-        sequence,
-    };
+    let header = ResponseHeader { error: error.to_owned(), method: method.to_owned(), sequence };
     header.write(&mut bytes);
     bytes.extend(body);
     bytes

@@ -169,11 +169,7 @@ impl Capacity {
         let state = reader.state();
         permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
         // Deletions and updates that add no bytes need no permit, even in a full table.
-        if let bytes @ 1.. = key_operations
-            .iter()
-            .map(|it| state.kv.growth(it))
-            .sum::<u64>()
-        {
+        if let bytes @ 1.. = key_operations.iter().map(|it| state.kv.growth(it)).sum::<u64>() {
             permits.push(self.kv.admit(reader, bytes, "key")?);
         }
         Ok(permits)
@@ -246,10 +242,7 @@ impl TableBudget {
         }
         let in_flight_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
         // Create the permit first, so that a rejection releases the reservation by dropping it.
-        let permit = CapacityPermit {
-            budget: Arc::clone(self),
-            bytes,
-        };
+        let permit = CapacityPermit { budget: Arc::clone(self), bytes };
         // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
         // never missed.
         let used_bytes = (self.stored_bytes)(&reader.state());
@@ -260,18 +253,11 @@ impl TableBudget {
                  (limits.{table}_max_bytes)"
             );
         }
-        let bytes = used_bytes
-            .saturating_add(in_flight_bytes)
-            .saturating_add(bytes);
+        let bytes = used_bytes.saturating_add(in_flight_bytes).saturating_add(bytes);
         if limit == 0 || bytes <= limit {
             return Ok(permit);
         }
-        Err(TableFullError::Memory {
-            entry: entry.to_owned(),
-            table,
-            bytes,
-            limit,
-        })
+        Err(TableFullError::Memory { entry: entry.to_owned(), table, bytes, limit })
     }
 
     /// Returns whether the table has just reached 80% of its limit. The warning is rearmed once
@@ -294,9 +280,7 @@ fn stored_node<'a>(
     registration: &Registration,
 ) -> Option<&'a Arc<NodeEntry>> {
     let node = &registration.node;
-    catalog
-        .node(&node.name)
-        .or_else(|| catalog.node_by_id(node.id?))
+    catalog.node(&node.name).or_else(|| catalog.node_by_id(node.id?))
 }
 
 /// Shrinks a registration to its status changes. A check whose status changes is replaced by the
@@ -367,12 +351,7 @@ mod tests {
             meta: Meta::default(),
             locality: None,
         };
-        Registration {
-            node,
-            skip_node_update: false,
-            service: None,
-            checks: Vec::new(),
-        }
+        Registration { node, skip_node_update: false, service: None, checks: Vec::new() }
     }
 
     #[test]
@@ -381,9 +360,7 @@ mod tests {
         let capacity = Arc::new(Capacity::default());
         let mut operations = [Operation::from(registration()).into()];
         // The limit has room for one such registration, but not for two.
-        capacity
-            .catalog
-            .set_max_bytes(registration().bytes() * 3 / 2);
+        capacity.catalog.set_max_bytes(registration().bytes() * 3 / 2);
         let first = capacity.admit(&reader, &mut operations).unwrap();
         assert!(capacity.admit(&reader, &mut operations).is_err());
         drop(first);
@@ -398,13 +375,10 @@ mod tests {
         let capacity = Arc::new(Capacity::default());
         let mut register_n2 = [Operation::from(node("n2")).into()];
         // The limit has room for exactly one more node.
-        capacity
-            .catalog
-            .set_max_bytes(reader.catalog().bytes() + node("n2").bytes());
+        capacity.catalog.set_max_bytes(reader.catalog().bytes() + node("n2").bytes());
         // Registering `n1` again adds no bytes, so this write in flight leaves the room for `n2`.
-        let _update = capacity
-            .admit(&reader, &mut [Operation::from(registration()).into()])
-            .unwrap();
+        let _update =
+            capacity.admit(&reader, &mut [Operation::from(registration()).into()]).unwrap();
         assert!(capacity.admit(&reader, &mut register_n2).is_ok());
     }
 
@@ -421,11 +395,7 @@ mod tests {
             (699, false),
             (800, true),
         ] {
-            assert_eq!(
-                budget.should_warn(used_bytes, 1_000),
-                expected,
-                "{used_bytes}"
-            );
+            assert_eq!(budget.should_warn(used_bytes, 1_000), expected, "{used_bytes}");
         }
         // A limit of 0 means unlimited.
         assert!(!budget.should_warn(u64::MAX, 0));

@@ -34,10 +34,7 @@ pub struct UnknownKind {
 impl Command {
     /// Creates a command from operations on any tables.
     pub fn new(request: u128, operations: impl IntoIterator<Item: Into<Operation>>) -> Self {
-        Self {
-            request,
-            operations: operations.into_iter().map(Into::into).collect(),
-        }
+        Self { request, operations: operations.into_iter().map(Into::into).collect() }
     }
 
     /// Returns whether applying this takes a few milliseconds at most, however large the state is.
@@ -46,9 +43,9 @@ impl Command {
         let is_quick = |it: &kv::Operation| it.verb != kv::Verb::DeleteTree;
         self.operations.iter().all(|operation| match operation {
             Operation::Key(operation) => is_quick(operation),
-            Operation::Transaction(steps) => steps
-                .iter()
-                .all(|step| matches!(step, txn::Step::Key(it) if is_quick(it))),
+            Operation::Transaction(steps) => {
+                steps.iter().all(|step| matches!(step, txn::Step::Key(it) if is_quick(it)))
+            }
             Operation::Catalog(operation) => matches!(operation, catalog::Operation::Register(_)),
             Operation::Time(_) | Operation::Author(_) | Operation::Failover(_) => true,
             _ => false,
@@ -84,8 +81,7 @@ impl Command {
     /// # Errors
     /// Fails if the command has an operation of a newer kind that cannot be omitted.
     pub fn downgrade_to(mut self, newest: u16) -> Result<Self, UnknownKind> {
-        self.operations
-            .retain_mut(|operation| operation.downgrade_to(newest));
+        self.operations.retain_mut(|operation| operation.downgrade_to(newest));
         match self.kind() {
             kind if kind > newest => Err(UnknownKind { kind, newest }),
             _ => Ok(self),
@@ -112,10 +108,7 @@ pub enum Outcome {
 impl Outcome {
     /// Creates the outcome of a command whose operations return no replies.
     pub fn applied(index: Index) -> Self {
-        Self::Applied {
-            index,
-            replies: Vec::new(),
-        }
+        Self::Applied { index, replies: Vec::new() }
     }
 }
 

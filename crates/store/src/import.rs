@@ -63,13 +63,8 @@ impl Import {
 
     /// Adds a key as it is. It stays locked only if its session has been added.
     pub fn load_key(&mut self, key: &str, mut entry: kv::Entry, modified: Index) {
-        entry
-            .session
-            .take_if(|id| self.state.sessions.find(*id).is_none());
-        let ctx = &mut ApplyContext {
-            index: modified.max(Index(1)),
-            changed: &mut Vec::new(),
-        };
+        entry.session.take_if(|id| self.state.sessions.find(*id).is_none());
+        let ctx = &mut ApplyContext { index: modified.max(Index(1)), changed: &mut Vec::new() };
         self.state.kv.replace(key, Some(entry), ctx);
     }
 

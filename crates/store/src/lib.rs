@@ -354,10 +354,9 @@ impl State {
             Scope::Catalog(key) => self.catalog.index_of(key),
             // Every table except the one that the scope belongs to reports 0, so the maximum is the
             // index of that table.
-            Scope::Names(names) => self
-                .tables()
-                .map(|table| table.index_of(names))
-                .fold(Index(1), Index::max),
+            Scope::Names(names) => {
+                self.tables().map(|table| table.index_of(names)).fold(Index(1), Index::max)
+            }
         };
         index.max(self.cluster.restored_at())
     }
@@ -433,10 +432,7 @@ impl State {
         published: &Self,
         changes: &mut Changes,
     ) -> Result<Option<Reply>, ApplyError<StoreError>> {
-        let ctx = &mut ApplyContext {
-            index: self.latest_index(),
-            changed: &mut changes.names,
-        };
+        let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut changes.names };
         let mut session_nodes = BTreeSet::new();
         match operation {
             // A follower may propose this before it has applied the announcement of the restart.
@@ -444,9 +440,7 @@ impl State {
                 if self.cluster.is_restarting(node.as_str()) => {}
             Operation::Catalog(mut operation) => {
                 self.sessions.set_check_statuses(&mut operation);
-                self.cluster
-                    .admit(&operation)
-                    .map_err(ApplyError::rejected)?;
+                self.cluster.admit(&operation).map_err(ApplyError::rejected)?;
                 let readmitted = self.cluster.readmitted_by(&operation);
                 // Copy-on-write: readers may still hold this catalog.
                 let catalog = Arc::make_mut(&mut self.catalog);
@@ -488,15 +482,12 @@ impl State {
             Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, ctx),
             Operation::Zone(version) => self.zone.publish(version, ctx),
             Operation::Acl(operation) => {
-                self.acl
-                    .apply(operation, ctx)
-                    .map_err(ApplyError::rejected)?;
+                self.acl.apply(operation, ctx).map_err(ApplyError::rejected)?;
             }
             Operation::Time(time) => changes.catalog.time = time,
             Operation::Author(accessor) => changes.author = accessor,
             Operation::RecordLeader(leader, term) => {
-                self.history
-                    .record_leader((leader, term), changes.catalog.time, ctx);
+                self.history.record_leader((leader, term), changes.catalog.time, ctx);
             }
         }
         // React within the same command, so that a change and its consequences share one log index.
@@ -520,10 +511,7 @@ impl State {
         let batch_dirty = std::mem::take(&mut changes.catalog.dirty);
         let outcome = command(self, changes);
         let command_dirty = std::mem::replace(&mut changes.catalog.dirty, batch_dirty);
-        let ctx = &mut ApplyContext {
-            index: self.latest_index(),
-            changed: &mut changes.names,
-        };
+        let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut changes.names };
         let (catalogs, time) = ((&*old_catalog, &*self.catalog), changes.catalog.time);
         self.zone.revise(catalogs, &command_dirty, time, ctx);
         // The DNS views are rebuilt once per batch and still need this command's dirty entries.
@@ -543,13 +531,9 @@ impl State {
         // A session check that turns critical invalidates further sessions. This ends, because no
         // reaction creates one.
         loop {
-            let ctx = &mut ApplyContext {
-                index,
-                changed: &mut changes.names,
-            };
+            let ctx = &mut ApplyContext { index, changed: &mut changes.names };
             for transition in changes.catalog.transitions.drain(..) {
-                self.history
-                    .react(&transition, changes.catalog.time, &changes.author, ctx);
+                self.history.react(&transition, changes.catalog.time, &changes.author, ctx);
             }
             for event in changes.catalog.events.drain(..) {
                 self.coordinates.react(&event, ctx);

@@ -21,9 +21,7 @@ pub fn register(reader: &Reader, metrics: &Metrics) {
     let help = "Number of nodes in the catalog";
     catalog_gauge("catalog_nodes", help, |it| it.node_count() as f64);
     let help = "Number of nodes that the servers cannot reach but gossip has not declared dead";
-    catalog_gauge("catalog_nodes_unreachable", help, |it| {
-        it.unreachable_count() as f64
-    });
+    catalog_gauge("catalog_nodes_unreachable", help, |it| it.unreachable_count() as f64);
     let help = "Number of service names in the catalog";
     catalog_gauge("catalog_services", help, |it| it.service_count() as f64);
     let help = "Number of service instances in the catalog";

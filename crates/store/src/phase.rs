@@ -31,9 +31,7 @@ impl Reader {
 
     /// Sets the phase.
     pub fn set_phase(&self, phase: Phase) {
-        self.shared
-            .phase
-            .send_if_modified(|old| std::mem::replace(old, phase) != phase);
+        self.shared.phase.send_if_modified(|old| std::mem::replace(old, phase) != phase);
     }
 
     /// Returns whether a read of `scopes` from `state` may wrongly suggest that a service does not

@@ -69,19 +69,12 @@ pub(super) fn row_bytes(bytes: usize) -> u64 {
 impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, MAX_TOMBSTONES> {
     /// Returns the scope of one row, for a blocking query.
     pub fn name_scope(name: &str) -> NameScope {
-        NameScope {
-            table: NUMBER,
-            name: Bytes::copy_from_slice(name.as_bytes()),
-            is_prefix: false,
-        }
+        NameScope { table: NUMBER, name: Bytes::copy_from_slice(name.as_bytes()), is_prefix: false }
     }
 
     /// Returns the scope of all rows with a prefix, for a blocking query.
     pub fn prefix_scope(prefix: &str) -> NameScope {
-        NameScope {
-            is_prefix: true,
-            ..Self::name_scope(prefix)
-        }
+        NameScope { is_prefix: true, ..Self::name_scope(prefix) }
     }
 
     /// Returns the row with the given name.
@@ -134,10 +127,7 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
         let name = name.into();
         let name_bytes = name.len();
         self.bytes += row_bytes(name_bytes + value.heap_bytes());
-        let row = Row {
-            value,
-            modify_index,
-        };
+        let row = Row { value, modify_index };
         if let Some(old) = self.rows.insert(name, Arc::new(row)) {
             self.bytes -= row_bytes(name_bytes + old.value.heap_bytes());
         }
@@ -318,20 +308,11 @@ mod tests {
     /// Removes `name` at index 9, and returns the scopes that the removal wakes.
     fn remove(table: &mut Numbers, name: &str) -> Vec<NameScope> {
         let mut changed = Vec::new();
-        table.remove(
-            name,
-            &mut ApplyContext {
-                index: Index(9),
-                changed: &mut changed,
-            },
-        );
+        table.remove(name, &mut ApplyContext { index: Index(9), changed: &mut changed });
         // The watched prefixes, as (table number, prefix length). Neither table 15 nor a prefix
         // longer than the name may be woken.
         let shapes = [(15, 1), (16, 0), (16, 1), (16, 2), (16, 3), (16, 4)];
-        changed
-            .iter()
-            .flat_map(|it| it.enclosing(&shapes))
-            .collect()
+        changed.iter().flat_map(|it| it.enclosing(&shapes)).collect()
     }
 
     #[test]
@@ -345,10 +326,7 @@ mod tests {
             Table::<17, u64>::prefix_scope(""),
         ];
         // The first scope is a name that does not exist, and the last belongs to another table.
-        assert_eq!(
-            names.map(|names| filled().index_of(&names).0),
-            [0, 1, 2, 3, 4, 0]
-        );
+        assert_eq!(names.map(|names| filled().index_of(&names).0), [0, 1, 2, 3, 4, 0]);
     }
 
     #[test]
@@ -358,11 +336,7 @@ mod tests {
         let mut expected = ["", "a", "a/", "a/2"].map(Numbers::prefix_scope).to_vec();
         expected.push(Numbers::name_scope("a/2"));
         assert_eq!(remove(&mut table, "a/2"), expected);
-        assert!(
-            expected
-                .iter()
-                .all(|names| table.index_of(names) == Index(9))
-        );
+        assert!(expected.iter().all(|names| table.index_of(names) == Index(9)));
         assert_eq!(table.index_of(&Numbers::name_scope("a/1")), Index(1));
     }
 

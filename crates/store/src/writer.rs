@@ -79,9 +79,8 @@ impl Writer {
         batch: impl IntoIterator<Item = (Index, Command)>,
     ) -> Result<Vec<Outcome>, CorruptState> {
         let mut changes = Changes::default();
-        let outcomes = batch
-            .into_iter()
-            .map(|(index, command)| self.apply_one(index, command, &mut changes));
+        let outcomes =
+            batch.into_iter().map(|(index, command)| self.apply_one(index, command, &mut changes));
         let outcomes: Result<Vec<_>, _> = outcomes.collect();
         // Earlier commands of the batch have already modified the working state.
         let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
@@ -125,10 +124,7 @@ impl Writer {
         // DNS workers cache slots, the cells that hold each name's view. The new state must
         // therefore reuse the slots of the published one.
         let changes = Changes {
-            catalog: take_over(
-                &self.published.catalog,
-                Arc::make_mut(&mut self.state.catalog),
-            ),
+            catalog: take_over(&self.published.catalog, Arc::make_mut(&mut self.state.catalog)),
             ..Changes::default()
         };
         let old_state = self.publish(&changes)?;
@@ -288,8 +284,5 @@ pub(super) fn apply_all(
 }
 
 fn corrupt(index: Index, InvariantViolation(what): InvariantViolation) -> CorruptState {
-    CorruptState {
-        index,
-        what: what.to_owned(),
-    }
+    CorruptState { index, what: what.to_owned() }
 }

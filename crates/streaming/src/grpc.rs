@@ -45,23 +45,13 @@ pub(crate) struct Status {
 
 impl Status {
     pub(crate) fn new(code: Code, message: impl std::fmt::Display) -> Self {
-        Self {
-            code,
-            message: message.to_string().into(),
-        }
+        Self { code, message: message.to_string().into() }
     }
 }
 
 impl From<MethodError> for Status {
     fn from(error: MethodError) -> Self {
-        Self::new(
-            if error.is_denied() {
-                Code::Unknown
-            } else {
-                Code::Unavailable
-            },
-            error,
-        )
+        Self::new(if error.is_denied() { Code::Unknown } else { Code::Unavailable }, error)
     }
 }
 
@@ -155,10 +145,7 @@ impl Responder {
     pub(crate) fn finish(self, status: &Status) {
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from(status.code as u16));
-        if let Ok(message) = utf8_percent_encode(&status.message, ESCAPED)
-            .to_string()
-            .parse()
-        {
+        if let Ok(message) = utf8_percent_encode(&status.message, ESCAPED).to_string().parse() {
             trailers.insert("grpc-message", message);
         }
         // An error means that the peer has gone.

@@ -154,10 +154,8 @@ impl ConnectionHandler for Handler {
                     // Spawning stores the future twice, so it is boxed.
                     server.tasks.spawn(Box::pin(subscription));
                 } else {
-                    responder.finish(&Status::new(
-                        Code::ResourceExhausted,
-                        "too many subscriptions",
-                    ));
+                    responder
+                        .finish(&Status::new(Code::ResourceExhausted, "too many subscriptions"));
                 }
             }
         })

@@ -2,14 +2,8 @@
 //!
 //! Agents take rows without the fields that only the service mesh needs, so those are left out.
 
-#![expect(
-    missing_docs,
-    reason = "the fields are those of the HTTP API, which documents them"
-)]
-#![expect(
-    clippy::struct_excessive_bools,
-    reason = "the protocol defines the fields"
-)]
+#![expect(missing_docs, reason = "the fields are those of the HTTP API, which documents them")]
+#![expect(clippy::struct_excessive_bools, reason = "the protocol defines the fields")]
 
 use std::collections::BTreeMap;
 
@@ -305,32 +299,16 @@ pub struct Values {
 impl SubscribeRequest {
     /// Returns the name of the service, and that of the peered cluster, which is usually empty.
     pub fn subject(&self) -> (&str, &str) {
-        self.subject
-            .as_ref()
-            .map_or((&self.key, ""), |it| (&it.name, &it.peer))
+        self.subject.as_ref().map_or((&self.key, ""), |it| (&it.name, &it.peer))
     }
 }
 
 impl InstanceUpdate {
     /// Returns the removal of the instance `id` of the service `name`.
     pub fn removal(node: &str, id: &str, name: &str) -> Self {
-        let node = Some(Node {
-            name: node.into(),
-            ..Node::default()
-        });
-        let service = Some(Service {
-            id: id.into(),
-            name: name.into(),
-            ..Service::default()
-        });
-        Self {
-            is_removed: true,
-            row: Some(Row {
-                node,
-                service,
-                checks: Vec::new(),
-            }),
-        }
+        let node = Some(Node { name: node.into(), ..Node::default() });
+        let service = Some(Service { id: id.into(), name: name.into(), ..Service::default() });
+        Self { is_removed: true, row: Some(Row { node, service, checks: Vec::new() }) }
     }
 }
 
@@ -338,14 +316,7 @@ impl From<wire::CheckServiceNode<'_>> for InstanceUpdate {
     fn from(row: wire::CheckServiceNode<'_>) -> Self {
         let checks = row.checks.into_iter().flatten().map(Check::from).collect();
         let (node, service) = (row.node.map(Node::from), row.service.map(Service::from));
-        Self {
-            is_removed: false,
-            row: Some(Row {
-                node,
-                service,
-                checks,
-            }),
-        }
+        Self { is_removed: false, row: Some(Row { node, service, checks }) }
     }
 }
 
@@ -358,10 +329,7 @@ impl From<wire::Node<'_>> for Node {
             datacenter: node.datacenter.into(),
             tagged_addresses: map(node.tagged_addresses, String::from),
             meta: map(node.meta, String::from),
-            indexes: Some(Indexes {
-                create: node.create_index,
-                modify: node.modify_index,
-            }),
+            indexes: Some(Indexes { create: node.create_index, modify: node.modify_index }),
             locality: node.locality.map(Locality::from),
         }
     }
@@ -369,10 +337,7 @@ impl From<wire::Node<'_>> for Node {
 
 impl From<wire::Locality<'_>> for Locality {
     fn from(locality: wire::Locality<'_>) -> Self {
-        Self {
-            region: locality.region.into(),
-            zone: locality.zone.into(),
-        }
+        Self { region: locality.region.into(), zone: locality.zone.into() }
     }
 }
 
@@ -388,18 +353,10 @@ impl From<wire::NodeService<'_>> for Service {
             meta: map(service.meta, String::from),
             port: service.port,
             ports: service.ports.into_iter().map(ServicePort::from).collect(),
-            weights: service.weights.map(|it| Pair {
-                first: it.passing,
-                second: it.warning,
-            }),
+            weights: service.weights.map(|it| Pair { first: it.passing, second: it.warning }),
             proxy: Some(Bytes::new()),
-            connect: Some(Connect {
-                native: service.connect.native,
-            }),
-            indexes: Some(Indexes {
-                create: service.create_index,
-                modify: service.modify_index,
-            }),
+            connect: Some(Connect { native: service.connect.native }),
+            indexes: Some(Indexes { create: service.create_index, modify: service.modify_index }),
             tagged_addresses: map(service.tagged_addresses, |it| Address {
                 address: it.address.into(),
                 port: it.port,
@@ -412,11 +369,7 @@ impl From<wire::NodeService<'_>> for Service {
 
 impl From<wire::ServicePort<'_>> for ServicePort {
     fn from(named: wire::ServicePort<'_>) -> Self {
-        Self {
-            port: named.port,
-            name: named.name.into(),
-            is_default: named.is_default,
-        }
+        Self { port: named.port, name: named.name.into(), is_default: named.is_default }
     }
 }
 
@@ -433,10 +386,7 @@ impl From<wire::HealthCheck<'_>> for Check {
             service_name: check.service_name.into(),
             service_tags: list(check.service_tags),
             definition: Some(check.definition.into()),
-            indexes: Some(Indexes {
-                create: check.create_index,
-                modify: check.modify_index,
-            }),
+            indexes: Some(Indexes { create: check.create_index, modify: check.modify_index }),
             check_type: check.check_type.into(),
             exposed_port: check.exposed_port,
             interval: check.interval.into(),
@@ -447,16 +397,10 @@ impl From<wire::HealthCheck<'_>> for Check {
 
 impl From<wire::HealthCheckDefinition<'_>> for Definition {
     fn from(it: wire::HealthCheckDefinition<'_>) -> Self {
-        let duration = |nanos: i64| {
-            Some(Pair {
-                first: nanos / 1_000_000_000,
-                second: nanos % 1_000_000_000,
-            })
-        };
+        let duration =
+            |nanos: i64| Some(Pair { first: nanos / 1_000_000_000, second: nanos % 1_000_000_000 });
         Self {
-            header: map(it.header, |values| Values {
-                values: list(Some(values)),
-            }),
+            header: map(it.header, |values| Values { values: list(Some(values)) }),
             interval: duration(it.interval),
             timeout: duration(it.timeout),
             deregister_after: duration(it.deregister_critical_service_after),
@@ -492,7 +436,5 @@ fn list(texts: Option<Vec<Text<'_>>>) -> Vec<String> {
 
 fn map<T, U>(pairs: Option<Map<'_, T>>, convert: impl Fn(T) -> U) -> BTreeMap<String, U> {
     let pairs = pairs.into_iter().flat_map(|it| it.0);
-    pairs
-        .map(|(key, value)| (key.into(), convert(value)))
-        .collect()
+    pairs.map(|(key, value)| (key.into(), convert(value))).collect()
 }

@@ -52,11 +52,9 @@ pub(crate) async fn serve(
 ) {
     let _open = GaugeGuard::new(&server.metrics.open);
     // The start needs far more memory than the long wait for changes, so it is freed separately.
-    let started = Box::pin(tokio::time::timeout(
-        START_TIMEOUT,
-        start(&server, body, &mut responder, peer),
-    ))
-    .await;
+    let started =
+        Box::pin(tokio::time::timeout(START_TIMEOUT, start(&server, body, &mut responder, peer)))
+            .await;
     let status = match started {
         Ok(Ok(mut subscriber)) => subscriber.follow(&server, &mut responder).await,
         Ok(Err(status)) => status,
@@ -77,15 +75,10 @@ async fn start(
     peer: IpAddr,
 ) -> Result<Subscriber, Status> {
     let busy = |reason: &dyn Display| Status::new(Code::ResourceExhausted, reason);
-    let rate = server
-        .limiter
-        .check(peer, RequestPort::Rpc, RequestKind::Read, || false);
+    let rate = server.limiter.check(peer, RequestPort::Rpc, RequestKind::Read, || false);
     rate.map_err(|it| busy(&it))?;
     // One chunk is being sent while the next is collected.
-    let buffers = server
-        .snapshot_bytes
-        .for_address(peer)
-        .try_reserve(2 * CHUNK_BYTES);
+    let buffers = server.snapshot_bytes.for_address(peer).try_reserve(2 * CHUNK_BYTES);
     let _buffers = buffers.ok_or_else(|| busy(&"too many snapshots are being sent"))?;
     let request: SubscribeRequest = grpc::read_request(body).await?;
     let (name, peer_cluster) = request.subject();
@@ -98,9 +91,7 @@ async fn start(
     let context = RequestContext {
         datacenter: parse_non_empty(&request.datacenter)
             .map_err(|_| MethodError::NoPathToDatacenter)?,
-        token: Some(request.token.clone())
-            .filter(|it| !it.is_empty())
-            .map(Into::into),
+        token: Some(request.token.clone()).filter(|it| !it.is_empty()).map(Into::into),
         consistency: Consistency::Stale,
         source: Some(peer),
         ..RequestContext::default()
@@ -115,13 +106,7 @@ async fn start(
     let mut messages = Vec::new();
     // An agent that resumes would take the instances for changes to those that it has.
     if request.index > 0 {
-        grpc::frame(
-            &Event {
-                new_snapshot_to_follow: true,
-                ..Event::default()
-            },
-            &mut messages,
-        );
+        grpc::frame(&Event { new_snapshot_to_follow: true, ..Event::default() }, &mut messages);
     }
     let mut index = Index(1);
     if let Some(key) = service {
@@ -138,11 +123,7 @@ async fn start(
         }
     }
     grpc::frame(
-        &Event {
-            index: index.0,
-            end_of_snapshot: true,
-            ..Event::default()
-        },
+        &Event { index: index.0, end_of_snapshot: true, ..Event::default() },
         &mut messages,
     );
     responder.send(messages.into()).await?;
@@ -164,31 +145,19 @@ async fn admit(
         permissions,
         permissions_changed,
     };
-    if let Some(datacenter) = context
-        .datacenter
-        .clone()
-        .filter(|_| api.is_remote(&context))
-    {
+    if let Some(datacenter) = context.datacenter.clone().filter(|_| api.is_remote(&context)) {
         // The other datacenter's servers check the token.
-        let key = service.map(|service| Key {
-            service,
-            remote: Some((datacenter, context.token)),
-        });
+        let key = service.map(|service| Key { service, remote: Some((datacenter, context.token)) });
         return Ok((
-            subscriber(
-                Arc::clone(&api.access().unrestricted),
-                Box::pin(std::future::pending()),
-            ),
+            subscriber(Arc::clone(&api.access().unrestricted), Box::pin(std::future::pending())),
             key,
         ));
     }
     let mut read_index = None;
     if let Some(service) = &service {
         // This read encodes nothing. It waits as every other does while the server's state is not complete.
-        let request = ServiceRequest {
-            service_name: service.as_str().into(),
-            ..ServiceRequest::default()
-        };
+        let request =
+            ServiceRequest { service_name: service.as_str().into(), ..ServiceRequest::default() };
         let response = api.read::<ServiceNodes>(&context, &request).await?;
         read_index = Some(response.meta.index);
     }
@@ -203,10 +172,7 @@ async fn admit(
             // For some tokens the wait ends at intervals, without a change.
             let is_unchanged = |it: Arc<Permissions>| it.fingerprint == watched.fingerprint;
             api.permissions_changed(&context, &watched).await;
-            while Box::pin(api.authorize(&context, &[]))
-                .await
-                .is_ok_and(is_unchanged)
-            {
+            while Box::pin(api.authorize(&context, &[])).await.is_ok_and(is_unchanged) {
                 api.permissions_changed(&context, &watched).await;
             }
         })
@@ -214,14 +180,8 @@ async fn admit(
         Box::pin(std::future::pending())
     };
     Ok((
-        Subscriber {
-            concealing_index,
-            ..subscriber(permissions, changed)
-        },
-        service.map(|service| Key {
-            service,
-            remote: None,
-        }),
+        Subscriber { concealing_index, ..subscriber(permissions, changed) },
+        service.map(|service| Key { service, remote: None }),
     ))
 }
 
@@ -234,9 +194,7 @@ impl Subscriber {
 
     fn may_see(&self, update: &Update) -> bool {
         self.permissions.allows(Resource::Node.read(&update.node))
-            && self
-                .permissions
-                .allows(Resource::Service.read(&update.service))
+            && self.permissions.allows(Resource::Service.read(&update.service))
     }
 
     /// Sends each change, and returns why that has ended.
@@ -267,10 +225,7 @@ impl Subscriber {
             let messages: Bytes = if change.updates.iter().all(|it| self.may_see(it)) {
                 change.frame.clone()
             } else {
-                frame_change(
-                    change.index,
-                    change.updates.iter().filter(|it| self.may_see(it)),
-                )
+                frame_change(change.index, change.updates.iter().filter(|it| self.may_see(it)))
             };
             drop(change);
             if !messages.is_empty() {

@@ -101,27 +101,17 @@ pub(crate) struct Topics {
 
 impl Update {
     pub(crate) fn to_event(&self, index: Index) -> Event {
-        Event {
-            index: index.0,
-            instance: Some(self.encoded.clone()),
-            ..Event::default()
-        }
+        Event { index: index.0, instance: Some(self.encoded.clone()), ..Event::default() }
     }
 }
 
 /// Returns one message with all `updates`, or no bytes if there are none.
 pub(crate) fn frame_change<'a>(index: Index, updates: impl Iterator<Item = &'a Update>) -> Bytes {
-    let (mut events, mut out) = (
-        updates.map(|it| it.to_event(index)).collect::<Vec<_>>(),
-        Vec::new(),
-    );
+    let (mut events, mut out) =
+        (updates.map(|it| it.to_event(index)).collect::<Vec<_>>(), Vec::new());
     // An agent's readers wake after each message, so what changed together must arrive together.
     if events.len() > 1 {
-        events = vec![Event {
-            index: index.0,
-            batch: Some(Batch { events }),
-            ..Event::default()
-        }];
+        events = vec![Event { index: index.0, batch: Some(Batch { events }), ..Event::default() }];
     }
     if let Some(event) = events.first() {
         grpc::frame(event, &mut out);
@@ -132,10 +122,7 @@ pub(crate) fn frame_change<'a>(index: Index, updates: impl Iterator<Item = &'a U
 impl Subscription {
     /// Returns the current instances, once the topic has them.
     pub(crate) async fn current(&mut self) -> Result<Arc<Version>, Status> {
-        let current = self
-            .current
-            .wait_for(|it| !it.as_ref().is_ok_and(|it| it.number == 0))
-            .await;
+        let current = self.current.wait_for(|it| !it.as_ref().is_ok_and(|it| it.number == 0)).await;
         current.map_or_else(|_| Err(Self::end(None)), |it| it.clone())
     }
 
@@ -164,14 +151,10 @@ impl Topics {
                 current: watch::Sender::new(Ok(Arc::default())),
                 changes: broadcast::Sender::new(MAX_LAG),
             };
-            self.tasks
-                .spawn(Box::pin(Arc::clone(self).run(key.clone(), topic.clone())));
+            self.tasks.spawn(Box::pin(Arc::clone(self).run(key.clone(), topic.clone())));
             topic
         });
-        Subscription {
-            current: topic.current.subscribe(),
-            changes: topic.changes.subscribe(),
-        }
+        Subscription { current: topic.current.subscribe(), changes: topic.changes.subscribe() }
     }
 
     async fn run(self: Arc<Self>, key: Key, topic: Topic) {
@@ -226,10 +209,8 @@ impl Topics {
         (datacenter, token): &(Datacenter, Option<TokenSecret>),
         topic: &Topic,
     ) -> Result<Infallible, Status> {
-        let request = ServiceRequest {
-            service_name: service.as_str().into(),
-            ..ServiceRequest::default()
-        };
+        let request =
+            ServiceRequest { service_name: service.as_str().into(), ..ServiceRequest::default() };
         let mut version = Arc::<Version>::default();
         loop {
             let context = RequestContext {
@@ -246,9 +227,8 @@ impl Topics {
                     "the other datacenter has gone back to an earlier state",
                 ));
             }
-            let rows = response.encode(&self.limiter, |rows| {
-                rows.map(|it| Arc::new(Row::new(it))).collect()
-            });
+            let rows = response
+                .encode(&self.limiter, |rows| rows.map(|it| Arc::new(Row::new(it))).collect());
             version = topic.publish(&version, index, rows.await?);
         }
     }
@@ -257,22 +237,15 @@ impl Topics {
 impl Topic {
     /// Makes `rows` the version after `old`, and broadcasts how they differ.
     fn publish(&self, old: &Version, index: Index, rows: Vec<Arc<Row>>) -> Arc<Version> {
-        let new = Arc::new(Version {
-            number: old.number + 1,
-            index,
-            rows,
-        });
+        let new = Arc::new(Version { number: old.number + 1, index, rows });
         // This comes first, so that a subscriber that has missed the broadcast finds the new version.
         self.current.send_modify(|it| *it = Ok(Arc::clone(&new)));
         if old.number == 0 {
             return new;
         }
         // Agents identify an instance by the exact spelling of its node and its ID.
-        let mut missing: HashMap<_, _> = old
-            .rows
-            .iter()
-            .map(|it| ((&*it.update.node, &*it.id), it))
-            .collect();
+        let mut missing: HashMap<_, _> =
+            old.rows.iter().map(|it| ((&*it.update.node, &*it.id), it)).collect();
         let changed = new.rows.iter().filter(|row| {
             let before = missing.remove(&(&*row.update.node, &*row.id));
             before.is_none_or(|it| !Arc::ptr_eq(it, row) && it.update.encoded != row.update.encoded)
@@ -320,10 +293,7 @@ impl Row {
     fn has_node(&self, entry: &NodeEntry) -> bool {
         self.source.as_ref().is_some_and(|(_, node, checks)| {
             Arc::ptr_eq(node, &entry.node)
-                && checks
-                    .iter()
-                    .map(Arc::as_ptr)
-                    .eq(entry.node_checks().map(Arc::as_ptr))
+                && checks.iter().map(Arc::as_ptr).eq(entry.node_checks().map(Arc::as_ptr))
         })
     }
 }
@@ -338,16 +308,9 @@ fn local_rows(
     datacenter: &Datacenter,
     old: &Version,
 ) -> Vec<Arc<Row>> {
-    let known = old
-        .rows
-        .iter()
-        .filter_map(|row| Some((Arc::as_ptr(&row.source.as_ref()?.0), row)));
+    let known = old.rows.iter().filter_map(|row| Some((Arc::as_ptr(&row.source.as_ref()?.0), row)));
     let known: HashMap<_, _> = known.collect();
-    let instances = state
-        .catalog
-        .service(service)
-        .into_iter()
-        .flat_map(|it| it.instances());
+    let instances = state.catalog.service(service).into_iter().flat_map(|it| it.instances());
     let instances = instances.filter_map(|it| Some((&**state.catalog.node(&it.node)?, it)));
     let to_row =
         |(node, instance): (&NodeEntry, &Arc<Instance>)| match known.get(&Arc::as_ptr(instance)) {

@@ -101,20 +101,14 @@ impl Filter {
         if name.len() > MAX_NAME_BYTES {
             return Err("name is longer than 255 bytes");
         } else if !name.is_empty() {
-            filter.name = Some(WildMatch::new(
-                &name.trim_end_matches('.').to_ascii_lowercase(),
-            ));
+            filter.name = Some(WildMatch::new(&name.trim_end_matches('.').to_ascii_lowercase()));
         }
         if !client.is_empty() {
             let single = |address: IpAddr| Network {
                 address,
                 prefix: if address.is_ipv4() { 32 } else { 128 },
             };
-            let network = client
-                .parse()
-                .map(single)
-                .ok()
-                .or_else(|| client.parse().ok());
+            let network = client.parse().map(single).ok().or_else(|| client.parse().ok());
             filter.client = Some(
                 network.ok_or("client is neither an address nor a network such as 10.0.0.0/8")?,
             );
@@ -132,10 +126,7 @@ impl Filter {
     pub(crate) fn selects(&self, message: &[u8], client: IpAddr) -> bool {
         self.rcode.is_none_or(|it| it == rcode(message))
             && self.client.is_none_or(|it| it.contains(client))
-            && self
-                .name
-                .as_ref()
-                .is_none_or(|it| matches_name(it, question_name(message)))
+            && self.name.as_ref().is_none_or(|it| matches_name(it, question_name(message)))
     }
 }
 
@@ -143,20 +134,12 @@ impl Filter {
 fn matches_name(pattern: &WildMatch, wire: &[u8]) -> bool {
     let mut text = [0; MAX_NAME_BYTES];
     let printable = |it: &u8| {
-        if it.is_ascii() {
-            it.to_ascii_lowercase()
-        } else {
-            b'?'
-        }
+        if it.is_ascii() { it.to_ascii_lowercase() } else { b'?' }
     };
     let bytes = labels(wire)
         .flat_map(|label| std::iter::once(b'.').chain(label.iter().map(printable)))
         .skip(1);
-    let length = text
-        .iter_mut()
-        .zip(bytes)
-        .map(|(to, from)| *to = from)
-        .count();
+    let length = text.iter_mut().zip(bytes).map(|(to, from)| *to = from).count();
     str::from_utf8(&text[..length]).is_ok_and(|it| pattern.matches(it))
 }
 
@@ -198,10 +181,7 @@ impl From<Answer<'_>> for Line {
     fn from(answer: Answer<'_>) -> Self {
         let (message, name) = (answer.message, question_name(answer.message));
         let number = |at: usize| {
-            message
-                .get(at..)
-                .and_then(<[u8]>::first_chunk)
-                .map_or(0, |it| u16::from_be_bytes(*it))
+            message.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |it| u16::from_be_bytes(*it))
         };
         let decoded = Message::from_vec(message).ok();
         let edns = decoded.as_ref().and_then(|it| it.edns.as_ref());

@@ -83,17 +83,12 @@ impl Hasher for Identity {
 
 impl Buffer {
     pub(crate) fn answers(&self) -> impl Iterator<Item = Answer<'_>> {
-        self.answers.iter().map(|(range, it)| Answer {
-            message: &self.bytes[range.clone()],
-            ..*it
-        })
+        self.answers.iter().map(|(range, it)| Answer { message: &self.bytes[range.clone()], ..*it })
     }
 
     /// Iterates over the counts, each with its name in wire format.
     pub(crate) fn counts(&self) -> impl Iterator<Item = (&[u8], &Count)> {
-        self.counts
-            .values()
-            .map(|it| (&self.bytes[it.name.clone()], it))
+        self.counts.values().map(|it| (&self.bytes[it.name.clone()], it))
     }
 
     /// Stores `bytes`, if they fit. The memory is reserved at once, but used only as it is written.
@@ -116,26 +111,11 @@ impl Buffer {
         arrived: Duration,
         time: Duration,
     ) {
-        if !tap
-            .outlets
-            .load()
-            .iter()
-            .any(|it| it.filter.selects(message, client.ip()))
-        {
+        if !tap.outlets.load().iter().any(|it| it.filter.selects(message, client.ip())) {
             return;
         }
-        let micros = time
-            .saturating_sub(arrived)
-            .as_micros()
-            .try_into()
-            .unwrap_or(u32::MAX);
-        let answer = Answer {
-            message: &[],
-            client: *client,
-            transport,
-            time,
-            micros,
-        };
+        let micros = time.saturating_sub(arrived).as_micros().try_into().unwrap_or(u32::MAX);
+        let answer = Answer { message: &[], client: *client, transport, time, micros };
         // The last quarter of the bytes is reserved for the names of counts.
         match (self.answers.len() < MAX_ANSWERS && self.bytes.len() < MAX_BYTES / 4 * 3)
             .then(|| self.store(message))
@@ -175,26 +155,11 @@ impl Buffer {
         let is_missing = rcode(message) == NXDOMAIN;
         let (name, client) = (question_name(message), client.ip().to_canonical());
         // A flood of missing names must leave space for the callers of services.
-        let limit = if is_missing {
-            MAX_COUNTS / 2
-        } else {
-            MAX_COUNTS
-        };
-        match (self.counts.len() < limit)
-            .then(|| self.store(name))
-            .flatten()
-        {
+        let limit = if is_missing { MAX_COUNTS / 2 } else { MAX_COUNTS };
+        match (self.counts.len() < limit).then(|| self.store(name)).flatten() {
             Some(name) => {
                 self.counts.reserve(MAX_COUNTS - self.counts.len());
-                self.counts.insert(
-                    key,
-                    Count {
-                        name,
-                        client,
-                        is_missing,
-                        queries: 1,
-                    },
-                );
+                self.counts.insert(key, Count { name, client, is_missing, queries: 1 });
             }
             None => self.uncounted += u64::from(!is_missing),
         }
@@ -203,10 +168,7 @@ impl Buffer {
 
     /// Counts an answer that was sent at `time`, and copies it if an outlet wants it.
     #[inline(always)]
-    #[expect(
-        clippy::inline_always,
-        reason = "a call would add a third to the cost of counting"
-    )]
+    #[expect(clippy::inline_always, reason = "a call would add a third to the cost of counting")]
     pub(crate) fn record(
         &mut self,
         tap: &Shared,
@@ -219,11 +181,7 @@ impl Buffer {
             && let Some((header, question)) = message.split_first_chunk::<HEADER_BYTES>()
             && is_authoritative(header)
         {
-            let key = hash(
-                tap.seed.0 ^ u64::from(rcode(header) == NXDOMAIN),
-                client,
-                question,
-            );
+            let key = hash(tap.seed.0 ^ u64::from(rcode(header) == NXDOMAIN), client, question);
             match &mut self.recent[position(key)] {
                 (recent, queries) if *recent == key => *queries += 1,
                 _ => self.count_other(tap, key, message, client),
@@ -289,18 +247,13 @@ impl Producer {
             return None;
         }
         let buffer = self.shard.0[0].try_lock().or_else(|| self.lock_any())?;
-        Some(Batch {
-            tap: &self.tap.0,
-            buffer,
-        })
+        Some(Batch { tap: &self.tap.0, buffer })
     }
 
     #[cold]
     fn lock_any(&self) -> Option<MutexGuard<'_, Buffer>> {
         // The task may move from one buffer to the other between two attempts.
-        [1, 0, 1]
-            .into_iter()
-            .find_map(|it| self.shard.0[it].try_lock())
+        [1, 0, 1].into_iter().find_map(|it| self.shard.0[it].try_lock())
     }
 }
 
@@ -342,10 +295,9 @@ fn hash(seed: u64, client: &SocketAddr, question: &[u8]) -> u64 {
     };
     let state = match client {
         SocketAddr::V4(it) => mix(seed, u32::from_ne_bytes(it.ip().octets()).into()),
-        SocketAddr::V6(it) => mix(
-            mix(!seed, it.ip().to_bits() as u64),
-            (it.ip().to_bits() >> 64) as u64,
-        ),
+        SocketAddr::V6(it) => {
+            mix(mix(!seed, it.ip().to_bits() as u64), (it.ip().to_bits() >> 64) as u64)
+        }
     };
     // The name ends at the first zero byte. One with such a byte in a label does not exist anyway.
     let (mut state, (words, _)) = (state, question.as_chunks());
@@ -366,10 +318,8 @@ mod tests {
 
     #[test]
     fn counts_are_exact_with_more_clients_than_recent_keys() {
-        let (tap, answer) = (
-            Tap::default(),
-            *b"\0\0\x84\0\0\x01\0\0\0\0\0\0\x03web\x06consul\0\0\x01\0\x01",
-        );
+        let (tap, answer) =
+            (Tap::default(), *b"\0\0\x84\0\0\x01\0\0\0\0\0\0\x03web\x06consul\0\0\x01\0\x01");
         tap.count_callers();
         let producer = tap.producer();
         for _ in 0..2 {

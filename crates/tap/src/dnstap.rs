@@ -81,21 +81,11 @@ impl Encoder {
         // An answer of a recursor has the flag RA, and not AA.
         let is_recursive = !is_authoritative(answer.message)
             && answer.message.get(3).is_some_and(|it| it & 0x80 != 0);
-        message.kind = if is_recursive {
-            CLIENT_RESPONSE
-        } else {
-            AUTH_RESPONSE
-        };
+        message.kind = if is_recursive { CLIENT_RESPONSE } else { AUTH_RESPONSE };
         let client = answer.client.ip().to_canonical();
         match client {
-            IpAddr::V4(ip) => ip
-                .octets()
-                .as_slice()
-                .clone_into(&mut message.client_address),
-            IpAddr::V6(ip) => ip
-                .octets()
-                .as_slice()
-                .clone_into(&mut message.client_address),
+            IpAddr::V4(ip) => ip.octets().as_slice().clone_into(&mut message.client_address),
+            IpAddr::V6(ip) => ip.octets().as_slice().clone_into(&mut message.client_address),
         }
         message.family = 1 + u32::from(client.is_ipv6());
         message.protocol = 1 + u32::from(answer.transport == Transport::Tcp);
@@ -103,11 +93,7 @@ impl Encoder {
         (message.seconds, message.nanoseconds) =
             (answer.time.as_secs(), answer.time.subsec_nanos());
         answer.message.clone_into(&mut message.response);
-        out.extend(
-            u32::try_from(self.encoded_len())
-                .unwrap_or(u32::MAX)
-                .to_be_bytes(),
-        );
+        out.extend(u32::try_from(self.encoded_len()).unwrap_or(u32::MAX).to_be_bytes());
         self.encode(out).expect("a vector grows as needed");
     }
 }
@@ -144,11 +130,8 @@ async fn connect(socket: &str) -> io::Result<Box<dyn Stream>> {
     };
     // Readers drop a writer that begins with START, as a file does.
     stream.write_all(&control_frame(READY)).await?;
-    let [escape, length, kind] = [
-        stream.read_u32().await?,
-        stream.read_u32().await?,
-        stream.read_u32().await?,
-    ];
+    let [escape, length, kind] =
+        [stream.read_u32().await?, stream.read_u32().await?, stream.read_u32().await?];
     if escape != 0 || kind != ACCEPT || !(4..=MAX_CONTROL_BYTES).contains(&length) {
         return Err(io::Error::other("the reader has not accepted the stream"));
     }
@@ -164,20 +147,11 @@ async fn forward(tail: &mut Tail, stream: &mut Box<dyn Stream>) -> io::Result<In
             // A reader sends nothing more. Noticing its end now saves the next chunk.
             _ = stream.read_u8() => return Err(io::Error::other("the reader has closed the connection")),
         };
-        stream
-            .write_all(&chunk.bytes)
-            .await
-            .inspect_err(|_| tail.count_lost(chunk.answers))?;
+        stream.write_all(&chunk.bytes).await.inspect_err(|_| tail.count_lost(chunk.answers))?;
     }
 }
 
 /// Returns a control frame: a length of 0, its true length, its type, and one field with the content type.
 fn control_frame(kind: u32) -> Vec<u8> {
-    [
-        [0, 12 + 22, kind, 1, 22]
-            .map(u32::to_be_bytes)
-            .as_flattened(),
-        CONTENT_TYPE,
-    ]
-    .concat()
+    [[0, 12 + 22, kind, 1, 22].map(u32::to_be_bytes).as_flattened(), CONTENT_TYPE].concat()
 }

@@ -117,10 +117,7 @@ impl Tap {
     ) -> std::io::Result<()> {
         if let Some(path) = config.file.clone() {
             outlet::open_log(&path).map_err(|it| {
-                std::io::Error::other(format!(
-                    "dns_config.query_log.file {}: {it}",
-                    path.display()
-                ))
+                std::io::Error::other(format!("dns_config.query_log.file {}: {it}", path.display()))
             })?;
             tasks.spawn(outlet::write_log(
                 self.open(Filter::default(), Format::Json, config.sample),
@@ -135,16 +132,10 @@ impl Tap {
             ));
         }
         if config.counts_callers {
-            *self.0.callers.lock() = Some(Arc::new(Callers::new(
-                config,
-                (api, node),
-                Box::new(classify),
-            )));
+            *self.0.callers.lock() =
+                Some(Arc::new(Callers::new(config, (api, node), Box::new(classify))));
             self.count_callers();
-            tasks.spawn(callers::report_periodically(
-                self.clone(),
-                config.report_interval,
-            ));
+            tasks.spawn(callers::report_periodically(self.clone(), config.report_interval));
         }
         Ok(())
     }
@@ -207,9 +198,7 @@ impl Tap {
             let mut outlets = Vec::clone(&shared.outlets.load());
             change(&mut outlets);
             let is_active = !outlets.is_empty() || shared.is_counting.load(Ordering::Relaxed);
-            shared
-                .has_outlets
-                .store(!outlets.is_empty(), Ordering::Relaxed);
+            shared.has_outlets.store(!outlets.is_empty(), Ordering::Relaxed);
             shared.outlets.store(Arc::new(outlets));
             shared.is_active.store(is_active, Ordering::Relaxed);
         };

@@ -77,11 +77,7 @@ impl Outlet {
     ) {
         let selected = answers.filter(|it| self.filter.selects(it.message, it.client.ip()));
         let mut sampled = selected
-            .filter(|_| {
-                self.selected
-                    .fetch_add(1, Ordering::Relaxed)
-                    .is_multiple_of(self.sample)
-            })
+            .filter(|_| self.selected.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.sample))
             .peekable();
         let mut encoder = dnstap::Encoder::default();
         // Nothing is formatted for a queue that is full.
@@ -135,18 +131,13 @@ impl Tail {
 impl Drop for Tail {
     fn drop(&mut self) {
         self.queue.close();
-        self.tap
-            .change_outlets(|all| all.retain(|it| !it.queue.is_closed()));
+        self.tap.change_outlets(|all| all.retain(|it| !it.queue.is_closed()));
     }
 }
 
 /// Opens the query log. It tells who has asked for what, so only the owner may read a new file.
 pub(crate) fn open_log(path: &Path) -> io::Result<File> {
-    OpenOptions::new()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(path)
+    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 /// Appends the lines of `tail` to a file. It is opened for each write, so it can be rotated by renaming.
@@ -154,9 +145,8 @@ pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
     let mut has_failed = false;
     loop {
         let (Chunk { bytes, answers }, file) = (tail.next().await, path.clone());
-        let written = spawn_blocking(move || open_log(&file)?.write_all(&bytes))
-            .await
-            .unwrap_or(Ok(()));
+        let written =
+            spawn_blocking(move || open_log(&file)?.write_all(&bytes)).await.unwrap_or(Ok(()));
         if let Err(error) = &written {
             tail.count_lost(answers);
             // Log once per outage.

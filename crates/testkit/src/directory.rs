@@ -32,9 +32,7 @@ impl Directory {
     /// file does not exist yet.
     pub fn lines(&self, name: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.0.join(name)).unwrap_or_default();
-        let complete = text
-            .split_inclusive('\n')
-            .filter_map(|line| line.strip_suffix('\n'));
+        let complete = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         complete.map(str::to_owned).collect()
     }
 }

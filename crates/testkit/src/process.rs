@@ -63,11 +63,7 @@ impl Process {
     pub fn start(mut command: Command, log: &Path) -> io::Result<Self> {
         let file = File::options().create(true).append(true).open(log)?;
         command.stdout(file.try_clone()?).stderr(file);
-        Ok(Self {
-            child: spawn(&mut command)?,
-            command,
-            log: log.to_owned(),
-        })
+        Ok(Self { child: spawn(&mut command)?, command, log: log.to_owned() })
     }
 
     /// Kills the process if it still runs, and starts the same command again.

@@ -44,10 +44,9 @@ impl FromStr for Address {
         let address = Self::from_text(text);
         match address.host().and_then(host_name_problem) {
             None => Ok(address),
-            Some(problem) => Err(AddressError {
-                text: text.chars().take(MAX_HOST_BYTES).collect(),
-                problem,
-            }),
+            Some(problem) => {
+                Err(AddressError { text: text.chars().take(MAX_HOST_BYTES).collect(), problem })
+            }
         }
     }
 }
@@ -161,14 +160,8 @@ mod tests {
 
     #[test]
     fn registered_string_is_preserved() {
-        for text in [
-            "",
-            "10.0.0.1",
-            "2001:db8::1",
-            "::ffff:10.0.0.1",
-            "2001:DB8::1",
-            "db.example.",
-        ] {
+        for text in ["", "10.0.0.1", "2001:db8::1", "::ffff:10.0.0.1", "2001:DB8::1", "db.example."]
+        {
             assert_eq!(Address::from_text(text).to_string(), text);
         }
     }

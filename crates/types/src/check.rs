@@ -21,8 +21,7 @@ pub const SERVICE_DRAIN: &str = "_service_drain:";
 /// Returns the ID of the service that check `id` puts in maintenance. A drain counts as
 /// maintenance.
 pub fn maintained_service(id: &str) -> Option<&str> {
-    id.strip_prefix(SERVICE_MAINTENANCE)
-        .or_else(|| id.strip_prefix(SERVICE_DRAIN))
+    id.strip_prefix(SERVICE_MAINTENANCE).or_else(|| id.strip_prefix(SERVICE_DRAIN))
 }
 
 /// The status of a health check, ordered from best to worst.
@@ -156,11 +155,7 @@ pub struct Check {
 impl Check {
     /// Returns the explanation of the status: the output, or for a maintenance check its notes.
     pub fn reason(&self) -> &str {
-        if self.is_maintenance() {
-            self.notes.trim()
-        } else {
-            self.output.trim()
-        }
+        if self.is_maintenance() { self.notes.trim() } else { self.output.trim() }
     }
 
     /// Whether this is the `serfHealth` check that the servers maintain for each member.

@@ -74,17 +74,11 @@ pub struct RequestContext {
 impl RequestContext {
     /// Creates a context with defaults for everything but the token.
     pub fn with_token(token: Option<TokenSecret>) -> Self {
-        Self {
-            token,
-            ..Self::default()
-        }
+        Self { token, ..Self::default() }
     }
 
     /// Like [`RequestContext::with_token`], for the agent's own work.
     pub fn own(token: Option<TokenSecret>) -> Self {
-        Self {
-            is_own: true,
-            ..Self::with_token(token)
-        }
+        Self { is_own: true, ..Self::with_token(token) }
     }
 }

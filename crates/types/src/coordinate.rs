@@ -34,12 +34,8 @@ impl Coordinate {
     pub const DIMENSIONS: usize = 8;
 
     /// The coordinate of a node that has no measurements yet.
-    pub const ORIGIN: Self = Self {
-        vector: [0.0; Self::DIMENSIONS],
-        error: 1.5,
-        adjustment: 0.0,
-        height: 1e-5,
-    };
+    pub const ORIGIN: Self =
+        Self { vector: [0.0; Self::DIMENSIONS], error: 1.5, adjustment: 0.0, height: 1e-5 };
 
     /// Creates a coordinate, checking its dimensions and that all components are finite.
     ///
@@ -108,9 +104,7 @@ impl Default for Coordinate {
 
 impl PartialEq for Coordinate {
     fn eq(&self, other: &Self) -> bool {
-        self.components()
-            .map(f64::to_bits)
-            .eq(other.components().map(f64::to_bits))
+        self.components().map(f64::to_bits).eq(other.components().map(f64::to_bits))
     }
 }
 impl Eq for Coordinate {}
@@ -136,10 +130,7 @@ mod tests {
 
     #[test]
     fn adjustments_apply_unless_distance_would_be_negative() {
-        let adjusted = |adjustment| Coordinate {
-            adjustment,
-            ..at(0.03)
-        };
+        let adjusted = |adjustment| Coordinate { adjustment, ..at(0.03) };
         let to = at(-0.01);
         assert_eq!(adjusted(0.01).distance(&to), Duration::from_micros(50_020));
         assert_eq!(adjusted(-0.01).distance(&to), Duration::from_micros(30_020));
@@ -150,19 +141,13 @@ mod tests {
     fn extreme_values_saturate() {
         assert_eq!(at(f64::MAX).distance(&at(f64::MIN)), Duration::MAX);
         assert_eq!(at(1e300).distance(&at(0.0)), Duration::MAX);
-        let below = Coordinate {
-            height: -5.0,
-            ..at(0.0)
-        };
+        let below = Coordinate { height: -5.0, ..at(0.0) };
         assert_eq!(below.distance(&below), Duration::ZERO);
     }
 
     #[test]
     fn coordinate_needs_eight_finite_dimensions() {
-        assert_eq!(
-            Coordinate::new(&[0.0; 8], 1.5, 0.0, 1e-5),
-            Ok(Coordinate::ORIGIN)
-        );
+        assert_eq!(Coordinate::new(&[0.0; 8], 1.5, 0.0, 1e-5), Ok(Coordinate::ORIGIN));
         for vector in [&[0.0; 7][..], &[0.0; 9], &[]] {
             let result = Coordinate::new(vector, 1.5, 0.0, 1e-5);
             assert_eq!(result, Err(CoordinateError::Dimensions));

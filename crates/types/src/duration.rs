@@ -172,11 +172,8 @@ mod tests {
 
     #[test]
     fn parses_durations_sent_by_real_clients() {
-        let millis = |milliseconds| {
-            Ok(SignedDuration::NonNegative(Duration::from_millis(
-                milliseconds,
-            )))
-        };
+        let millis =
+            |milliseconds| Ok(SignedDuration::NonNegative(Duration::from_millis(milliseconds)));
         assert_eq!(parse("10s"), millis(10_000));
         assert_eq!(parse("1h30m"), millis(5_400_000));
         assert_eq!(parse("400ms"), millis(400));
@@ -187,10 +184,7 @@ mod tests {
         assert_eq!(parse("0"), millis(0));
         assert_eq!(parse("-0s"), millis(0));
         assert_eq!(parse("+2s"), millis(2_000));
-        assert_eq!(
-            parse("-1s"),
-            Ok(SignedDuration::Negative(Duration::from_secs(1)))
-        );
+        assert_eq!(parse("-1s"), Ok(SignedDuration::Negative(Duration::from_secs(1))));
         assert_eq!(parse("999999h"), millis(999_999 * 3_600_000));
     }
 
@@ -201,25 +195,17 @@ mod tests {
         assert_eq!(text(""), "time: invalid duration \"\"");
         assert_eq!(text("20"), "time: missing unit in duration \"20\"");
         assert_eq!(text("5x"), "time: unknown unit \"x\" in duration \"5x\"");
-        for input in [
-            "-",
-            ".s",
-            "1..s",
-            "1.1.1s",
-            "s",
-            "9999999h",
-            "99999999999999999999s",
-            "1 s",
-        ] {
+        for input in ["-", ".s", "1..s", "1.1.1s", "s", "9999999h", "99999999999999999999s", "1 s"]
+        {
             assert!(parse(input).is_err(), "{input:?}");
         }
     }
 
     #[test]
     fn durations_print_as_in_go() {
-        for text in [
-            "0s", "5s", "1m0s", "1h30m0s", "400ms", "1.5s", "1m0.25s", "24h0m0s", "7ns", "1.5µs",
-        ] {
+        for text in
+            ["0s", "5s", "1m0s", "1h30m0s", "400ms", "1.5s", "1m0.25s", "24h0m0s", "7ns", "1.5µs"]
+        {
             let Ok(SignedDuration::NonNegative(duration)) = parse(text) else {
                 panic!("{text:?} is a duration");
             };

@@ -12,10 +12,7 @@ pub struct InlineString<const N: usize> {
 impl<const N: usize> InlineString<N> {
     /// Formats `arguments`, stopping before the first piece that does not fit.
     pub fn new(arguments: fmt::Arguments<'_>) -> Self {
-        let mut text = Self {
-            bytes: [0; N],
-            length: 0,
-        };
+        let mut text = Self { bytes: [0; N], length: 0 };
         // An error only means that the buffer is full. What was written so far is preserved.
         let _ = text.write_fmt(arguments);
         text

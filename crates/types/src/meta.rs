@@ -148,13 +148,7 @@ mod tests {
             let meta = Meta::from_pairs([(key.to_owned(), "x".to_owned())]);
             meta.validate_for_service().map(|()| meta)
         };
-        for key in [
-            "spring.profiles.active",
-            "a b",
-            "a/b",
-            "a:b[0]",
-            "caf\u{e9}",
-        ] {
+        for key in ["spring.profiles.active", "a b", "a/b", "a:b[0]", "caf\u{e9}"] {
             assert_eq!(validate_key(key).unwrap().get(key), Some("x"));
             assert!(Meta::validated([(key.to_owned(), String::new())]).is_err());
         }

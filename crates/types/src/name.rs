@@ -103,11 +103,7 @@ fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
     let is_bad_label = |label: &&str| !(1..=MAX_LABEL_BYTES).contains(&label.len());
     match text.split('.').find(is_bad_label) {
         None => Ok(()),
-        Some(label) => Err(NameError::Label {
-            what,
-            name: text.to_owned(),
-            bytes: label.len(),
-        }),
+        Some(label) => Err(NameError::Label { what, name: text.to_owned(), bytes: label.len() }),
     }
 }
 
@@ -115,10 +111,9 @@ fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
 /// order.
 fn compare_folded(left: &str, right: &str) -> Ordering {
     let (mut left_rest, mut right_rest) = (left.as_bytes(), right.as_bytes());
-    while let (Some((left_word, left_next)), Some((right_word, right_next))) = (
-        left_rest.split_first_chunk(),
-        right_rest.split_first_chunk(),
-    ) {
+    while let (Some((left_word, left_next)), Some((right_word, right_next))) =
+        (left_rest.split_first_chunk(), right_rest.split_first_chunk())
+    {
         match fold_word(*left_word).cmp(&fold_word(*right_word)) {
             Ordering::Equal => (left_rest, right_rest) = (left_next, right_next),
             unequal => return unequal,
@@ -126,9 +121,7 @@ fn compare_folded(left: &str, right: &str) -> Ordering {
     }
     // One side has fewer than eight bytes left. Compare the next eight bytes, padded with zeros. If
     // they are equal, the shorter string is a prefix of the longer one.
-    first_word(left_rest)
-        .cmp(&first_word(right_rest))
-        .then_with(|| left.len().cmp(&right.len()))
+    first_word(left_rest).cmp(&first_word(right_rest)).then_with(|| left.len().cmp(&right.len()))
 }
 
 /// Returns the first eight bytes, zero-padded and case-folded.
@@ -364,19 +357,10 @@ mod tests {
             "a".repeat(64).parse::<ServiceName>(),
             Err(NameError::Label { bytes: 64, .. })
         ));
-        assert!(matches!(
-            "".parse::<NodeName>(),
-            Err(NameError::Empty { .. })
-        ));
-        assert!(matches!(
-            "a..b".parse::<NodeName>(),
-            Err(NameError::Label { bytes: 0, .. })
-        ));
+        assert!(matches!("".parse::<NodeName>(), Err(NameError::Empty { .. })));
+        assert!(matches!("a..b".parse::<NodeName>(), Err(NameError::Label { bytes: 0, .. })));
         let long = [bytes_63.as_str(); 4].join(".");
-        assert!(matches!(
-            long.parse::<NodeName>(),
-            Err(NameError::Length { bytes: 255, .. })
-        ));
+        assert!(matches!(long.parse::<NodeName>(), Err(NameError::Length { bytes: 255, .. })));
     }
 
     #[test]
@@ -390,13 +374,7 @@ mod tests {
     #[test]
     fn datacenters_fold_to_lower_case() {
         assert_eq!("DC1".parse::<Datacenter>().unwrap().as_str(), "dc1");
-        assert!(matches!(
-            "d.c".parse::<Datacenter>(),
-            Err(DatacenterError::Characters(_))
-        ));
-        assert!(matches!(
-            "".parse::<Datacenter>(),
-            Err(DatacenterError::Length(0))
-        ));
+        assert!(matches!("d.c".parse::<Datacenter>(), Err(DatacenterError::Characters(_))));
+        assert!(matches!("".parse::<Datacenter>(), Err(DatacenterError::Length(0))));
     }
 }

@@ -45,22 +45,18 @@ impl<T> NameRules<T> {
 
     /// Iterates over the rules for names and prefixes that start with `prefix`.
     pub fn below<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a T> {
-        [&self.exact, &self.prefixes]
-            .into_iter()
-            .flat_map(move |rules| {
-                let from_prefix = rules.range::<str, _>((Included(prefix), Unbounded));
-                let matching = from_prefix.take_while(move |(name, _)| name.starts_with(prefix));
-                matching.map(|(_, rule)| rule)
-            })
+        [&self.exact, &self.prefixes].into_iter().flat_map(move |rules| {
+            let from_prefix = rules.range::<str, _>((Included(prefix), Unbounded));
+            let matching = from_prefix.take_while(move |(name, _)| name.starts_with(prefix));
+            matching.map(|(_, rule)| rule)
+        })
     }
 
     /// Converts every rule.
     pub fn map<U>(&self, convert: impl Fn(&T) -> U) -> NameRules<U> {
         let [exact, prefixes] = [&self.exact, &self.prefixes].map(|rules| {
             let rules = rules.iter();
-            rules
-                .map(|(name, it)| (name.clone(), convert(it)))
-                .collect()
+            rules.map(|(name, it)| (name.clone(), convert(it))).collect()
         });
         NameRules { exact, prefixes }
     }

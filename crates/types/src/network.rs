@@ -48,10 +48,7 @@ impl FromStr for Network {
 
 impl From<ipnet::IpNet> for Network {
     fn from(network: ipnet::IpNet) -> Self {
-        Self {
-            address: network.network(),
-            prefix: network.prefix_len(),
-        }
+        Self { address: network.network(), prefix: network.prefix_len() }
     }
 }
 
@@ -74,25 +71,13 @@ mod tests {
             ("::/0", "::1", true),
         ] {
             let network: Network = network.parse().unwrap();
-            assert_eq!(
-                network.contains(ip.parse().unwrap()),
-                contains,
-                "{network} {ip}"
-            );
+            assert_eq!(network.contains(ip.parse().unwrap()), contains, "{network} {ip}");
         }
     }
 
     #[test]
     fn invalid_cidr_is_rejected() {
-        for text in [
-            "10.0.0.0",
-            "10.0.0.0/33",
-            "::/129",
-            "x/8",
-            "10.0.0.0/",
-            "/8",
-            "",
-        ] {
+        for text in ["10.0.0.0", "10.0.0.0/33", "::/129", "x/8", "10.0.0.0/", "/8", ""] {
             assert!(text.parse::<Network>().is_err(), "{text}");
         }
     }

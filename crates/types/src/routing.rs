@@ -25,10 +25,8 @@ impl Locality {
 
     /// Returns `None` if both parts are empty.
     pub fn new(region: &str, zone: &str) -> Option<Self> {
-        (!region.is_empty() || !zone.is_empty()).then(|| Self {
-            region: region.into(),
-            zone: zone.into(),
-        })
+        (!region.is_empty() || !zone.is_empty())
+            .then(|| Self { region: region.into(), zone: zone.into() })
     }
 
     /// Returns the locality of a node with this metadata.
@@ -39,18 +37,12 @@ impl Locality {
 
     /// Returns `meta` with this locality in place of the one that it has.
     pub fn add_to(&self, meta: &Meta) -> Meta {
-        let others = meta
-            .iter()
-            .filter(|(key, _)| !Self::META_KEYS.contains(key));
+        let others = meta.iter().filter(|(key, _)| !Self::META_KEYS.contains(key));
         let own = Self::META_KEYS
             .into_iter()
             .zip([&*self.region, &*self.zone])
             .filter(|(_, it)| !it.is_empty());
-        Meta::from_pairs(
-            others
-                .chain(own)
-                .map(|(key, value)| (key.to_owned(), value.to_owned())),
-        )
+        Meta::from_pairs(others.chain(own).map(|(key, value)| (key.to_owned(), value.to_owned())))
     }
 }
 
@@ -64,9 +56,7 @@ impl FromStr for Locality {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let locality = text
-            .split_once('/')
-            .and_then(|(region, zone)| Self::new(region, zone));
+        let locality = text.split_once('/').and_then(|(region, zone)| Self::new(region, zone));
         locality.ok_or_else(|| format!("{text:?} is not of the form REGION/ZONE"))
     }
 }
@@ -121,10 +111,7 @@ pub struct RoutingHints {
 const KEYS: [(&str, &str); 3] = [
     ("dns-ttl", "a duration such as 30s, or a number of seconds"),
     ("dns-locality", "zone, zone+srv or off"),
-    (
-        "dns-min-healthy",
-        "a number of instances, or a share from 0% to 100%",
-    ),
+    ("dns-min-healthy", "a number of instances, or a share from 0% to 100%"),
 ];
 
 impl RoutingHints {
@@ -132,19 +119,12 @@ impl RoutingHints {
     pub fn from_meta(meta: &Meta) -> Self {
         let values = KEYS.map(|(key, _)| meta.get(key));
         let [ttl, locality, minimum] = values;
-        let (ttl, locality) = (
-            ttl.and_then(parse_seconds),
-            locality.and_then(|it| it.parse().ok()),
-        );
+        let (ttl, locality) =
+            (ttl.and_then(parse_seconds), locality.and_then(|it| it.parse().ok()));
         let count = minimum.and_then(|it| it.parse().ok());
-        let percent = minimum
-            .and_then(|it| it.strip_suffix('%')?.parse().ok())
-            .filter(|it| *it <= 100);
-        let is_valid = [
-            ttl.is_some(),
-            locality.is_some(),
-            count.is_some() || percent.is_some(),
-        ];
+        let percent =
+            minimum.and_then(|it| it.strip_suffix('%')?.parse().ok()).filter(|it| *it <= 100);
+        let is_valid = [ttl.is_some(), locality.is_some(), count.is_some() || percent.is_some()];
         Self {
             ttl,
             locality,
@@ -180,10 +160,7 @@ impl RoutingHints {
 
     /// Describes each key with an invalid value.
     pub fn problems(self) -> impl Iterator<Item = String> {
-        let invalid = KEYS
-            .into_iter()
-            .zip(self.invalid)
-            .filter(|(_, is_invalid)| *is_invalid);
+        let invalid = KEYS.into_iter().zip(self.invalid).filter(|(_, is_invalid)| *is_invalid);
         invalid.map(|((key, expected), _)| {
             format!("an instance's {key} is ignored, because it is not {expected}")
         })

@@ -17,10 +17,7 @@ pub fn split_tags(list: &str) -> Vec<String> {
             None => tags.push(part.to_owned()),
         }
     }
-    tags.iter()
-        .map(|it| it.trim().to_owned())
-        .filter(|it| !it.is_empty())
-        .collect()
+    tags.iter().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty()).collect()
 }
 
 #[cfg(test)]

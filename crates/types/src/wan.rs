@@ -159,11 +159,7 @@ mod tests {
         let remaining = remaining
             .filter(|(tag, _)| tag.starts_with("lan"))
             .map(|(_, entry)| entry.address.to_string());
-        (
-            service.address.to_string(),
-            service.port,
-            remaining.collect(),
-        )
+        (service.address.to_string(), service.port, remaining.collect())
     }
 
     #[test]
@@ -173,21 +169,11 @@ mod tests {
         let translate_with = |more: &[_]| translated(&[&agent_tags, more].concat());
         let wan = ("wan", "198.51.100.2", 9081);
         assert_eq!(translate_with(&[]), ("10.0.0.2".into(), 81, vec![]));
-        assert_eq!(
-            translate_with(&[wan]),
-            ("198.51.100.2".into(), 9081, vec![])
-        );
+        assert_eq!(translate_with(&[wan]), ("198.51.100.2".into(), 9081, vec![]));
         // Port 0 leaves the port unchanged.
         assert_eq!(translate_with(&[("wan", "198.51.100.2", 0)]).1, 81);
         // The IPv6 address is kept only if it has the same port.
-        assert_eq!(
-            translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2,
-            ["2001:db8::2"]
-        );
-        assert!(
-            translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 7)])
-                .2
-                .is_empty()
-        );
+        assert_eq!(translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2, ["2001:db8::2"]);
+        assert!(translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 7)]).2.is_empty());
     }
 }

@@ -46,31 +46,20 @@ impl WatchDefinition {
         let definitions = field.one_or_many(Self::read)?;
         let count = definitions.len();
         if count > MAX_WATCHES {
-            return field.reject(format!(
-                "{count} watches, at most {MAX_WATCHES} are allowed"
-            ));
+            return field.reject(format!("{count} watches, at most {MAX_WATCHES} are allowed"));
         }
         Some(definitions)
     }
 
     fn read(field: &mut Field<'_>) -> Option<Self> {
-        let (options, handler, token) = field.object(|it| {
-            (
-                read_watch_options(it),
-                RawHandler::read(it),
-                it.get("token"),
-            )
-        })?;
+        let (options, handler, token) =
+            field.object(|it| (read_watch_options(it), RawHandler::read(it), it.get("token")))?;
         // Validate both the subject and the handler before returning, so that both errors are
         // reported. The argument `""` is the prefix of option names in error messages; for
         // command-line flags it would be `-`.
         let subject = field.ok_or_reject(options.validate(""));
         let handler = field.ok_or_reject(handler.validate());
-        Some(Self {
-            subject: subject?,
-            handler: handler?,
-            token,
-        })
+        Some(Self { subject: subject?, handler: handler?, token })
     }
 }
 
@@ -156,9 +145,5 @@ fn http_handler(mut settings: CheckSettings) -> Result<Handler, String> {
 
 /// Returns `default` if `configured` is zero, which means unset.
 fn or_default(configured: Duration, default: Duration) -> Duration {
-    if configured.is_zero() {
-        default
-    } else {
-        configured
-    }
+    if configured.is_zero() { default } else { configured }
 }

@@ -70,14 +70,8 @@ mod tests {
     #[tokio::test]
     async fn secrets_among_the_arguments_are_masked() {
         let runner = CheckRunner::new(RunnerConfig::default());
-        let change = WatchUpdate {
-            index: 1,
-            content: String::new(),
-        };
-        for args in [
-            &["echo", "--token", "first-value"][..],
-            &["/missing --token first-value"],
-        ] {
+        let change = WatchUpdate { index: 1, content: String::new() };
+        for args in [&["echo", "--token", "first-value"][..], &["/missing --token first-value"]] {
             let args = args.iter().map(ToString::to_string).collect();
             let handler = Handler::Script(args, Duration::from_secs(60));
 

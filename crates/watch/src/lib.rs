@@ -91,12 +91,10 @@ impl Watches {
         // Whatever remains in `unmatched` is dropped on return, which stops those watches.
         let mut unmatched = mem::take(&mut *running);
         for definition in definitions {
-            running.push(
-                match unmatched.iter().position(|(it, _)| it == definition) {
-                    Some(at) => unmatched.swap_remove(at),
-                    None => (definition.clone(), self.spawn(definition.clone())),
-                },
-            );
+            running.push(match unmatched.iter().position(|(it, _)| it == definition) {
+                Some(at) => unmatched.swap_remove(at),
+                None => (definition.clone(), self.spawn(definition.clone())),
+            });
         }
         set_count(&self.shared.metrics.watches, running.len());
     }
@@ -113,11 +111,7 @@ impl Watches {
 /// Runs one watch until `cancel` fires. A handler that is running at that time is allowed to
 /// finish, because the handler itself may have triggered the reload.
 async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: CancellationToken) {
-    let WatchDefinition {
-        subject,
-        handler,
-        token,
-    } = definition;
+    let WatchDefinition { subject, handler, token } = definition;
     let (watch, watch_metrics) = (subject.to_string(), &shared.metrics);
     let on_error = |error: &ReadError, delay: Duration| {
         // A stopping agent aborts the read; that is not a failure.
@@ -128,10 +122,7 @@ async fn run_watch(definition: WatchDefinition, shared: Arc<Shared>, cancel: Can
         tracing::warn!(%watch, "watch read failed, retrying in {delay:?}: {error}");
     };
     let mut watcher = Watcher::new(shared.client.with_token(token.as_deref()), subject);
-    while let Some(change) = cancel
-        .run_until_cancelled(watcher.next_change(on_error))
-        .await
-    {
+    while let Some(change) = cancel.run_until_cancelled(watcher.next_change(on_error)).await {
         let outcome = match handler.run(&change, &shared.runner).await {
             Ok(output) => {
                 tracing::debug!(%watch, output, "watch handler succeeded");

@@ -115,21 +115,14 @@ impl WatchOptions {
             _ => return Err(format!("{dash}type={kind}: expected {TYPES}")),
         };
         self.reject_unused_filters(kind, dash)?;
-        Ok(Subject {
-            resource,
-            parameters: self.parameters(),
-        })
+        Ok(Subject { resource, parameters: self.parameters() })
     }
 
     /// Rejects filters that the type does not support, rather than silently ignoring them.
     fn reject_unused_filters(&self, kind: &str, dash: &str) -> Result<(), String> {
         // Each filter's name, whether it is set, and the watch types that support it.
         let filters = [
-            (
-                "filter",
-                self.filter.is_some(),
-                &["services", "service", "nodes", "checks"][..],
-            ),
+            ("filter", self.filter.is_some(), &["services", "service", "nodes", "checks"][..]),
             ("key", self.key.is_some(), &["key"]),
             ("name", self.name.is_some(), &["event"]),
             ("passingonly", self.passing_only.is_some(), &["service"]),
@@ -141,9 +134,7 @@ impl WatchOptions {
         for (name, is_set, kinds) in filters {
             if is_set && !kinds.contains(&kind) {
                 let kinds = kinds.join(" and ");
-                return Err(format!(
-                    "{dash}{name} is not for {dash}type={kind}, only for {kinds}"
-                ));
+                return Err(format!("{dash}{name} is not for {dash}type={kind}, only for {kinds}"));
             }
         }
         Ok(())
@@ -181,10 +172,7 @@ impl Subject {
         client: &HttpClient,
         index: u64,
     ) -> Result<Indexed<String>, ReadError> {
-        let blocking = (index > 0).then_some(BlockingQuery {
-            index,
-            wait: BLOCKING_WAIT,
-        });
+        let blocking = (index > 0).then_some(BlockingQuery { index, wait: BLOCKING_WAIT });
         let keys = || KvClient::new(client.clone(), self.parameters.clone());
         let (index, content) = match &self.resource {
             Resource::Key(key) => {

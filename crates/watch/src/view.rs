@@ -33,12 +33,7 @@ pub struct Watcher {
 impl Watcher {
     /// Creates a watcher whose first change is the current state.
     pub fn new(client: HttpClient, subject: Subject) -> Self {
-        Self {
-            client,
-            subject,
-            index: 0,
-            last: None,
-        }
+        Self { client, subject, index: 0, last: None }
     }
 
     /// Waits for the next change. Calls `on_error` for each failed read, with the backoff that

@@ -262,11 +262,7 @@ fn parse_duration(field: &mut Field<'_>) -> Option<i64> {
 fn duration_or_copy(fields: &mut Fields<'_>, name: &'static str, copy: &'static str) -> i64 {
     let nanoseconds = fields.get_with(name, parse_duration);
     let copied = fields.get_with(copy, parse_duration);
-    if nanoseconds == 0 {
-        copied
-    } else {
-        nanoseconds
-    }
+    if nanoseconds == 0 { copied } else { nanoseconds }
 }
 
 fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
@@ -385,10 +381,7 @@ mod tests {
         let sent = registration(&json!({"Service": "web", "Port": 80, "Meta": {},
             "Connect": {"Native": true}, "Proxy": proxy}));
         let bytes = encode(&RegisterRequest::new(&sent));
-        let (_, arrived) = decode::<RegisterRequest<'_>>(&bytes)
-            .unwrap()
-            .validate()
-            .unwrap();
+        let (_, arrived) = decode::<RegisterRequest<'_>>(&bytes).unwrap().validate().unwrap();
         assert_eq!(arrived.service, sent.service);
         let shown = json!(NodeService::from_model(&sent.service.unwrap()));
         let expected = json!({"Config": {"a": 0}, "LocalServicePort": 1, "Mode": "", "MeshGateway": {}, "Expose": {}});

@@ -254,10 +254,7 @@ pub(super) fn tagged_addresses_to_wire(node: &Model) -> Option<Map<'_, Text<'_>>
 /// Borrows a node's locality for a row.
 pub(super) fn locality_to_wire(node: &Model) -> Option<Locality<'_>> {
     let locality = node.locality.as_deref()?;
-    Some(Locality {
-        region: (&*locality.region).into(),
-        zone: (&*locality.zone).into(),
-    })
+    Some(Locality { region: (&*locality.region).into(), zone: (&*locality.zone).into() })
 }
 
 /// Borrows tags for a row, in their registered order.

@@ -43,16 +43,8 @@ record! {
 
 /// Returns the passthrough fields of a check that an agent runs at this interval and with this timeout.
 pub fn check_schedule(interval: Duration, timeout: Duration) -> Option<PassthroughFields> {
-    let (interval, timeout) = (
-        duration::format(interval).into(),
-        duration::format(timeout).into(),
-    );
-    CheckPassthrough {
-        interval,
-        timeout,
-        ..CheckPassthrough::default()
-    }
-    .to_stored()
+    let (interval, timeout) = (duration::format(interval).into(), duration::format(timeout).into());
+    CheckPassthrough { interval, timeout, ..CheckPassthrough::default() }.to_stored()
 }
 
 /// Returns the part that an instance would have in a service mesh: its `Kind`, or `connect-native`.
@@ -79,10 +71,7 @@ pub fn without_dropped_fields(service: &Service, stored: &Service) -> Service {
     if kept.ports.is_empty() {
         fields.ports.clear();
     }
-    Service {
-        passthrough: fields.to_stored(),
-        ..service.clone()
-    }
+    Service { passthrough: fields.to_stored(), ..service.clone() }
 }
 
 /// A record that the catalog stores as a [`PassthroughFields`].

@@ -88,10 +88,7 @@ impl NodeService<'_> {
             return Err(PortsError::Defaults(defaults.len()));
         };
         if self.port != 0 && self.port != default.port {
-            return Err(PortsError::Conflict {
-                port: self.port,
-                default: default.port,
-            });
+            return Err(PortsError::Conflict { port: self.port, default: default.port });
         }
         Ok(())
     }
@@ -138,17 +135,11 @@ mod tests {
         assert_eq!(error(&[(" ", 80, true)]), PortsError::Name(" ".into()));
         assert_eq!(error(&[("http", 0, true)]), PortsError::Number(0));
         assert_eq!(error(&[("http", 65_536, true)]), PortsError::Number(65_536));
-        assert_eq!(
-            error(&[http, ("HTTP", 81, false)]),
-            PortsError::Duplicate("HTTP".into())
-        );
+        assert_eq!(error(&[http, ("HTTP", 81, false)]), PortsError::Duplicate("HTTP".into()));
         assert_eq!(error(&[("http", 80, false)]), PortsError::Defaults(0));
         assert_eq!(error(&[http, ("grpc", 81, true)]), PortsError::Defaults(2));
         assert_eq!(error(&[http].repeat(257)), PortsError::TooMany(257));
-        let conflict = PortsError::Conflict {
-            port: 81,
-            default: 80,
-        };
+        let conflict = PortsError::Conflict { port: 81, default: 80 };
         assert_eq!(service(81, &[http]).validate_ports(), Err(conflict));
     }
 }

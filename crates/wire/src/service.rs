@@ -291,10 +291,7 @@ impl<'a> CheckServiceNode<'a> {
 
 impl From<herald_types::Weights> for Weights {
     fn from(weights: herald_types::Weights) -> Self {
-        Self {
-            passing: weights.passing.into(),
-            warning: weights.warning.into(),
-        }
+        Self { passing: weights.passing.into(), warning: weights.warning.into() }
     }
 }
 
@@ -302,10 +299,8 @@ impl From<herald_types::Weights> for Weights {
 fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
     let pairs = service.tagged_addresses.iter().flat_map(|all| all.iter());
     let pairs = pairs.map(|(name, tagged)| {
-        let address = ServiceAddress {
-            address: tagged.address.to_string().into(),
-            port: tagged.port.into(),
-        };
+        let address =
+            ServiceAddress { address: tagged.address.to_string().into(), port: tagged.port.into() };
         ((&**name).into(), address)
     });
     Map(pairs.collect())

@@ -45,10 +45,7 @@ pub enum DecodeErrorKind {
 
 impl<E: Into<DecodeErrorKind>> From<E> for DecodeError {
     fn from(reason: E) -> Self {
-        Self {
-            field: "",
-            reason: reason.into(),
-        }
+        Self { field: "", reason: reason.into() }
     }
 }
 

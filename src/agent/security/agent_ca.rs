@@ -66,11 +66,9 @@ pub(in crate::agent) fn start_requesting(config: &Config, api: &Api, tasks: &Tas
     if !config.tls.select(Protocol::Https).is_issued {
         return;
     }
-    let (Some(store), Some(https), Some(rpc)) = (
-        config.security.source.store(),
-        &config.http.tls,
-        &config.rpc_pool.tls,
-    ) else {
+    let (Some(store), Some(https), Some(rpc)) =
+        (config.security.source.store(), &config.http.tls, &config.rpc_pool.tls)
+    else {
         return;
     };
     let mut dns_names = vec!["localhost".to_owned()];

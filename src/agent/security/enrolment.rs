@@ -83,9 +83,7 @@ pub(in crate::agent) fn prepare(config: &mut Config) -> Result<bool, Credentials
             _ => store.create_authority()?,
         }
     }
-    let mut key = store
-        .saved_gossip_key()
-        .or_else(|| secret.map(|it| it.gossip_key.clone()));
+    let mut key = store.saved_gossip_key().or_else(|| secret.map(|it| it.gossip_key.clone()));
     if config.identity.server && store.has_joined(Role::Server) {
         key = key.or(Some(store.root_key()?.gossip_key()));
     }
@@ -142,9 +140,7 @@ pub(in crate::agent) fn start(
     let exit = exit.clone();
     tasks.spawn(async move {
         if let Err(error) = applicant.run().await {
-            exit.trigger(ExitReason::Failed(format!(
-                "cannot join the closed cluster: {error}"
-            )));
+            exit.trigger(ExitReason::Failed(format!("cannot join the closed cluster: {error}")));
         }
     });
 }
@@ -163,13 +159,8 @@ impl Applicant {
         if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
             return self.keep_renewing().await;
         }
-        if let Some(secret) = security
-            .secret
-            .as_ref()
-            .filter(|_| is_pending(&self.config))
-        {
-            self.obtain(|| Credential::Proof(secret.proof.clone()))
-                .await?;
+        if let Some(secret) = security.secret.as_ref().filter(|_| is_pending(&self.config)) {
+            self.obtain(|| Credential::Proof(secret.proof.clone())).await?;
         }
         if self.config.identity.server {
             rotation::follow(self.store, &self.membership).await;
@@ -183,8 +174,7 @@ impl Applicant {
         let token = || self.config.api.access.tokens.get(TokenKind::Agent);
         let mut min_age = BACKOFF[0];
         loop {
-            self.obtain(|| Credential::Token(token().as_deref().map(Into::into)))
-                .await?;
+            self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
             let received = clock::now();
             let delay = renewal_delay(self.tls.expiry().unwrap_or(0));
             let is_outdated = timeout(delay, self.tls.wait_until_outdated()).await.is_ok();
@@ -239,10 +229,8 @@ impl Applicant {
         server: &tags::Server,
         credential: Credential,
     ) -> Result<(), CredentialsError> {
-        let (tls, node) = (
-            self.tls.for_datacenter(&server.datacenter),
-            self.config.identity.node.as_str(),
-        );
+        let (tls, node) =
+            (self.tls.for_datacenter(&server.datacenter), self.config.identity.node.as_str());
         enrol(server.address, &tls, node, credential, self.store.clone()).await?;
         let config = Arc::clone(&self.config);
         spawn_blocking(move || load_files(&config)).await?
@@ -287,14 +275,7 @@ pub(in crate::agent) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn Co
     }
     let client_name = config.certificate_name(Role::Client);
     let issues = store.is_some() || delegation.is_some();
-    issues.then(|| {
-        Issuer {
-            client_name,
-            store,
-            delegation,
-        }
-        .into_handler()
-    })
+    issues.then(|| Issuer { client_name, store, delegation }.into_handler())
 }
 
 /// Lets a token have a certificate for a node if it may write that node.

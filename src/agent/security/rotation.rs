@@ -58,13 +58,8 @@ fn adopt_newest(
     announced: u32,
 ) -> Result<Option<(u32, String)>, PkiError> {
     let (root, saved) = (store.root_key()?, store.generation()?);
-    let tags = members
-        .iter()
-        .flat_map(|it| it.iter())
-        .filter_map(|it| it.tags.get(ROTATION));
-    let newest = tags
-        .filter_map(|tag| root.read_announcement(tag))
-        .fold(saved, u32::max);
+    let tags = members.iter().flat_map(|it| it.iter()).filter_map(|it| it.tags.get(ROTATION));
+    let newest = tags.filter_map(|tag| root.read_announcement(tag)).fold(saved, u32::max);
     if newest > saved {
         store.advance_to(newest)?;
     }

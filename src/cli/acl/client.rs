@@ -39,10 +39,7 @@ pub(super) enum Key<'a> {
 
 impl AclFlags {
     pub(super) fn client(&self) -> Result<AclClient> {
-        Ok(AclClient {
-            http: self.connection.client()?,
-            parameters: self.read.parameters(),
-        })
+        Ok(AclClient { http: self.connection.client()?, parameters: self.read.parameters() })
     }
 
     /// Builds a client that sends `token`, and ignores the token flags and variables.

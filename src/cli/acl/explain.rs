@@ -56,21 +56,11 @@ pub(super) fn explain(options: &ExplainOptions) -> Result<(), Exit> {
             let default = field("DefaultPolicy");
             // Otherwise `allow` next to `denied` would look like a contradiction.
             let is_exempt = default == "allow" && !is_allowed;
-            let remark = if is_exempt {
-                ", which never grants this"
-            } else {
-                ""
-            };
+            let remark = if is_exempt { ", which never grants this" } else { "" };
             rows.push(row!["Rule:", "none applies"]);
-            rows.push(row![
-                "Source:",
-                format!("default policy {default:?}{remark}")
-            ]);
+            rows.push(row!["Source:", format!("default policy {default:?}{remark}")]);
         } else {
-            rows.extend([
-                row!["Rule:", field("Rule")],
-                row!["Source:", field("Source")],
-            ]);
+            rows.extend([row!["Rule:", field("Rule")], row!["Source:", field("Source")]]);
         }
         table(&rows).trim_end().to_owned()
     })?;
@@ -120,9 +110,7 @@ pub(super) fn suggest(options: &SuggestOptions) -> Result<()> {
         return Ok(());
     }
     let prefix = options.accessor_id.as_deref();
-    let wanted = prefix
-        .map(|it| client.complete_id(&TOKEN, it))
-        .transpose()?;
+    let wanted = prefix.map(|it| client.complete_id(&TOKEN, it)).transpose()?;
     let all = client.get("dry-run").context("Error reading the dry run")?;
     let is_wanted = |it: &&Value| wanted.as_ref().is_none_or(|id| it[TOKEN.id] == *id);
     let findings: Value = items(&all).iter().filter(is_wanted).cloned().collect();

@@ -268,10 +268,7 @@ pub(super) fn load_secret(argument: &str) -> Result<String> {
         "The secret is the name of a file: put @ before it"
     );
     let secret = load_text(argument)?.trim().to_owned();
-    ensure!(
-        !secret.is_empty() || argument.is_empty(),
-        "No secret found in {argument}"
-    );
+    ensure!(!secret.is_empty() || argument.is_empty(), "No secret found in {argument}");
     Ok(secret)
 }
 

@@ -149,10 +149,7 @@ fn format_grant(grant: &Value) -> Vec<String> {
     if let Some(service) = field("ServiceName") {
         vec![format!("{service} ({datacenters})")]
     } else if let Some(node) = field("NodeName") {
-        vec![format!(
-            "{node} (Datacenter: {})",
-            text(&grant["Datacenter"])
-        )]
+        vec![format!("{node} (Datacenter: {})", text(&grant["Datacenter"]))]
     } else if let Some(template) = field("TemplateName") {
         let name = Some(text(&grant["TemplateVariables"]["Name"])).filter(|it| !it.is_empty());
         let name = name.map(|name| format!("{INDENT}Name: {name}"));

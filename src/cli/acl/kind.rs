@@ -59,11 +59,7 @@ pub(super) const ROLE: Kind = Kind {
     noun: "role",
     path: "role",
     list_path: "roles",
-    lines: &[
-        ("ID", "ID", true),
-        ("Name", "Name", true),
-        ("Description", "Description", true),
-    ],
+    lines: &[("ID", "ID", true), ("Name", "Name", true), ("Description", "Description", true)],
     ..POLICY
 };
 

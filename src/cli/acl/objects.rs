@@ -12,15 +12,8 @@ use crate::cli::connection::parameter;
 use crate::cli::print;
 
 /// The fields that `update -no-merge` retains, because they identify the object or cannot change.
-const PERMANENT: [&str; 7] = [
-    "ID",
-    "AccessorID",
-    "Name",
-    "Type",
-    "AuthMethod",
-    "Local",
-    "ExpirationTime",
-];
+const PERMANENT: [&str; 7] =
+    ["ID", "AccessorID", "Name", "Type", "AuthMethod", "Local", "ExpirationTime"];
 
 /// The flags that set the fields of one kind of object.
 pub(super) trait Fields: clap::Args {

@@ -55,11 +55,8 @@ fn read(options: &ReadOptions) -> Result<()> {
     let template = options.acl.client()?.get(&path);
     let template = template.context("Error reading the templated policy")?;
     let rules = template["Template"].as_str().unwrap_or_default().trim();
-    let variables = if rules.contains("{{.Name}}") {
-        "name (required, as in -var name:web)"
-    } else {
-        "none"
-    };
+    let variables =
+        if rules.contains("{{.Name}}") { "name (required, as in -var name:web)" } else { "none" };
     options.format.print(&template, || {
         let [name, description] = ["TemplateName", "Description"].map(|it| text(&template[it]));
         format!(

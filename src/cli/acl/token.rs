@@ -89,10 +89,7 @@ pub(super) fn create(options: &NewToken) -> Result<()> {
     options.common.apply(&mut token, |_| false)?;
     ensure!(
         // During a dry run, a token is useful without grants, but only if it can be told apart.
-        grants::has_any(&token)
-            || token["Description"]
-                .as_str()
-                .is_some_and(|it| !it.is_empty()),
+        grants::has_any(&token) || token["Description"].as_str().is_some_and(|it| !it.is_empty()),
         "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, \
          -service-identity, -node-identity, or -templated-policy at least once; a token \
          without permissions needs a -description"
@@ -220,13 +217,7 @@ pub(super) fn read(options: &ReadOptions) -> Result<()> {
         let roles = sections("Role", ROLE, "ExpandedRoles");
         let policies = sections("Policy", POLICY, "ExpandedPolicies");
         let default = format!("Default Policy: {}", text(&token["AgentACLDefaultPolicy"]));
-        chain!(
-            [output.describe(&TOKEN, &token)],
-            roles,
-            policies,
-            [default]
-        )
-        .join("\n")
+        chain!([output.describe(&TOKEN, &token)], roles, policies, [default]).join("\n")
     })
 }
 

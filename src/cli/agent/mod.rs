@@ -65,10 +65,8 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     let matches = flags::matches::<Options>("agent", arguments)?;
     let options = Options::from_arg_matches(&matches)?;
     let mut files: Vec<(usize, PathBuf)> = Vec::new();
-    for (id, paths) in [
-        ("config_file", &options.config_file),
-        ("config_dir", &options.config_dir),
-    ] {
+    for (id, paths) in [("config_file", &options.config_file), ("config_dir", &options.config_dir)]
+    {
         // Files and directories are merged in command-line order.
         let positions = matches.indices_of(id).into_iter().flatten();
         files.extend(positions.zip(paths.iter().cloned()));
@@ -104,14 +102,8 @@ const INTERFACE_VARIABLES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "client_addr",
         [
-            (
-                "HERALD_CLIENT_INTERFACE",
-                "client (HERALD_CLIENT_INTERFACE)",
-            ),
-            (
-                "CONSUL_CLIENT_INTERFACE",
-                "client (CONSUL_CLIENT_INTERFACE)",
-            ),
+            ("HERALD_CLIENT_INTERFACE", "client (HERALD_CLIENT_INTERFACE)"),
+            ("CONSUL_CLIENT_INTERFACE", "client (CONSUL_CLIENT_INTERFACE)"),
         ],
     ),
 ];
@@ -295,11 +287,7 @@ impl Signals {
     async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> StopRequest {
         // A requested stop is a success, whether or not the agent leaves.
         let stop_request = |should_leave: bool| {
-            if should_leave {
-                StopRequest::Leave
-            } else {
-                StopRequest::Stop { code: 0 }
-            }
+            if should_leave { StopRequest::Leave } else { StopRequest::Stop { code: 0 } }
         };
         loop {
             tokio::select! {
@@ -363,13 +351,8 @@ mod tests {
         let flags = read(line);
         assert_eq!(flags.fragments, ["x", "y"]);
         let shown = flags.settings.iter();
-        let shown: Vec<String> = shown
-            .map(|setting| format!("{:?}", setting.value))
-            .collect();
-        assert_eq!(
-            shown,
-            ["Number(2)", "Pair(\"a\", \"1\")", "Pair(\"b\", \"2\")"]
-        );
+        let shown: Vec<String> = shown.map(|setting| format!("{:?}", setting.value)).collect();
+        assert_eq!(shown, ["Number(2)", "Pair(\"a\", \"1\")", "Pair(\"b\", \"2\")"]);
     }
 
     #[test]

@@ -105,14 +105,8 @@ impl AgentSelf {
 
     /// Returns the name that `herald tls cert create` gives the certificate of this agent.
     pub(super) fn certificate_name(&self) -> Result<String> {
-        let DnsSettings {
-            datacenter, domain, ..
-        } = &self.dns;
-        let role = if self.dns.is_server {
-            "server"
-        } else {
-            "client"
-        };
+        let DnsSettings { datacenter, domain, .. } = &self.dns;
+        let role = if self.dns.is_server { "server" } else { "client" };
         validate_name(&format!("{role}.{datacenter}.{domain}"))
     }
 

@@ -97,10 +97,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
         bail!("-dnssec needs -secondary knot");
     }
     if options.client_subnet
-        && !matches!(
-            options.resolver,
-            Some(Resolver::Unbound | Resolver::Dnsmasq)
-        )
+        && !matches!(options.resolver, Some(Resolver::Unbound | Resolver::Dnsmasq))
     {
         bail!("-client-subnet works with unbound and dnsmasq");
     }
@@ -131,11 +128,7 @@ impl Options {
         let (servers, default_domains, default_name) = if self.dns_addr.is_empty() {
             let agent = agent::fetch(&self.connection)?;
             let server = agent.reachable_address(&self.connection, self.tls)?;
-            (
-                vec![server],
-                agent.domains()?,
-                Some(agent.certificate_name()?),
-            )
+            (vec![server], agent.domains()?, Some(agent.certificate_name()?))
         } else {
             (self.servers(), vec![DEFAULT_DOMAIN.to_owned()], None)
         };
@@ -147,11 +140,7 @@ impl Options {
                 ca_file: self.tls_ca.clone(),
             })
         });
-        let domains = if self.domain.is_empty() {
-            default_domains
-        } else {
-            self.domain.clone()
-        };
+        let domains = if self.domain.is_empty() { default_domains } else { self.domain.clone() };
         let reverse_zones = self.reverse.iter().copied().flat_map(reverse::zones);
         Ok(Forwarding {
             servers: servers.into_iter().unique().collect(),
@@ -164,11 +153,7 @@ impl Options {
 
     /// Returns the addresses of `-dns-addr`, whose default port depends on `-tls`.
     fn servers(&self) -> Vec<SocketAddr> {
-        let port = if self.tls {
-            DEFAULT_DNS_TLS_PORT
-        } else {
-            DEFAULT_DNS_PORT
-        };
+        let port = if self.tls { DEFAULT_DNS_TLS_PORT } else { DEFAULT_DNS_PORT };
         let parsed = self.dns_addr.iter().map(|it| parse_name_server(it, port));
         parsed.flatten().collect()
     }

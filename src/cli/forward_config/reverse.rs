@@ -15,10 +15,7 @@ pub(super) fn parse_network(text: &str) -> Result<Network> {
         "this would forward all reverse lookups to herald; specify the networks of your nodes"
     );
     let truncated = network.truncated();
-    ensure!(
-        network == truncated,
-        "host bits are set; did you mean {truncated}?"
-    );
+    ensure!(network == truncated, "host bits are set; did you mean {truncated}?");
     Ok(network)
 }
 
@@ -45,7 +42,5 @@ pub(super) fn zones(network: Network) -> Vec<String> {
     let first_zone = first_address >> (address_bits - zone_bits);
     // Each bit added by the rounding doubles the number of zones.
     let offsets = 0..1 << (zone_bits - network.prefix);
-    offsets
-        .map(|offset| zone_name(first_zone + offset))
-        .collect()
+    offsets.map(|offset| zone_name(first_zone + offset)).collect()
 }

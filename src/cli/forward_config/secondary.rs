@@ -56,8 +56,7 @@ impl Primaries {
     /// Calls `write` with the key's name and secret, or returns an empty string if there is no key.
     fn with_key(&self, write: impl Fn(&str, &str) -> String) -> String {
         let key = self.key.as_ref();
-        key.map(|key| write(&key.name, &key.secret))
-            .unwrap_or_default()
+        key.map(|key| write(&key.name, &key.secret)).unwrap_or_default()
     }
 }
 
@@ -67,13 +66,11 @@ fn bind(primaries: &Primaries) -> String {
         format!("key \"{name}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\n")
     });
     let key_clause = primaries.with_key(|name, _| format!(" key \"{name}\""));
-    let servers = primaries.each_server("\n", |it| {
-        format!("        {} port {}{key_clause};", it.ip(), it.port())
-    });
+    let servers = primaries
+        .each_server("\n", |it| format!("        {} port {}{key_clause};", it.ip(), it.port()));
     let addresses = primaries.servers.iter().map(SocketAddr::ip).unique();
-    let tcp_only_servers = addresses
-        .map(|ip| format!("server {ip} {{ tcp-only yes; }};"))
-        .join("\n");
+    let tcp_only_servers =
+        addresses.map(|ip| format!("server {ip} {{ tcp-only yes; }};")).join("\n");
     format!(
         "\
 # Save as /etc/bind/herald.conf, include that file in named.conf.local and restart BIND.

@@ -100,10 +100,7 @@ impl Forwarding {
 
     fn validate_server_count(&self, resolver: &str, max: usize) -> Result<()> {
         let count = self.servers.len();
-        ensure!(
-            count <= max,
-            "{resolver} supports at most {max} agents, but {count} were given"
-        );
+        ensure!(count <= max, "{resolver} supports at most {max} agents, but {count} were given");
         Ok(())
     }
 }
@@ -138,9 +135,7 @@ Domains={zones}
 
 fn dnsmasq(forwarding: &Forwarding) -> String {
     let servers = forwarding.each_zone("\n", |zone| {
-        forwarding.each_server("\n", |it| {
-            format!("server=/{zone}/{}#{}", it.ip(), it.port())
-        })
+        forwarding.each_server("\n", |it| format!("server=/{zone}/{}#{}", it.ip(), it.port()))
     });
     let domains = forwarding.domains.join("/");
     let subnet = if forwarding.has_client_subnet {
@@ -174,24 +169,19 @@ fn unbound(forwarding: &Forwarding) -> String {
     let private = per_zone("private-domain", "");
     let local = per_zone("local-zone", " transparent");
     let name = forwarding.name_suffix();
-    let servers = forwarding.each_server("\n", |it| {
-        format!("    stub-addr: {}@{}{name}", it.ip(), it.port())
+    let servers = forwarding
+        .each_server("\n", |it| format!("    stub-addr: {}@{}{name}", it.ip(), it.port()));
+    let (trust, use_tls) = forwarding.tls.as_ref().map_or_else(Default::default, |tls| {
+        let trust = match &tls.ca_file {
+            Some(path) => {
+                format!("    # Applies to all zones.\n    tls-cert-bundle: \"{path}\"\n")
+            }
+            None => "    tls-system-cert: yes\n".to_owned(),
+        };
+        (trust, "\n    stub-tls-upstream: yes")
     });
-    let (trust, use_tls) = forwarding
-        .tls
-        .as_ref()
-        .map_or_else(Default::default, |tls| {
-            let trust = match &tls.ca_file {
-                Some(path) => {
-                    format!("    # Applies to all zones.\n    tls-cert-bundle: \"{path}\"\n")
-                }
-                None => "    tls-system-cert: yes\n".to_owned(),
-            };
-            (trust, "\n    stub-tls-upstream: yes")
-        });
-    let stubs = forwarding.each_zone("\n", |zone| {
-        format!("stub-zone:\n    name: \"{zone}.\"\n{servers}{use_tls}")
-    });
+    let stubs = forwarding
+        .each_zone("\n", |zone| format!("stub-zone:\n    name: \"{zone}.\"\n{servers}{use_tls}"));
     let subnet = if forwarding.has_client_subnet {
         let servers =
             forwarding.each_server("\n", |it| format!("    send-client-subnet: {}", it.ip()));
@@ -279,16 +269,9 @@ fn knot(forwarding: &Forwarding) -> Result<String> {
             return address;
         };
         let ca_file = ca_file.as_ref().map(|path| format!(", ca_file='{path}'"));
-        format!(
-            "{{{address}, hostname='{name}'{}}}",
-            ca_file.unwrap_or_default()
-        )
+        format!("{{{address}, hostname='{name}'{}}}", ca_file.unwrap_or_default())
     });
-    let action = if forwarding.tls.is_some() {
-        "TLS_FORWARD"
-    } else {
-        "FORWARD"
-    };
+    let action = if forwarding.tls.is_some() { "TLS_FORWARD" } else { "FORWARD" };
     Ok(format!(
         "\
 -- Add to /etc/knot-resolver/kresd.conf, above other policy rules, and restart Knot Resolver 5.

@@ -73,11 +73,8 @@ impl Options {
             (false, true) => format!("{}:", entry.key),
             (false, false) => String::new(),
         };
-        let value = if self.base64 {
-            BASE64.encode(&entry.value).into_bytes()
-        } else {
-            entry.value
-        };
+        let value =
+            if self.base64 { BASE64.encode(&entry.value).into_bytes() } else { entry.value };
         // The result is bytes rather than a string, because a value need not be UTF-8.
         [label.into_bytes(), value].concat()
     }

@@ -145,9 +145,7 @@ impl Job<'_> {
         http.timeout = TTL;
         let mut parameters = self.options.read.datacenter();
         let sessions = SessionClient::new(http.clone(), parameters.clone());
-        let created = sessions
-            .create(&self.session_name(), TTL, self.behavior())
-            .await;
+        let created = sessions.create(&self.session_name(), TTL, self.behavior()).await;
         let session = created.context("failed to create session");
         let session = session.context(ACQUISITION_FAILED)?;
         // A stale read could show the lock as held after another contender has taken it.
@@ -232,11 +230,7 @@ impl Job<'_> {
 
     fn start(&self) -> Result<ForegroundProcess> {
         let (words, variables) = (self.command_line(), [("CONSUL_LOCK_HELD", "true")]);
-        let input = if self.options.pass_stdin {
-            StdinMode::Inherited
-        } else {
-            StdinMode::Null
-        };
+        let input = if self.options.pass_stdin { StdinMode::Inherited } else { StdinMode::Null };
         let program = ForegroundProcess::spawn(&words, &variables, input, SIGNAL_POLICY);
         program.with_context(|| format!("exec: {:?}", words[0]))
     }

@@ -196,10 +196,9 @@ impl Lock {
         match lock_entry {
             // Without the shared key nobody is a holder, even if contender keys exist.
             None => sessions.clear(),
-            Some(entry) if self.limit == 1 => ensure!(
-                entry.flags == LOCK_FLAGS,
-                "Existing key does not match lock use"
-            ),
+            Some(entry) if self.limit == 1 => {
+                ensure!(entry.flags == LOCK_FLAGS, "Existing key does not match lock use");
+            }
             Some(entry) => {
                 let listed = self.listed_holders(entry)?;
                 // A holder must be both listed and alive. The next write prunes the dead ones.

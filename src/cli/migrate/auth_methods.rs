@@ -42,10 +42,7 @@ pub(super) fn snapshot_warning(listed: &[ListedMethod], members: &[Value]) -> Op
 fn saves_only_the_first(build: &str) -> bool {
     let numbers = build.split(|character: char| !character.is_ascii_digit());
     let version: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
-    matches!(
-        version[..],
-        [1, 0..=7, ..] | [1, 8, 0..=9, ..] | [1, 9, 0..=4, ..]
-    )
+    matches!(version[..], [1, 0..=7, ..] | [1, 8, 0..=9, ..] | [1, 9, 0..=4, ..])
 }
 
 /// Names each method that only one of `listed` and `imported` has.
@@ -68,9 +65,7 @@ pub(super) fn compare(listed: &[ListedMethod], imported: &Acl) -> Vec<Finding> {
     }
     for row in imported.all(AuthMethod::KIND) {
         let name = AuthMethod::from_row(imported, row).name;
-        let is_listed = listed
-            .iter()
-            .any(|method| method.name.eq_ignore_ascii_case(&name));
+        let is_listed = listed.iter().any(|method| method.name.eq_ignore_ascii_case(&name));
         if !is_listed {
             let text =
                 format!("Consul has lost {name} at a restart, and herald would bring it back");
@@ -97,10 +92,7 @@ mod tests {
 
     #[test]
     fn method_that_no_file_has_is_named_with_the_cure() {
-        let listed = [ListedMethod {
-            name: "second".to_owned(),
-            method_type: "jwt".to_owned(),
-        }];
+        let listed = [ListedMethod { name: "second".to_owned(), method_type: "jwt".to_owned() }];
         let findings = compare(&listed, &Acl::default());
         assert_eq!(findings.len(), 1);
         assert!(findings[0].fix.contains("auth-method update -name second"));

@@ -46,9 +46,7 @@ pub(super) fn compare(config: &Config, settings: &Value) -> Option<Finding> {
         Some(directory) => directory.path(),
         None => identity.data_dir.as_deref()?,
     };
-    let running = Path::new(settings["DataDir"].as_str()?)
-        .canonicalize()
-        .ok()?;
+    let running = Path::new(settings["DataDir"].as_str()?).canonicalize().ok()?;
     // Files without `data_dir` have a warning of their own.
     let is_missing = configured == Path::new(ASSUMED_DATA_DIR);
     if is_missing || configured.canonicalize().is_ok_and(|path| path == running) {

@@ -152,11 +152,7 @@ fn check_members(agent: &Value, members: &[Value]) -> Vec<Finding> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let tag = |member: &Value, name: &str| text(&member["Tags"][name]);
     let names = |wanted: &dyn Fn(&Value) -> bool| {
-        members
-            .iter()
-            .filter(|it| wanted(it))
-            .map(|it| text(&it["Name"]))
-            .collect_vec()
+        members.iter().filter(|it| wanted(it)).map(|it| text(&it["Name"])).collect_vec()
     };
     // Status 1 is alive, and 4 is failed.
     let servers = names(&|it| tag(it, "role") == "consul" && it["Status"] == 1);
@@ -213,15 +209,9 @@ fn check_agent(config: &Value) -> Vec<Finding> {
 
 fn check_state(imported: &Imported) -> Vec<Finding> {
     const CHECK: &str = "state";
-    let mut findings = vec![Status::Ok.finding(
-        CHECK,
-        format!("herald would take over {}", imported.kept()),
-        "",
-    )];
-    let lost = imported
-        .left_out
-        .losses()
-        .map(|it| format!("would be lost: {it}"));
+    let mut findings =
+        vec![Status::Ok.finding(CHECK, format!("herald would take over {}", imported.kept()), "")];
+    let lost = imported.left_out.losses().map(|it| format!("would be lost: {it}"));
     findings.extend(lost.map(|text| Status::Warning.finding(CHECK, text, "")));
     let mesh = mesh_services(&imported.state);
     if !mesh.is_empty() {
@@ -238,10 +228,8 @@ fn check_state(imported: &Imported) -> Vec<Finding> {
     let acl = &imported.state.acl;
     for policy in acl.all(Policy::KIND).map(|row| Policy::from_row(acl, row)) {
         if let Err(problem) = herald_acl::rule::parse(policy.rules.as_deref().unwrap_or_default()) {
-            let text = format!(
-                "herald cannot read the rules of the policy {}: {problem}",
-                policy.name
-            );
+            let text =
+                format!("herald cannot read the rules of the policy {}: {problem}", policy.name);
             findings.push(Status::Failure.finding(
                 "acl",
                 text,
@@ -258,10 +246,7 @@ fn mesh_services(state: &State) -> Vec<&str> {
         let row = herald_api::wire::NodeService::new(instance);
         !row.kind.is_empty() || row.connect.native
     };
-    let services = state
-        .catalog
-        .services()
-        .filter(|it| it.instances().any(uses_mesh));
+    let services = state.catalog.services().filter(|it| it.instances().any(uses_mesh));
     services.map(|it| it.name.as_str()).collect()
 }
 
@@ -273,10 +258,7 @@ fn check_files(files: &[PathBuf], findings: &mut Vec<Finding>) -> Option<Config>
         findings.push(Status::Warning.finding(CHECK, "no files were checked", fix));
         return None;
     }
-    let flags = Flags {
-        files: files.to_vec(),
-        ..Flags::default()
-    };
+    let flags = Flags { files: files.to_vec(), ..Flags::default() };
     match Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config)) {
         Ok(config) => {
             findings.push(Status::Ok.finding(CHECK, "herald would start with these files", ""));

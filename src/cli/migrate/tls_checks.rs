@@ -40,10 +40,7 @@ pub(super) async fn run(config: Option<&Config>, files: Option<&AgentFiles>) -> 
     let results: Vec<_> = runs.buffered(MAX_RUNS).collect().await;
     let passed = results.iter().filter(|warning| warning.is_none()).count();
     if passed > 0 {
-        let text = format!(
-            "{passed} of {} checks with TLS work in herald",
-            results.len()
-        );
+        let text = format!("{passed} of {} checks with TLS work in herald", results.len());
         findings.push(Status::Ok.finding(CHECK, text, ""));
     }
     findings.extend(results.into_iter().flatten());
@@ -76,9 +73,7 @@ fn registered(files: &AgentFiles) -> Vec<Candidate> {
     let candidates = checks.map(|(id, check)| Candidate {
         name: format!("the check {id}"),
         kind: check.kind.clone(),
-        origin: CheckOrigin::Api {
-            service_address: None,
-        },
+        origin: CheckOrigin::Api { service_address: None },
     });
     candidates.collect()
 }

@@ -42,17 +42,11 @@ struct GetOptions {
 }
 
 fn get_config(options: &GetOptions) -> Result<()> {
-    let settings = options
-        .target
-        .get(CONFIGURATION)
-        .context("Error querying Autopilot configuration")?;
+    let settings =
+        options.target.get(CONFIGURATION).context("Error querying Autopilot configuration")?;
     for name in SETTINGS {
         let value = &settings[name];
-        let text = if name.ends_with("Tag") {
-            value.to_string()
-        } else {
-            plain(value)
-        };
+        let text = if name.ends_with("Tag") { value.to_string() } else { plain(value) };
         print(&format!("{name} = {}\n", escape(&text)));
     }
     Ok(())
@@ -101,21 +95,13 @@ fn set_config(options: &SetOptions) -> Result<()> {
         json!(options.upgrade_version_tag),
     ];
     // Consul's servers reset what is left out, so send everything, on the condition that it is current.
-    let mut settings = options
-        .target
-        .get(CONFIGURATION)
-        .context("Error querying Autopilot configuration")?;
-    for (name, value) in SETTINGS
-        .into_iter()
-        .zip(values)
-        .filter(|(_, it)| !it.is_null())
-    {
+    let mut settings =
+        options.target.get(CONFIGURATION).context("Error querying Autopilot configuration")?;
+    for (name, value) in SETTINGS.into_iter().zip(values).filter(|(_, it)| !it.is_null()) {
         settings[name] = value;
     }
     let condition = vec![format!("cas={}", settings["ModifyIndex"])];
-    let is_set = options
-        .target
-        .request(Method::PUT, CONFIGURATION, condition, &settings);
+    let is_set = options.target.request(Method::PUT, CONFIGURATION, condition, &settings);
     let is_set = is_set.context("Error setting Autopilot configuration")?;
     anyhow::ensure!(
         is_set == true,
@@ -136,43 +122,22 @@ struct StateOptions {
 }
 
 fn state(options: &StateOptions) -> Result<()> {
-    let state = options
-        .target
-        .get("autopilot/state")
-        .context("Error querying Autopilot state")?;
+    let state = options.target.get("autopilot/state").context("Error querying Autopilot state")?;
     if options.format == Format::Json {
         print(&format!("{state:#}\n"));
         return Ok(());
     }
-    let columns = [
-        "Name",
-        "Address",
-        "Status",
-        "Healthy",
-        "HeraldVersion",
-        "LastContact",
-        "Lag",
-        "Problem",
-    ];
-    let servers = state["Servers"]
-        .as_object()
-        .into_iter()
-        .flat_map(|it| it.values());
-    let rows = servers
-        .map(|it: &Value| columns.map(|name| plain(&it[name])))
-        .sorted();
+    let columns =
+        ["Name", "Address", "Status", "Healthy", "HeraldVersion", "LastContact", "Lag", "Problem"];
+    let servers = state["Servers"].as_object().into_iter().flat_map(|it| it.values());
+    let rows = servers.map(|it: &Value| columns.map(|name| plain(&it[name]))).sorted();
     print(&table(&[
         row!["Healthy:", state["Healthy"]],
         row!["Failure Tolerance:", state["FailureTolerance"]],
     ]));
     print(&format!(
         "\n{}",
-        table(
-            &[columns.map(str::to_owned)]
-                .into_iter()
-                .chain(rows)
-                .collect_vec()
-        )
+        table(&[columns.map(str::to_owned)].into_iter().chain(rows).collect_vec())
     ));
     Ok(())
 }

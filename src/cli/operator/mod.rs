@@ -122,9 +122,7 @@ struct Server {
 
 fn list_peers(options: &ListOptions) -> Result<()> {
     let (target, client) = (&options.target, options.target.connection.client()?);
-    let configuration = target
-        .get("raft/configuration")
-        .context("Error getting the servers")?;
+    let configuration = target.get("raft/configuration").context("Error getting the servers")?;
     let configuration = Configuration::deserialize(configuration)?;
     if configuration.servers.is_empty() {
         bail!("Error getting the servers: this server is not in a cluster yet");
@@ -137,14 +135,8 @@ fn list_peers(options: &ListOptions) -> Result<()> {
     let members: Vec<Member> = members.unwrap_or_default();
     // Only a leader knows how far the others are, and without one the request would wait.
     let has_leader = configuration.servers.iter().any(|it| it.leader);
-    let autopilot = has_leader
-        .then(|| target.get("autopilot/state").ok())
-        .flatten();
-    print(&table(&rows(
-        configuration,
-        &members,
-        &autopilot.unwrap_or_default(),
-    )));
+    let autopilot = has_leader.then(|| target.get("autopilot/state").ok()).flatten();
+    print(&table(&rows(configuration, &members, &autopilot.unwrap_or_default())));
     Ok(())
 }
 
@@ -224,9 +216,7 @@ struct TransferOptions {
 
 fn transfer_leader(options: &TransferOptions) -> Result<()> {
     let id = parameter("id", options.id.as_slice());
-    let reply = options
-        .target
-        .request(Method::POST, "raft/transfer-leader", id, &Value::Null);
+    let reply = options.target.request(Method::POST, "raft/transfer-leader", id, &Value::Null);
     let leader = plain(&reply.context("Error transferring leadership")?["Leader"]);
     print(&table(&[row![format!("Success: the leader is {leader}")]]));
     Ok(())
@@ -243,23 +233,14 @@ struct UsageOptions {
 }
 
 fn usage(options: &UsageOptions) -> Result<()> {
-    let global = options
-        .all_datacenters
-        .then(|| "global".to_owned())
-        .into_iter()
-        .collect();
+    let global = options.all_datacenters.then(|| "global".to_owned()).into_iter().collect();
     let reply = options
         .target
         .request(Method::GET, "usage", global, &Value::Null)
         .context("Error fetching usage information")?;
     let mut rows = vec![row!["Datacenter", "Nodes", "Services", "Instances"]];
     for (name, it) in reply["Usage"].as_object().into_iter().flatten() {
-        rows.push(row![
-            name,
-            it["Nodes"],
-            it["Services"],
-            it["ServiceInstances"]
-        ]);
+        rows.push(row![name, it["Nodes"], it["Services"], it["ServiceInstances"]]);
     }
     print(&table(&rows));
     Ok(())
@@ -281,11 +262,7 @@ mod tests {
         let servers = [server(1, true), server(2, false), server(3, false)].join(",");
         let text = format!(r#"{{"Servers": [{servers}], "Index": 0}}"#);
         let members: Vec<Member> = serde_json::from_str(members).unwrap();
-        table(&rows(
-            serde_json::from_str(&text).unwrap(),
-            &members,
-            &Value::Null,
-        ))
+        table(&rows(serde_json::from_str(&text).unwrap(), &members, &Value::Null))
     }
 
     #[test]

@@ -24,12 +24,7 @@ struct StatusOptions {
 }
 
 fn status(options: &StatusOptions) -> Result<()> {
-    print_upgrade(
-        &options
-            .target
-            .get("upgrade")
-            .context("Error reading the upgrade's status")?,
-    );
+    print_upgrade(&options.target.get("upgrade").context("Error reading the upgrade's status")?);
     Ok(())
 }
 
@@ -43,9 +38,7 @@ struct FinalizeOptions {
 }
 
 fn finalize(options: &FinalizeOptions) -> Result<()> {
-    let upgrade = options
-        .target
-        .request(Method::PUT, "upgrade/finalize", Vec::new(), &Value::Null);
+    let upgrade = options.target.request(Method::PUT, "upgrade/finalize", Vec::new(), &Value::Null);
     print_upgrade(&upgrade.context("Error finalizing the upgrade")?);
     Ok(())
 }
@@ -62,15 +55,9 @@ fn print_upgrade(upgrade: &Value) {
 pub(in crate::cli) fn describe(upgrade: &Value) -> String {
     let (outdated, delay) = (items(&upgrade["Outdated"]), plain(&upgrade["FinalizeIn"]));
     if upgrade["CanGoBack"] != true {
-        format!(
-            "not possible, the data needs herald {} or later",
-            plain(&upgrade["Release"])
-        )
+        format!("not possible, the data needs herald {} or later", plain(&upgrade["Release"]))
     } else if !outdated.is_empty() {
-        format!(
-            "possible; not upgraded yet: {}",
-            outdated.iter().map(plain).join(", ")
-        )
+        format!("possible; not upgraded yet: {}", outdated.iter().map(plain).join(", "))
     } else if delay.is_empty() {
         "possible until `herald operator upgrade finalize`".to_owned()
     } else {

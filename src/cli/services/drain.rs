@@ -73,20 +73,13 @@ fn print_report(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Resul
     let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
         (0, []) => "it knows no live server".to_owned(),
         (count, []) => {
-            let action = if undo {
-                "Ended the drain of"
-            } else {
-                "Drained"
-            };
-            print(&format!(
-                "{action} service: {id} ({count} of {count} servers confirmed)\n"
-            ));
+            let action = if undo { "Ended the drain of" } else { "Drained" };
+            print(&format!("{action} service: {id} ({count} of {count} servers confirmed)\n"));
             return Ok(());
         }
-        (_, servers) => format!(
-            "no confirmation arrived within {wait} from {}",
-            servers.iter().join(", ")
-        ),
+        (_, servers) => {
+            format!("no confirmation arrived within {wait} from {}", servers.iter().join(", "))
+        }
     };
     eprintln!("The agent applied the change to service {id} and keeps syncing it, but {reason}.");
     Err(Exit::Code(EXIT_UNCONFIRMED))

@@ -161,8 +161,7 @@ fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
 /// Returns a service's ID, or its name if it has no ID.
 fn service_id(service: &Value) -> Option<String> {
     let id = string_field(service, "id").filter(|id| !id.is_empty());
-    id.or_else(|| string_field(service, "name"))
-        .map(str::to_owned)
+    id.or_else(|| string_field(service, "name")).map(str::to_owned)
 }
 
 /// Builds the API's definition of the service `name` from the flags.
@@ -248,11 +247,7 @@ fn service_for_api(service: Value) -> Value {
         let value = match key.as_str() {
             "checks" | "check" => {
                 let is_list_key = key == "checks";
-                let target = if is_list_key {
-                    &mut checks
-                } else {
-                    &mut trailing_checks
-                };
+                let target = if is_list_key { &mut checks } else { &mut trailing_checks };
                 match value {
                     Value::Array(values) => target.extend(values.into_iter().map(check_for_api)),
                     value => target.push(check_for_api(value)),
@@ -291,10 +286,8 @@ fn weights_for_api(weights: Value) -> Value {
     let Value::Object(members) = weights else {
         return weights;
     };
-    let mut complete = Map::from_iter([
-        ("passing".to_owned(), json!(1)),
-        ("warning".to_owned(), json!(1)),
-    ]);
+    let mut complete =
+        Map::from_iter([("passing".to_owned(), json!(1)), ("warning".to_owned(), json!(1))]);
     let explicit = members.into_iter();
     complete.extend(explicit.map(|(key, value)| (key.to_ascii_lowercase(), value)));
     Value::Object(complete)

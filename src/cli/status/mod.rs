@@ -124,10 +124,7 @@ struct Service {
 pub(super) fn run(options: &Options) -> Result<(), Exit> {
     let client = options.connection.client()?;
     if options.wait {
-        return Ok(block_on(servers::wait_until_safe(
-            &client,
-            options.timeout,
-        ))??);
+        return Ok(block_on(servers::wait_until_safe(&client, options.timeout))??);
     }
     if options.watch {
         return Ok(block_on(watch(&client, options.format))??);
@@ -187,10 +184,8 @@ async fn report_security(client: &HttpClient) -> bool {
 /// Prints the services whose critical instances the agent keeps in DNS answers.
 async fn report_guard(client: &HttpClient) {
     // The agent may have no DNS.
-    let guarded: serde_json::Map<String, Value> = client
-        .get("/v1/agent/dns/guarded")
-        .await
-        .unwrap_or_default();
+    let guarded: serde_json::Map<String, Value> =
+        client.get("/v1/agent/dns/guarded").await.unwrap_or_default();
     for (service, reason) in guarded {
         let text = format!(
             "{service}: {}, so DNS still answers with some of them",
@@ -220,10 +215,9 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
         let mut last_printed = String::new();
         loop {
             let (index, text) = match response {
-                Ok((index, response)) => (
-                    index,
-                    describe(&response, &servers::fetch(client).await, format)?.1,
-                ),
+                Ok((index, response)) => {
+                    (index, describe(&response, &servers::fetch(client).await, format)?.1)
+                }
                 // Later errors are shown and retried. An index of 0 makes the next read
                 // non-blocking.
                 Err(error) => (0, describe_error(&error, format)),
@@ -281,10 +275,7 @@ impl Overview {
         let (instances_line, staleness_note) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
             let staleness_note = " (as of the last leader)";
-            (
-                format!("{down} down, {} total{staleness_note}", instances.all),
-                staleness_note,
-            )
+            (format!("{down} down, {} total{staleness_note}", instances.all), staleness_note)
         } else {
             (format!("{} of {} up", instances.up, instances.all), "")
         };
@@ -345,11 +336,7 @@ impl Overview {
             row![it.name, state, up, since, it.output]
         });
         let troubled_count = self.services.down.saturating_add(self.services.degraded);
-        section(
-            row!["Service", "State", "Up", "Since", "Why"],
-            rows,
-            troubled_count,
-        )
+        section(row!["Service", "State", "Up", "Since", "Why"], rows, troubled_count)
     }
 
     fn failovers(&self) -> String {

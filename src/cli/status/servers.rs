@@ -25,22 +25,14 @@ pub(super) async fn fetch(client: &HttpClient) -> Value {
 
 /// Returns the names of the servers whose report has `flag` set.
 fn flagged(summary: &Value, flag: &str) -> String {
-    let servers = items(&summary["Servers"])
-        .iter()
-        .filter(|it| it[flag] == true);
+    let servers = items(&summary["Servers"]).iter().filter(|it| it[flag] == true);
     servers.map(|it| plain(&it["Name"])).join(", ")
 }
 
 /// Returns the report of the server that has the newest scheduled snapshot.
 fn newest_backup(summary: &Value) -> Option<&Value> {
-    let servers = items(&summary["Servers"])
-        .iter()
-        .filter(|it| it["Backup"].is_object());
-    servers.max_by_key(|it| {
-        it["Backup"]["LastSuccess"]
-            .as_str()
-            .and_then(clock::Utc::parse)
-    })
+    let servers = items(&summary["Servers"]).iter().filter(|it| it["Backup"].is_object());
+    servers.max_by_key(|it| it["Backup"]["LastSuccess"].as_str().and_then(clock::Utc::parse))
 }
 
 /// Describes the problems that the servers report about themselves.
@@ -58,9 +50,7 @@ pub(super) fn is_degraded(summary: &Value) -> bool {
         || !items(&summary["Health"]["LeftOut"]).is_empty()
         || !problems(summary).is_empty()
         || newest_backup(summary).is_some_and(|it| it["Backup"]["Overdue"] == true)
-        || ["DiskLow", "Outside"]
-            .iter()
-            .any(|it| !flagged(summary, it).is_empty())
+        || ["DiskLow", "Outside"].iter().any(|it| !flagged(summary, it).is_empty())
 }
 
 /// Returns the lines of the status that the summary has something for.
@@ -79,11 +69,7 @@ pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
         rows.push(row!["Rollback:", upgrade::describe(&summary["Upgrade"])]);
     }
     for (label, names, consequence) in [
-        (
-            "Disk full:",
-            flagged(summary, "DiskLow"),
-            "new data is rejected",
-        ),
+        ("Disk full:", flagged(summary, "DiskLow"), "new data is rejected"),
         (
             "Outside:",
             flagged(summary, "Outside"),
@@ -102,20 +88,13 @@ pub(super) fn rows(summary: &Value) -> Vec<Vec<String>> {
     ] {
         rows.extend((!names.is_empty()).then(|| row![label, format!("{names}: {consequence}")]));
     }
-    rows.extend(
-        problems(summary)
-            .into_iter()
-            .map(|text| row!["Problem:", text]),
-    );
+    rows.extend(problems(summary).into_iter().map(|text| row!["Problem:", text]));
     rows
 }
 
 fn tolerance(health: &Value) -> String {
     let servers = items(&health["Servers"]);
-    let unhealthy = servers
-        .iter()
-        .filter(|it| it["Healthy"] != true)
-        .collect_vec();
+    let unhealthy = servers.iter().filter(|it| it["Healthy"] != true).collect_vec();
     let spare = health["FailureTolerance"]
         .as_u64()
         .filter(|it| *it > 0)
@@ -125,9 +104,8 @@ fn tolerance(health: &Value) -> String {
         servers.len() - unhealthy.len(),
         servers.len()
     );
-    let problems = unhealthy
-        .iter()
-        .map(|it| format!("{}: {}", plain(&it["Name"]), plain(&it["Problem"])));
+    let problems =
+        unhealthy.iter().map(|it| format!("{}: {}", plain(&it["Name"]), plain(&it["Problem"])));
     [text].into_iter().chain(problems).join("; ")
 }
 
@@ -138,11 +116,7 @@ fn backup(server: &Value) -> String {
         None => "none saved yet".to_owned(),
     };
     let overdue = (backup["Overdue"] == true).then_some("overdue");
-    [last.as_str()]
-        .into_iter()
-        .chain(overdue)
-        .chain(backup["Error"].as_str())
-        .join("; ")
+    [last.as_str()].into_iter().chain(overdue).chain(backup["Error"].as_str()).join("; ")
 }
 
 /// Waits until a server may be stopped, and prints on standard error what it is waiting for.

@@ -199,12 +199,7 @@ fn every_packet_decodes_to_its_tree() {
             continue;
         }
         // A truncated compound message is an error, but its complete parts are still delivered.
-        assert_eq!(
-            outcome.is_err(),
-            !message["truncated"].is_null(),
-            "{}",
-            vector.id
-        );
+        assert_eq!(outcome.is_err(), !message["truncated"].is_null(), "{}", vector.id);
         assert_eq!(trees, flatten(message), "{}", vector.id);
         count += 1;
     }
@@ -226,12 +221,7 @@ fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
         let object = expected.as_object_mut().unwrap();
         // Remove the fields that describe the stream's framing and plaintext rather than its
         // message.
-        for layer in [
-            "label",
-            "encrypted_len",
-            "encryption_version",
-            "compressed_len",
-        ] {
+        for layer in ["label", "encrypted_len", "encryption_version", "compressed_len"] {
             object.remove(layer);
         }
         object.remove("plain_sha256");
@@ -242,12 +232,7 @@ fn every_stream_decodes_to_its_tree_at_any_chunk_size() {
         if let Some(bytes) = object.remove("plain_hex") {
             assert_eq!(bytes, HEXLOWER.encode(&plain), "{}", vector.id);
         }
-        assert_eq!(
-            tree::stream(&message),
-            normalise(&expected),
-            "{}",
-            vector.id
-        );
+        assert_eq!(tree::stream(&message), normalise(&expected), "{}", vector.id);
         count += 1;
     }
     assert!(count > 30, "{count}");
@@ -278,19 +263,13 @@ fn packets_with_sorted_keys_reencode_identically() {
             contains_message(message, "hasCrc"),
             &mut plain,
         );
-        let expected = vector.decoded["plain_hex"]
-            .as_str()
-            .map_or_else(|| vector.bytes.clone(), hex);
+        let expected =
+            vector.decoded["plain_hex"].as_str().map_or_else(|| vector.bytes.clone(), hex);
         assert_eq!(plain, expected, "{}", vector.id);
         // The encrypted packet decodes to the same messages.
         let mut sealed = Vec::new();
         vector.codec().seal(&payload, true, &mut sealed);
-        assert_eq!(
-            vector.open(&sealed),
-            (Ok(()), flatten(message), encoded),
-            "{}",
-            vector.id
-        );
+        assert_eq!(vector.open(&sealed), (Ok(()), flatten(message), encoded), "{}", vector.id);
         count += 1;
     }
     assert!(count > 80, "{count}");
@@ -309,17 +288,9 @@ fn captured_streams_reencode_identically() {
         }
         // The stream round-trips with and without compression.
         for compress in [false, true] {
-            let settings = WireSettings {
-                compress,
-                ..vector.settings()
-            };
+            let settings = WireSettings { compress, ..vector.settings() };
             let sealed = seal_stream(&encoded, &settings, vector.keyring.as_ref());
-            assert_eq!(
-                vector.assemble(&sealed, 1_000).as_ref(),
-                Ok(&encoded),
-                "{}",
-                vector.id
-            );
+            assert_eq!(vector.assemble(&sealed, 1_000).as_ref(), Ok(&encoded), "{}", vector.id);
         }
     }
     assert!(count > 20, "{count}");

@@ -181,12 +181,7 @@ fn serf(message: &[u8]) -> Value {
     match (name, payload.split_first()) {
         // The payload is itself a serf message: a conflict response, key request or key response.
         ("query" | "queryResponse", Some((6..=8, _))) => tree["payload_serf"] = serf(payload),
-        ("userEvent", _)
-            if tree["body"]["Name"]
-                .as_str()
-                .unwrap()
-                .starts_with("consul:event:") =>
-        {
+        ("userEvent", _) if tree["body"]["Name"].as_str().unwrap().starts_with("consul:event:") => {
             tree["payload_consul_event"] = decode_exact(payload);
         }
         _ => {}

@@ -14,8 +14,7 @@ use crate::support::http;
 
 /// Registers a service without checks.
 async fn register(pair: &Pair, name: &str, id: &str) {
-    pair.register(json!({"ID": id, "Name": name, "Port": 80}))
-        .await;
+    pair.register(json!({"ID": id, "Name": name, "Port": 80})).await;
 }
 
 /// Waits until a read on the agent returns `count` rows, and returns the `X-Consul-Index` of that
@@ -104,10 +103,8 @@ async fn list_endpoints_support_blocking_queries() {
     let index = pair.agent.get(path).await.index();
     let blocking = format!("{path}?index={index}&wait=15s");
     let body = json!({"Node": "ext", "Address": "10.2.0.1"});
-    let (reply, _) = tokio::join!(
-        pair.agent.get(&blocking),
-        pair.server.put("/v1/catalog/register", &body)
-    );
+    let (reply, _) =
+        tokio::join!(pair.agent.get(&blocking), pair.server.put("/v1/catalog/register", &body));
     assert!(reply.text().contains("ext"), "{}", reply.text());
 }
 

@@ -17,15 +17,9 @@ const EXPECTED_WARNINGS: &[&str] = &[
 
 /// Returns the unexpected warnings and errors in a log.
 fn unexpected_warnings(log: &str) -> Vec<&str> {
-    let warnings = log
-        .lines()
-        .filter(|line| line.contains("[WARN]") || line.contains("[ERROR]"));
+    let warnings = log.lines().filter(|line| line.contains("[WARN]") || line.contains("[ERROR]"));
     warnings
-        .filter(|line| {
-            !EXPECTED_WARNINGS
-                .iter()
-                .any(|expected| line.contains(expected))
-        })
+        .filter(|line| !EXPECTED_WARNINGS.iter().any(|expected| line.contains(expected)))
         .collect()
 }
 
@@ -33,16 +27,13 @@ fn unexpected_warnings(log: &str) -> Vec<&str> {
 #[ignore = "needs Consul"]
 async fn normal_run_leaves_no_warnings_in_the_agent_log() {
     let pair = pair().await;
-    pair.register(
-        json!({"ID": "web-1", "Name": "web", "Address": "10.1.0.1", "Port": 80,
-        "Check": {"CheckID": "beat", "TTL": "1h"}}),
-    )
-    .await;
+    pair.register(json!({"ID": "web-1", "Name": "web", "Address": "10.1.0.1", "Port": 80,
+        "Check": {"CheckID": "beat", "TTL": "1h"}}))
+        .await;
     for state in ["pass", "warn", "fail", "pass"] {
         pair.put_ok(&format!("/v1/agent/check/{state}/beat")).await;
     }
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
     for path in [
         "/v1/health/service/web",
         "/v1/health/service/web?cached",
@@ -66,26 +57,18 @@ async fn normal_run_leaves_no_warnings_in_the_agent_log() {
     pair.put_ok("/v1/agent/service/deregister/web-1").await;
     pair.wait_for_count("web", "", 0).await;
     // Wait until the agent has also sent its coordinate.
-    wait_within(
-        60,
-        "the agent has a coordinate in the catalog",
-        async || pair.server.get("/v1/coordinate/node/c").await.status == 200,
-    )
+    wait_within(60, "the agent has a coordinate in the catalog", async || {
+        pair.server.get("/v1/coordinate/node/c").await.status == 200
+    })
     .await;
     let log = pair.agent.process.log();
-    assert!(
-        log.contains("Synced service"),
-        "the agent's log was not captured"
-    );
+    assert!(log.contains("Synced service"), "the agent's log was not captured");
     // The agent starts without a server, and logs sync failures until it finds one. Ignore that
     // part of the log.
     let (_, log) = log.split_once("adding server").unwrap();
     assert_eq!(unexpected_warnings(log), Vec::<&str>::new());
     if !is_control() {
-        assert_eq!(
-            unexpected_warnings(&pair.server.process.log()),
-            Vec::<&str>::new()
-        );
+        assert_eq!(unexpected_warnings(&pair.server.process.log()), Vec::<&str>::new());
     }
 }
 

@@ -16,11 +16,7 @@ use crate::support::http::{self, Reply};
 const ERROR_DEADLINE: Duration = Duration::from_secs(3);
 
 async fn request_with_deadline(pair: &Pair, method: &str, path: &str, body: &Value) -> Reply {
-    let body = if body.is_null() {
-        String::new()
-    } else {
-        body.to_string()
-    };
+    let body = if body.is_null() { String::new() } else { body.to_string() };
     let pending = http::request(pair.agent.http(), method, path, &[], &body);
     let reply = tokio::time::timeout(ERROR_DEADLINE, pending).await;
     reply.unwrap_or_else(|_| panic!("{method} {path} hangs"))
@@ -30,8 +26,7 @@ async fn request_with_deadline(pair: &Pair, method: &str, path: &str, body: &Val
 #[ignore = "needs Consul"]
 async fn unsupported_methods_fail_immediately() {
     let pair = pair().await;
-    pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
-        .await;
+    pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"})).await;
     let no_body = Value::Null;
     // Agents poll these, and would log an error each time.
     for path in ["/v1/config/service-defaults", "/v1/connect/intentions"] {
@@ -41,33 +36,19 @@ async fn unsupported_methods_fail_immediately() {
     let reply = request_with_deadline(&pair, "GET", "/v1/discovery-chain/web", &no_body).await;
     let error = reply.text();
     assert_eq!(reply.status, 500, "{error}");
-    assert!(
-        error.contains("rpc: can't find") && error.contains("DiscoveryChain.Get"),
-        "{error}"
-    );
+    assert!(error.contains("rpc: can't find") && error.contains("DiscoveryChain.Get"), "{error}");
     // Features that Consul can disable (ACLs and Connect) are reported as disabled, and an unknown
     // prepared query is not found.
-    for (path, status) in [
-        ("/v1/acl/tokens", 401),
-        ("/v1/connect/ca/roots", 500),
-        ("/v1/query/none/execute", 404),
-    ] {
+    for (path, status) in
+        [("/v1/acl/tokens", 401), ("/v1/connect/ca/roots", 500), ("/v1/query/none/execute", 404)]
+    {
         let reply = request_with_deadline(&pair, "GET", path, &no_body).await;
         assert_eq!(reply.status, status, "{path}: {}", reply.text());
     }
-    assert_eq!(
-        format!("{:?}", pair.agent.query("none.query.consul A").await.code()),
-        "NXDomain"
-    );
+    assert_eq!(format!("{:?}", pair.agent.query("none.query.consul A").await.code()), "NXDomain");
     // Other calls still work over the same connection.
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
-    assert_eq!(
-        pair.wait_for_same_response("/v1/health/service/web")
-            .await
-            .status,
-        200
-    );
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
+    assert_eq!(pair.wait_for_same_response("/v1/health/service/web").await.status, 200);
 }
 
 /// Returns invalid registration bodies, with their expected errors.
@@ -107,10 +88,7 @@ async fn errors_have_consuls_messages() {
             "/v1/health/service/web?filter=(",
             "rpc error making call: Failed to create boolean expression evaluator",
         ),
-        (
-            "/v1/catalog/nodes?filter=Color%20==%20red",
-            "Selector \"Color\" is not valid",
-        ),
+        ("/v1/catalog/nodes?filter=Color%20==%20red", "Selector \"Color\" is not valid"),
         ("/v1/catalog/nodes?dc=dc9", "No path to datacenter"),
     ] {
         assert_rejected("GET", path, &Value::Null, expected).await;

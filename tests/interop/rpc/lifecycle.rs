@@ -19,17 +19,14 @@ async fn register(pair: &Pair, number: u8) {
     .await;
     // Report the status with a TTL update rather than in the registration: only a reported status
     // survives a restart of the agent.
-    pair.put_ok(&format!("/v1/agent/check/pass/service:web-{number}"))
-        .await;
+    pair.put_ok(&format!("/v1/agent/check/pass/service:web-{number}")).await;
 }
 
 /// Returns the IDs of all checks that the server has for the agent's node.
 async fn checks(pair: &Pair) -> Vec<String> {
     let checks = pair.server.get("/v1/health/node/c").await.json();
     let checks = checks.as_array().unwrap().iter();
-    checks
-        .map(|check| check["CheckID"].as_str().unwrap().to_owned())
-        .collect()
+    checks.map(|check| check["CheckID"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Returns the status of the agent's `serfHealth` check.
@@ -50,8 +47,7 @@ async fn maintenance_removes_and_restores_a_service_or_the_node() {
     let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
     pair.wait_for_records(question, both).await;
     let path = "/v1/agent/service/maintenance/web-1";
-    pair.put_ok(&format!("{path}?enable=true&reason=upgrade"))
-        .await;
+    pair.put_ok(&format!("{path}?enable=true&reason=upgrade")).await;
     pair.wait_for_records(question, &["10.1.0.2"]).await;
     let critical = pair.server.get("/v1/health/state/critical").await.json();
     assert_eq!(critical[0]["CheckID"], "_service_maintenance:web-1");
@@ -80,20 +76,13 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     assert_eq!(added.status, 200, "{}", added.text());
     let service_check = json!({"ID": "extra", "Name": "extra", "TTL": "1h", "Status": "passing",
         "ServiceID": "web-2"});
-    let added = pair
-        .agent
-        .put("/v1/agent/check/register", &service_check)
-        .await;
+    let added = pair.agent.put("/v1/agent/check/register", &service_check).await;
     assert_eq!(added.status, 200, "{}", added.text());
     pair.put_ok("/v1/agent/check/pass/extra").await;
     let question = "web.service.consul A";
-    pair.wait_for_records(question, &["10.1.0.1", "10.1.0.2"])
-        .await;
+    pair.wait_for_records(question, &["10.1.0.1", "10.1.0.2"]).await;
     // The checks are `serfHealth`, `disk`, `extra` and one for each instance.
-    wait_within(10, "all checks are in the catalog", async || {
-        checks(&pair).await.len() == 5
-    })
-    .await;
+    wait_within(10, "all checks are in the catalog", async || checks(&pair).await.len() == 5).await;
     pair.put_ok("/v1/agent/check/deregister/disk").await;
     pair.put_ok("/v1/agent/service/deregister/web-1").await;
     pair.wait_for_records(question, &["10.1.0.2"]).await;
@@ -106,10 +95,7 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let finished = pair.agent.run(&["leave"]).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     wait_for_status(&pair.server, "c", "left").await;
-    wait_within(15, "the node is gone", async || {
-        !pair.server.has_node("c").await
-    })
-    .await;
+    wait_within(15, "the node is gone", async || !pair.server.has_node("c").await).await;
     pair.wait_for_records(question, &[]).await;
     pair.wait_for_records("c.node.consul A", &[]).await;
     let services = pair.server.get("/v1/catalog/services").await.json();
@@ -123,8 +109,7 @@ async fn deregistration_and_leave_remove_catalog_entries() {
     let joined = pair.agent.join(pair.server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     pair.wait_for_records(question, &["10.1.0.2"]).await;
-    pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()])
-        .await;
+    pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()]).await;
 }
 
 #[tokio::test]
@@ -185,11 +170,7 @@ async fn agent_resyncs_everything_to_a_server_that_lost_its_catalog() {
     .await;
     let node = pair.server.get("/v1/catalog/node/c").await.json();
     assert_eq!(node["Node"]["Meta"]["rack"], "r1");
-    let read = pair
-        .agent
-        .get("/v1/health/service/web?passing")
-        .await
-        .json();
+    let read = pair.agent.get("/v1/health/service/web?passing").await.json();
     assert_eq!(read.as_array().unwrap().len(), 1);
 }
 

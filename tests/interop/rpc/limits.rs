@@ -115,12 +115,7 @@ async fn agents_see_each_other_through_the_server() {
     let reply = second.put("/v1/agent/service/register", &body).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
     wait_for_records(&pair.agent, "new.web.service.consul A", &["10.1.0.9"]).await;
-    wait_for_records(
-        &pair.agent,
-        "web.service.consul A",
-        &["10.1.0.1", "10.1.0.9"],
-    )
-    .await;
+    wait_for_records(&pair.agent, "web.service.consul A", &["10.1.0.1", "10.1.0.9"]).await;
 }
 
 /// Returns the rows of `reply` with `ServiceProxy` cleared in the first row, which excludes that
@@ -143,8 +138,7 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     .await;
     pair.wait_for_count("web", "", 1).await;
     pair.wait_for_count("web-sidecar-proxy", "", 1).await;
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
     let path = "/v1/catalog/service/web-sidecar-proxy";
     wait_within(10, "both return the same row", async || {
         let (forwarded, direct) = (pair.agent.get(path).await, pair.server.get(path).await);
@@ -161,9 +155,8 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     if !is_control() {
         let log = pair.server.process.log();
         let warnings = log.lines().filter(|line| line.contains("mesh"));
-        let warnings: Vec<&str> = warnings
-            .filter(|line| line.contains("web-sidecar-proxy"))
-            .collect();
+        let warnings: Vec<&str> =
+            warnings.filter(|line| line.contains("web-sidecar-proxy")).collect();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
     // The agent keeps making service mesh calls for the proxy, which herald does not support. They
@@ -171,10 +164,7 @@ async fn service_with_a_sidecar_proxy_is_discovered_like_any_other() {
     pair.register(json!({"Name": "db", "Port": 81})).await;
     pair.wait_for_count("db", "", 1).await;
     wait_within(10, "the agent has synced all services", async || {
-        pair.agent.get("/v1/catalog/node/c").await.json()["Services"]
-            .as_object()
-            .unwrap()
-            .len()
+        pair.agent.get("/v1/catalog/node/c").await.json()["Services"].as_object().unwrap().len()
             == 3
     })
     .await;
@@ -209,11 +199,7 @@ async fn services_resync_when_herald_replaces_a_consul_server() {
 async fn agent_responds_with_429_if_it_exceeds_the_servers_rate_limit() {
     // Consul 1.8.7 servers lack the setting, but their agents have one with the same error.
     let pair = if is_control() {
-        pair_with(
-            json!({}),
-            json!({"limits": {"rpc_rate": 1, "rpc_max_burst": 10}}),
-        )
-        .await
+        pair_with(json!({}), json!({"limits": {"rpc_rate": 1, "rpc_max_burst": 10}})).await
     } else {
         let limits = json!({"mode": "enforcing", "write_rate": 1});
         pair_with(json!({"limits": {"request_limits": limits}}), json!({})).await

@@ -15,10 +15,7 @@ use crate::support::loopback;
 /// third on the external node `ext` through the agent's catalog API.
 async fn populated() -> Pair {
     let pair = pair().await;
-    for (id, tags, version) in [
-        ("web-1", ["v1", "blue"], "1"),
-        ("web-2", ["v2", "blue"], "2"),
-    ] {
+    for (id, tags, version) in [("web-1", ["v1", "blue"], "1"), ("web-2", ["v2", "blue"], "2")] {
         pair.register(json!({
             "ID": id, "Name": "web", "Tags": tags, "Meta": {"version": version},
             "Address": format!("10.1.0.{version}"), "Port": 8080,
@@ -50,9 +47,8 @@ async fn populated() -> Pair {
 fn ids(reply: &Reply) -> Vec<String> {
     let rows = reply.json();
     let rows = rows.as_array().unwrap().iter();
-    let mut ids: Vec<String> = rows
-        .map(|row| row["Service"]["ID"].as_str().unwrap().to_owned())
-        .collect();
+    let mut ids: Vec<String> =
+        rows.map(|row| row["Service"]["ID"].as_str().unwrap().to_owned()).collect();
     ids.sort();
     ids
 }
@@ -80,9 +76,7 @@ async fn health_endpoints_match_for_all_parameters() {
         ("filter=Checks.Status%20==%20warning", &["web-3"]),
         ("dc=dc1", all),
     ] {
-        let reply = pair
-            .wait_for_same_response(&format!("/v1/health/service/web?{query}"))
-            .await;
+        let reply = pair.wait_for_same_response(&format!("/v1/health/service/web?{query}")).await;
         assert_eq!(reply.status, 200, "{query}: {}", reply.text());
         assert_eq!(ids(&reply), expected, "{query}");
     }
@@ -102,11 +96,7 @@ async fn health_endpoints_match_for_all_parameters() {
         "/v1/health/state/warning?near=c",
         "/v1/health/state/critical",
     ] {
-        assert_eq!(
-            pair.wait_for_same_response(path).await.status,
-            200,
-            "{path}"
-        );
+        assert_eq!(pair.wait_for_same_response(path).await.status, 200, "{path}");
     }
 }
 
@@ -138,11 +128,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
         "/v1/status/leader",
         "/v1/status/peers",
     ] {
-        assert_eq!(
-            pair.wait_for_same_response(path).await.status,
-            200,
-            "{path}"
-        );
+        assert_eq!(pair.wait_for_same_response(path).await.status, 200, "{path}");
     }
     let leader = pair.agent.get("/v1/status/leader").await.json();
     assert_eq!(leader, format!("{}:8300", loopback(1)));
@@ -166,10 +152,7 @@ async fn catalog_endpoints_match_for_all_parameters() {
     assert_eq!(page["Services"][0]["ID"], "web-3");
     let page = pair.agent.get("/v1/internal/ui/services").await.json();
     let page = page.as_array().unwrap();
-    let web = page
-        .iter()
-        .find(|service| service["Name"] == "web")
-        .unwrap();
+    let web = page.iter().find(|service| service["Name"] == "web").unwrap();
     assert_eq!(web["Nodes"], json!(["c", "c", "ext"]));
     assert_eq!(web["ChecksWarning"], 1);
 }
@@ -196,10 +179,7 @@ async fn dns_answers_match() {
                 "1 3 8080 0a010002.addr.dc1.consul.",
             ],
         ),
-        (
-            "_web._v3.service.consul SRV",
-            &["1 1 9090 ext.node.dc1.consul."],
-        ),
+        ("_web._v3.service.consul SRV", &["1 1 9090 ext.node.dc1.consul."]),
         ("c.node.consul A", &[&loopback(2).to_string()]),
         ("ext.node.dc1.consul A", &["10.2.0.1"]),
         ("h.node.consul A", &[&loopback(1).to_string()]),
@@ -219,13 +199,8 @@ async fn dns_answers_match() {
     for question in ["web.service.consul ANY", "ext.node.consul ANY"] {
         let answer = pair.agent.query(question).await;
         let records = answer.message.answers.iter();
-        let data: Vec<String> = records
-            .map(|record| dig::format_rdata(&record.data))
-            .collect();
-        assert!(
-            data.contains(&"10.2.0.1".to_owned()),
-            "{question}: {data:?}"
-        );
+        let data: Vec<String> = records.map(|record| dig::format_rdata(&record.data)).collect();
+        assert!(data.contains(&"10.2.0.1".to_owned()), "{question}: {data:?}");
     }
     // SRV targets come with glue records.
     let answer = pair.agent.query("web.service.consul SRV").await;
@@ -252,34 +227,18 @@ async fn coordinates_match_and_near_sorts_by_them() {
         })
         .await;
     }
-    let row = pair
-        .wait_for_same_response("/v1/coordinate/node/c")
-        .await
-        .json()[0]
-        .clone();
+    let row = pair.wait_for_same_response("/v1/coordinate/node/c").await.json()[0].clone();
     assert_eq!(row["Segment"], "");
     assert_eq!(row["Coord"]["Vec"].as_array().unwrap().len(), 8);
     assert!(row["Coord"]["Error"].as_f64().unwrap() > 0.0);
-    assert_eq!(
-        pair.wait_for_same_response("/v1/coordinate/nodes")
-            .await
-            .status,
-        200
-    );
+    assert_eq!(pair.wait_for_same_response("/v1/coordinate/nodes").await.status, 200);
     // The node `ext` has no coordinate, so it sorts last, through the agent and at the server.
     let near = pair.agent.get("/v1/health/service/web?near=_agent").await;
     let rows = near.json();
-    let order: Vec<&Value> = rows
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|row| &row["Node"]["Node"])
-        .collect();
+    let order: Vec<&Value> =
+        rows.as_array().unwrap().iter().map(|row| &row["Node"]["Node"]).collect();
     assert_eq!(order, ["c", "c", "ext"]);
-    let near = pair
-        .wait_for_same_response("/v1/catalog/nodes?near=c")
-        .await
-        .json();
+    let near = pair.wait_for_same_response("/v1/catalog/nodes?near=c").await.json();
     assert_eq!(near[0]["Node"], "c");
     assert_eq!(near[2]["Node"], "ext");
 }

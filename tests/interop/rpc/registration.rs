@@ -62,12 +62,8 @@ async fn service_keeps_all_registered_fields() {
         assert_eq!(check[key], expected, "{key}");
     }
     let listed = pair.server.get("/v1/catalog/services").await.json();
-    let mut tags: Vec<&str> = listed["web"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|tag| tag.as_str().unwrap())
-        .collect();
+    let mut tags: Vec<&str> =
+        listed["web"].as_array().unwrap().iter().map(|tag| tag.as_str().unwrap()).collect();
     tags.sort_unstable();
     assert_eq!(tags, ["primary", "v1"]);
     let row = pair.server.get("/v1/catalog/service/web").await.json()[0].clone();
@@ -87,51 +83,38 @@ async fn ttl_check_states_reach_dns() {
     }))
     .await;
     pair.wait_for_count("web", "", 1).await;
-    pair.wait_for_no_eligible_instances("web.service.consul A")
-        .await;
+    pair.wait_for_no_eligible_instances("web.service.consul A").await;
     // The SRV target encodes the service address 10.1.0.1 in hexadecimal.
     let target = "0a010001.addr.dc1.consul.";
     // The weight is 3 while the check is passing and 2 while it is warning.
     let srv = |weight: u8| format!("1 {weight} 8080 {target}");
     pair.put_ok("/v1/agent/check/pass/beat?note=fine").await;
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
-    pair.wait_for_records("web.service.consul SRV", &[&srv(3)])
-        .await;
-    pair.wait_for_records("_web._v1.service.consul SRV", &[&srv(3)])
-        .await;
-    pair.wait_for_records("v1.web.service.consul A", &["10.1.0.1"])
-        .await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
+    pair.wait_for_records("web.service.consul SRV", &[&srv(3)]).await;
+    pair.wait_for_records("_web._v1.service.consul SRV", &[&srv(3)]).await;
+    pair.wait_for_records("v1.web.service.consul A", &["10.1.0.1"]).await;
     pair.wait_for_records("v2.web.service.consul A", &[]).await;
-    pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()])
-        .await;
+    pair.wait_for_records("c.node.consul A", &[&loopback(2).to_string()]).await;
     wait_for_output(&pair, "beat", "fine").await;
     pair.put_ok("/v1/agent/check/warn/beat?note=slow").await;
-    pair.wait_for_records("web.service.consul SRV", &[&srv(2)])
-        .await;
+    pair.wait_for_records("web.service.consul SRV", &[&srv(2)]).await;
     wait_for_output(&pair, "beat", "slow").await;
     pair.wait_for_count("web", "passing", 0).await;
     pair.put_ok("/v1/agent/check/fail/beat?note=down").await;
-    pair.wait_for_no_eligible_instances("web.service.consul SRV")
-        .await;
+    pair.wait_for_no_eligible_instances("web.service.consul SRV").await;
     wait_for_output(&pair, "beat", "down").await;
     pair.put_ok("/v1/agent/check/pass/beat").await;
-    pair.wait_for_records("web.service.consul SRV", &[&srv(3)])
-        .await;
+    pair.wait_for_records("web.service.consul SRV", &[&srv(3)]).await;
     pair.wait_for_count("web", "passing", 1).await;
 }
 
 /// Waits until the server has this output for one of the agent's checks.
 async fn wait_for_output(pair: &Pair, check: &str, expected: &str) {
-    wait_within(
-        10,
-        &format!("{check} has the output {expected}"),
-        async || {
-            let checks = pair.server.get("/v1/health/node/c").await.json();
-            let mut checks = checks.as_array().unwrap().iter();
-            checks.any(|row| row["CheckID"] == check && row["Output"] == expected)
-        },
-    )
+    wait_within(10, &format!("{check} has the output {expected}"), async || {
+        let checks = pair.server.get("/v1/health/node/c").await.json();
+        let mut checks = checks.as_array().unwrap().iter();
+        checks.any(|row| row["CheckID"] == check && row["Output"] == expected)
+    })
     .await;
 }
 
@@ -154,17 +137,14 @@ async fn http_check_results_reach_dns() {
         "Check": {"HTTP": format!("http://{}/health", peer.address), "Interval": "1s"}
     }))
     .await;
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
     healthy.store(false, Ordering::Relaxed);
-    pair.wait_for_no_eligible_instances("web.service.consul A")
-        .await;
+    pair.wait_for_no_eligible_instances("web.service.consul A").await;
     let checks = pair.server.get("/v1/health/checks/web").await.json();
     assert_eq!(checks[0]["CheckID"], "service:web");
     assert_eq!(checks[0]["Type"], "http");
     let output = checks[0]["Output"].as_str().unwrap();
     assert!(output.contains("503") && output.contains("ill"), "{output}");
     healthy.store(true, Ordering::Relaxed);
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
 }

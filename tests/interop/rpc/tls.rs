@@ -23,9 +23,7 @@ impl TestCa {
     fn new() -> Self {
         let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        parameters
-            .distinguished_name
-            .push(DnType::CommonName, "authority of a test");
+        parameters.distinguished_name.push(DnType::CommonName, "authority of a test");
         let key = KeyPair::generate().unwrap();
         let issuer = CertifiedIssuer::self_signed(parameters, key).unwrap();
         let directory = Directory::new();
@@ -43,26 +41,17 @@ impl TestCa {
         let parameters = CertificateParams::new([name.to_owned()]).unwrap();
         let certificate = parameters.signed_by(&key, &self.issuer).unwrap();
         [
-            self.directory
-                .write(&format!("{name}.pem"), &certificate.pem()),
-            self.directory
-                .write(&format!("{name}.key"), &key.serialize_pem()),
+            self.directory.write(&format!("{name}.pem"), &certificate.pem()),
+            self.directory.write(&format!("{name}.key"), &key.serialize_pem()),
         ]
     }
 }
 
 /// Asserts that discovery works between the agent and its server.
 async fn assert_discovery_works(pair: &Pair) {
-    pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
-        .await;
-    pair.wait_for_records("web.service.consul A", &["10.1.0.1"])
-        .await;
-    assert_eq!(
-        pair.wait_for_same_response("/v1/health/service/web")
-            .await
-            .status,
-        200
-    );
+    pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"})).await;
+    pair.wait_for_records("web.service.consul A", &["10.1.0.1"]).await;
+    assert_eq!(pair.wait_for_same_response("/v1/health/service/web").await.status, 200);
 }
 
 #[tokio::test]
@@ -140,10 +129,7 @@ async fn plaintext_agent_is_rejected_when_tls_is_required() {
     assert!(reply.text().contains("rpc error"), "{}", reply.text());
     // Gossip needs no TLS, so the agent is still a member, and the server adds a catalog node for
     // it. That node lacks the metadata `rack: r1`, which the agent can sync only over RPC.
-    wait_within(10, "the agent is a node", async || {
-        pair.server.has_node("c").await
-    })
-    .await;
+    wait_within(10, "the agent is a node", async || pair.server.has_node("c").await).await;
     let node = pair.server.get("/v1/catalog/node/c").await.json();
     assert_ne!(node["Node"]["Meta"]["rack"], "r1");
 }

@@ -59,10 +59,7 @@ struct Sample {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let min_keys = options.keys.min(options.memory_keys);
-    ensure!(
-        min_keys >= OPERATIONS,
-        "the keys must fill a transaction of {OPERATIONS}"
-    );
+    ensure!(min_keys >= OPERATIONS, "the keys must fill a transaction of {OPERATIONS}");
     let mut programs = bench.programs()?;
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(options.rounds, &mut programs, measure).await?;
@@ -71,54 +68,28 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 
     let mut table = Table::new("keys", programs.iter().map(|it| it.name));
     let title = format!("writes/s of {WRITTEN_BYTES} bytes");
-    add_load(&mut table, &title, ">= 6 times Consul", &results, |it| {
-        &it.writes
-    });
+    add_load(&mut table, &title, ">= 6 times Consul", &results, |it| &it.writes);
     let target = ">= 4 times Consul";
-    add_load(
-        &mut table,
-        "reads/s on the leader",
-        target,
-        &results,
-        |it| &it.leader_reads,
-    );
-    add_load(
-        &mut table,
-        "reads/s on a follower, `?stale`",
-        target,
-        &results,
-        |it| &it.stale_reads,
-    );
+    add_load(&mut table, "reads/s on the leader", target, &results, |it| &it.leader_reads);
+    add_load(&mut table, "reads/s on a follower, `?stale`", target, &results, |it| &it.stale_reads);
 
     let (keys, at_leader) = (options.keys, options.keys.min(watchers::MAX_AT_LEADER));
     let title = format!(
         "time from a write to its watchers' responses, with {keys} other blocking queries open \
          ({at_leader} of them on the leader)"
     );
-    table
-        .latencies(title, &results, |it| &it.wakeups.latencies)
-        .target("p99 <= 10 ms");
-    table
-        .sum("… queries of other keys woken", &results, |it| {
-            it.wakeups.other_keys
-        })
-        .target("0");
+    table.latencies(title, &results, |it| &it.wakeups.latencies).target("p99 <= 10 ms");
+    table.sum("… queries of other keys woken", &results, |it| it.wakeups.other_keys).target("0");
     let title = format!(
         "bytes of memory per key beyond its name and value, with {} keys",
         options.memory_keys
     );
-    table
-        .median(title, &overheads, |bytes| *bytes)
-        .target("<= 300");
+    table.median(title, &overheads, |bytes| *bytes).target("<= 300");
     let target = "<= 0.25 times Consul";
     let title = format!("CPU of the leader for a list of {keys} keys, µs");
-    table
-        .median(title, &results, |it| it.lists.server_micros())
-        .target(target);
+    table.median(title, &results, |it| it.lists.server_micros()).target(target);
     let title = format!("CPU of the leader for a transaction of {OPERATIONS} operations, µs");
-    table
-        .median(title, &results, |it| it.transactions.server_micros())
-        .target(target);
+    table.median(title, &results, |it| it.transactions.server_micros()).target(target);
     table.print();
     Ok(())
 }
@@ -132,41 +103,27 @@ fn add_load(
     results: &[Samples<Sample>],
     load: fn(&Sample) -> &Throughput,
 ) {
-    table
-        .median(title, results, |it| load(it).rate())
-        .target(target);
+    table.median(title, results, |it| load(it).rate()).target(target);
     table.latencies("… latency", results, |it| &load(it).latencies);
-    table.median("… server CPU per request, µs", results, |it| {
-        load(it).server_micros()
-    });
-    table.median("… load generator CPU per request, µs", results, |it| {
-        load(it).load_micros()
-    });
+    table.median("… server CPU per request, µs", results, |it| load(it).server_micros());
+    table.median("… load generator CPU per request, µs", results, |it| load(it).load_micros());
 }
 
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
     let (keys, time) = (options.keys, options.time);
     let cluster = Cluster::start(bench, program, 3).await?;
     let leader_index = cluster.leader_index().await?;
-    let (leader, follower) = (
-        &cluster.servers[leader_index],
-        &cluster.servers[(leader_index + 1) % 3],
-    );
+    let (leader, follower) =
+        (&cluster.servers[leader_index], &cluster.servers[(leader_index + 1) % 3]);
     let (at_leader, at_follower) = (slice::from_ref(leader), slice::from_ref(follower));
     fill(leader, keys).await?;
     // A stale read of a key that has not arrived yet would fail.
-    follower
-        .daemon
-        .wait_until(async || expect_key(follower, keys - 1).await)
-        .await?;
+    follower.daemon.wait_until(async || expect_key(follower, keys - 1).await).await?;
     wait_until_idle(&cluster.servers).await?;
 
     let read = async |servers, query: &str| {
         let request = async |connection: &mut Connection, number| {
-            connection
-                .get(&format!("/v1/kv/{}{query}", key(number % keys)))
-                .await
-                .map(drop)
+            connection.get(&format!("/v1/kv/{}{query}", key(number % keys))).await.map(drop)
         };
         run_load(servers, CONNECTIONS, time, request).await
     };
@@ -229,30 +186,19 @@ async fn overhead(bench: &Bench, program: &Program, keys: usize) -> Result<f64> 
 /// Writes the first `keys` keys in transactions.
 pub(super) async fn fill(leader: &Agent, keys: usize) -> Result<()> {
     let transact = async |connection: &mut Connection, number: usize| {
-        set_all(
-            connection,
-            number * OPERATIONS..keys.min((number + 1) * OPERATIONS),
-        )
-        .await
+        set_all(connection, number * OPERATIONS..keys.min((number + 1) * OPERATIONS)).await
     };
     let connections = connect(slice::from_ref(leader), 8).await?;
-    drive(connections, |number| number * OPERATIONS < keys, transact)
-        .await
-        .map(drop)
+    drive(connections, |number| number * OPERATIONS < keys, transact).await.map(drop)
 }
 
 /// Writes new values to the keys with these `numbers`, in one transaction.
 pub(super) async fn set_all(connection: &mut Connection, numbers: Range<usize>) -> Result<()> {
     let mut operations = numbers.map(|number| {
-        let (key, value) = (
-            key(number),
-            BASE64.encode(new_value(STORED_BYTES).as_bytes()),
-        );
+        let (key, value) = (key(number), BASE64.encode(new_value(STORED_BYTES).as_bytes()));
         format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{value}"}}}}"#)
     });
-    connection
-        .put("/v1/txn", format!("[{}]", operations.join(",")))
-        .await
+    connection.put("/v1/txn", format!("[{}]", operations.join(","))).await
 }
 
 async fn expect_key(server: &Agent, number: usize) -> Result<()> {

@@ -51,11 +51,8 @@ struct Watcher {
 
 impl Watcher {
     async fn open(server: &Agent, key: &str) -> Result<Self> {
-        let mut watcher = Self {
-            connection: server.connect().await?,
-            path: format!("/v1/kv/{key}"),
-            index: 0,
-        };
+        let mut watcher =
+            Self { connection: server.connect().await?, path: format!("/v1/kv/{key}"), index: 0 };
         // With an index of 0, this first query returns at once, and provides the index to block on.
         watcher.wait().await?;
         Ok(watcher)
@@ -74,18 +71,12 @@ impl Watcher {
 /// key under the same prefix, and measures the wake-ups.
 pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
     let leader_index = cluster.leader_index().await?;
-    let (leader, follower) = (
-        &cluster.servers[leader_index],
-        &cluster.servers[(leader_index + 1) % 3],
-    );
+    let (leader, follower) =
+        (&cluster.servers[leader_index], &cluster.servers[(leader_index + 1) % 3]);
     let (connecting, opened, woken) = (Semaphore::new(MAX_CONNECTING), Cell::new(0), Cell::new(0));
     // Each watcher blocks as soon as it is connected, since a server closes idle connections.
     let watch = async |number: usize| -> Result<()> {
-        let server = if number < MAX_AT_LEADER {
-            leader
-        } else {
-            follower
-        };
+        let server = if number < MAX_AT_LEADER { leader } else { follower };
         let permit = connecting.acquire().await?;
         let mut watcher = Watcher::open(server, &key(number)).await?;
         drop(permit);

@@ -27,10 +27,7 @@ impl Etcd {
     pub(super) async fn start(bench: &Bench) -> Result<Self> {
         require("etcd", "etcd-server")?;
         let ips = [(); 3].map(|()| bench.new_address());
-        let members = ips
-            .iter()
-            .map(|ip| format!("{ip}=http://{ip}:2380"))
-            .join(",");
+        let members = ips.iter().map(|ip| format!("{ip}=http://{ip}:2380")).join(",");
         let start = |ip: Ipv4Addr| {
             let client = format!("http://{ip}:{CLIENT_PORT}");
             let peer = format!("http://{ip}:2380");
@@ -38,10 +35,7 @@ impl Etcd {
                 "etcd --name={ip} --initial-cluster={members} --listen-client-urls={client} \
                  --advertise-client-urls={client} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
             );
-            Ok((
-                ip,
-                Daemon::spawn(bench, line.split(' ').map(String::from).collect())?,
-            ))
+            Ok((ip, Daemon::spawn(bench, line.split(' ').map(String::from).collect())?))
         };
         let cluster = Self(ips.into_iter().map(start).collect::<Result<_>>()?);
         cluster.leader().await?;
@@ -51,10 +45,8 @@ impl Etcd {
     async fn leader(&self) -> Result<Ipv4Addr> {
         eventually(async || {
             for (ip, _) in &self.0 {
-                let metrics = Connection::open((*ip, CLIENT_PORT).into())
-                    .await?
-                    .get("/metrics")
-                    .await?;
+                let metrics =
+                    Connection::open((*ip, CLIENT_PORT).into()).await?.get("/metrics").await?;
                 if String::from_utf8_lossy(metrics.body()).contains("etcd_server_is_leader 1") {
                     return Ok(*ip);
                 }
@@ -82,17 +74,10 @@ impl Etcd {
             drivers.spawn(connection);
             senders.push(sender);
         }
-        let cpu_time = || {
-            self.0
-                .iter()
-                .map(|it| it.1.cpu_time())
-                .sum::<Result<Duration>>()
-        };
+        let cpu_time = || self.0.iter().map(|it| it.1.cpu_time()).sum::<Result<Duration>>();
         let before = cpu_time()?;
-        let puts = drive(senders, during(time), async |it, number| {
-            put(it, entry(number)).await
-        })
-        .await?;
+        let puts =
+            drive(senders, during(time), async |it, number| put(it, entry(number)).await).await?;
         Ok(micros_each(cpu_time()?.saturating_sub(before), puts.len()))
     }
 }
@@ -111,9 +96,6 @@ async fn put(sender: &mut SendRequest<Full<Bytes>>, (key, value): (String, Strin
         .body(Full::from(frame))?;
     let response = sender.send_request(request).await?.collect().await?;
     let trailers = response.trailers().context("etcd has rejected a write")?;
-    ensure!(
-        trailers.get("grpc-status").is_some_and(|it| it == "0"),
-        "etcd: {trailers:?}"
-    );
+    ensure!(trailers.get("grpc-status").is_some_and(|it| it == "0"), "etcd: {trailers:?}");
     Ok(())
 }

@@ -57,24 +57,13 @@ enum Part {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let has = |part| options.parts.is_empty() || options.parts.contains(&part);
-    let rounds = Rounds {
-        count: options.rounds,
-        time: options.time,
-    };
+    let rounds = Rounds { count: options.rounds, time: options.time };
     let path = options.glibc.as_ref().unwrap_or(&bench.herald.path);
     let path = locate(path).with_context(|| format!("there is no {path}"))?;
-    let glibc = Program {
-        name: "glibc",
-        path,
-        ..bench.herald.clone()
-    };
+    let glibc = Program { name: "glibc", path, ..bench.herald.clone() };
     let programs = bench.programs()?;
     // Allocators take a while to release the memory of startup, which the other parts put to use.
-    let sized: Vec<_> = if has(Part::Size) {
-        bench.builds()
-    } else {
-        Vec::new()
-    };
+    let sized: Vec<_> = if has(Part::Size) { bench.builds() } else { Vec::new() };
     let idle = try_join_all(sized.iter().map(|it| idle::start(bench, it, 1))).await?;
     let idle_at = clock::now() + Duration::from_secs(full_or_smoke(60, 0));
     if has(Part::Reads) {
@@ -84,10 +73,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
         print_sizes(&sized, idle, idle_at).await?;
     }
     if has(Part::Tokens) {
-        let programs: Vec<_> = programs
-            .iter()
-            .map(|it| with_acls(it.name, it, "30s"))
-            .collect();
+        let programs: Vec<_> = programs.iter().map(|it| with_acls(it.name, it, "30s")).collect();
         let clusters = Cluster::start_each(bench, &Vec::from_iter(&programs)).await?;
         reads::run(clusters, true, rounds).await?;
     }
@@ -120,10 +106,7 @@ impl Memory {
         for agent in agents {
             private_bytes = private_bytes.max(agent.daemon.private_bytes()?);
         }
-        Ok(Self {
-            resident: idle::max_megabytes(agents)?,
-            private: private_bytes as f64 / 1e6,
-        })
+        Ok(Self { resident: idle::max_megabytes(agents)?, private: private_bytes as f64 / 1e6 })
     }
 }
 
@@ -134,10 +117,7 @@ async fn print_sizes(
 ) -> Result<()> {
     sleep_until(idle_at).await;
     let measure = async |cluster: &mut Cluster, _| {
-        Ok([
-            Memory::largest(&cluster.servers)?,
-            Memory::largest(&cluster.clients)?,
-        ])
+        Ok([Memory::largest(&cluster.servers)?, Memory::largest(&cluster.clients)?])
     };
     let memory = side_by_side(1, &mut clusters, measure).await?;
     let size = async |it: &mut &Program, _| Ok(std::fs::metadata(&it.path)?.len() as f64 / 1e6);
@@ -145,12 +125,8 @@ async fn print_sizes(
     let mut table = Table::new("size, MB", programs.iter().map(|it| it.name));
     table.median("binary", &sizes, |size| *size).target("<= 45");
     for (position, agent) in ["server", "client agent"].into_iter().enumerate() {
-        table.median(format!("RSS of an idle {agent}"), &memory, |both| {
-            both[position].resident
-        });
-        table.median("… private (RssAnon)", &memory, |both| {
-            both[position].private
-        });
+        table.median(format!("RSS of an idle {agent}"), &memory, |both| both[position].resident);
+        table.median("… private (RssAnon)", &memory, |both| both[position].private);
     }
     table.print();
     Ok(())
@@ -179,9 +155,7 @@ impl Cluster {
         request: impl AsyncFn(&mut Connection, usize) -> Result<()>,
     ) -> Result<f64> {
         let load = drive(connections, during(time), request);
-        Ok(Throughput::measure(&self.servers, load)
-            .await?
-            .server_micros())
+        Ok(Throughput::measure(&self.servers, load).await?.server_micros())
     }
 }
 

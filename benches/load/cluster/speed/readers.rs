@@ -56,37 +56,23 @@ struct Sample {
 
 pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let mut program = bench.herald.clone();
-    program.flags.extend(
-        options
-            .realtime
-            .then(|| "-hcl=dns_config { worker_realtime = true }".to_owned()),
-    );
+    program
+        .flags
+        .extend(options.realtime.then(|| "-hcl=dns_config { worker_realtime = true }".to_owned()));
     let mut programs = vec![&program];
     let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
     let results = interleave(1, &mut programs, measure).await?;
     let sample = &results[0].0[0];
-    let title = format!(
-        "{} blocking queries on {} instances",
-        options.queries, options.instances
-    );
+    let title = format!("{} blocking queries on {} instances", options.queries, options.instances);
     let mut table = Table::new(title, ["herald"]);
     table.row("changes", [sample.changes]);
     table.row("responses, none of them an error", [sample.responses]);
-    let megabytes: Vec<_> = sample
-        .megabytes
-        .iter()
-        .map(|it| format!("{it:.0}"))
-        .collect();
-    table.row(
-        "peak RSS of a server at the start and after each round, MB",
-        [megabytes.join(", ")],
-    );
+    let megabytes: Vec<_> = sample.megabytes.iter().map(|it| format!("{it:.0}")).collect();
+    table.row("peak RSS of a server at the start and after each round, MB", [megabytes.join(", ")]);
     table.latencies("DNS without changes", &results, |it| &it.calm);
     table.latencies("DNS with changes", &results, |it| &it.changing);
     let ratio = sample.changing.quantile(0.99) / sample.calm.quantile(0.99);
-    table
-        .row("… ratio of p99", [format!("{ratio:.2}")])
-        .target("<= 1.1");
+    table.row("… ratio of p99", [format!("{ratio:.2}")]).target("<= 1.1");
     table.row("… unanswered", [sample.lost_queries]).target("0");
     table.print();
     Ok(())
@@ -95,14 +81,9 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
 async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
     let cluster = Cluster::start(bench, program, 3).await?;
     let leader = cluster.leader().await?;
-    leader
-        .register_all(options.instances, |number| instance("large", number, 0))
-        .await?;
+    leader.register_all(options.instances, |number| instance("large", number, 0)).await?;
     leader.register(instance("web", 0, 0).to_string()).await?;
-    let mut sample = Sample {
-        megabytes: vec![peak_megabytes(&cluster)?],
-        ..Sample::default()
-    };
+    let mut sample = Sample { megabytes: vec![peak_megabytes(&cluster)?], ..Sample::default() };
     let (connecting, opened, responses) = (Semaphore::new(64), Cell::new(0), Cell::new(0));
     let (first_index, _) = leader.connect().await?.skim(PATH).await?;
     let watch = async |server: &Agent| -> Result<()> {
@@ -110,14 +91,10 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         let mut connection = server.connect().await?;
         drop(permit);
         opened.update(|count| count + 1);
-        connection
-            .headers
-            .extend((!options.plain).then(|| ("Accept-Encoding", "gzip".to_owned())));
+        connection.headers.extend((!options.plain).then(|| ("Accept-Encoding", "gzip".to_owned())));
         let mut index = first_index;
         loop {
-            (index, _) = connection
-                .skim(&format!("{PATH}?index={index}&wait=10m"))
-                .await?;
+            (index, _) = connection.skim(&format!("{PATH}?index={index}&wait=10m")).await?;
             responses.update(|count| count + 1);
         }
     };
@@ -136,10 +113,7 @@ async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<
         result = rounds => result?,
         ended = readers.try_next() => bail!("a reader has ended: {ended:?}"),
     };
-    Ok(Sample {
-        responses: responses.get(),
-        ..sample
-    })
+    Ok(Sample { responses: responses.get(), ..sample })
 }
 
 /// Queries DNS at the leader without changes, and then with one each second.
@@ -153,12 +127,7 @@ async fn run_round(cluster: &Cluster, seconds: u64, sample: &mut Sample) -> Resu
         for _ in 0..seconds {
             ticks.tick().await;
             sample.changes += 1;
-            writer
-                .put(
-                    CATALOG_REGISTER,
-                    instance("large", 0, sample.changes).to_string(),
-                )
-                .await?;
+            writer.put(CATALOG_REGISTER, instance("large", 0, sample.changes).to_string()).await?;
         }
         Ok(())
     };
@@ -183,14 +152,6 @@ async fn query_dns(server: &Agent, seconds: u64) -> Result<LoadStats> {
 }
 
 fn peak_megabytes(cluster: &Cluster) -> Result<f64> {
-    let peaks = cluster
-        .servers
-        .iter()
-        .map(|it| it.daemon.peak_resident_bytes());
-    Ok(peaks
-        .collect::<Result<Vec<_>>>()?
-        .into_iter()
-        .max()
-        .unwrap_or(0) as f64
-        / 1e6)
+    let peaks = cluster.servers.iter().map(|it| it.daemon.peak_resident_bytes());
+    Ok(peaks.collect::<Result<Vec<_>>>()?.into_iter().max().unwrap_or(0) as f64 / 1e6)
 }

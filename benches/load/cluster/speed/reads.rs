@@ -25,24 +25,9 @@ const READS: [(&str, &str, usize, &str); 6] = [
     ("key", "/v1/kv/one", CONNECTIONS, "0.25"),
     ("… gzip accepted", "/v1/kv/one", CONNECTIONS, "0.18"),
     ("… 1 connection", "/v1/kv/one", 1, "0.3"),
-    (
-        "`health/service`, 3 instances",
-        "/v1/health/service/small",
-        CONNECTIONS,
-        "0.13",
-    ),
-    (
-        "… 1,000 instances, 4 connections",
-        "/v1/health/service/large",
-        4,
-        "0.01",
-    ),
-    (
-        "`catalog/services`, 500 services, 4 connections",
-        "/v1/catalog/services",
-        4,
-        "0.01",
-    ),
+    ("`health/service`, 3 instances", "/v1/health/service/small", CONNECTIONS, "0.13"),
+    ("… 1,000 instances, 4 connections", "/v1/health/service/large", 4, "0.01"),
+    ("`catalog/services`, 500 services, 4 connections", "/v1/catalog/services", 4, "0.01"),
 ];
 
 /// Returns `count`, or a twentieth of it in a smoke run.
@@ -55,19 +40,11 @@ pub(super) async fn run(mut clusters: Vec<Cluster>, has_acls: bool, rounds: Roun
         fill(cluster, has_acls).await?;
     }
     let headers = Vec::from_iter(has_acls.then(|| ("X-Consul-Token", token_id(0, false))));
-    let title = if has_acls {
-        "reads with a token: CPU, µs"
-    } else {
-        "reads: CPU, µs"
-    };
+    let title = if has_acls { "reads with a token: CPU, µs" } else { "reads: CPU, µs" };
     let mut table = Table::new(title, clusters.iter().map(|it| it.name));
     for (title, path, connections, target) in READS {
         let mut headers = headers.clone();
-        headers.extend(
-            title
-                .contains("gzip")
-                .then(|| ("Accept-Encoding", "gzip".to_owned())),
-        );
+        headers.extend(title.contains("gzip").then(|| ("Accept-Encoding", "gzip".to_owned())));
         let read = async |connection: &mut Connection, _| {
             // A token without permissions would get an empty list.
             ensure!(connection.skim(path).await?.1 > 100, "{path} is empty");
@@ -75,19 +52,13 @@ pub(super) async fn run(mut clusters: Vec<Cluster>, has_acls: bool, rounds: Roun
         };
         let measure = async |cluster: &mut Cluster, _| {
             let connections = cluster.connect_to_leader(connections, &headers).await?;
-            cluster
-                .cpu_per_request(connections, rounds.time, read)
-                .await
+            cluster.cpu_per_request(connections, rounds.time, read).await
         };
         let results = interleave(rounds.count, &mut clusters, measure).await?;
         table.median(title, &results, |it| *it).target(target);
     }
     for (title, encoding, targets) in [
-        (
-            "each of 1,000 woken readers of 200 instances",
-            "identity",
-            ["0.02", "120 ms"],
-        ),
+        ("each of 1,000 woken readers of 200 instances", "identity", ["0.02", "120 ms"]),
         ("… gzip accepted", "gzip", ["", ""]),
     ] {
         let headers = [&headers[..], &[("Accept-Encoding", encoding.to_owned())]].concat();
@@ -104,11 +75,7 @@ pub(super) async fn run(mut clusters: Vec<Cluster>, has_acls: bool, rounds: Roun
         async |cluster: &mut Cluster, _| list_after_change(cluster, &headers, rounds.time).await;
     let results = interleave(rounds.count, &mut clusters, list).await?;
     table
-        .median(
-            "list of 10,000 keys that has just changed, 1 connection",
-            &results,
-            |it| *it,
-        )
+        .median("list of 10,000 keys that has just changed, 1 connection", &results, |it| *it)
         .target("0.4");
     table.print();
     Ok(())
@@ -118,25 +85,15 @@ async fn fill(cluster: &Cluster, has_acls: bool) -> Result<()> {
     let leader = cluster.leader().await?;
     // With ACLs, this waits until the management token works.
     leader.register(instance("small", 0, 0).to_string()).await?;
-    for (service, count) in [
-        ("small", 3),
-        ("medium", sized(200)),
-        ("large", sized(1_000)),
-    ] {
-        leader
-            .register_all(count, |number| instance(service, number, 0))
-            .await?;
+    for (service, count) in [("small", 3), ("medium", sized(200)), ("large", sized(1_000))] {
+        leader.register_all(count, |number| instance(service, number, 0)).await?;
     }
     leader
-        .register_all(sized(496), |number| {
-            instance(&format!("service-{number}"), number, 0)
-        })
+        .register_all(sized(496), |number| instance(&format!("service-{number}"), number, 0))
         .await?;
     keys::fill(leader, sized(10_000)).await?;
     let mut connection = leader.connect().await?;
-    connection
-        .put("/v1/kv/one", keys::new_value(keys::WRITTEN_BYTES))
-        .await?;
+    connection.put("/v1/kv/one", keys::new_value(keys::WRITTEN_BYTES)).await?;
     if has_acls {
         create_tokens(&mut connection, 0, READ_ALL).await?;
     }
@@ -159,22 +116,14 @@ async fn wake_readers(cluster: &Cluster, headers: &Headers) -> Result<(f64, Dura
     let change = async {
         // The servers are idle once all queries are waiting.
         let (cpu, start) = (wait_until_idle(&cluster.servers).await?, monotonic());
-        writer
-            .put(
-                CATALOG_REGISTER,
-                instance("medium", 0, index as usize).to_string(),
-            )
-            .await?;
+        writer.put(CATALOG_REGISTER, instance("medium", 0, index as usize).to_string()).await?;
         Ok((cpu, start))
     };
     let (responses, (cpu_before, start)) =
         tokio::try_join!(responses.try_collect::<Vec<_>>(), change)?;
     let elapsed = start.elapsed();
     let cpu = total_cpu(&cluster.servers)?.saturating_sub(cpu_before);
-    ensure!(
-        responses.iter().all(|it| it.0 > index),
-        "a response without the change"
-    );
+    ensure!(responses.iter().all(|it| it.0 > index), "a response without the change");
     Ok((micros_each(cpu, responses.len()), elapsed))
 }
 

@@ -18,10 +18,8 @@ const KEYS: usize = 10_000;
 pub(super) async fn run(bench: &Bench, programs: &[&Program], rounds: Rounds) -> Result<()> {
     let (mut clusters, etcd) =
         tokio::try_join!(Cluster::start_each(bench, programs), Etcd::start(bench))?;
-    let mut table = Table::new(
-        "writes: CPU, µs",
-        clusters.iter().map(|it| it.name).chain(["etcd"]),
-    );
+    let mut table =
+        Table::new("writes: CPU, µs", clusters.iter().map(|it| it.name).chain(["etcd"]));
     let path = |number| format!("/v1/kv/written/{}", number % KEYS);
     let put =
         async |it: &mut Connection, number| it.put(&path(number), new_value(WRITTEN_BYTES)).await;
@@ -33,10 +31,8 @@ pub(super) async fn run(bench: &Bench, programs: &[&Program], rounds: Rounds) ->
         let measure = async |subject: &mut Option<&Cluster>, _| match subject {
             Some(cluster) => cpu_per_write(cluster, count, rounds, put).await,
             None => {
-                etcd.cpu_per_put(count, rounds.time, |it| {
-                    (path(it), new_value(WRITTEN_BYTES))
-                })
-                .await
+                etcd.cpu_per_put(count, rounds.time, |it| (path(it), new_value(WRITTEN_BYTES)))
+                    .await
             }
         };
         let results = interleave(rounds.count, &mut subjects, measure).await?;
@@ -50,22 +46,15 @@ pub(super) async fn run(bench: &Bench, programs: &[&Program], rounds: Rounds) ->
     };
     let measure = async |it: &mut Cluster, _| cpu_per_write(it, 1, rounds, transact).await;
     let results = interleave(rounds.count, &mut clusters, measure).await?;
-    table
-        .median("transaction of 64 keys, 1 connection", &results, |it| *it)
-        .target("0.3");
+    table.median("transaction of 64 keys, 1 connection", &results, |it| *it).target("0.3");
 
     let nodes = node_count();
     let register = async |it: &mut Connection, number| {
-        it.put(
-            CATALOG_REGISTER,
-            registration(&format!("web-{number}"), number % nodes),
-        )
-        .await
+        it.put(CATALOG_REGISTER, registration(&format!("web-{number}"), number % nodes)).await
     };
-    for (title, count, target) in [
-        ("registration, 1 connection", 1, "0.4"),
-        ("registration", CONNECTIONS, "0.09"),
-    ] {
+    for (title, count, target) in
+        [("registration, 1 connection", 1, "0.4"), ("registration", CONNECTIONS, "0.09")]
+    {
         let measure = async |cluster: &mut Cluster, _| {
             let micros = cpu_per_write(cluster, count, rounds, register).await?;
             cluster.clear("web-").await?;
@@ -86,7 +75,5 @@ async fn cpu_per_write(
     write: impl AsyncFn(&mut Connection, usize) -> Result<()>,
 ) -> Result<f64> {
     let connections = cluster.connect_to_leader(connections, &[]).await?;
-    cluster
-        .cpu_per_request(connections, rounds.time, write)
-        .await
+    cluster.cpu_per_request(connections, rounds.time, write).await
 }

@@ -74,10 +74,7 @@ struct Tally {
 
 impl Tally {
     fn new(name: &'static str) -> Self {
-        Self {
-            name,
-            ..Self::default()
-        }
+        Self { name, ..Self::default() }
     }
 
     /// Records `count` failures. `error` describes them, and is kept only for the first failure.
@@ -118,9 +115,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let recursor = UdpSocket::bind((bench.new_address(), 0))?;
     let recursor_flag = format!("-recursor={}", recursor.local_addr()?);
     let mut launch = Launch::new("bench", &["-server", "-bootstrap", &recursor_flag]).pinned(bench);
-    launch
-        .flags
-        .extend(options.hcl.iter().map(|hcl| format!("-hcl={hcl}")));
+    launch.flags.extend(options.hcl.iter().map(|hcl| format!("-hcl={hcl}")));
     let agent = Agent::start_single(bench, &bench.herald, launch).await?;
     let instance = |node| {
         let service = json!({"Service": "web", "Port": 8_080});
@@ -145,17 +140,10 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     let stop = CancellationToken::new();
     // A smoke run only checks that the measurement works. It does not give the floods idle
     // priority, because on a busy machine they would never be scheduled.
-    let mut threads = vec![streams::spawn(
-        &agent,
-        &options.floods,
-        !bench.smoke,
-        stop.clone(),
-    )];
+    let mut threads = vec![streams::spawn(&agent, &options.floods, !bench.smoke, stop.clone())];
     if options.floods.contains(&Flood::Recursor) {
         let (dns, rate, stop) = (agent.dns(), OUTSIDE_SHARE * saturation, stop.clone());
-        threads.push(std::thread::spawn(move || {
-            recursor::flood(dns, &recursor, rate, &stop)
-        }));
+        threads.push(std::thread::spawn(move || recursor::flood(dns, &recursor, rate, &stop)));
     }
     tokio::time::sleep(WARM_UP).await;
     let flooded = measure(&agent, &mut generator, rate, options.time).await;
@@ -169,10 +157,7 @@ pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
     for tally in tallies {
         // If every request of a flood failed, the results do not show the effect of that flood.
         let name = tally.name;
-        ensure!(
-            tally.succeeded > 0 || tally.failed == 0,
-            "every request failed: {name}"
-        );
+        ensure!(tally.succeeded > 0 || tally.failed == 0, "every request failed: {name}");
     }
     Ok(())
 }
@@ -187,18 +172,10 @@ async fn measure(
     let (cpu_before, start, mut stats) =
         (agent.daemon.cpu_time()?, monotonic(), LoadStats::default());
     generator.open_loop(rate, time, &mut stats)?;
-    let (agent_cpu, elapsed) = (
-        agent.daemon.cpu_time()?.saturating_sub(cpu_before),
-        start.elapsed(),
-    );
+    let (agent_cpu, elapsed) =
+        (agent.daemon.cpu_time()?.saturating_sub(cpu_before), start.elapsed());
     generator.drain(&mut stats);
-    Ok(Phase {
-        stats,
-        agent_cpu,
-        elapsed,
-        before,
-        after: Counters::read(agent, generator).await?,
-    })
+    Ok(Phase { stats, agent_cpu, elapsed, before, after: Counters::read(agent, generator).await? })
 }
 
 impl Counters {
@@ -240,42 +217,26 @@ fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
     let mut row = |title: &str, target, cell: fn(&Phase) -> String| {
         table.row(title, phases.iter().map(cell)).target(target);
     };
-    row("queries/s", "", |it| {
-        format!("{:.0}", per_second(it.stats.sent, it.elapsed))
-    });
+    row("queries/s", "", |it| format!("{:.0}", per_second(it.stats.sent, it.elapsed)));
     row("sent", "", |it| it.stats.sent.to_string());
     row("lost by the agent", "0", |it| {
         let arrived = it.stats.responses() + it.load_drops();
         (it.stats.sent.cast_signed() - arrived.cast_signed()).to_string()
     });
-    row("answered with an error", "0", |it| {
-        it.stats.errors.to_string()
-    });
-    row("latency: p50, p99, max", "p99 <= 10 ms", |it| {
-        it.stats.latencies.to_string()
-    });
-    row("agent: % of a core", "", |it| {
-        format!("{:.0}", percent_of_core(it.agent_cpu, it.elapsed))
-    });
-    row("agent: shed, including outside names", "", |it| {
-        it.growth(|it| it.agent_shed).to_string()
-    });
+    row("answered with an error", "0", |it| it.stats.errors.to_string());
+    row("latency: p50, p99, max", "p99 <= 10 ms", |it| it.stats.latencies.to_string());
+    row("agent: % of a core", "", |it| format!("{:.0}", percent_of_core(it.agent_cpu, it.elapsed)));
+    row("agent: shed, including outside names", "", |it| it.growth(|it| it.agent_shed).to_string());
     row("agent: kernel-dropped, including outside names", "", |it| {
         it.growth(|it| it.agent_drops).to_string()
     });
     row("machine: % of time stolen by its host", "", |it| {
         (100 * it.growth(|it| it.stolen_ticks) / it.growth(|it| it.all_ticks).max(1)).to_string()
     });
-    row(
-        "load generator: responses dropped at its sockets",
-        "0",
-        |it| it.load_drops().to_string(),
-    );
-    row(
-        "load generator: longest lag behind its schedule",
-        "",
-        |it| format!("{:.2?}", it.stats.max_lag),
-    );
+    row("load generator: responses dropped at its sockets", "0", |it| it.load_drops().to_string());
+    row("load generator: longest lag behind its schedule", "", |it| {
+        format!("{:.2?}", it.stats.max_lag)
+    });
     table.print();
 
     let mut table = Table::new("flood", ["succeeded", "failed", "first error"]);

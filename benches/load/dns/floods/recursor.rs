@@ -58,7 +58,5 @@ pub(super) fn flood(
     if forwarded.succeeded == 0 {
         forwarded.fail(1, || "the agent forwarded nothing".to_owned());
     }
-    Ok([answered, forwarded]
-        .map(|tally| Tally { elapsed, ..tally })
-        .into())
+    Ok([answered, forwarded].map(|tally| Tally { elapsed, ..tally }).into())
 }

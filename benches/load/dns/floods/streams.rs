@@ -32,12 +32,7 @@ const INSTANCES: usize = 1_000;
 /// Each kind of client, with the flood that it belongs to, its row title in the result table, and
 /// the number of such clients.
 const CLIENTS: [(Kind, Flood, &str, usize); 6] = [
-    (
-        Kind::Pipeline,
-        Flood::Tcp,
-        "DNS over TCP: pipelined queries",
-        8,
-    ),
+    (Kind::Pipeline, Flood::Tcp, "DNS over TCP: pipelined queries", 8),
     (Kind::Churn, Flood::Tcp, "DNS over TCP: new connections", 16),
     (Kind::HttpRead, Flood::Http, "HTTP: reads", 32),
     (Kind::HttpWrite, Flood::Http, "HTTP: registrations", 16),
@@ -78,13 +73,7 @@ pub(super) fn spawn(
     let (dns, http, rpc, floods) = (agent.dns(), agent.http(), agent.rpc(), floods.to_vec());
     std::thread::spawn(move || {
         if is_idle_class {
-            output(&[
-                "chrt",
-                "--idle",
-                "--pid",
-                "0",
-                &nix::unistd::gettid().to_string(),
-            ])?;
+            output(&["chrt", "--idle", "--pid", "0", &nix::unistd::gettid().to_string()])?;
         }
         crate::block_on(async {
             let tasks = Tasks::new();
@@ -110,10 +99,7 @@ impl Clients {
         let start = monotonic();
         let clients = join_all((0..count).map(|_| self.run_client()));
         stop.run_until_cancelled(clients).await;
-        Tally {
-            elapsed: start.elapsed(),
-            ..self.tally.take()
-        }
+        Tally { elapsed: start.elapsed(), ..self.tally.take() }
     }
 
     async fn run_client(&self) {
@@ -130,9 +116,7 @@ impl Clients {
     async fn use_connection(&self) -> Result<()> {
         let record_successes = |requests: usize| self.tally.borrow_mut().succeeded += requests;
         match self.kind {
-            Kind::Churn => query(&mut connect(self.dns).await?, 1)
-                .await
-                .map(record_successes),
+            Kind::Churn => query(&mut connect(self.dns).await?, 1).await.map(record_successes),
             Kind::Pipeline => {
                 let mut stream = connect(self.dns).await?;
                 loop {
@@ -152,9 +136,7 @@ impl Clients {
                     let (number, port) = self.next_instance();
                     let body =
                         json!({"ID": format!("http-{number}"), "Name": "http", "Port": port});
-                    connection
-                        .put("/v1/agent/service/register", body.to_string())
-                        .await?;
+                    connection.put("/v1/agent/service/register", body.to_string()).await?;
                     record_successes(1);
                 }
             }
@@ -165,9 +147,7 @@ impl Clients {
             },
             Kind::RpcWrite => loop {
                 let (number, port) = self.next_instance();
-                self.session
-                    .register(&format!("rpc:{number}"), port)
-                    .await?;
+                self.session.register(&format!("rpc:{number}"), port).await?;
                 record_successes(1);
             },
         }

@@ -81,9 +81,7 @@ impl JwtConfig {
     pub async fn verify(&self, jwt: &str, cache: &KeyCache) -> Result<Claims, String> {
         let unverified = |reason: &str| format!("error verifying token: {reason}");
         if jwt.len() > MAX_JWT_BYTES {
-            return Err(unverified(&format!(
-                "a JWT has at most {MAX_JWT_BYTES} bytes"
-            )));
+            return Err(unverified(&format!("a JWT has at most {MAX_JWT_BYTES} bytes")));
         }
         let jwt = SignedJwt::parse(jwt).ok_or_else(|| unverified("it is not a signed JWT"))?;
         let algorithm = jwt.algorithm.parse::<Algorithm>().ok();
@@ -95,10 +93,8 @@ impl JwtConfig {
         let payload = match &self.source {
             None => keys::verify(&self.keys, &jwt, algorithm),
             Some(source) => {
-                let cached = cache
-                    .get(source, MAX_AGE)
-                    .await
-                    .map_err(|reason| unverified(&reason))?;
+                let cached =
+                    cache.get(source, MAX_AGE).await.map_err(|reason| unverified(&reason))?;
                 let mut payload = keys::verify(&cached, &jwt, algorithm);
                 // The issuer may have a new key, with a new ID, with the old one or without any.
                 if payload.is_none()
@@ -115,8 +111,7 @@ impl JwtConfig {
         let Ok(claims @ Value::Object(_)) = serde_json::from_slice::<Value>(payload) else {
             return Err(invalid("it is malformed".to_owned()));
         };
-        self.validate_recipient(&claims)
-            .map_err(|error| invalid(error.to_string()))?;
+        self.validate_recipient(&claims).map_err(|error| invalid(error.to_string()))?;
         self.validate_times(&claims).map_err(invalid)?;
         self.map_claims(&claims).map_err(invalid)
     }
@@ -125,15 +120,8 @@ impl JwtConfig {
     fn from_fields(fields: &mut Fields<'_>) -> (Self, usize) {
         let mut source = |url_field, ca_field, is_discovery| {
             let ca = fields.get(ca_field);
-            let url = fields
-                .take(url_field)?
-                .non_empty()?
-                .parse("a string", keys::parse_url)?;
-            Some(KeySource {
-                url,
-                is_discovery,
-                ca,
-            })
+            let url = fields.take(url_field)?.non_empty()?.parse("a string", keys::parse_url)?;
+            Some(KeySource { url, is_discovery, ca })
         };
         let jwks = source("JWKSURL", "JWKSCACert", false);
         let discovery = source("OIDCDiscoveryURL", "OIDCDiscoveryCACert", true);
@@ -153,18 +141,8 @@ impl JwtConfig {
             usize::from(jwks.is_some()) + usize::from(discovery.is_some()) + keys.len().min(1);
         let config = Self {
             source: jwks.or(discovery),
-            keys: keys
-                .into_iter()
-                .map(|key| Key {
-                    id: None,
-                    public: key,
-                })
-                .collect(),
-            algorithms: if algorithms.is_empty() {
-                vec![Algorithm::Rs256]
-            } else {
-                algorithms
-            },
+            keys: keys.into_iter().map(|key| Key { id: None, public: key }).collect(),
+            algorithms: if algorithms.is_empty() { vec![Algorithm::Rs256] } else { algorithms },
             issuer: fields.get_with("BoundIssuer", weak::string),
             audiences: fields.get_with("BoundAudiences", |all| weak::list(all, weak::string)),
             claim_mappings: fields.get_with("ClaimMappings", weak::map),
@@ -208,10 +186,7 @@ impl JwtConfig {
     fn validate_times(&self, claims: &Value) -> Result<(), String> {
         let time = |name| match &claims[name] {
             Value::Null => Ok(None),
-            value => value
-                .as_f64()
-                .map(Some)
-                .ok_or(format!("its claim {name} is not a number")),
+            value => value.as_f64().map(Some).ok_or(format!("its claim {name} is not a number")),
         };
         let (issued, not_before, expiry) = (time("iat")?, time("nbf")?, time("exp")?);
         let last_start = issued.into_iter().chain(not_before).reduce(f64::max);
@@ -222,10 +197,8 @@ impl JwtConfig {
         if now - self.clock_skew_leeway > expiry {
             Err("it has expired (exp)".to_owned())
         } else if now + self.clock_skew_leeway < start && last_start.is_none() {
-            Err(
-                "it has neither nbf nor iat, and exp is further away than NotBeforeLeeway"
-                    .to_owned(),
-            )
+            Err("it has neither nbf nor iat, and exp is further away than NotBeforeLeeway"
+                .to_owned())
         } else if now + self.clock_skew_leeway < start {
             Err("it is not valid yet (nbf, iat)".to_owned())
         } else {
@@ -235,19 +208,14 @@ impl JwtConfig {
 
     fn map_claims(&self, claims: &Value) -> Result<Claims, String> {
         let find = |claim: &str| {
-            let found = if claim.starts_with('/') {
-                claims.pointer(claim)
-            } else {
-                claims.get(claim)
-            };
+            let found =
+                if claim.starts_with('/') { claims.pointer(claim) } else { claims.get(claim) };
             found.filter(|it| !it.is_null())
         };
         let text = |claim: &str, value: &Value| match value {
             Value::String(text) => Ok(text.clone()),
             Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-            _ => Err(format!(
-                "its claim {claim} is not a string, number or boolean"
-            )),
+            _ => Err(format!("its claim {claim} is not a string, number or boolean")),
         };
         let mut mapped = Claims::default();
         for (claim, name) in &self.claim_mappings {
@@ -262,9 +230,7 @@ impl JwtConfig {
                 value => Vec::from_iter(value),
             };
             let items = items.into_iter().map(|it| text(claim, it).map(Into::into));
-            mapped
-                .lists
-                .insert(name.clone(), items.collect::<Result<_, _>>()?);
+            mapped.lists.insert(name.clone(), items.collect::<Result<_, _>>()?);
         }
         Ok(mapped)
     }
@@ -317,11 +283,7 @@ mod tests {
         for (method, claims, expected) in [
             (&bound, json!({"iss": "i", "aud": "b"}), Ok(())),
             (&bound, json!({"iss": "i", "aud": ["c", "a"]}), Ok(())),
-            (
-                &bound,
-                json!({"iss": "i", "aud": ["c"]}),
-                Err(RecipientError::Audience),
-            ),
+            (&bound, json!({"iss": "i", "aud": ["c"]}), Err(RecipientError::Audience)),
             (&bound, json!({"iss": "i"}), Err(RecipientError::Audience)),
             (&bound, json!({"aud": "a"}), Err(RecipientError::Issuer)),
             (&unbound, json!({"iss": "any"}), Ok(())),

@@ -97,25 +97,14 @@ impl KeyCache {
             if entries.len() > MAX_CACHED_SOURCES {
                 entries.clear();
             }
-            let unfetched = || {
-                Arc::new(Mutex::new(Fetched {
-                    keys: Err(String::new()),
-                    attempted_at: None,
-                }))
-            };
+            let unfetched =
+                || Arc::new(Mutex::new(Fetched { keys: Err(String::new()), attempted_at: None }));
             Arc::clone(entries.entry(source.clone()).or_insert_with(unfetched))
         };
         // The lock is held during the fetch, so that concurrent logins share it.
         let mut fetched = entry.lock().await;
-        let max_age = if fetched.keys.is_ok() {
-            max_age
-        } else {
-            MIN_FETCH_INTERVAL
-        };
-        if fetched
-            .attempted_at
-            .is_none_or(|time| clock::now() >= time + max_age)
-        {
+        let max_age = if fetched.keys.is_ok() { max_age } else { MIN_FETCH_INTERVAL };
+        if fetched.attempted_at.is_none_or(|time| clock::now() >= time + max_age) {
             match source.fetch().await {
                 Err(error) if fetched.keys.is_ok() => {
                     tracing::warn!("{error}; using the keys fetched earlier");
@@ -131,11 +120,7 @@ impl KeyCache {
 impl KeySource {
     /// Fetches the keys. Nomad recognises the start of the error.
     pub(super) async fn fetch(&self) -> Result<Keys, String> {
-        let field = if self.is_discovery {
-            "OIDCDiscoveryURL"
-        } else {
-            "JWKSURL"
-        };
+        let field = if self.is_discovery { "OIDCDiscoveryURL" } else { "JWKSURL" };
         let keys = self.fetch_keys().await;
         keys.map_err(|reason| format!("error checking {field}: {reason}"))
     }
@@ -148,24 +133,15 @@ impl KeySource {
                 url.path().trim_end_matches('/')
             ));
             let metadata = self.fetch_document(&url).await?;
-            let jwks = metadata["jwks_uri"]
-                .as_str()
-                .and_then(|it| parse_url(it).ok());
+            let jwks = metadata["jwks_uri"].as_str().and_then(|it| parse_url(it).ok());
             url = jwks.ok_or(FetchError::NoKeySet)?;
         }
         let document = self.fetch_document(&url).await?;
         // A set may also hold keys of other types, which no JWT here can use.
-        let keys = document["keys"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|jwk| {
-                let id = jwk["kid"].as_str().filter(|id| !id.is_empty());
-                Some(Key {
-                    id: id.map(str::to_owned),
-                    public: PublicKey::from_jwk(jwk)?,
-                })
-            });
+        let keys = document["keys"].as_array().into_iter().flatten().filter_map(|jwk| {
+            let id = jwk["kid"].as_str().filter(|id| !id.is_empty());
+            Some(Key { id: id.map(str::to_owned), public: PublicKey::from_jwk(jwk)? })
+        });
         let keys: Keys = keys.take(MAX_KEYS).collect();
         if keys.is_empty() {
             return Err(FetchError::NoKey);
@@ -237,9 +213,7 @@ pub(super) fn verify<'a>(
 
 /// Resolves the `Location` of a redirect from `url`.
 fn redirect_target(url: &Url, location: &str) -> Result<Url, FetchError> {
-    let target = url
-        .join(location)
-        .map_err(|_| FetchError::InvalidRedirect)?;
+    let target = url.join(location).map_err(|_| FetchError::InvalidRedirect)?;
     match (url.scheme(), target.scheme()) {
         // Anyone on the path could then replace the keys.
         ("https", "http") => Err(FetchError::InsecureRedirect),
@@ -249,9 +223,7 @@ fn redirect_target(url: &Url, location: &str) -> Result<Url, FetchError> {
 }
 
 pub(super) fn parse_url(text: &str) -> Result<Url, &'static str> {
-    let url = Url::parse(text)
-        .ok()
-        .filter(|it| matches!(it.scheme(), "http" | "https"));
+    let url = Url::parse(text).ok().filter(|it| matches!(it.scheme(), "http" | "https"));
     url.ok_or("expected an http or https URL")
 }
 
@@ -318,10 +290,7 @@ mod tests {
         let url = parse_url("https://a.example/keys").unwrap();
         let target = |location: &str| redirect_target(&url, location).map(String::from);
         assert_eq!(target("//b.example/k").unwrap(), "https://b.example/k");
-        assert_eq!(
-            target("http://a.example/"),
-            Err(FetchError::InsecureRedirect)
-        );
+        assert_eq!(target("http://a.example/"), Err(FetchError::InsecureRedirect));
         assert_eq!(target("file:///keys"), Err(FetchError::InvalidRedirect));
     }
 }

@@ -96,10 +96,7 @@ pub fn bind(
     datacenter: &str,
 ) -> Result<Token, String> {
     let mut token = Token::new("token created via login");
-    let row = ClaimsRow {
-        values: &claims.values,
-        lists: &claims.lists,
-    };
+    let row = ClaimsRow { values: &claims.values, lists: &claims.lists };
     let rules = acl
         .all(Kind::BindingRule)
         .filter(|it| it.value.0.auth_method.eq_ignore_ascii_case(&method.name));
@@ -112,14 +109,12 @@ pub fn bind(
         let name = bound_name(&rule, &claims.values)
             .map_err(|reason| format!("binding rule {}: {reason}", rule.id))?;
         match bind_type {
-            BindType::Service => token.services.push(ServiceIdentity {
-                name,
-                datacenters: Vec::new(),
-            }),
-            BindType::Node => token.nodes.push(NodeIdentity {
-                name,
-                datacenter: datacenter.to_owned(),
-            }),
+            BindType::Service => {
+                token.services.push(ServiceIdentity { name, datacenters: Vec::new() });
+            }
+            BindType::Node => {
+                token.nodes.push(NodeIdentity { name, datacenter: datacenter.to_owned() });
+            }
             BindType::TemplatedPolicy => token.templated.push(TemplatedPolicy {
                 template: rule.bind_name,
                 variables: (!name.is_empty()).then_some(TemplateVariables { name }),
@@ -167,16 +162,9 @@ fn interpolate(
     while let Some((before, after)) = rest.split_once("${") {
         let unclosed = || format!("{field} has an unclosed ${{");
         let (variable, after) = after.split_once('}').ok_or_else(unclosed)?;
-        let value = variable
-            .trim()
-            .strip_prefix("value.")
-            .and_then(|it| values.get(it));
-        let unknown = || {
-            format!(
-                "{field} uses {}, which is not a mapped claim",
-                quote_truncated(variable)
-            )
-        };
+        let value = variable.trim().strip_prefix("value.").and_then(|it| values.get(it));
+        let unknown =
+            || format!("{field} uses {}, which is not a mapped claim", quote_truncated(variable));
         name.extend([before, value.ok_or_else(unknown)?]);
         rest = after;
     }

@@ -127,21 +127,13 @@ impl PublicKey {
         let bytes = |name: &str| decode(jwk[name].as_str()?);
         // Some issuers pad the numbers with zeros, which ring rejects.
         let number = |name: &str| -> Option<Vec<u8>> {
-            Some(
-                bytes(name)?
-                    .into_iter()
-                    .skip_while(|byte| *byte == 0)
-                    .collect(),
-            )
+            Some(bytes(name)?.into_iter().skip_while(|byte| *byte == 0).collect())
         };
         match jwk["kty"].as_str()? {
-            "RSA" => Some(Self::Rsa {
-                modulus: number("n")?,
-                exponent: number("e")?,
-            }),
-            "EC" => Some(Self::Ecdsa(
-                [vec![UNCOMPRESSED_POINT], bytes("x")?, bytes("y")?].concat(),
-            )),
+            "RSA" => Some(Self::Rsa { modulus: number("n")?, exponent: number("e")? }),
+            "EC" => {
+                Some(Self::Ecdsa([vec![UNCOMPRESSED_POINT], bytes("x")?, bytes("y")?].concat()))
+            }
             "OKP" if jwk["crv"] == "Ed25519" => Some(Self::Ed25519(bytes("x")?)),
             _ => None,
         }
@@ -149,17 +141,12 @@ impl PublicKey {
 
     fn verifies(&self, algorithm: Algorithm, message: &[u8], signed: &[u8]) -> bool {
         let with_ring = |scheme: &'static dyn VerificationAlgorithm, key: &[u8]| {
-            UnparsedPublicKey::new(scheme, key)
-                .verify(message, signed)
-                .is_ok()
+            UnparsedPublicKey::new(scheme, key).verify(message, signed).is_ok()
         };
         match (self, algorithm, algorithm.rsa_parameters()) {
             (Self::RsaDer(key), _, Some(parameters)) => with_ring(parameters, key),
             (Self::Rsa { modulus, exponent }, _, Some(parameters)) => {
-                let key = RsaPublicKeyComponents {
-                    n: modulus,
-                    e: exponent,
-                };
+                let key = RsaPublicKeyComponents { n: modulus, e: exponent };
                 key.verify(parameters, message, signed).is_ok()
             }
             (Self::Ecdsa(key), Algorithm::Es256, _) => {
@@ -183,9 +170,7 @@ fn verify_es512(key: &[u8], message: &[u8], signed: &[u8]) -> Result<(), p521::e
 
 /// Decodes base64url. It should have no padding, but some issuers add it.
 fn decode(text: &str) -> Option<Vec<u8>> {
-    BASE64URL_NOPAD
-        .decode(text.trim_end_matches('=').as_bytes())
-        .ok()
+    BASE64URL_NOPAD.decode(text.trim_end_matches('=').as_bytes()).ok()
 }
 
 #[cfg(test)]
@@ -202,11 +187,7 @@ mod tests {
     }
 
     fn message(header: &Value) -> String {
-        format!(
-            "{}.{}",
-            encode(header.to_string().as_bytes()),
-            encode(b"{}")
-        )
+        format!("{}.{}", encode(header.to_string().as_bytes()), encode(b"{}"))
     }
 
     /// Asserts that the JWK of `point` verifies a JWT from `sign`, and no variation of it.
@@ -223,10 +204,7 @@ mod tests {
         };
         let algorithm: Algorithm = name.parse().unwrap();
         assert!(is_valid(&original, algorithm), "{name}");
-        assert!(!is_valid(
-            &message(&json!({"alg": name, "kid": "a"})),
-            algorithm
-        ));
+        assert!(!is_valid(&message(&json!({"alg": name, "kid": "a"})), algorithm));
         assert!(!is_valid(&original, Algorithm::Rs256));
         assert!(!is_valid(&original, Algorithm::EdDsa));
     }

@@ -81,11 +81,7 @@ impl Object for AuthMethod {
     }
 
     fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (
-            &mut self.create_index,
-            &mut self.modify_index,
-            &mut self.hash,
-        )
+        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
     }
 
     fn prepare(&mut self, old: Option<&Self>, _: &Acl) -> Result<(), String> {
@@ -103,10 +99,7 @@ impl Object for AuthMethod {
                 quote_truncated(&self.method_type)
             ))
         } else if !ttl.is_zero() && ttl < MIN_TTL {
-            Err(format!(
-                "MaxTokenTTL cannot be less than {}",
-                duration::format(MIN_TTL)
-            ))
+            Err(format!("MaxTokenTTL cannot be less than {}", duration::format(MIN_TTL)))
         } else if !matches!(&*self.locality, "" | "local" | "global") {
             Err("TokenLocality should be local or global".to_owned())
         } else {
@@ -127,9 +120,7 @@ impl BindingRule {
     /// Compiles the selector. Returns `None` for an empty one, which matches every login.
     pub(crate) fn filter(&self) -> Result<Option<Filter>, String> {
         let selector = Some(&*self.selector).filter(|it| !it.is_empty());
-        let filter = selector
-            .map(|it| Filter::parse(it, RowKind::Claims))
-            .transpose();
+        let filter = selector.map(|it| Filter::parse(it, RowKind::Claims)).transpose();
         filter.map_err(|error| format!("Selector is invalid: {error}"))
     }
 }
@@ -160,11 +151,7 @@ impl Object for BindingRule {
     }
 
     fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (
-            &mut self.create_index,
-            &mut self.modify_index,
-            &mut self.hash,
-        )
+        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
@@ -177,12 +164,8 @@ impl Object for BindingRule {
             }
             _ => {}
         }
-        let missing = || {
-            format!(
-                "cannot find auth method with name {}",
-                quote_truncated(&self.auth_method)
-            )
-        };
+        let missing =
+            || format!("cannot find auth method with name {}", quote_truncated(&self.auth_method));
         let method = AuthMethod::find(acl, &self.auth_method).ok_or_else(missing)?;
         self.filter()?;
         // Try the name with a valid value for each claim that the method maps.

@@ -76,29 +76,16 @@ pub(super) fn instances<'a>(
     nodes: &'a [NodeIdentity],
     templated: &'a [TemplatedPolicy],
 ) -> impl Iterator<Item = Instance<'a>> {
-    let instance = |template, name, datacenters| Instance {
-        template,
-        name,
-        datacenters,
-    };
-    let services = services
+    let instance = |template, name, datacenters| Instance { template, name, datacenters };
+    let services =
+        services.iter().map(move |it| instance(&template::SERVICE, &*it.name, &*it.datacenters));
+    let nodes = nodes
         .iter()
-        .map(move |it| instance(&template::SERVICE, &*it.name, &*it.datacenters));
-    let nodes = nodes.iter().map(move |it| {
-        instance(
-            &template::NODE,
-            &it.name,
-            std::slice::from_ref(&it.datacenter),
-        )
-    });
+        .map(move |it| instance(&template::NODE, &it.name, std::slice::from_ref(&it.datacenter)));
     // A Consul primary may know more templates. They only ever grant, so skipping them is safe.
     let templated = templated.iter().filter_map(move |it| {
         let name = it.variables.as_ref().map_or("", |it| &it.name);
-        Some(instance(
-            Template::find(&it.template).ok()?,
-            name,
-            &it.datacenters,
-        ))
+        Some(instance(Template::find(&it.template).ok()?, name, &it.datacenters))
     });
     chain!(services, nodes, templated)
 }
@@ -131,9 +118,7 @@ fn merge_templated(templated: &mut Vec<TemplatedPolicy>) {
     let mut positions = HashMap::new();
     for policy in std::mem::take(templated) {
         let name = policy.variables.clone().map(|variables| variables.name);
-        let position = *positions
-            .entry((policy.id.clone(), name))
-            .or_insert(templated.len());
+        let position = *positions.entry((policy.id.clone(), name)).or_insert(templated.len());
         if let Some(first) = templated.get_mut(position) {
             merge(&mut first.datacenters, &policy.datacenters);
         } else {
@@ -152,20 +137,13 @@ fn merge(datacenters: &mut Vec<String>, more: &[String]) -> bool {
 }
 
 pub(super) fn validate_datacenters(names: &[String]) -> Result<(), String> {
-    let parse = |name: &String| {
-        name.parse::<Datacenter>()
-            .map(drop)
-            .map_err(|it| it.to_string())
-    };
+    let parse = |name: &String| name.parse::<Datacenter>().map(drop).map_err(|it| it.to_string());
     names.iter().try_for_each(parse)
 }
 
 /// Returns whether something that is limited to `datacenters` applies in `datacenter`.
 pub(super) fn applies_in(datacenters: &[String], datacenter: &str) -> bool {
-    datacenters.is_empty()
-        || datacenters
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(datacenter))
+    datacenters.is_empty() || datacenters.iter().any(|it| it.eq_ignore_ascii_case(datacenter))
 }
 
 /// Replaces links by name with links by ID, and removes duplicates.
@@ -185,20 +163,13 @@ pub(super) fn name_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) {
 impl Link {
     /// Creates a link by ID.
     pub fn to(id: String) -> Self {
-        Self {
-            id,
-            name: String::new(),
-        }
+        Self { id, name: String::new() }
     }
 
     /// Returns the ID of the object of `kind` that this link leads to.
     pub(super) fn resolve(&self, kind: Kind, acl: &Acl) -> Result<String, String> {
         let (row, what, key) = match &*self.id {
-            "" => (
-                acl.find_by_name(kind, &self.name.to_ascii_lowercase()),
-                "name",
-                &self.name,
-            ),
+            "" => (acl.find_by_name(kind, &self.name.to_ascii_lowercase()), "name", &self.name),
             id => (acl.find(kind, &id.to_ascii_lowercase()), "ID", &self.id),
         };
         let noun = <&str>::from(kind).to_lowercase();

@@ -79,10 +79,7 @@ pub trait Object:
 
     /// Finds an object by ID, ignoring case.
     fn find(acl: &Acl, id: &str) -> Option<Self> {
-        Some(Self::from_row(
-            acl,
-            acl.find(Self::KIND, &id.to_ascii_lowercase())?,
-        ))
+        Some(Self::from_row(acl, acl.find(Self::KIND, &id.to_ascii_lowercase())?))
     }
 
     /// Updates the hash after a change, and returns the operation that stores the object.
@@ -108,9 +105,7 @@ pub trait Object:
 /// Returns the operations that create the built-in objects which `acl` lacks.
 pub fn missing_builtins(acl: &Acl) -> Vec<Operation> {
     let policies = Policy::builtins().map(|mut it| it.seal(Mode::IfMissing));
-    let all = policies
-        .into_iter()
-        .chain([Token::anonymous().seal(Mode::IfMissing)]);
+    let all = policies.into_iter().chain([Token::anonymous().seal(Mode::IfMissing)]);
     let is_missing = |it: &Operation| matches!(it, Operation::Put(kind, it, _) if acl.find(*kind, &it.id).is_none());
     all.filter(is_missing).collect()
 }
@@ -143,30 +138,21 @@ fn validate_name(name: &str, max_bytes: usize, max_slashes: usize) -> Result<(),
     if name.is_empty() {
         Err("no Name is set".to_owned())
     } else if name.len() > max_bytes {
-        Err(format!(
-            "invalid Name. Length must not exceed {max_bytes} characters"
-        ))
+        Err(format!("invalid Name. Length must not exceed {max_bytes} characters"))
     } else if parts.all(|part| !part.is_empty() && part.bytes().all(is_valid)) {
         Ok(())
     } else {
-        let slash = if max_slashes > 0 {
-            "a single '/', "
-        } else {
-            ""
-        };
-        Err(format!(
-            "invalid Name. Only alphanumeric characters, {slash}'-' and '_' are allowed"
-        ))
+        let slash = if max_slashes > 0 { "a single '/', " } else { "" };
+        Err(format!("invalid Name. Only alphanumeric characters, {slash}'-' and '_' are allowed"))
     }
 }
 
 /// Rejects a name that belongs to another object than the one with `id`.
 fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<(), String> {
     match acl.find_by_name(kind, &name.to_ascii_lowercase()) {
-        Some(row) if *row.value.0.id != *id => Err(format!(
-            "A {kind:?} with Name {} already exists",
-            quote_truncated(name)
-        )),
+        Some(row) if *row.value.0.id != *id => {
+            Err(format!("A {kind:?} with Name {} already exists", quote_truncated(name)))
+        }
         _ => Ok(()),
     }
 }

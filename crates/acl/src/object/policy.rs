@@ -51,12 +51,7 @@ impl Policy {
     pub(super) fn builtins() -> [Self; 2] {
         let policy = |id: &str, name: &str, description: &str, access| {
             let name_prefix = Box::<str>::default;
-            let rule = |&resource| Rule {
-                resource,
-                is_prefix: true,
-                name: name_prefix(),
-                access,
-            };
+            let rule = |&resource| Rule { resource, is_prefix: true, name: name_prefix(), access };
             Self {
                 id: id.to_owned(),
                 name: name.to_owned(),
@@ -106,11 +101,7 @@ impl Object for Policy {
     }
 
     fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (
-            &mut self.create_index,
-            &mut self.modify_index,
-            &mut self.hash,
-        )
+        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
@@ -124,10 +115,8 @@ impl Object for Policy {
         let is_changed =
             |old: &Self| old.rules.as_ref() != Some(text) || !self.datacenters.is_empty();
         if is_builtin(&self.id) && old.is_some_and(is_changed) {
-            return Err(
-                "Changing the Rules or Datacenters of a built-in policy is not permitted"
-                    .to_owned(),
-            );
+            return Err("Changing the Rules or Datacenters of a built-in policy is not permitted"
+                .to_owned());
         }
         if text.len() > MAX_RULES_BYTES {
             return Err(format!(
@@ -182,11 +171,7 @@ impl Object for Role {
     }
 
     fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (
-            &mut self.create_index,
-            &mut self.modify_index,
-            &mut self.hash,
-        )
+        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
     }
 
     fn prepare(&mut self, _: Option<&Self>, acl: &Acl) -> Result<(), String> {
@@ -206,8 +191,5 @@ impl Object for Role {
 }
 
 fn named(name: &str) -> store::Object {
-    store::Object {
-        name: name.to_ascii_lowercase().into(),
-        ..store::Object::default()
-    }
+    store::Object { name: name.to_ascii_lowercase().into(), ..store::Object::default() }
 }

@@ -73,10 +73,7 @@ impl Token {
 
     /// Creates a token that has the policy `global-management`.
     pub fn management(description: &str) -> Self {
-        Self {
-            policies: vec![Link::to(MANAGEMENT_POLICY_ID.to_owned())],
-            ..Self::new(description)
-        }
+        Self { policies: vec![Link::to(MANAGEMENT_POLICY_ID.to_owned())], ..Self::new(description) }
     }
 
     /// Creates a token without permissions, with a random accessor ID and secret.
@@ -115,30 +112,23 @@ impl Token {
         // Ignoring the rules could drop a `deny`.
         if !self.legacy_rules.is_empty() {
             return Err(
-                "it has legacy Rules: link it to a policy in the primary datacenter".to_owned(),
+                "it has legacy Rules: link it to a policy in the primary datacenter".to_owned()
             );
         }
-        let of_roles = roles
-            .iter()
-            .flat_map(|it| grants::instances(&it.services, &it.nodes, &it.templated));
-        let instances = chain(
-            grants::instances(&self.services, &self.nodes, &self.templated),
-            of_roles,
-        );
+        let of_roles =
+            roles.iter().flat_map(|it| grants::instances(&it.services, &it.nodes, &it.templated));
+        let instances =
+            chain(grants::instances(&self.services, &self.nodes, &self.templated), of_roles);
         let instances = instances.filter(|it| grants::applies_in(it.datacenters, datacenter));
         let rendered = instances.map(|grants::Instance { template, name, .. }| {
             Ok(Policy {
                 name: template.name.to_owned(),
-                description: format!("template {} {name}", template.name)
-                    .trim_end()
-                    .to_owned(),
+                description: format!("template {} {name}", template.name).trim_end().to_owned(),
                 rules: Some(template.render(name)?),
                 ..Policy::default()
             })
         });
-        let linked = policies
-            .iter()
-            .filter(|it| grants::applies_in(&it.datacenters, datacenter));
+        let linked = policies.iter().filter(|it| grants::applies_in(&it.datacenters, datacenter));
         chain(linked.cloned().map(Ok), rendered).collect()
     }
 
@@ -160,14 +150,8 @@ impl Token {
 
     /// Makes the token expire `ttl` nanoseconds after its creation, unless that is zero.
     pub(crate) fn expire_after(&mut self, ttl: i64) {
-        let expiry = self
-            .created
-            .timestamp()
-            .0
-            .saturating_add_signed(ttl / 1_000_000);
-        self.expires = self
-            .expires
-            .or((ttl != 0).then_some(Time::from(Timestamp(expiry.max(1)))));
+        let expiry = self.created.timestamp().0.saturating_add_signed(ttl / 1_000_000);
+        self.expires = self.expires.or((ttl != 0).then_some(Time::from(Timestamp(expiry.max(1)))));
     }
 
     fn prepare_new(&mut self, acl: &Acl) -> Result<(), String> {
@@ -193,9 +177,8 @@ impl Token {
         }
         self.created = Time::from(clock::timestamp());
         self.expire_after(self.ttl);
-        let lifetime = self
-            .expires
-            .map(|it| it.timestamp().0.saturating_sub(self.created.timestamp().0));
+        let lifetime =
+            self.expires.map(|it| it.timestamp().0.saturating_sub(self.created.timestamp().0));
         match lifetime.map(Duration::from_millis) {
             Some(lifetime) if lifetime < MIN_TTL => {
                 let [min, lifetime] = [MIN_TTL, lifetime].map(duration::format);
@@ -211,9 +194,7 @@ impl Token {
     fn prepare_update(&mut self, old: &Self) -> Result<(), String> {
         let id = &self.accessor;
         let old_expiry = old.expires.unwrap_or_default();
-        let moves_expiry = self
-            .expires
-            .is_some_and(|expiry| !expiry.is_same_instant(old_expiry));
+        let moves_expiry = self.expires.is_some_and(|expiry| !expiry.is_same_instant(old_expiry));
         if !self.secret.is_empty() && self.secret != old.secret {
             return Err("Changing a token's SecretID is not permitted".to_owned());
         } else if self.is_local != old.is_local {
@@ -268,11 +249,7 @@ impl Object for Token {
     }
 
     fn versions(&mut self) -> (&mut u64, &mut u64, &mut ContentHash) {
-        (
-            &mut self.create_index,
-            &mut self.modify_index,
-            &mut self.hash,
-        )
+        (&mut self.create_index, &mut self.modify_index, &mut self.hash)
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {

@@ -40,19 +40,13 @@ impl Time {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        Some(Self {
-            since_epoch: Utc::parse(text)?,
-            offset_minutes: Utc::parse_offset(text)?,
-        })
+        Some(Self { since_epoch: Utc::parse(text)?, offset_minutes: Utc::parse_offset(text)? })
     }
 }
 
 impl From<Timestamp> for Time {
     fn from(time: Timestamp) -> Self {
-        Self {
-            since_epoch: Duration::from_millis(time.0),
-            offset_minutes: 0,
-        }
+        Self { since_epoch: Duration::from_millis(time.0), offset_minutes: 0 }
     }
 }
 
@@ -124,9 +118,7 @@ impl Decode<'_> for Time {
         let bytes = reader.bytes()?;
         let number = |range| {
             let digits: &[u8] = bytes.get(range).unwrap_or_default();
-            digits
-                .iter()
-                .fold(0, |number, byte| number << 8 | u64::from(*byte))
+            digits.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
         };
         let Some(seconds) = number(1..9).checked_sub(GO_EPOCH_OFFSET) else {
             return Ok(Self::default());
@@ -225,15 +217,9 @@ mod tests {
     #[test]
     fn times_match_those_recorded_from_consul() {
         let recorded = |hex: &str| encode(&&HEXLOWER.decode(hex.as_bytes()).unwrap()[..]);
-        assert_eq!(
-            encode(&Time::default()),
-            recorded("01000000000000000000000000ffff")
-        );
+        assert_eq!(encode(&Time::default()), recorded("01000000000000000000000000ffff"));
         let time: Time = decode(&recorded("010000000ee294c033130c64bb0000")).unwrap();
-        assert_eq!(
-            time.since_epoch,
-            Duration::new(0xe_e294_c033 - GO_EPOCH_OFFSET, 0x130c_64bb)
-        );
+        assert_eq!(time.since_epoch, Duration::new(0xe_e294_c033 - GO_EPOCH_OFFSET, 0x130c_64bb));
         assert_eq!(decode(&encode(&time)), Ok(time));
     }
 

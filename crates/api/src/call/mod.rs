@@ -47,10 +47,7 @@ pub struct Api {
 
 /// How an agent executes calls: by itself, or through its servers.
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "an agent holds only a few of these values"
-)]
+#[expect(clippy::large_enum_variant, reason = "an agent holds only a few of these values")]
 enum Role {
     Server(Server),
     /// Two forwarders to the same servers: `local` for calls to this datacenter, and `relays` for
@@ -192,12 +189,7 @@ impl Api {
             (Ok(Route::Local(_)), None) => Vec::new(),
             _ => encode_request(),
         };
-        PreparedRead {
-            method,
-            route,
-            primary,
-            request,
-        }
+        PreparedRead { method, route, primary, request }
     }
 
     /// Answers a read of `form` from `cache` alone, before the request has been parsed. Returns `None`
@@ -208,10 +200,7 @@ impl Api {
         cache: &ResponseCache<T>,
         form: &[u8],
     ) -> Option<(Arc<T>, ReadMeta)> {
-        let server = self
-            .server()
-            .ok()
-            .filter(|it| it.reader.phase() == Phase::Ready)?;
+        let server = self.server().ok().filter(|it| it.reader.phase() == Phase::Ready)?;
         // Freshness comes first, so that the token too is resolved from a state that is as fresh.
         let meta = server.freshness_now(context.consistency)?;
         let permissions = server.known_permissions(context)?;
@@ -229,12 +218,7 @@ impl Api {
     ) -> BoxFuture<'a, Result<AnyResponse, MethodError>> {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
-            let PreparedRead {
-                method: mut boxed,
-                route,
-                primary,
-                request,
-            } = read?;
+            let PreparedRead { method: mut boxed, route, primary, request } = read?;
             let method = &*boxed;
             // Box the futures of remote reads. They are large, and would otherwise increase the memory
             // of every blocking query on a server.
@@ -280,12 +264,7 @@ impl Api {
             if let RowSource::State(state) = &rows.source {
                 boxed.check(state, &rows.viewer)?;
             }
-            Ok(AnyResponse {
-                meta,
-                method: boxed,
-                rows,
-                translate_addresses: false,
-            })
+            Ok(AnyResponse { meta, method: boxed, rows, translate_addresses: false })
         })
     }
 
@@ -296,13 +275,7 @@ impl Api {
         server: &Server,
         context: &RequestContext,
         method: &dyn AnyRead,
-    ) -> Result<
-        (
-            (RowSource, ReadMeta),
-            (Arc<Permissions>, Option<Vec<Scope>>),
-        ),
-        MethodError,
-    > {
+    ) -> Result<((RowSource, ReadMeta), (Arc<Permissions>, Option<Vec<Scope>>)), MethodError> {
         // Authorize before blocking, so that a denied caller fails immediately.
         let needed = method.permissions();
         let authorized_at = server.reader.peek(|state| state.acl.last_change());
@@ -363,9 +336,7 @@ impl Api {
             ..context.clone()
         };
         let forwarder = self.server().ok()?.remote(primary).ok()?;
-        forward_read(&forwarder, &context, method, request)
-            .await
-            .ok()
+        forward_read(&forwarder, &context, method, request).await.ok()
     }
 
     /// Serves a read from the cache, or else forwards it. `forwarder` is an error if there is no
@@ -379,9 +350,7 @@ impl Api {
     ) -> Result<(RowSource, ReadMeta), MethodError> {
         self.authorize_cached(context).await?;
         // `false`: the cached response is kept up to date with blocking queries, not by polling.
-        let cache_read = self
-            .caches
-            .read(&self.config, context, method.name(), request, false);
+        let cache_read = self.caches.read(&self.config, context, method.name(), request, false);
         // Consul's servers cannot answer the console's health reads or a filtered list of services.
         // `forward_read` computes those from the full catalog. The cache holds only unchanged
         // server responses, so such reads bypass it.
@@ -549,12 +518,8 @@ impl Api {
                 Arc::new(Forwarder::clone(relays).with_view_datacenter(datacenter.clone()))
             }
         };
-        let dependencies = views::Dependencies {
-            writer,
-            reader,
-            source,
-            on_contact: Arc::new(on_contact),
-        };
+        let dependencies =
+            views::Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
         // Use a throwaway registry: the agent's view metrics cover only its own datacenter.
         let (config, metrics) = (views::Config::remote(), Metrics::new());
         Ok(Views::start(config, dependencies, &metrics, tasks))
@@ -641,13 +606,9 @@ async fn forward_read(
         let checks_scope = Scope::from(WatchKey::Checks);
         let scopes = method.scopes_for(&State::default(), &Permissions::unrestricted());
         let watches_checks = scopes.contains(&checks_scope);
-        let (state, meta) = forwarder
-            .fetch_all_instances(context, watches_checks)
-            .await?;
+        let (state, meta) = forwarder.fetch_all_instances(context, watches_checks).await?;
         return Ok((RowSource::State(Arc::new(state)), meta));
     }
-    let (bytes, meta) = forwarder
-        .read_coalesced(context, method.name(), request)
-        .await?;
+    let (bytes, meta) = forwarder.read_coalesced(context, method.name(), request).await?;
     Ok((RowSource::Forwarded(bytes), meta))
 }

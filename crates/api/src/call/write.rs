@@ -35,15 +35,9 @@ struct AuditEntry {
 impl AuditEntry {
     /// Writes the entry. `outcome` is the ID of what was created, or the error.
     async fn write(self, server: &Server, context: &RequestContext, outcome: Result<&str, String>) {
-        let subject = format!(
-            "{} {}",
-            self.subject,
-            outcome.as_deref().unwrap_or_default()
-        );
+        let subject = format!("{} {}", self.subject, outcome.as_deref().unwrap_or_default());
         let (operation, error) = ((self.method, subject.trim()), outcome.err());
-        server
-            .audit(context, operation, &self.permissions, error.as_deref())
-            .await;
+        server.audit(context, operation, &self.permissions, error.as_deref()).await;
     }
 }
 
@@ -68,10 +62,7 @@ impl Api {
             };
             let result = method.run(server, &context).await;
             if let Some(audit) = audit {
-                let outcome = result
-                    .as_ref()
-                    .map_err(ToString::to_string)
-                    .and_then(M::outcome);
+                let outcome = result.as_ref().map_err(ToString::to_string).and_then(M::outcome);
                 Box::pin(audit.write(server, &context, outcome)).await;
             }
             result
@@ -110,10 +101,8 @@ impl Api {
             server.catch_up_for_write().await?;
         }
         let state = server.reader.state();
-        if let Some(primary) = self
-            .access()
-            .remote_primary()
-            .filter(|_| method.is_for_primary(&state))
+        if let Some(primary) =
+            self.access().remote_primary().filter(|_| method.is_for_primary(&state))
         {
             if context.crossed_wan {
                 let text = format!(
@@ -121,10 +110,7 @@ impl Api {
                 );
                 return Err(MethodError::Invalid(text));
             }
-            let context = RequestContext {
-                datacenter: Some(primary.clone()),
-                ..context.clone()
-            };
+            let context = RequestContext { datacenter: Some(primary.clone()), ..context.clone() };
             return forward_write(&*server.remote(primary)?, &context, method).await;
         }
         let needed = method.permissions(&state);
@@ -157,10 +143,7 @@ impl Api {
 
 /// Returns `context` with the accessor ID of its token, whose `permissions` these are.
 pub(crate) fn with_author(context: &RequestContext, permissions: &Permissions) -> RequestContext {
-    RequestContext {
-        author: permissions.accessor.clone(),
-        ..context.clone()
-    }
+    RequestContext { author: permissions.accessor.clone(), ..context.clone() }
 }
 
 /// Formats permissions for the audit log, such as `key:write app/1`.
@@ -183,9 +166,7 @@ async fn forward_write(
     context: &RequestContext,
     method: &dyn AnyWrite,
 ) -> Result<Dispatched<'static>, MethodError> {
-    let result = forwarder
-        .write(context, method.name(), &method.request())
-        .await;
+    let result = forwarder.write(context, method.name(), &method.request()).await;
     let reply = match result {
         Ok(reply) => reply,
         Err(error) => {

@@ -41,15 +41,10 @@ impl Forwarder {
         context: &RequestContext,
         watches_checks: bool,
     ) -> Result<(State, ReadMeta), MethodError> {
-        let non_blocking = RequestContext {
-            index: None,
-            ..context.clone()
-        };
+        let non_blocking = RequestContext { index: None, ..context.clone() };
         let mut methods = vec![catalog::ListServices::METHOD, catalog::ListNodes::METHOD];
         methods.extend(watches_checks.then_some(health::ChecksInState::METHOD));
-        let queries = methods
-            .iter()
-            .map(|it| Box::pin(self.fetch_index(context, it)));
+        let queries = methods.iter().map(|it| Box::pin(self.fetch_index(context, it)));
         // Block until the list that one of the `methods` returns has changed. Then read the Raft
         // indexes of the other lists without blocking.
         let (first_index, first_position, _) = select_all(queries).await;
@@ -93,10 +88,7 @@ impl Forwarder {
         context: &RequestContext,
         subset: CatalogSubset<'_>,
     ) -> Result<(Fragment, ReadMeta), MethodError> {
-        let request = encode(&NodeRequest {
-            node: subset.node().into(),
-            ..NodeRequest::default()
-        });
+        let request = encode(&NodeRequest { node: subset.node().into(), ..NodeRequest::default() });
         let mut fragment = Fragment::default();
         // `Health.NodeChecks` returns only checks, so the node and its services need a separate
         // call.

@@ -66,11 +66,7 @@ impl SharedQueries {
         if outcome.initialized() {
             *outcome = Arc::default();
         }
-        Share {
-            queries: self,
-            key,
-            outcome: Arc::clone(outcome),
-        }
+        Share { queries: self, key, outcome: Arc::clone(outcome) }
     }
 }
 
@@ -79,10 +75,7 @@ impl Drop for Share<'_> {
         // Release the reference under the lock, so that exactly one caller finds itself the last.
         let mut queries = self.queries.0.lock();
         drop(std::mem::take(&mut self.outcome));
-        if queries
-            .get(self.key)
-            .is_some_and(|it| Arc::strong_count(it) == 1)
-        {
+        if queries.get(self.key).is_some_and(|it| Arc::strong_count(it) == 1) {
             queries.remove(self.key);
         }
     }
@@ -104,11 +97,7 @@ impl Forwarder {
         request: &[u8],
     ) -> ReadResult {
         let read = async |index, wait| {
-            let context = RequestContext {
-                index,
-                wait,
-                ..context.clone()
-            };
+            let context = RequestContext { index, wait, ..context.clone() };
             let bytes = Box::pin(self.read(&context, method, request)).await?;
             let meta = ReadMeta::from(decode::<QueryMeta<'_>>(&bytes)?);
             Ok((Bytes::from(bytes), meta))
@@ -138,11 +127,7 @@ impl Forwarder {
                 let wait = (deadline - sent_at).max(Duration::from_nanos(1));
                 let result = read(Some(index), Some(wait)).await;
                 let is_unchanged = result.as_ref().is_ok_and(|(_, meta)| meta.index == index);
-                Outcome {
-                    result,
-                    sent_at,
-                    has_timed_out: is_unchanged && clock::now() >= deadline,
-                }
+                Outcome { result, sent_at, has_timed_out: is_unchanged && clock::now() >= deadline }
             };
             let timed_out = async {
                 sleep_until(jittered_deadline).await;

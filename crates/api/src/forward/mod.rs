@@ -70,21 +70,12 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(servers: Servers, config: Arc<Config>) -> Self {
-        Self {
-            servers,
-            config,
-            home: None,
-            view_datacenter: None,
-            shared_queries: Arc::default(),
-        }
+        Self { servers, config, home: None, view_datacenter: None, shared_queries: Arc::default() }
     }
 
     /// Sets the remote datacenter that views read from when they use this forwarder.
     pub(super) fn with_view_datacenter(self, datacenter: Datacenter) -> Self {
-        Self {
-            view_datacenter: Some(datacenter),
-            ..self
-        }
+        Self { view_datacenter: Some(datacenter), ..self }
     }
 
     /// Returns the number of servers that can be called.
@@ -117,9 +108,8 @@ impl Forwarder {
         // An `async fn` would be compiled again in each crate that calls it.
         Box::pin(async move {
             let unknown_tokens = &self.config.access.unknown_tokens;
-            let doubtful_token = self
-                .tracked_token(context)
-                .filter(|token| unknown_tokens.contains(token));
+            let doubtful_token =
+                self.tracked_token(context).filter(|token| unknown_tokens.contains(token));
             let mut context = Cow::Borrowed(context);
             // This server may be older than the one that did not know the token.
             if doubtful_token.is_some() && context.consistency == Consistency::Stale {
@@ -178,9 +168,7 @@ impl Forwarder {
         // Look up the target server before the call, because the order of the servers may change
         // during the wait.
         let target = servers.rotation.first();
-        let response = self
-            .send_hedged(caller, context, wait, method, request)
-            .await?;
+        let response = self.send_hedged(caller, context, wait, method, request).await?;
         // A server without a leader sees no changes, so make the next query go to another server.
         // This does not apply if the local server only relayed the call to another datacenter,
         // because the response then describes a server in that datacenter.
@@ -222,11 +210,8 @@ impl Forwarder {
         context: &RequestContext,
         request: &[u8],
     ) -> Result<(SnapshotClient, Vec<u8>), MethodError> {
-        let mut header = Header::new(
-            context,
-            self.config.target_datacenter(context),
-            Duration::ZERO,
-        );
+        let mut header =
+            Header::new(context, self.config.target_datacenter(context), Duration::ZERO);
         self.prepare_for_wan(&mut header.shared, context);
         let mut error = CallerError::NoServers;
         for server in target.map_or_else(|| self.addresses(), |it| vec![it]) {
@@ -251,9 +236,7 @@ impl Forwarder {
         let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
         let caller = &self.servers.callers(context).calls;
         let reply = caller.call(method, &request, deadline).await;
-        reply
-            .map_err(MethodError::from)
-            .inspect_err(|error| self.note_refusal(context, error))
+        reply.map_err(MethodError::from).inspect_err(|error| self.note_refusal(context, error))
     }
 
     /// Adapts a header if its call leaves the datacenter.
@@ -338,11 +321,7 @@ impl Forwarder {
             // If no server is reachable, a read that is not stale must fail quickly. Lock holders
             // rely on such reads to learn that they may have lost their lock.
             if context.consistency != Consistency::Stale {
-                self.servers
-                    .callers(context)
-                    .calls
-                    .ensure_reachable()
-                    .await?;
+                self.servers.callers(context).calls.ensure_reachable().await?;
             }
             let (target, sent_at) = (self.servers.rotation.first(), clock::now());
             match caller.call_with(method, &request, deadline).await {

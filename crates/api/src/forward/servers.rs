@@ -126,11 +126,7 @@ impl Servers {
 
     /// Returns the callers for a call with this context.
     pub(super) fn callers(&self, context: &RequestContext) -> &Callers {
-        if context.is_own {
-            &self.own
-        } else {
-            &self.forwarded
-        }
+        if context.is_own { &self.own } else { &self.forwarded }
     }
 
     /// Sets the live and the failed servers as gossip reports them, and aborts calls that are
@@ -159,22 +155,19 @@ impl Servers {
 
     /// Records that a read with this consistency failed on all servers.
     pub(crate) fn record_failure(&self, consistency: Consistency) {
-        self.last_failure
-            .store(Some((clock::now(), consistency).into()));
+        self.last_failure.store(Some((clock::now(), consistency).into()));
     }
 
     /// Returns whether a recent failure on all servers suggests that a read with this consistency
     /// would fail too. Servers without a leader still answer stale reads, but fail all others.
     pub(crate) fn failed_recently(&self, consistency: Consistency) -> bool {
         let last_failure = self.last_failure.load();
-        last_failure
-            .as_deref()
-            .is_some_and(|&(time, failed_consistency)| {
-                // A failed stale read implies that all reads fail, but not the reverse.
-                let is_comparable =
-                    failed_consistency == Consistency::Stale || consistency != Consistency::Stale;
-                is_comparable && clock::now() < time + UNREACHABLE_PERIOD
-            })
+        last_failure.as_deref().is_some_and(|&(time, failed_consistency)| {
+            // A failed stale read implies that all reads fail, but not the reverse.
+            let is_comparable =
+                failed_consistency == Consistency::Stale || consistency != Consistency::Stale;
+            is_comparable && clock::now() < time + UNREACHABLE_PERIOD
+        })
     }
 
     /// Starts a task that switches back to this agent's preferred server every few minutes, so that

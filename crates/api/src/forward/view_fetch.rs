@@ -33,10 +33,8 @@ impl ViewSource for Forwarder {
             if is_missing && !update.has_leader && options.consistency == Consistency::Stale {
                 // This server may be partitioned, and then cannot be sure that the name does not
                 // exist. Repeat the read through the leader.
-                let leader_options = ReadOptions {
-                    consistency: Consistency::Default,
-                    ..options.clone()
-                };
+                let leader_options =
+                    ReadOptions { consistency: Consistency::Default, ..options.clone() };
                 return self.fetch_update(key, &leader_options).await;
             }
             Ok(update)
@@ -161,10 +159,7 @@ impl Forwarder {
         name: &NodeName,
         options: &ReadOptions,
     ) -> Result<ViewUpdate, MethodError> {
-        let request = encode(&NodeRequest {
-            node: name.as_str().into(),
-            ..NodeRequest::default()
-        });
+        let request = encode(&NodeRequest { node: name.as_str().into(), ..NodeRequest::default() });
         let (method, rows) = (catalog::NodeServices::METHOD, ResponseRows::NodeServices);
         let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
         let node = fetched.node(name).map(|entry| entry.node.clone());
@@ -179,10 +174,7 @@ impl Forwarder {
         ip: IpAddr,
         options: &ReadOptions,
     ) -> Result<ViewUpdate, MethodError> {
-        let options = &ReadOptions {
-            index: Index::ZERO,
-            ..options.clone()
-        };
+        let options = &ReadOptions { index: Index::ZERO, ..options.clone() };
         let (method, rows) = (catalog::ListNodes::METHOD, ResponseRows::Nodes);
         let request = address_request(ip, "Address");
         let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
@@ -209,9 +201,7 @@ impl Forwarder {
         options: &ReadOptions,
     ) -> Result<(Catalog, ViewUpdate), MethodError> {
         let context = self.view_context(options);
-        let bytes = self
-            .send_view_read(&context, method, request, options)
-            .await?;
+        let bytes = self.send_view_read(&context, method, request, options).await?;
         let mut fragment = Fragment::with_wan_translation(self.config.should_translate(&context));
         let update = empty_update(read_response(&bytes, rows, &mut fragment)?);
         Ok((fragment.finish(update.index), update))
@@ -242,8 +232,7 @@ impl Forwarder {
         } else {
             (&callers.calls, Duration::ZERO)
         };
-        self.send_hedged(caller, context, wait, method, request)
-            .await
+        self.send_hedged(caller, context, wait, method, request).await
     }
 }
 

@@ -123,10 +123,7 @@ impl Read for ListServices {
         // If the request does not filter instances, use the tags that the catalog already tracks
         // for each service.
         let mut services: Vec<(Text<'a>, Vec<_>)> = if self.0.depends_on_instances() {
-            let services = self
-                .0
-                .matching_service_tags(state, datacenter, viewer)
-                .into_iter();
+            let services = self.0.matching_service_tags(state, datacenter, viewer).into_iter();
             services
                 .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
                 .collect()
@@ -182,9 +179,7 @@ impl Read for ServiceList {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.catalog.services().map(|entry| NamedService {
-            name: entry.name.as_str().into(),
-        })
+        state.catalog.services().map(|entry| NamedService { name: entry.name.as_str().into() })
     }
 }
 
@@ -210,9 +205,8 @@ impl Read for ServiceNodes {
         };
         // herald has no service mesh, so a request for proxies or gateways must match nothing, even
         // if it has an address.
-        let address = address
-            .filter(|_| !service.is_mesh_request)
-            .map(|text| Address::from_text(text));
+        let address =
+            address.filter(|_| !service.is_mesh_request).map(|text| Address::from_text(text));
         Ok(Self { service, address })
     }
 

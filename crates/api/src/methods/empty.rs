@@ -58,21 +58,11 @@ const AGENT_READS: [(&str, Shape); 9] = [
 
 /// Handles a call that has an empty result. Returns `None` for any other call.
 pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallResult> {
-    let context = RequestContext {
-        token: token(call),
-        ..RequestContext::default()
-    };
+    let context = RequestContext { token: token(call), ..RequestContext::default() };
     if call.method == APPLY {
-        let authorization = service
-            .api
-            .authorize(&context, &[Resource::Operator.write("")])
-            .await;
+        let authorization = service.api.authorize(&context, &[Resource::Operator.write("")]).await;
         // Acknowledge and discard the report, so that the secondary stops retrying.
-        return Some(
-            authorization
-                .map(|_| encode(&true).into())
-                .map_err(Into::into),
-        );
+        return Some(authorization.map(|_| encode(&true).into()).map_err(Into::into));
     }
     let find = |table: &[(&str, Shape)]| table.iter().find(|it| it.0 == call.method).map(|it| it.1);
     let (shape, context) = match find(&AGENT_READS) {
@@ -81,22 +71,14 @@ pub(super) async fn handle(service: &RpcService, call: Call<'_>) -> Option<CallR
         Some(shape) => (shape, service.context(call).ok()?),
         None => (
             find(&REPLICATION)?,
-            service
-                .context(call)
-                .ok()
-                .filter(|it| it.consistency == Consistency::Stale)?,
+            service.context(call).ok().filter(|it| it.consistency == Consistency::Stale)?,
         ),
     };
     // Another datacenter may run Consul, and have such objects.
     if service.api.is_remote(&context) {
         return None;
     }
-    Some(
-        respond(service, &context, shape)
-            .await
-            .map(Into::into)
-            .map_err(Into::into),
-    )
+    Some(respond(service, &context, shape).await.map(Into::into).map_err(Into::into))
 }
 
 /// Returns the empty result. A blocking query first waits for its timeout.

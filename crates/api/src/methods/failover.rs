@@ -61,10 +61,7 @@ impl Api {
         let mut searches = Vec::new();
         for record in records {
             searches.push(async move {
-                let datacenters = record
-                    .datacenters
-                    .split(',')
-                    .filter_map(|it| it.parse().ok());
+                let datacenters = record.datacenters.split(',').filter_map(|it| it.parse().ok());
                 let mut reads = Vec::new();
                 for datacenter in datacenters.collect::<Vec<Datacenter>>() {
                     reads.push(self.probe_datacenter(caller, &record.name, datacenter));

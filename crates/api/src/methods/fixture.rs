@@ -57,10 +57,7 @@ impl Fixture {
             wan: Some(pool(Scope::Wan, "rsrv.dc1", Ipv4Addr::LOCALHOST, &tasks)),
         };
         let api = Api::new(config, reader, raft_node).with_gossip(Some(membership.clone()));
-        Self {
-            service: RpcService::new(api, membership, &metrics),
-            tasks,
-        }
+        Self { service: RpcService::new(api, membership, &metrics), tasks }
     }
 
     /// Enables ACLs, with a default policy of `deny`.
@@ -69,15 +66,10 @@ impl Fixture {
         (access.config.enabled, access.config.default_policy) = (true, DefaultPolicy::Deny);
         access.config.initial_management = Some("root".into());
         let server = self.service.api.server().unwrap();
-        let config = Config {
-            access: Arc::new(access),
-            ..Config::clone(&server.config)
-        };
+        let config = Config { access: Arc::new(access), ..Config::clone(&server.config) };
         let api = Api::new(config, server.reader.clone(), server.raft.clone());
         self.service.api = api.with_gossip(Some(self.service.membership.clone()));
-        self.service
-            .api
-            .start_acl_tasks(&Metrics::new(), &self.tasks);
+        self.service.api.start_acl_tasks(&Metrics::new(), &self.tasks);
         self
     }
 
@@ -91,10 +83,7 @@ impl Fixture {
         };
         let mut token = Token::new("");
         secret.clone_into(&mut token.secret);
-        token.policies.push(Link {
-            id: policy.id.clone(),
-            name: String::new(),
-        });
+        token.policies.push(Link { id: policy.id.clone(), name: String::new() });
         self.write(policy.seal(Mode::Create)).await;
         self.write(token.seal(Mode::Create)).await;
     }
@@ -134,23 +123,13 @@ impl Fixture {
     /// Calls a method. `verified` is whether the caller presented a verified certificate.
     pub(super) async fn call_as(&self, verified: bool, method: &str, body: &[u8]) -> CallResult {
         let peer = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let call = Call {
-            method,
-            body,
-            peer,
-            verified,
-        };
+        let call = Call { method, body, peer, verified };
         Ok(self.service.call(call).await?.parts().concat())
     }
 
     /// Calls a method from the address `ip`.
     pub(super) async fn call_from(&self, ip: Ipv4Addr, method: &str, body: &[u8]) -> CallResult {
-        let call = Call {
-            method,
-            body,
-            peer: ip.into(),
-            verified: true,
-        };
+        let call = Call { method, body, peer: ip.into(), verified: true };
         Ok(self.service.call(call).await?.parts().concat())
     }
 
@@ -239,10 +218,7 @@ pub(super) fn recorded_snapshots(file: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = entries(file).into_iter();
     let snapshots = entries.filter(|entry| text(entry, "method").starts_with("SNAPSHOT"));
     let pair = |entry| {
-        (
-            hex_field(&entry, "request_hex")[1..].to_owned(),
-            hex_field(&entry, "response_hex"),
-        )
+        (hex_field(&entry, "request_hex")[1..].to_owned(), hex_field(&entry, "response_hex"))
     };
     snapshots.map(pair).collect()
 }

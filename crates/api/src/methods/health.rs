@@ -34,10 +34,7 @@ impl Read for ServiceNodes {
     fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
         let mut service = ServiceSelector::new(request, RowKind::Health)?;
         service.selection.health = HealthFilter::from_wire(request.health_filter);
-        Ok(Self {
-            service,
-            include_unreachable: request.include_unreachable,
-        })
+        Ok(Self { service, include_unreachable: request.include_unreachable })
     }
 
     fn shared_by(&self) -> Option<&'static [Resource]> {
@@ -69,11 +66,7 @@ impl Read for ServiceNodes {
         let selection = &self.service.selection;
         let matching_instances = || {
             self.service.instances(state).filter(|&(node, instance)| {
-                let row = HealthRow {
-                    node,
-                    instance,
-                    datacenter,
-                };
+                let row = HealthRow { node, instance, datacenter };
                 selection.matches_with_health(node, instance) && selection.matches_row(&row)
             })
         };
@@ -146,8 +139,7 @@ impl Read for NodeChecks {
 
     fn estimated_rows(&self, state: &State) -> usize {
         let entry = self.name.as_ref().and_then(|name| state.catalog.node(name));
-        self.selection
-            .estimate_cost(entry.map_or(0, |entry| entry.checks().count()))
+        self.selection.estimate_cost(entry.map_or(0, |entry| entry.checks().count()))
     }
 
     fn rows<'a>(

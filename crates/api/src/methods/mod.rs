@@ -87,12 +87,8 @@ const METHODS: &[MethodEntry] = &[
     read::<query::List>(),
     read::<query::Get>(),
     read::<query::Explain>(),
-    (query::EXECUTE, |service, call| {
-        Box::pin(query::serve_execute(service, call))
-    }),
-    (query::EXECUTE_REMOTE, |service, call| {
-        Box::pin(query::serve_execute_remote(service, call))
-    }),
+    (query::EXECUTE, |service, call| Box::pin(query::serve_execute(service, call))),
+    (query::EXECUTE_REMOTE, |service, call| Box::pin(query::serve_execute_remote(service, call))),
     write::<OnLeader<operator::GetAutopilot>>(),
     write::<OnLeader<operator::SetAutopilot>>(),
     write::<OnLeader<operator::GetHealth>>(),
@@ -111,12 +107,8 @@ const METHODS: &[MethodEntry] = &[
     lookup::<status::Stats>(),
     // These two methods neither return nor change replicated state, so they do not use `read`,
     // `write` or `lookup`. The first needs no token, and the second authorizes its caller itself.
-    (HEARTBEAT, |service, call| {
-        Box::pin(status::heartbeat(service, call))
-    }),
-    (KEYRING_OPERATION, |service, call| {
-        Box::pin(internal::keyring_operation(service, call))
-    }),
+    (HEARTBEAT, |service, call| Box::pin(status::heartbeat(service, call))),
+    (KEYRING_OPERATION, |service, call| Box::pin(internal::keyring_operation(service, call))),
 ];
 
 /// Starts the background tasks for coordinates, sessions, ACLs and autopilot. `node` is this agent's node name.
@@ -129,16 +121,8 @@ pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &
 
 impl Service for RpcService {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
-        let acl_methods = if self.api.access().config.enabled {
-            acl::METHODS
-        } else {
-            &[]
-        };
-        let ca_methods = if self.auto_encrypt.is_some() {
-            agent_ca::METHODS
-        } else {
-            &[]
-        };
+        let acl_methods = if self.api.access().config.enabled { acl::METHODS } else { &[] };
+        let ca_methods = if self.auto_encrypt.is_some() { agent_ca::METHODS } else { &[] };
         match METHODS
             .iter()
             .chain(acl_methods)

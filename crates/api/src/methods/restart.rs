@@ -43,10 +43,7 @@ impl Api {
         if self.may_reach_consul(&context) {
             return Ok(None);
         }
-        let request = Begin {
-            node: node.to_string(),
-            id: id.to_string(),
-        };
+        let request = Begin { node: node.to_string(), id: id.to_string() };
         Ok(Some(Timestamp(self.write(&context, request).await?)))
     }
 
@@ -60,13 +57,8 @@ impl Api {
         id: NodeId,
         until: Timestamp,
     ) -> Result<(), MethodError> {
-        let request = End {
-            node: node.to_string(),
-            id: id.to_string(),
-            until: until.0,
-        };
-        self.write(&self.own_context(TokenKind::Agent), request)
-            .await
+        let request = End { node: node.to_string(), id: id.to_string(), until: until.0 };
+        self.write(&self.own_context(TokenKind::Agent), request).await
     }
 }
 

@@ -45,18 +45,12 @@ impl ServiceSelector {
             tag => std::slice::from_ref(tag),
         };
         // As in Consul, the tags are ignored unless `TagFilter` is set.
-        let tags = tags
-            .iter()
-            .filter(|tag| request.tag_filter && !tag.is_empty());
+        let tags = tags.iter().filter(|tag| request.tag_filter && !tag.is_empty());
         selection.tags = tags.map(ToString::to_string).collect();
         let is_mesh_request = request.connect || request.ingress;
         Ok(Self {
             // An invalid name is not an error: no such service can exist, so the result is empty.
-            name: request
-                .service_name
-                .parse()
-                .ok()
-                .filter(|_| !is_mesh_request),
+            name: request.service_name.parse().ok().filter(|_| !is_mesh_request),
             is_mesh_request,
             selection,
         })
@@ -71,10 +65,7 @@ impl ServiceSelector {
 
     pub(super) fn row_permissions(&self) -> Vec<Permission<'_>> {
         match &self.name {
-            Some(name) => vec![
-                Resource::Service.read(name.as_str()),
-                Resource::Node.read_all(),
-            ],
+            Some(name) => vec![Resource::Service.read(name.as_str()), Resource::Node.read_all()],
             None => Vec::new(),
         }
     }
@@ -117,10 +108,7 @@ impl NodeSelector {
         // Call this only to reject an empty string. The value need not be a valid name, since it
         // may be a node ID.
         node_name(request)?;
-        Ok(Self {
-            name_or_id: request.node.to_string(),
-            selection,
-        })
+        Ok(Self { name_or_id: request.node.to_string(), selection })
     }
 
     pub(super) fn find<'a>(&self, state: &'a State) -> Option<&'a NodeEntry> {
@@ -172,10 +160,7 @@ pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, M
 /// Returns the permissions to read the node `name` with everything on it.
 pub(super) fn node_row_permissions(name: Option<&NodeName>) -> Vec<Permission<'_>> {
     match name {
-        Some(name) => vec![
-            Resource::Node.read(name.as_str()),
-            Resource::Service.read_all(),
-        ],
+        Some(name) => vec![Resource::Node.read(name.as_str()), Resource::Service.read_all()],
         None => Vec::new(),
     }
 }

@@ -63,10 +63,7 @@ impl Selection {
         let text = Some(&options.filter).filter(|text| !text.is_empty());
         let filter = text.map(|text| Filter::parse(text, row_kind)).transpose();
         let filter = filter.map_err(|error| MethodError::Invalid(error.to_response_text()))?;
-        Ok(Self {
-            filter,
-            ..Self::default()
-        })
+        Ok(Self { filter, ..Self::default() })
     }
 
     /// Adds node metadata conditions, and ordering by distance from `source`.
@@ -77,11 +74,7 @@ impl Selection {
     ) -> Self {
         let pairs = node_meta.into_iter().flat_map(|map| &map.0);
         let pairs = pairs.map(|(key, value)| (key.to_string(), value.to_string()));
-        Self {
-            node_meta: pairs.collect(),
-            near: source.node.parse().ok(),
-            ..self
-        }
+        Self { node_meta: pairs.collect(), near: source.node.parse().ok(), ..self }
     }
 
     /// Estimates the cost of selecting from `rows` rows, expressed as a number of rows. Returns
@@ -125,9 +118,7 @@ impl Selection {
     /// Implements [`Read::shared_by`](crate::Read::shared_by) for a read of the catalog.
     pub(crate) fn shared_by(&self) -> Option<&'static [Resource]> {
         // Coordinates change the order without raising the index of the read.
-        self.near
-            .is_none()
-            .then_some(&[Resource::Node, Resource::Service])
+        self.near.is_none().then_some(&[Resource::Node, Resource::Service])
     }
 
     /// Returns whether the result depends on node metadata. The filter expression is not
@@ -139,11 +130,7 @@ impl Selection {
     /// Returns the watch keys (the parts of the catalog whose changes wake a blocking query) for a
     /// read of `key`. They include the nodes if the selection depends on node metadata.
     pub(crate) fn watch_keys(&self, key: WatchKey) -> Vec<WatchKey> {
-        if self.depends_on_nodes() {
-            vec![key, WatchKey::Nodes]
-        } else {
-            vec![key]
-        }
+        if self.depends_on_nodes() { vec![key, WatchKey::Nodes] } else { vec![key] }
     }
 
     /// Returns whether the list of service names and tags depends on individual instances and their

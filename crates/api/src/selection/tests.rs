@@ -55,10 +55,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
 /// Returns a coordinate that is `seconds` away from the origin. Distances are round-trip times.
 fn location(node: &str, seconds: f64) -> NodeCoordinate {
     let coordinate = Coordinate::new(&[seconds, 0., 0., 0., 0., 0., 0., 0.], 0.1, 0.0, 0.0);
-    NodeCoordinate {
-        node: node.parse().unwrap(),
-        coordinate: coordinate.unwrap(),
-    }
+    NodeCoordinate { node: node.parse().unwrap(), coordinate: coordinate.unwrap() }
 }
 
 /// Builds a state with the nodes `a`, `b` and `c`. Node `b` is at the origin, `a` is one second
@@ -72,9 +69,7 @@ fn state() -> Arc<State> {
         herald_store::Operation::Coordinate(vec![location("a", 1.0), location("b", 0.0)]),
     ];
     let command = Command::new(1, operations);
-    writer
-        .apply(vec![(herald_types::Index(1), command)])
-        .unwrap();
+    writer.apply(vec![(herald_types::Index(1), command)]).unwrap();
     reader.state()
 }
 
@@ -91,10 +86,7 @@ fn selected(selection: &Selection) -> String {
 }
 
 fn near(node: &str) -> Selection {
-    Selection {
-        near: node.parse().ok(),
-        ..Selection::default()
-    }
+    Selection { near: node.parse().ok(), ..Selection::default() }
 }
 
 #[test]
@@ -104,12 +96,9 @@ fn empty_selection_returns_all_by_name() {
 
 #[test]
 fn instance_must_have_all_tags_ignoring_case() {
-    for (tags, expected) in [
-        (&["v1"][..], "ac"),
-        (&["V2"], "b"),
-        (&["v1", "ALL"], "ac"),
-        (&["v1", "v2"], ""),
-    ] {
+    for (tags, expected) in
+        [(&["v1"][..], "ac"), (&["V2"], "b"), (&["v1", "ALL"], "ac"), (&["v1", "v2"], "")]
+    {
         let selection = Selection {
             tags: tags.iter().map(ToString::to_string).collect(),
             ..Selection::default()
@@ -122,10 +111,7 @@ fn instance_must_have_all_tags_ignoring_case() {
 fn node_must_have_all_metadata() {
     let with_meta = |pairs: &[(&str, &str)]| {
         let pairs = pairs.iter().map(|&(key, value)| (key.into(), value.into()));
-        Selection {
-            node_meta: pairs.collect(),
-            ..Selection::default()
-        }
+        Selection { node_meta: pairs.collect(), ..Selection::default() }
     };
     assert_eq!(selected(&with_meta(&[("on", "b")])), "b");
     assert_eq!(selected(&with_meta(&[("on", "b"), ("off", "")])), "");
@@ -135,20 +121,14 @@ fn node_must_have_all_metadata() {
 
 #[test]
 fn passing_filter_excludes_warnings_and_failed_node_checks() {
-    let selection = Selection {
-        health: HealthFilter::Passing,
-        ..Selection::default()
-    };
+    let selection = Selection { health: HealthFilter::Passing, ..Selection::default() };
     assert_eq!(selected(&selection), "b");
 }
 
 #[test]
 fn filter_selects_matching_rows() {
     let filter = Filter::parse("\"v2\" in Tags", RowKind::Service).unwrap();
-    let selection = Selection {
-        filter: Some(filter),
-        ..Selection::default()
-    };
+    let selection = Selection { filter: Some(filter), ..Selection::default() };
     assert_eq!(selected(&selection), "b");
 }
 
@@ -170,29 +150,18 @@ fn find_node_matches_only_existing_nodes() {
     let state = state();
     let found = find_node(&state, "B").map(|entry| entry.node.name.as_str());
     assert_eq!(found, Some("b"));
-    for unknown in [
-        "",
-        "d",
-        "no such name",
-        "066b383c-0000-4000-8000-ccfaaa2eaa71",
-    ] {
+    for unknown in ["", "d", "no such name", "066b383c-0000-4000-8000-ccfaaa2eaa71"] {
         assert!(find_node(&state, unknown).is_none());
     }
 }
 
 #[test]
 fn service_tags_come_only_from_selected_nodes() {
-    let selection = Selection {
-        node_meta: vec![("on".into(), "b".into())],
-        ..Selection::default()
-    };
+    let selection =
+        Selection { node_meta: vec![("on".into(), "b".into())], ..Selection::default() };
     let state = state();
     let services: Vec<_> = selection
-        .matching_service_tags(
-            &state,
-            &"dc1".parse().unwrap(),
-            &Permissions::unrestricted(),
-        )
+        .matching_service_tags(&state, &"dc1".parse().unwrap(), &Permissions::unrestricted())
         .into_iter()
         .collect();
     let (name, tags) = &services[0];

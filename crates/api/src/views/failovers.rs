@@ -138,8 +138,7 @@ impl Replica {
         };
         let by_name = response.encode_now(|rows| {
             // Skip a policy that cannot be parsed rather than losing the whole list.
-            rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?)))
-                .collect()
+            rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?))).collect()
         })?;
         self.by_name.store(Arc::new(by_name));
         Ok(Some(response.meta.index))

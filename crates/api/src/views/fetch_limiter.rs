@@ -19,13 +19,7 @@ impl FetchLimiter {
     /// Creates a limiter whose bucket is full at `now`.
     pub(super) fn new(per_second: u32, max_in_flight: usize, now: Instant) -> Self {
         let per_second = f64::from(per_second);
-        Self {
-            per_second,
-            tokens: per_second,
-            last_refill: now,
-            in_flight: 0,
-            max_in_flight,
-        }
+        Self { per_second, tokens: per_second, last_refill: now, in_flight: 0, max_in_flight }
     }
 
     /// Admits a fetch if the limits allow it, and returns whether it did. The rate limit applies
@@ -81,10 +75,7 @@ mod tests {
         // However long the pause, the bucket holds only 500 tokens.
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(try_all(&mut limiter, 2_000), 1_050);
-        assert!(
-            limiter.try_acquire(clock::now(), false),
-            "a repeated fetch is not rate-limited"
-        );
+        assert!(limiter.try_acquire(clock::now(), false), "a repeated fetch is not rate-limited");
     }
 
     #[tokio::test(start_paused = true)]

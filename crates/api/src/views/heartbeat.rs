@@ -47,12 +47,7 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
         report_contact(shared, update.last_contact).await;
         has_leader = update.has_leader;
         // A server without a leader responds immediately, so sleep a whole interval.
-        tokio::time::sleep(if has_leader {
-            MIN_READ_INTERVAL
-        } else {
-            HEARTBEAT_INTERVAL
-        })
-        .await;
+        tokio::time::sleep(if has_leader { MIN_READ_INTERVAL } else { HEARTBEAT_INTERVAL }).await;
     }
 }
 

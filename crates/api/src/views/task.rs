@@ -301,11 +301,7 @@ impl ViewTask {
 
     /// Returns the limiter that admits fetches of this key.
     fn limiter(&mut self, view_key: &ViewKey) -> &mut FetchLimiter {
-        if view_key.is_read() {
-            &mut self.response_limiter
-        } else {
-            &mut self.name_limiter
-        }
+        if view_key.is_read() { &mut self.response_limiter } else { &mut self.name_limiter }
     }
 
     /// Removes the name from `watched`, unless it has a view.
@@ -326,20 +322,13 @@ impl ViewTask {
     fn start_fetch(&mut self, (view_key, needs_fresh): FetchKey, waiters: Vec<Reply>) {
         self.metrics.fetches.inc();
         let options = ReadOptions {
-            consistency: if needs_fresh {
-                Consistency::Default
-            } else {
-                Consistency::Stale
-            },
+            consistency: if needs_fresh { Consistency::Default } else { Consistency::Stale },
             index: Index::ZERO,
             wait: Duration::ZERO,
             timeout: FETCH_TIMEOUT,
             is_watch: false,
         };
-        let entry = self
-            .fetches
-            .entry((view_key.clone(), needs_fresh))
-            .or_default();
+        let entry = self.fetches.entry((view_key.clone(), needs_fresh)).or_default();
         entry.current = waiters;
         let (source, reports) = (Arc::clone(&self.shared.source), self.shared.reports.clone());
         // Read in a separate task, so that a slow server does not stall the other views.
@@ -355,12 +344,7 @@ impl ViewTask {
         match report {
             ReadReport::Fetched(key, outcome) => self.finish_fetch(key, outcome),
             ReadReport::Contact(last_contact) => self.record_contact(last_contact),
-            ReadReport::Watched {
-                key: view_key,
-                generation,
-                last_contact,
-                update,
-            } => {
+            ReadReport::Watched { key: view_key, generation, last_contact, update } => {
                 // Ignore a late report from the watcher of a view that has since been removed.
                 let view = self.views.get(&view_key);
                 if view.is_none_or(|view| view.generation != generation) {
@@ -494,11 +478,7 @@ impl ViewTask {
             }
             (ViewKey::Read(read), ViewContent::Response(body)) => {
                 let current_at = now.checked_sub(update.last_contact).unwrap_or(now);
-                let response = CachedResponse {
-                    body,
-                    index,
-                    current_at,
-                };
+                let response = CachedResponse { body, index, current_at };
                 self.responses.put(read, response);
             }
             // The source never pairs a key with another kind of content.
@@ -608,9 +588,7 @@ impl ViewTask {
         // Only evicting an address view frees capacity under the address limit.
         let oldest = oldest.filter(|it| !is_address || matches!(it, ViewKey::Address(_)));
         let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
-        oldest
-            .take(evict_count)
-            .try_for_each(|view_key| self.remove(&view_key))
+        oldest.take(evict_count).try_for_each(|view_key| self.remove(&view_key))
     }
 
     /// Evicts the least recently used views, except `newest`, until the views fit within their
@@ -639,9 +617,7 @@ impl ViewTask {
     fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = ViewKey> + use<> {
         self.refresh_last_used(now);
         let views = self.views.iter().filter(|(it, _)| !is_pinned(it));
-        let mut oldest: Vec<_> = views
-            .map(|(it, view)| (view.last_used, it.clone()))
-            .collect();
+        let mut oldest: Vec<_> = views.map(|(it, view)| (view.last_used, it.clone())).collect();
         oldest.sort_by_key(|(used, _)| *used);
         oldest.into_iter().map(|(_, view_key)| view_key)
     }
@@ -653,10 +629,7 @@ impl ViewTask {
         self.refresh_last_used(now);
         // A reachable server would have answered a heartbeat within this time.
         let max_silence = HEARTBEAT_INTERVAL + READ_TIMEOUT;
-        if self
-            .last_response_at
-            .is_none_or(|time| now - time > max_silence)
-        {
+        if self.last_response_at.is_none_or(|time| now - time > max_silence) {
             return;
         }
         let views = self.views.iter().filter(|(view_key, view)| {

@@ -45,11 +45,7 @@ fn wait_time(views: usize) -> Duration {
 
 /// Returns the exponential backoff after consecutive `failures`, with jitter.
 fn backoff(config: &Config, failures: u32, is_heartbeat: bool) -> Duration {
-    let max = if is_heartbeat {
-        config.max_heartbeat_backoff
-    } else {
-        config.max_backoff
-    };
+    let max = if is_heartbeat { config.max_heartbeat_backoff } else { config.max_backoff };
     let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
     jittered(MIN_BACKOFF.saturating_mul(factor).min(max))
 }
@@ -138,11 +134,7 @@ impl ViewWatcher {
             consistency: Consistency::Stale,
             // If the last response had an older index, the server's indexes may have been reset. Do
             // not block then, because they may never reach this view's index.
-            index: if self.regressions > 0 {
-                Index::ZERO
-            } else {
-                self.index
-            },
+            index: if self.regressions > 0 { Index::ZERO } else { self.index },
             wait: if self.is_heartbeat {
                 HEARTBEAT_INTERVAL
             } else {
@@ -237,10 +229,8 @@ mod tests {
             (33, true, 5_000),
             (u32::MAX, false, 60_000),
         ] {
-            let (delay, max) = (
-                backoff(&config, failures, is_heartbeat),
-                Duration::from_millis(max),
-            );
+            let (delay, max) =
+                (backoff(&config, failures, is_heartbeat), Duration::from_millis(max));
             assert!(delay >= max / 2 && delay <= max, "{failures}: {delay:?}");
         }
     }

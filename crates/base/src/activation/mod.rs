@@ -62,10 +62,7 @@ impl InheritedSockets {
             name,
             socket: take_socket(&mut listen_fds, index),
         });
-        Self {
-            inherited: Arc::new(Mutex::new(sockets.collect())),
-            store_name: None,
-        }
+        Self { inherited: Arc::new(Mutex::new(sockets.collect())), store_name: None }
     }
 
     /// Closes every inherited socket that is not bound to one of these addresses, and chooses the
@@ -132,10 +129,7 @@ impl InheritedSockets {
         let endpoint = Endpoint::among(address, listed);
         // An inherited listener has kept its accept queue while the agent restarted, so no
         // connection is refused.
-        match self
-            .take_tcp(address)
-            .or_else(|| self.take_tcp(endpoint.address()))
-        {
+        match self.take_tcp(address).or_else(|| self.take_tcp(endpoint.address())) {
             Some(listener) => listener.set_nonblocking(true).map(|()| listener),
             None => endpoint.listen().inspect(|listener| self.store(listener)),
         }

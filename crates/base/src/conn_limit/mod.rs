@@ -74,8 +74,7 @@ impl ConnectionLimiter {
     /// Sets the per-address limit for new connections. Open connections are unaffected.
     pub fn set_limit(&self, limit: ClientLimit) {
         self.max_per_client.store(limit.remote, Ordering::Relaxed);
-        self.max_per_loopback
-            .store(limit.loopback, Ordering::Relaxed);
+        self.max_per_loopback.store(limit.loopback, Ordering::Relaxed);
     }
 
     /// Acquires a permit for a connection from `ip`. An IPv4-mapped IPv6 address counts as the IPv4
@@ -131,10 +130,7 @@ mod tests {
         let mapped = IpAddr::from([0, 0, 0, 0, 0, 0xffff, 0x7f00, 1]);
         let permit = limiter.try_acquire(first).unwrap();
         let _other = limiter.try_acquire(mapped).unwrap();
-        assert_eq!(
-            limiter.try_acquire(first).unwrap_err(),
-            LimitReached::Client
-        );
+        assert_eq!(limiter.try_acquire(first).unwrap_err(), LimitReached::Client);
         let _third = limiter.try_acquire(second).unwrap();
         assert_eq!(limiter.try_acquire(second).unwrap_err(), LimitReached::All);
         drop(permit);
@@ -144,10 +140,7 @@ mod tests {
     #[test]
     fn only_loopback_has_the_higher_limit() {
         let limiter = ConnectionLimiter::new(9, Arc::default());
-        limiter.set_limit(ClientLimit {
-            remote: 1,
-            loopback: 3,
-        });
+        limiter.set_limit(ClientLimit { remote: 1, loopback: 3 });
         for (ip, limit) in [("10.0.0.1", 1), ("::1", 3), ("::ffff:127.0.0.1", 3)] {
             let permits = (0..9).map_while(|_| limiter.try_acquire(ip.parse().unwrap()).ok());
             assert_eq!(permits.collect::<Vec<_>>().len(), limit, "{ip}");

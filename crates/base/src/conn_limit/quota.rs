@@ -68,10 +68,7 @@ pub struct SharedReservation {
 impl SharedBytes {
     /// Wraps `bytes`, which are not charged yet.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
-        Self {
-            bytes: bytes.into(),
-            permits: Arc::default(),
-        }
+        Self { bytes: bytes.into(), permits: Arc::default() }
     }
 
     /// Reserves `units` of `quota` if they are available now, as far as no other sender has done so.
@@ -93,10 +90,7 @@ impl SharedBytes {
             Some(semaphore) => Some(share(semaphore)?),
             None => None,
         };
-        Some(SharedReservation {
-            _total: share(&quota.total)?,
-            _per_source: per_source,
-        })
+        Some(SharedReservation { _total: share(&quota.total)?, _per_source: per_source })
     }
 }
 
@@ -122,10 +116,7 @@ impl QuotaPool {
             sources.insert(address, Arc::downgrade(&per_source));
             per_source
         });
-        Quota {
-            total: Arc::clone(&self.0.total),
-            per_source: Some(per_source),
-        }
+        Quota { total: Arc::clone(&self.0.total), per_source: Some(per_source) }
     }
 }
 

@@ -61,9 +61,7 @@ pub fn read<T>(
         warnings: RefCell::default(),
         skipped: Cell::new(None),
     };
-    let mut fields = report
-        .field("", PathSegment::Key("".into()), node)
-        .open(&report);
+    let mut fields = report.field("", PathSegment::Key("".into()), node).open(&report);
     let value = reader(&mut fields);
     fields.finish();
     let mut problems = report.problems.take();
@@ -91,12 +89,7 @@ struct Report {
 
 impl Report {
     fn field<'a>(&'a self, parent: &'a str, segment: PathSegment<'a>, node: Node) -> Field<'a> {
-        Field {
-            node,
-            report: self,
-            parent,
-            segment,
-        }
+        Field { node, report: self, parent, segment }
     }
 
     /// Counts an error, and stores it unless `MAX_PROBLEMS` are already stored.
@@ -234,9 +227,7 @@ impl Field<'_> {
         match &mut self.node.value {
             Value::List(items) if is_body && items.len() > MAX_LIST_LENGTH => {
                 let count = items.len();
-                self.reject(format!(
-                    "{count} elements, at most {MAX_LIST_LENGTH} are allowed"
-                ))
+                self.reject(format!("{count} elements, at most {MAX_LIST_LENGTH} are allowed"))
             }
             Value::List(items) => Some(mem::take(items)),
             // Go clients encode a nil slice as `null`.

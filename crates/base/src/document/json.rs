@@ -27,19 +27,15 @@ pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
 /// # Errors
 /// The text does not start with valid JSON, or has more than `max_values` values.
 pub fn parse(text: &[u8], max_values: usize) -> Result<Node, Problem> {
-    let parser = Parser {
-        max_values,
-        ..Parser::default()
-    };
+    let parser = Parser { max_values, ..Parser::default() };
     let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));
     node.map_err(|error| match error.is_eof() {
         // These two messages match Go's JSON decoder.
         true if text.trim_ascii().is_empty() => Problem::for_key("", "EOF"),
         true => Problem::for_key("", "unexpected EOF"),
-        false => Problem::for_key(
-            &escape_truncated(&parser.keys.take().join(".")),
-            error.to_string(),
-        ),
+        false => {
+            Problem::for_key(&escape_truncated(&parser.keys.take().join(".")), error.to_string())
+        }
     })
 }
 
@@ -177,12 +173,7 @@ impl<'de> Visitor<'de> for &Parser {
                 self.keys.borrow_mut().push(key);
                 let (location, node) = (self.location(), members.next_value_seed(self)?);
                 let key = self.keys.borrow_mut().pop().unwrap_or_default();
-                entries.push(Entry {
-                    key,
-                    location,
-                    node,
-                    replaces: None,
-                });
+                entries.push(Entry { key, location, node, replaces: None });
             }
             Ok(Value::Object(entries))
         })
@@ -211,22 +202,10 @@ mod tests {
 
     #[test]
     fn numbers_keep_their_type() {
-        assert_eq!(
-            decode(b"18446744073709551615"),
-            Ok(Value::Number(u64::MAX.into()))
-        );
-        assert_eq!(
-            decode(b"-9223372036854775808"),
-            Ok(Value::Number(i64::MIN.into()))
-        );
-        assert_eq!(
-            decode(b"80.0"),
-            Ok(Value::Number(Number::from_f64(80.0).unwrap()))
-        );
-        assert_eq!(
-            decode(b"1e2"),
-            Ok(Value::Number(Number::from_f64(100.0).unwrap()))
-        );
+        assert_eq!(decode(b"18446744073709551615"), Ok(Value::Number(u64::MAX.into())));
+        assert_eq!(decode(b"-9223372036854775808"), Ok(Value::Number(i64::MIN.into())));
+        assert_eq!(decode(b"80.0"), Ok(Value::Number(Number::from_f64(80.0).unwrap())));
+        assert_eq!(decode(b"1e2"), Ok(Value::Number(Number::from_f64(100.0).unwrap())));
     }
 
     #[test]
@@ -241,11 +220,7 @@ mod tests {
     fn errors_name_the_field() {
         for bad in ["NaN", "\"\\ud800\"", "1e999", "Infinity", "nul"] {
             let text = format!("{{\"Service\":{{\"Port\":{bad}}}}}");
-            assert!(
-                error(&text).starts_with("field Service.Port: "),
-                "{}",
-                error(&text)
-            );
+            assert!(error(&text).starts_with("field Service.Port: "), "{}", error(&text));
         }
     }
 

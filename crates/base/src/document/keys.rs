@@ -208,11 +208,7 @@ impl<T: 'static> Key<T> {
         names: &'static str,
         reader: impl FnOnce(&mut Source<'_, '_>) -> Option<T> + 'static,
     ) -> Self {
-        Self {
-            names,
-            reader: Box::new(|source| setter(reader(source))),
-            ..derived()
-        }
+        Self { names, reader: Box::new(|source| setter(reader(source))), ..derived() }
     }
 
     /// Makes the key reloadable.
@@ -366,9 +362,7 @@ pub fn size_capped(name: &'static str, max: usize) -> Key<usize> {
 
 /// Declares a per-client connection limit; see [`read_connection_limit`].
 pub fn connection_limit(name: &'static str, all: usize) -> Key<usize> {
-    Key::new(name, move |source| {
-        read_connection_limit(&mut source.take(name)?, all)
-    })
+    Key::new(name, move |source| read_connection_limit(&mut source.take(name)?, all))
 }
 
 /// Reads a per-client connection limit. As in Consul, 0 or less disables it, so that only the total

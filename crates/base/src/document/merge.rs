@@ -27,12 +27,7 @@ impl Entry {
         if !is_repeatable(&key) {
             node.unwrap_single_object();
         }
-        Self {
-            key,
-            location,
-            node,
-            replaces: None,
-        }
+        Self { key, location, node, replaces: None }
     }
 }
 
@@ -187,9 +182,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
         entries.push(other);
         return;
     };
-    let has_free_keys = FREE_FORM_OBJECTS
-        .iter()
-        .any(|key| key.eq_ignore_ascii_case(&other.key));
+    let has_free_keys = FREE_FORM_OBJECTS.iter().any(|key| key.eq_ignore_ascii_case(&other.key));
     // Wrap both sides in lists, so that two `service` objects are concatenated instead of merged.
     if !free_keys && is_repeatable(&other.key) {
         entry.node.wrap_in_list();
@@ -201,9 +194,7 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
 
 /// Returns whether repeated occurrences of `key` accumulate into a list.
 pub fn is_repeatable(key: &str) -> bool {
-    REPEATABLE_KEYS
-        .iter()
-        .any(|listed| listed.eq_ignore_ascii_case(key))
+    REPEATABLE_KEYS.iter().any(|listed| listed.eq_ignore_ascii_case(key))
 }
 
 /// Converts a number such as `8080.0` or `8e3` to an integer, and returns others unchanged.

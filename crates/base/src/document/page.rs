@@ -30,13 +30,9 @@ pub fn assert_sections(name: &str, sections: &[(&str, String)]) -> String {
     let mut page = fs::read_to_string(path(name)).unwrap();
     for (section, text) in sections {
         let marker = format!("<!-- generated: {section} -->\n");
-        let start = page
-            .find(&marker)
-            .expect("the page has the section's start marker")
-            + marker.len();
-        let length = page[start..]
-            .find("<!-- end -->")
-            .expect("the section has an end marker");
+        let start =
+            page.find(&marker).expect("the page has the section's start marker") + marker.len();
+        let length = page[start..].find("<!-- end -->").expect("the section has an end marker");
         page.replace_range(start..start + length, &format!("\n{}\n\n", text.trim()));
     }
     assert_file(name, &page);

@@ -23,11 +23,7 @@ pub(super) enum ProblemKind {
 impl Problem {
     /// Creates a problem for the value or key at a source location.
     pub fn at(location: SourceLocation, message: impl Into<String>) -> Self {
-        Self {
-            location,
-            path: String::new(),
-            kind: ProblemKind::Other(message.into()),
-        }
+        Self { location, path: String::new(), kind: ProblemKind::Other(message.into()) }
     }
 
     /// Creates a problem for the value of `key`, without a source location.
@@ -72,10 +68,7 @@ impl fmt::Display for Problem {
         match (&self.kind, &*self.path) {
             (ProblemKind::UnknownKey(None), key) => write!(formatter, "invalid config key {key}"),
             (ProblemKind::UnknownKey(Some(suggestion)), key) => {
-                write!(
-                    formatter,
-                    "invalid config key {key}, did you mean {suggestion}?"
-                )
+                write!(formatter, "invalid config key {key}, did you mean {suggestion}?")
             }
             (ProblemKind::Other(message), "") => formatter.write_str(message),
             (ProblemKind::Other(message), key) => write!(formatter, "{key}: {message}"),

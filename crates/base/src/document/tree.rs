@@ -31,11 +31,7 @@ pub struct Origin {
 impl SourceLocation {
     /// Creates a location from a file and line, or from a flag.
     pub fn new(source: impl Into<Arc<str>>, line: Option<usize>) -> Self {
-        Self(Some(Arc::new(Origin {
-            source: source.into(),
-            line,
-            ..Origin::default()
-        })))
+        Self(Some(Arc::new(Origin { source: source.into(), line, ..Origin::default() })))
     }
 
     /// Modifies the origin, if there is one.
@@ -57,8 +53,7 @@ impl SourceLocation {
 impl fmt::Display for SourceLocation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.source().unwrap_or_default())?;
-        self.line()
-            .map_or(Ok(()), |line| write!(formatter, ":{line}"))
+        self.line().map_or(Ok(()), |line| write!(formatter, ":{line}"))
     }
 }
 
@@ -128,10 +123,9 @@ impl Node {
             Value::Number(number) => serde_json::Value::Number(number.clone()),
             Value::Text(text) => text.as_str().into(),
             Value::List(items) => items.iter().map(Self::to_json).collect(),
-            Value::Object(entries) => entries
-                .iter()
-                .map(|entry| (entry.key.clone(), entry.node.to_json()))
-                .collect(),
+            Value::Object(entries) => {
+                entries.iter().map(|entry| (entry.key.clone(), entry.node.to_json())).collect()
+            }
         }
     }
 }

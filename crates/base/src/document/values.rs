@@ -107,9 +107,7 @@ pub fn parse_domain(text: &str) -> Result<String, String> {
         ..=MAX_DOMAIN_BYTES => Err(format!(
             "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
         )),
-        bytes => Err(format!(
-            "domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed"
-        )),
+        bytes => Err(format!("domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed")),
     }
 }
 
@@ -150,9 +148,9 @@ pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     let secret = secret.map_err(|_| "the secret is not base64")?;
     match secret.len() {
         MIN_SECRET_BYTES.. => Ok(secret),
-        bytes => Err(format!(
-            "the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"
-        )),
+        bytes => {
+            Err(format!("the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"))
+        }
     }
 }
 

@@ -89,11 +89,7 @@ impl LogFile {
     /// The write failed and the line is lost, or rotation failed and the line went to the old file.
     /// An error is returned at most once a minute.
     pub fn write(&mut self, line: &[u8]) -> Result<(), FileError> {
-        let rotated = if self.needs_rotation() {
-            self.rotate()
-        } else {
-            Ok(())
-        };
+        let rotated = if self.needs_rotation() { self.rotate() } else { Ok(()) };
         // Write even if rotation failed: the old file is still open.
         let written = self.append(line);
         match rotated.and(written) {
@@ -123,10 +119,7 @@ impl LogFile {
         let file = &mut self.file;
         let written = file.write_all(end).and_then(|()| file.write_all(line));
         self.has_partial_line = written.is_err();
-        written.map_err(|source| FileError {
-            path: self.path.clone(),
-            source,
-        })?;
+        written.map_err(|source| FileError { path: self.path.clone(), source })?;
         let bytes = u64::try_from(line.len()).unwrap_or(u64::MAX);
         self.bytes_written = self.bytes_written.saturating_add(bytes);
         Ok(())
@@ -184,10 +177,7 @@ fn prune_old_files(config: &FileConfig, current: &Path) {
     // Only names of the form that `create_file` produces match, so other files are never deleted.
     let created_at = |path: &Path| -> Option<u128> {
         let name = path.file_name()?.to_str()?;
-        name.strip_prefix(&prefix)?
-            .strip_suffix(&suffix)?
-            .parse()
-            .ok()
+        name.strip_prefix(&prefix)?.strip_suffix(&suffix)?.parse().ok()
     };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut rotated_files: Vec<(u128, PathBuf)> = entries
@@ -254,11 +244,8 @@ mod tests {
     fn rotates_by_size_and_prunes_oldest() {
         let directory = Directory::new("full");
         fs::write(directory.0.join("herald-other.log"), "not ours").unwrap();
-        let config = FileConfig {
-            max_bytes: Some(4),
-            max_rotated_files: Some(1),
-            ..directory.config("")
-        };
+        let config =
+            FileConfig { max_bytes: Some(4), max_rotated_files: Some(1), ..directory.config("") };
         let mut log = LogFile::create(config).unwrap();
         for line in ["one\n", "two\n", "three\n", "4\n", "5\n"] {
             log.write(line.as_bytes()).unwrap();
@@ -283,10 +270,7 @@ mod tests {
             panic!("{:?}", directory.files());
         };
         let dated = name.strip_prefix("agent-");
-        assert!(
-            dated.is_some_and(|name| name.strip_suffix(".txt").is_some()),
-            "{name}"
-        );
+        assert!(dated.is_some_and(|name| name.strip_suffix(".txt").is_some()), "{name}");
         assert_eq!(text, "two\n");
     }
 

@@ -74,11 +74,7 @@ impl Monitor {
     /// # Errors
     /// [`ListenError`].
     pub fn listen(&self, level: Level, format: Format) -> Result<Listener, ListenError> {
-        let queue = Arc::new(Queue {
-            level,
-            format,
-            pending: Mutex::default(),
-        });
+        let queue = Arc::new(Queue { level, format, pending: Mutex::default() });
         self.update_listeners(|listeners| {
             if listeners.len() >= MAX_LISTENERS {
                 return Err(ListenError::TooMany);
@@ -191,13 +187,7 @@ fn gap_notice(dropped: u64, format: Format) -> String {
 }
 
 /// All levels, most severe first.
-const LEVELS: [Level; 5] = [
-    Level::ERROR,
-    Level::WARN,
-    Level::INFO,
-    Level::DEBUG,
-    Level::TRACE,
-];
+const LEVELS: [Level; 5] = [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE];
 
 /// Returns 1 for the most severe level, up to 5 for the most verbose.
 fn rank(level: Level) -> u8 {

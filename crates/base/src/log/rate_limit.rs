@@ -44,8 +44,7 @@ impl<const SECONDS: u64> OncePer<SECONDS> {
         // Remove expired entries only when the map is full. Other entries are never evicted, or a
         // peer could bypass the limit by cycling through names.
         if self.last_logged.len() >= MAX_NAMES {
-            self.last_logged
-                .retain(|_, logged_at| now.saturating_sub(*logged_at) < Self::INTERVAL);
+            self.last_logged.retain(|_, logged_at| now.saturating_sub(*logged_at) < Self::INTERVAL);
         }
         let has_capacity = self.last_logged.len() < MAX_NAMES;
         if has_capacity {
@@ -94,9 +93,7 @@ mod tests {
         let mut once = OncePerMinute::default();
         let count_logged = |once: &mut OncePerMinute, now| {
             let names = 0..2_000;
-            names
-                .filter(|n| once.should_log(now, &format!("n{n}")))
-                .count()
+            names.filter(|n| once.should_log(now, &format!("n{n}"))).count()
         };
         assert_eq!(count_logged(&mut once, at(0)), MAX_NAMES);
         assert_eq!(once.last_logged.len(), MAX_NAMES);

@@ -40,133 +40,38 @@ const METRICS: [(&str, &str, Only, Rule); 35] = [
         Some(("protocol", "rpc")),
         Rule::SecondsUntil,
     ),
-    (
-        "api.http",
-        "http_request_seconds",
-        Some(("waits", "No")),
-        Rule::Timer,
-    ),
-    (
-        "autopilot.failure_tolerance",
-        "autopilot_failure_tolerance",
-        None,
-        Rule::OnLeader,
-    ),
-    (
-        "autopilot.healthy",
-        "autopilot_unhealthy_servers",
-        None,
-        Rule::IsZeroOnLeader,
-    ),
-    (
-        "catalog.register",
-        COMMITS,
-        Some(("table", "catalog")),
-        Rule::Timer,
-    ),
+    ("api.http", "http_request_seconds", Some(("waits", "No")), Rule::Timer),
+    ("autopilot.failure_tolerance", "autopilot_failure_tolerance", None, Rule::OnLeader),
+    ("autopilot.healthy", "autopilot_unhealthy_servers", None, Rule::IsZeroOnLeader),
+    ("catalog.register", COMMITS, Some(("table", "catalog")), Rule::Timer),
     ("client.rpc", "rpc_client_calls", None, Rule::Counter),
-    (
-        "client.rpc.exceeded",
-        "requests_rate_limited",
-        None,
-        Rule::Counter,
-    ),
-    (
-        "client.rpc.failed",
-        "rpc_client_calls_failed",
-        None,
-        Rule::Counter,
-    ),
+    ("client.rpc.exceeded", "requests_rate_limited", None, Rule::Counter),
+    ("client.rpc.failed", "rpc_client_calls_failed", None, Rule::Counter),
     ("dns.domain_query", "dns_query_seconds", None, Rule::Timer),
-    (
-        "dns.stale_queries",
-        "dns_stale_answers",
-        None,
-        Rule::Counter,
-    ),
+    ("dns.stale_queries", "dns_stale_answers", None, Rule::Counter),
     ("kvs.apply", COMMITS, Some(("table", "kv")), Rule::Timer),
-    (
-        "memberlist.health.score",
-        "gossip_health_score",
-        LAN,
-        Rule::Gauge,
-    ),
-    (
-        "memberlist.msg.suspect",
-        "gossip_suspicions",
-        LAN,
-        Rule::Counter,
-    ),
-    (
-        "raft.applied_index",
-        "raft_applied_index",
-        None,
-        Rule::Gauge,
-    ),
+    ("memberlist.health.score", "gossip_health_score", LAN, Rule::Gauge),
+    ("memberlist.msg.suspect", "gossip_suspicions", LAN, Rule::Counter),
+    ("raft.applied_index", "raft_applied_index", None, Rule::Gauge),
     ("raft.apply", "raft_commands_applied", None, Rule::Counter),
     ("raft.commitTime", COMMITS, None, Rule::Timer),
     ("raft.fsm.apply", "raft_apply_seconds", None, Rule::Timer),
     ("raft.last_index", "raft_last_log_index", None, Rule::Gauge),
-    (
-        "raft.leader.lastContact",
-        "raft_quorum_contact_seconds",
-        None,
-        Rule::Timer,
-    ),
-    (
-        "raft.snapshot.takeSnapshot",
-        "raft_snapshot_seconds",
-        None,
-        Rule::Timer,
-    ),
-    (
-        "raft.state.candidate",
-        "raft_elections_started",
-        None,
-        Rule::Counter,
-    ),
-    (
-        "raft.state.leader",
-        "raft_elections_won",
-        None,
-        Rule::Counter,
-    ),
-    (
-        "rpc.accept_conn",
-        "rpc_connections_accepted",
-        None,
-        Rule::Counter,
-    ),
+    ("raft.leader.lastContact", "raft_quorum_contact_seconds", None, Rule::Timer),
+    ("raft.snapshot.takeSnapshot", "raft_snapshot_seconds", None, Rule::Timer),
+    ("raft.state.candidate", "raft_elections_started", None, Rule::Counter),
+    ("raft.state.leader", "raft_elections_won", None, Rule::Counter),
+    ("rpc.accept_conn", "rpc_connections_accepted", None, Rule::Counter),
     ("rpc.request", "rpc_calls", None, Rule::Counter),
     ("rpc.request_error", "rpc_calls_failed", None, Rule::Counter),
-    (
-        "runtime.alloc_bytes",
-        "process_resident_memory_bytes",
-        None,
-        Rule::Gauge,
-    ),
-    (
-        "runtime.sys_bytes",
-        "process_resident_memory_bytes",
-        None,
-        Rule::Gauge,
-    ),
+    ("runtime.alloc_bytes", "process_resident_memory_bytes", None, Rule::Gauge),
+    ("runtime.sys_bytes", "process_resident_memory_bytes", None, Rule::Gauge),
     ("server.isLeader", "raft_is_leader", None, Rule::Gauge),
-    (
-        "session.apply",
-        COMMITS,
-        Some(("table", "session")),
-        Rule::Timer,
-    ),
+    ("session.apply", COMMITS, Some(("table", "session")), Rule::Timer),
     ("session_ttl.active", "sessions", None, Rule::OnLeader),
     ("state.kv_entries", "kv_entries", None, Rule::Gauge),
     ("state.nodes", "catalog_nodes", None, Rule::Gauge),
-    (
-        "state.service_instances",
-        "catalog_instances",
-        None,
-        Rule::Gauge,
-    ),
+    ("state.service_instances", "catalog_instances", None, Rule::Gauge),
     ("state.services", "catalog_services", None, Rule::Gauge),
     ("txn.apply", COMMITS, Some(("table", "txn")), Rule::Timer),
 ];
@@ -181,33 +86,20 @@ const WINDOW: Duration = Duration::from_secs(10);
 pub(super) fn derive(families: &[Family], prefix: &str) -> Vec<Family> {
     let find = |name: &str| {
         let prefixed = format!("{prefix}_{name}");
-        families
-            .iter()
-            .find(|it| it.name == prefixed || it.name == name)
+        families.iter().find(|it| it.name == prefixed || it.name == name)
     };
     let is_leader =
         find("raft_is_leader").is_some_and(|it| it.samples.iter().any(|it| it.value > 0.0));
     let derive = |(name, source, only, rule): (&str, &str, Only, Rule)| {
         let is_selected = |sample: &&Sample| {
             only.is_none_or(|(label, value)| {
-                sample
-                    .labels
-                    .iter()
-                    .any(|it| it.0 == label && it.1 == value)
+                sample.labels.iter().any(|it| it.0 == label && it.1 == value)
             })
         };
         let samples: Vec<_> = find(source)?.samples.iter().filter(is_selected).collect();
         let total = samples.iter().fold(0.0, |total, it| total + it.value);
-        let single = |kind, value| {
-            (
-                kind,
-                vec![Sample {
-                    suffix: String::new(),
-                    labels: Vec::new(),
-                    value,
-                }],
-            )
-        };
+        let single =
+            |kind, value| (kind, vec![Sample { suffix: String::new(), labels: Vec::new(), value }]);
         let (kind, samples) = match rule {
             Rule::OnLeader | Rule::IsZeroOnLeader if !is_leader => return None,
             Rule::Counter => single(Kind::Counter, total),
@@ -219,11 +111,7 @@ pub(super) fn derive(families: &[Family], prefix: &str) -> Vec<Family> {
             ),
             Rule::Timer => (Kind::Histogram, in_milliseconds(&samples)),
         };
-        Some(Family {
-            name: format!("consul.{name}"),
-            kind,
-            samples,
-        })
+        Some(Family { name: format!("consul.{name}"), kind, samples })
     };
     METRICS.into_iter().filter_map(derive).collect()
 }
@@ -235,11 +123,7 @@ fn in_milliseconds(samples: &[&Sample]) -> Vec<Sample> {
             .iter()
             .filter(|it| it.suffix == suffix)
             .fold(0.0, |total, it| total + it.value * scale);
-        Sample {
-            suffix: suffix.to_owned(),
-            labels: Vec::new(),
-            value,
-        }
+        Sample { suffix: suffix.to_owned(), labels: Vec::new(), value }
     };
     // The bits of positive floats sort as the floats do.
     let mut buckets = BTreeMap::<u64, f64>::new();
@@ -251,10 +135,7 @@ fn in_milliseconds(samples: &[&Sample]) -> Vec<Sample> {
         labels: vec![("le".to_owned(), f64::from_bits(bound).to_string())],
         value,
     });
-    [total("_sum", 1_000.0), total("_count", 1.0)]
-        .into_iter()
-        .chain(buckets)
-        .collect()
+    [total("_sum", 1_000.0), total("_count", 1.0)].into_iter().chain(buckets).collect()
 }
 
 /// Returns the upper bound of a bucket, and the number of values up to it.
@@ -282,11 +163,7 @@ impl Windows {
         if family.kind == Kind::Histogram {
             let recent = self.recent_buckets(family);
             for rank in QUANTILES {
-                let _ = writeln!(
-                    out,
-                    "{name}{{quantile=\"{rank}\"}} {}",
-                    quantile(&recent, rank)
-                );
+                let _ = writeln!(out, "{name}{{quantile=\"{rank}\"}} {}", quantile(&recent, rank));
             }
         }
         for sample in family.samples.iter().filter(|it| it.suffix != "_bucket") {
@@ -296,21 +173,14 @@ impl Windows {
 
     fn recent_buckets(&mut self, family: &Family) -> Vec<(f64, f64)> {
         let (now, buckets) = (clock::monotonic(), family.samples.iter().filter_map(bucket));
-        let (started, [last, current]) = self
-            .0
-            .entry(family.name.clone())
-            .or_insert((now, Default::default()));
+        let (started, [last, current]) =
+            self.0.entry(family.name.clone()).or_insert((now, Default::default()));
         if now >= *started + WINDOW {
-            (*started, *last) = (
-                now,
-                std::mem::replace(current, buckets.clone().map(|it| it.1).collect()),
-            );
+            (*started, *last) =
+                (now, std::mem::replace(current, buckets.clone().map(|it| it.1).collect()));
         }
         let before = last.iter().chain(std::iter::repeat(&0.0));
-        buckets
-            .zip(before)
-            .map(|((bound, count), before)| (bound, count - before))
-            .collect()
+        buckets.zip(before).map(|((bound, count), before)| (bound, count - before)).collect()
     }
 }
 
@@ -320,11 +190,7 @@ fn quantile(buckets: &[(f64, f64)], rank: f64) -> f64 {
     let mut below = (0.0, 0.0);
     for &(bound, count) in buckets.iter().filter(|_| wanted > 0.0) {
         if count >= wanted {
-            let width = if bound.is_finite() {
-                bound - below.0
-            } else {
-                0.0
-            };
+            let width = if bound.is_finite() { bound - below.0 } else { 0.0 };
             return below.0 + width * (wanted - below.1) / (count - below.1);
         }
         below = (bound, count);

@@ -212,10 +212,7 @@ impl Metrics {
 
     fn add(&self, name: String, help: &str, metric: impl Metric) {
         #[cfg(feature = "test-support")]
-        self.shared
-            .descriptions
-            .lock()
-            .push((name.clone(), metric.metric_type(), help.to_owned()));
+        self.shared.descriptions.lock().push((name.clone(), metric.metric_type(), help.to_owned()));
         if self.shared.naming.allows(&name) {
             self.shared.registry.lock().register(name, help, metric);
         } else {
@@ -247,11 +244,7 @@ mod tests {
         let queries: Counter =
             metrics.register("dns_queries", "Queries received", Counter::default());
         queries.inc();
-        assert!(
-            metrics
-                .to_openmetrics()
-                .contains("herald_dns_queries_total 1")
-        );
+        assert!(metrics.to_openmetrics().contains("herald_dns_queries_total 1"));
     }
 
     #[test]

@@ -124,10 +124,7 @@ mod tests {
 
     #[test]
     fn longest_rule_wins() {
-        let naming = naming(
-            &["-herald.dns", "+herald.dns.query", "-herald.dns.query_s"],
-            true,
-        );
+        let naming = naming(&["-herald.dns", "+herald.dns.query", "-herald.dns.query_s"], true);
         assert!(naming.allows("herald_http_requests"));
         assert!(!naming.allows("herald_dns_shed"));
         assert!(naming.allows("herald_dns_query"));
@@ -149,10 +146,7 @@ mod tests {
     #[test]
     fn invalid_rules_and_prefixes_are_rejected() {
         let error = |text: &str| text.parse::<FilterRule>().unwrap_err().to_string();
-        assert_eq!(
-            error("herald"),
-            "rule \"herald\" must begin with '+' (show) or '-' (hide)"
-        );
+        assert_eq!(error("herald"), "rule \"herald\" must begin with '+' (show) or '-' (hide)");
         assert_eq!(error("+"), "a prefix must not be empty");
         assert!(error("-a b").contains("\"a b\" must consist of"));
         assert!(Naming::validate_prefix("9a").is_err());

@@ -47,11 +47,7 @@ pub(super) fn parse(text: &str) -> Vec<Family> {
     let mut families: Vec<Family> = Vec::new();
     for line in text.lines() {
         if let Some((name, kind)) = parse_type_line(line) {
-            families.push(Family {
-                name: name.to_owned(),
-                kind,
-                samples: Vec::new(),
-            });
+            families.push(Family { name: name.to_owned(), kind, samples: Vec::new() });
         } else if !line.starts_with('#')
             && let Some(family) = families.last_mut()
         {
@@ -121,11 +117,7 @@ fn parse_sample(family: &str, line: &str) -> Option<Sample> {
         Some(rest) => parse_labels(rest)?,
         None => (Vec::new(), rest),
     };
-    Some(Sample {
-        suffix: suffix.to_owned(),
-        labels,
-        value: rest.trim().parse().ok()?,
-    })
+    Some(Sample { suffix: suffix.to_owned(), labels, value: rest.trim().parse().ok()? })
 }
 
 /// Labels and their values.
@@ -200,10 +192,7 @@ h_time_bucket{le=\"+Inf\"} 2
         );
         let shed = &families[0].samples[0];
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert_eq!(
-            shed.labels,
-            [pair("transport", "udp"), pair("why", "a \"b\"\\\n")]
-        );
+        assert_eq!(shed.labels, [pair("transport", "udp"), pair("why", "a \"b\"\\\n")]);
         assert_eq!((shed.suffix.as_str(), shed.value), ("_total", 12.0));
         assert_eq!(families[3].samples.len(), 3);
     }

@@ -74,10 +74,7 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of the input.
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self {
-            rest: bytes,
-            entry_budget: None,
-        }
+        Self { rest: bytes, entry_budget: None }
     }
 
     /// Returns the unread input.

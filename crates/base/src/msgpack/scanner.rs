@@ -18,11 +18,7 @@ pub struct Scanner {
 impl Scanner {
     /// Creates a scanner for `values` values, with a limit on their total size in bytes.
     pub fn new(values: usize, max_bytes: usize) -> Self {
-        Self {
-            position: 0,
-            pending: vec![values],
-            max_bytes,
-        }
+        Self { position: 0, pending: vec![values], max_bytes }
     }
 
     /// Returns the total size of the values once all of them are in `input`.
@@ -51,9 +47,7 @@ impl Scanner {
             self.position = self.position.saturating_add(bytes);
             // Each nested value takes at least one byte.
             if self.position.saturating_add(inner) > self.max_bytes {
-                return Err(ReadError::Limit {
-                    max_bytes: self.max_bytes,
-                });
+                return Err(ReadError::Limit { max_bytes: self.max_bytes });
             }
             if inner > 0 {
                 self.pending.push(inner);

@@ -110,10 +110,7 @@ fn out_of_range_integer_is_rejected() {
     assert_eq!(Reader::new(&number).unsigned(), Ok(256_u16));
     assert_eq!(Reader::new(&number).signed::<i8>(), Err(ReadError::Range));
     // `0xff` encodes -1.
-    assert_eq!(
-        Reader::new(&[0xff]).unsigned::<u32>(),
-        Err(ReadError::Range)
-    );
+    assert_eq!(Reader::new(&[0xff]).unsigned::<u32>(), Err(ReadError::Range));
 }
 
 #[test]
@@ -141,14 +138,8 @@ fn dialects_differ_in_strings_and_binary() {
     assert_eq!(first(encode_old(|writer| writer.bytes(b"x"))), 0xa1);
     assert_eq!(first(encode_new(|writer| writer.bytes(b"x"))), 0xc4);
     assert_eq!(first(encode_new(|writer| writer.bytes(&[0; 256]))), 0xc5);
-    assert_eq!(
-        first(encode_new(|writer| writer.bytes(&vec![0; 65_536]))),
-        0xc6
-    );
-    assert_eq!(
-        first(encode_old(|writer| writer.bytes(&vec![0; 65_536]))),
-        0xdb
-    );
+    assert_eq!(first(encode_new(|writer| writer.bytes(&vec![0; 65_536]))), 0xc6);
+    assert_eq!(first(encode_old(|writer| writer.bytes(&vec![0; 65_536]))), 0xdb);
 }
 
 #[test]
@@ -196,23 +187,11 @@ fn length_beyond_input_is_rejected_immediately() {
     let padded_array =
         |count, pad: usize| [encode_old(|writer| writer.array(count)), vec![0; pad]].concat();
     assert_eq!(Reader::new(&padded_array(3, 2)).array().err(), truncated);
-    assert_eq!(
-        Reader::new(b"\xdd\xff\xff\xff\xff\x00").array().err(),
-        truncated
-    );
-    assert_eq!(
-        Reader::new(b"\xdf\xff\xff\xff\xff\x00").map().err(),
-        truncated
-    );
+    assert_eq!(Reader::new(b"\xdd\xff\xff\xff\xff\x00").array().err(), truncated);
+    assert_eq!(Reader::new(b"\xdf\xff\xff\xff\xff\x00").map().err(), truncated);
     assert_eq!(Reader::new(b"\x82\x00\x00\x00").map().err(), truncated);
-    assert_eq!(
-        Reader::new(b"\xdb\xff\xff\xff\xff\x00").bytes().err(),
-        truncated
-    );
-    assert_eq!(
-        Reader::new(b"\xc9\xff\xff\xff\xff\x00").skip().err(),
-        truncated
-    );
+    assert_eq!(Reader::new(b"\xdb\xff\xff\xff\xff\x00").bytes().err(), truncated);
+    assert_eq!(Reader::new(b"\xc9\xff\xff\xff\xff\x00").skip().err(), truncated);
 }
 
 #[test]
@@ -304,10 +283,8 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
             }),
             prop::collection::vec((inner.clone(), inner), 0..20).prop_map(|pairs| {
                 let head = encode_old(|writer| writer.map(pairs.len()));
-                let pairs: Vec<_> = pairs
-                    .into_iter()
-                    .flat_map(|(key, value)| [key, value])
-                    .collect();
+                let pairs: Vec<_> =
+                    pairs.into_iter().flat_map(|(key, value)| [key, value]).collect();
                 [head, pairs.concat()].concat()
             }),
         ]

@@ -25,18 +25,12 @@ pub struct Writer<'b> {
 impl<'b> Writer<'b> {
     /// Creates a writer for the old dialect, which has one type for strings and binary data.
     pub fn old_dialect(out: &'b mut Vec<u8>) -> Self {
-        Self {
-            out,
-            dialect: Dialect::Old,
-        }
+        Self { out, dialect: Dialect::Old }
     }
 
     /// Creates a writer for the new dialect, which has separate types for strings and binary data.
     pub fn new(out: &'b mut Vec<u8>) -> Self {
-        Self {
-            out,
-            dialect: Dialect::New,
-        }
+        Self { out, dialect: Dialect::New }
     }
 
     /// Writes the header of a map with `pairs` pairs.

@@ -52,9 +52,9 @@ keys! {
 fn rate(field: &mut Field<'_>) -> Option<u32> {
     match field.get::<f64>()? {
         rate if (-1.0..=MAX_RATE).contains(&rate) && rate.fract() == 0.0 => Some(rate as u32),
-        rate => field.reject(format!(
-            "rate of {rate}, it must be a whole number from -1 to {MAX_RATE}"
-        )),
+        rate => {
+            field.reject(format!("rate of {rate}, it must be a whole number from -1 to {MAX_RATE}"))
+        }
     }
 }
 
@@ -134,8 +134,7 @@ impl RequestLimiter {
     /// Replaces the limits. The share of its burst that a client has used stays used.
     pub fn set_limits(&self, limits: RequestLimits) {
         *self.limits.write() = limits;
-        self.is_enabled
-            .store(limits.mode != Mode::Disabled, Ordering::Relaxed);
+        self.is_enabled.store(limits.mode != Mode::Disabled, Ordering::Relaxed);
     }
 
     /// Returns whether requests are counted. If not, a caller need not classify them.
@@ -171,11 +170,7 @@ impl RequestLimiter {
         if table.try_acquire((client, port, kind), rate) || is_exempt() {
             return Ok(());
         }
-        let exceeded = RateExceeded {
-            client,
-            kind,
-            per_second,
-        };
+        let exceeded = RateExceeded { client, kind, per_second };
         let (port, mode) = (port.into(), limits.mode.into());
         self.metrics.exceeded.with([port, kind.into(), mode]).inc();
         if self.log.should_log(client) {

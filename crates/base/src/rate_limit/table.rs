@@ -34,10 +34,7 @@ impl Rate {
     /// must be less than a day.
     pub const fn new(interval: Duration, burst: u32) -> Self {
         let interval_nanos = interval.as_secs() * 1_000_000_000 + interval.subsec_nanos() as u64;
-        Self {
-            interval_nanos,
-            max_debt_nanos: interval_nanos * burst as u64,
-        }
+        Self { interval_nanos, max_debt_nanos: interval_nanos * burst as u64 }
     }
 
     /// Allows `count` events per second on average, and those of `burst_seconds` at once. Returns
@@ -124,9 +121,7 @@ mod tests {
     fn passed(table: &RateTable, key: u32, milliseconds: u64) -> usize {
         let rate = Rate::per_second(50, 1).unwrap();
         let now = Duration::from_millis(milliseconds);
-        (0..1_000)
-            .filter(|_| table.try_acquire_at(key, rate, now))
-            .count()
+        (0..1_000).filter(|_| table.try_acquire_at(key, rate, now)).count()
     }
 
     #[test]

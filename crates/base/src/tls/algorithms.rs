@@ -29,9 +29,7 @@ impl Curves {
     /// Removes the other key exchanges from `provider`, and orders the rest by preference.
     pub(super) fn restrict(&self, provider: &mut CryptoProvider) {
         let rank = |name: NamedGroup| self.0.iter().position(|curve| *curve == name);
-        provider
-            .kx_groups
-            .retain(|group| rank(group.name()).is_some());
+        provider.kx_groups.retain(|group| rank(group.name()).is_some());
         provider.kx_groups.sort_by_key(|group| rank(group.name()));
     }
 }
@@ -80,9 +78,7 @@ fn read_names<T>(field: &mut Field<'_>, find: fn(&str) -> Option<T>) -> Option<V
 /// Finds a cipher suite of TLS 1.2 by its IANA name.
 fn find_suite(name: &str) -> Option<CipherSuite> {
     // Go also names the `CHACHA20_POLY1305` suites without their hash.
-    let with_hash = name
-        .strip_suffix("_POLY1305")
-        .map(|stem| format!("{stem}_POLY1305_SHA256"));
+    let with_hash = name.strip_suffix("_POLY1305").map(|stem| format!("{stem}_POLY1305_SHA256"));
     let name = with_hash.as_deref().unwrap_or(name);
     let provider = crypto_provider();
     for suite in &provider.cipher_suites {

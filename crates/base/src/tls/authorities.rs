@@ -31,10 +31,7 @@ impl Authorities {
 
     /// Trusts what the server with this certificate has signed for `auto_encrypt`.
     pub(super) fn of_delegating_server(server: CertificateDer<'static>) -> Result<Self, Rejection> {
-        let mut authorities = Self {
-            is_delegating_server: true,
-            ..Self::default()
-        };
+        let mut authorities = Self { is_delegating_server: true, ..Self::default() };
         authorities.add(server)?;
         Ok(authorities)
     }
@@ -59,9 +56,7 @@ impl Authorities {
     /// Returns the names of the CAs, by which a client chooses among its certificates.
     pub(super) fn subjects(&self) -> Vec<DistinguishedName> {
         let anchors = self.anchors.iter();
-        anchors
-            .map(|anchor| DistinguishedName::in_sequence(&anchor.subject))
-            .collect()
+        anchors.map(|anchor| DistinguishedName::in_sequence(&anchor.subject)).collect()
     }
 
     /// Verifies that `certificate` leads to one of the CAs through some of `intermediates`, and that

@@ -72,15 +72,10 @@ impl TlsClient {
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
         let roots = Authorities::from_parsable(certificates.flatten());
         if roots.is_empty() {
-            return Err(TlsError::Combination(
-                "the CA is not a certificate in PEM format",
-            ));
+            return Err(TlsError::Combination("the CA is not a certificate in PEM format"));
         }
         let config = Trust::MatchingName(Arc::new(roots)).client_config(None)?;
-        Ok(Self {
-            connector: TlsConnector::from(Arc::new(config)),
-            server_name: None,
-        })
+        Ok(Self { connector: TlsConnector::from(Arc::new(config)), server_name: None })
     }
 
     /// Performs the TLS handshake on `stream`, which is connected to `host`.

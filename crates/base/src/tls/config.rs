@@ -13,10 +13,7 @@ use super::version::TlsVersion;
 
 /// The TLS settings of one port. [`AgentTlsConfig`](super::AgentTlsConfig) documents them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "the settings are independent"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub struct TlsConfig {
     /// PEM file of the certificate and its chain.
     pub cert_file: Option<PathBuf>,

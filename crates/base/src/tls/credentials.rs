@@ -70,9 +70,8 @@ pub(super) fn read_identity(
         // The parser's error is left out, because it can quote a line of the key.
         _ => read_error("key", key_file, "it has no unencrypted key in PEM format"),
     })?;
-    let key = load_key(&key).ok_or_else(|| CredentialsError::KeyType {
-        path: key_file.to_owned(),
-    })?;
+    let key =
+        load_key(&key).ok_or_else(|| CredentialsError::KeyType { path: key_file.to_owned() })?;
     let Some(Ok(certificate)) = chain.first().map(|der| leaf::parse(der)) else {
         let path = certificate_file.to_owned();
         return Err(CredentialsError::Certificate { path });
@@ -145,9 +144,5 @@ fn read_certificates(
 }
 
 fn read_error(kind: &'static str, path: &Path, error: impl Display) -> CredentialsError {
-    CredentialsError::File {
-        kind,
-        path: path.to_owned(),
-        reason: error.to_string(),
-    }
+    CredentialsError::File { kind, path: path.to_owned(), reason: error.to_string() }
 }

@@ -37,12 +37,7 @@ impl ClientVerifier {
         delegating_server: Option<ServerName<'static>>,
         agent_roots: Arc<AgentRoots>,
     ) -> Self {
-        Self {
-            subjects: authorities.subjects(),
-            authorities,
-            delegating_server,
-            agent_roots,
-        }
+        Self { subjects: authorities.subjects(), authorities, delegating_server, agent_roots }
     }
 }
 
@@ -80,13 +75,11 @@ impl ClientCertVerifier for ClientVerifier {
             && is_delegated(intermediates, name)
             && let Some((server, above_server)) = intermediates.split_first()
         {
-            self.authorities
-                .verify(server, above_server, Purpose::Client, now)?;
+            self.authorities.verify(server, above_server, Purpose::Client, now)?;
             let anchor = Authorities::of_delegating_server(server.clone().into_owned())?;
             anchor.verify(certificate, &[], Purpose::Client, now)?;
         } else {
-            self.authorities
-                .verify(certificate, intermediates, Purpose::Client, now)?;
+            self.authorities.verify(certificate, intermediates, Purpose::Client, now)?;
         }
         Ok(ClientCertVerified::assertion())
     }

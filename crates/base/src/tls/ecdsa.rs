@@ -114,9 +114,7 @@ impl SigningKey for P521Key {
             (SignatureScheme::ECDSA_NISTP521_SHA512, Hash::Sha512),
             (SignatureScheme::ECDSA_NISTP384_SHA384, Hash::Sha384),
         ];
-        let (scheme, hash) = usable
-            .into_iter()
-            .find(|(scheme, _)| offered.contains(scheme))?;
+        let (scheme, hash) = usable.into_iter().find(|(scheme, _)| offered.contains(scheme))?;
         let key = self.0.clone();
         Some(Box::new(P521Signer { key, scheme, hash }))
     }

@@ -41,10 +41,7 @@ impl ChainExpiry {
 
 /// Returns when the last of `authorities` expires, after which no peer can be verified.
 pub(super) fn last_expiry(authorities: &Authorities) -> Option<i64> {
-    parse_all(authorities.certificates())
-        .iter()
-        .map(not_after)
-        .max()
+    parse_all(authorities.certificates()).iter().map(not_after).max()
 }
 
 fn longest_path(
@@ -52,10 +49,7 @@ fn longest_path(
     intermediates: &[&X509Certificate<'_>],
     authorities: &[X509Certificate<'_>],
 ) -> ChainExpiry {
-    let alone = ChainExpiry {
-        certificate: not_after(certificate),
-        authority: None,
-    };
+    let alone = ChainExpiry { certificate: not_after(certificate), authority: None };
     let mut paths = Vec::new();
     for (index, issuer) in intermediates.iter().enumerate() {
         if has_issued(issuer, certificate) {

@@ -47,11 +47,7 @@ impl<'a> Leaf<'a> {
         let signature = fields.get(original.tbs_certificate.as_ref().len()..);
         let signature = signature.ok_or(Rejection::Malformed)?;
         let copy = sequence(&copied_content, signature).ok_or(Rejection::Malformed)?;
-        Ok(Self {
-            original,
-            copied_content,
-            copy: copy.into(),
-        })
+        Ok(Self { original, copied_content, copy: copy.into() })
     }
 
     /// Returns the copy. Its signature verifies only with [`Leaf::signature_algorithms`].
@@ -90,11 +86,7 @@ impl SignatureVerificationAlgorithm for OverOriginal<'_> {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let signed = if message == self.copy {
-            self.original
-        } else {
-            message
-        };
+        let signed = if message == self.copy { self.original } else { message };
         self.inner.verify_signature(public_key, signed, signature)
     }
 
@@ -131,10 +123,7 @@ pub(super) fn verify_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(
         return Err(Rejection::NoNames(expected));
     };
     let presented = names.value.general_names.iter().filter_map(host_name);
-    Err(Rejection::Name {
-        expected,
-        presented: presented.collect(),
-    })
+    Err(Rejection::Name { expected, presented: presented.collect() })
 }
 
 /// Returns `name` as text, if it is a host name or an IP address.
@@ -189,9 +178,7 @@ pub(super) fn is_signed_by(
     let Ok(key) = RawPublicKeyEntity::try_from(key) else {
         return false;
     };
-    algorithms
-        .iter()
-        .any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+    algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
 }
 
 fn handshake_key(certificate: &[u8]) -> Result<SubjectPublicKeyInfoDer<'_>, Rejection> {
@@ -231,7 +218,5 @@ fn sequence_content(der: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn sequence(first: &[u8], rest: &[u8]) -> Option<Vec<u8>> {
-    Sequence::new([first, rest].concat().into())
-        .to_der_vec()
-        .ok()
+    Sequence::new([first, rest].concat().into()).to_der_vec().ok()
 }

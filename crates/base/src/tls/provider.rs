@@ -23,29 +23,14 @@ type Scheme = (SignatureScheme, &'static [Algorithm]);
 
 /// These replace ring's schemes for ECDSA. The slowest comes last, so that peers prefer the others.
 const ECDSA_SCHEMES: [Scheme; 3] = [
-    (
-        SignatureScheme::ECDSA_NISTP384_SHA384,
-        &[ECDSA_P384_SHA384, ECDSA_P256_SHA384, P521_SHA384],
-    ),
-    (
-        SignatureScheme::ECDSA_NISTP256_SHA256,
-        &[ECDSA_P256_SHA256, ECDSA_P384_SHA256, P521_SHA256],
-    ),
-    (
-        SignatureScheme::ECDSA_NISTP521_SHA512,
-        &[P521_SHA512, P384_SHA512, P256_SHA512],
-    ),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, &[ECDSA_P384_SHA384, ECDSA_P256_SHA384, P521_SHA384]),
+    (SignatureScheme::ECDSA_NISTP256_SHA256, &[ECDSA_P256_SHA256, ECDSA_P384_SHA256, P521_SHA256]),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, &[P521_SHA512, P384_SHA512, P256_SHA512]),
 ];
 
 static ALGORITHMS: LazyLock<Vec<Algorithm>> = LazyLock::new(|| {
     let of_ring = ring_provider().signature_verification_algorithms.all;
-    let added = [
-        P256_SHA512,
-        P384_SHA512,
-        P521_SHA256,
-        P521_SHA384,
-        P521_SHA512,
-    ];
+    let added = [P256_SHA512, P384_SHA512, P521_SHA256, P521_SHA384, P521_SHA512];
     [of_ring, &added].concat()
 });
 
@@ -75,10 +60,7 @@ pub fn load_key(der: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
 
 /// Returns the algorithms with which certificates and handshakes may be signed.
 pub(super) fn signature_algorithms() -> WebPkiSupportedAlgorithms {
-    WebPkiSupportedAlgorithms {
-        all: ALGORITHMS.as_slice(),
-        mapping: SCHEMES.as_slice(),
-    }
+    WebPkiSupportedAlgorithms { all: ALGORITHMS.as_slice(), mapping: SCHEMES.as_slice() }
 }
 
 #[expect(

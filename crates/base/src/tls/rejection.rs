@@ -30,10 +30,7 @@ pub(super) enum Rejection {
     #[error("certificate is signed by an authority that is not trusted here")]
     UnknownIssuer,
     #[error("certificate not valid for name {expected:?}, only for {presented:?}")]
-    Name {
-        expected: String,
-        presented: Vec<String>,
-    },
+    Name { expected: String, presented: Vec<String> },
     #[error(
         "certificate not valid for name {0:?}: it has no subject alternative names, and its common \
          name does not count"
@@ -74,10 +71,7 @@ pub(super) enum Rejection {
 impl Rejection {
     /// Returns whether the reason is the current time.
     pub(super) fn is_about_time(&self) -> bool {
-        matches!(
-            self,
-            Self::Expired { .. } | Self::IssuerExpired(_) | Self::NotYetValid(_)
-        )
+        matches!(self, Self::Expired { .. } | Self::IssuerExpired(_) | Self::NotYetValid(_))
     }
 }
 

@@ -256,9 +256,7 @@ fn read_rpc<T: FromField + Clone + PartialEq>(
         let mut field = fields.section(section).take(name)?;
         let value: T = field.get()?;
         if !is_overridden && top.as_ref().is_some_and(|top| *top != value) {
-            field.reject::<()>(format!(
-                "conflicts with {name}, which is another spelling of it"
-            ));
+            field.reject::<()>(format!("conflicts with {name}, which is another spelling of it"));
         }
         Some(value)
     };

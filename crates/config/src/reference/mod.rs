@@ -40,24 +40,15 @@ pub fn assert_current(flags: &FlagNames) {
     let (service, check) = (&keys["service"], &keys["check"]);
     let parts = [
         ("keys", key_tables(&keys, flags)),
-        (
-            "service",
-            definitions::fields(service, definitions::SERVICE),
-        ),
+        ("service", definitions::fields(service, definitions::SERVICE)),
         ("check", definitions::fields(check, definitions::CHECK)),
-        (
-            "watch",
-            definitions::fields(&keys["watches"], definitions::WATCH),
-        ),
+        ("watch", definitions::fields(&keys["watches"], definitions::WATCH)),
         ("refused", names(&keys, &Shape::Unsupported)),
         ("ignored", names(&keys, &Shape::Any)),
     ];
     let page = assert_sections("configuration.md", &parts);
     for key in keys.keys() {
-        assert!(
-            page.contains(&format!("`{key}`")),
-            "the page is missing {key}"
-        );
+        assert!(page.contains(&format!("`{key}`")), "the page is missing {key}");
     }
 }
 
@@ -90,14 +81,8 @@ pub(super) fn descriptions() -> Vec<Description> {
     let identity = host.identity(true).unwrap();
     // Build the configuration for a server, because only a server has every component. But describe
     // the default identity, in which `server` is not forced to true.
-    let server = Identity {
-        server: true,
-        ..identity.clone()
-    };
-    let config = Config {
-        identity,
-        ..Config::new(&host, &server)
-    };
+    let server = Identity { server: true, ..identity.clone() };
+    let config = Config { identity, ..Config::new(&host, &server) };
     let (host, log) = (HostSettings::default(), FileConfig::default());
     [host.describe(), log.describe(), config.describe()].concat()
 }
@@ -109,10 +94,7 @@ fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
         let names = names.split('|').collect_vec();
         // A setting with one name per gossip pool (`lan|wan`) has one description per pool, and
         // each description gets its own row. For any other setting, all names share one row.
-        for (names, key) in names
-            .chunks(names.len() / descriptions.len())
-            .zip(&descriptions)
-        {
+        for (names, key) in names.chunks(names.len() / descriptions.len()).zip(&descriptions) {
             let section = names[0].split_once('.').map(|(section, _)| section);
             let rows = sections.entry(section).or_default();
             rows.push(row(names, key, keys, flags));
@@ -151,13 +133,7 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
         None => (&*key.doc, default(&key.value, &values)),
     };
     let change = if key.reloads { "reload" } else { "restart" };
-    [
-        labels.join("<br>"),
-        meaning.into(),
-        values,
-        default,
-        change.into(),
-    ]
+    [labels.join("<br>"), meaning.into(), values, default, change.into()]
 }
 
 /// Describes in words which values a setting accepts.

@@ -295,10 +295,9 @@ fn select(
 ) -> Result<Vec<Interface>, String> {
     let by = by.to_ascii_lowercase();
     let filters: Vec<Filter> = match by.as_str() {
-        "network" | "rfc" | "rfcs" | "type" => value
-            .split('|')
-            .map(|part| filter(&by, part))
-            .collect::<Result<_, _>>()?,
+        "network" | "rfc" | "rfcs" | "type" => {
+            value.split('|').map(|part| filter(&by, part)).collect::<Result<_, _>>()?
+        }
         _ => vec![filter(&by, value)?],
     };
     if all.len() * filters.len() > MAX_SELECTED {
@@ -313,11 +312,7 @@ fn select(
         }
     } else {
         for matches in &filters {
-            selection.extend(
-                all.iter()
-                    .filter(|iface| matches(iface) == include)
-                    .cloned(),
-            );
+            selection.extend(all.iter().filter(|iface| matches(iface) == include).cloned());
         }
     }
     Ok(selection)
@@ -446,11 +441,7 @@ fn sort(selection: &[Interface], keys: &str) -> Result<Vec<Interface>, String> {
     Ok(sorted(selection, |left, right| {
         let parts = order.iter().map(|(descending, compare)| {
             let ordering = compare(left, right);
-            if *descending {
-                ordering.reverse()
-            } else {
-                ordering
-            }
+            if *descending { ordering.reverse() } else { ordering }
         });
         parts.fold(Ordering::Equal, Ordering::then)
     }))
@@ -464,9 +455,7 @@ fn sorted(
 ) -> Vec<Interface> {
     let mut result: Vec<Interface> = Vec::with_capacity(all.len());
     for iface in all {
-        let predecessor = result
-            .iter()
-            .rposition(|earlier| compare(iface, earlier).is_ge());
+        let predecessor = result.iter().rposition(|earlier| compare(iface, earlier).is_ge());
         result.insert(predecessor.map_or(0, |index| index + 1), iface.clone());
     }
     result

@@ -56,10 +56,7 @@ fn common_templates_select_an_address() {
             "{{ GetPrivateInterfaces | include \"network\" \"10.0.0.0/8\" | attr \"address\" }}",
             "10.1.2.3",
         ),
-        (
-            "{{ GetDefaultInterfaces | include \"type\" \"IPv4\" | attr \"address\" }}",
-            "8.8.4.4",
-        ),
+        ("{{ GetDefaultInterfaces | include \"type\" \"IPv4\" | attr \"address\" }}", "8.8.4.4"),
         (
             "{{ GetAllInterfaces | include \"name\" \"^docker\" | limit 1 | join \"address\" \" \" }}",
             "172.17.0.1",
@@ -77,18 +74,9 @@ fn common_templates_select_an_address() {
             "{{ GetPrivateInterfaces | sort \"type,-address\" | join \"address\" \" \" }}",
             "172.17.0.1 100.64.0.5 10.1.2.3 fd00::3",
         ),
-        (
-            "{{ GetAllInterfaces | sort \"default,type\" | attr \"name\" }}",
-            "eth0",
-        ),
-        (
-            "{{ GetAllInterfaces | include \"rfc\" \"6598\" | attr \"network\" }}",
-            "100.64.0.5",
-        ),
-        (
-            "{{ GetInterfaceIPs \"eth\" }}",
-            "10.1.2.3 8.8.4.4 2a00::7 fe80::1 fd00::3",
-        ),
+        ("{{ GetAllInterfaces | sort \"default,type\" | attr \"name\" }}", "eth0"),
+        ("{{ GetAllInterfaces | include \"rfc\" \"6598\" | attr \"network\" }}", "100.64.0.5"),
+        ("{{ GetInterfaceIPs \"eth\" }}", "10.1.2.3 8.8.4.4 2a00::7 fe80::1 fd00::3"),
         ("{{ GetPublicIPs }}", "8.8.4.4 2a00::7"),
         ("{{- GetPublicIP -}}", "8.8.4.4"),
         ("127.0.0.1 {{ GetPublicIP }} ::1", "127.0.0.1 8.8.4.4 ::1"),
@@ -97,11 +85,7 @@ fn common_templates_select_an_address() {
             "::1",
         ),
     ] {
-        assert_eq!(
-            expand_on_test_machine(template).as_deref(),
-            Ok(address),
-            "{template}"
-        );
+        assert_eq!(expand_on_test_machine(template).as_deref(), Ok(address), "{template}");
     }
 }
 
@@ -112,77 +96,31 @@ fn templates_select_what_go_sockaddr_selects() {
     for line in include_str!("go-sockaddr.txt").lines() {
         let (pipeline, expected) = line.split_once(" =>").unwrap();
         let selected = expand_on_test_machine(&format!("{{{{ {pipeline} }}}}"));
-        assert_eq!(
-            selected.as_deref().unwrap_or("ERROR"),
-            expected.trim(),
-            "{pipeline}"
-        );
+        assert_eq!(selected.as_deref().unwrap_or("ERROR"), expected.trim(), "{pipeline}");
     }
 }
 
 /// Invalid templates, each with part of its error message.
 const INVALID_TEMPLATES: &[(&str, &str)] = &[
     ("{{ GetNothing }}", "GetNothing is not supported here"),
-    (
-        "{{ GetInterfaceIP }}",
-        "GetInterfaceIP is not supported here",
-    ),
-    (
-        "{{ GetPrivateIP \"x\" }}",
-        "GetPrivateIP \"x\" is not supported here",
-    ),
-    (
-        "{{ GetAllInterfaces | math \"address\" \"1\" }}",
-        "math \"address\" \"1\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | include \"odd\" \"1\" }}",
-        "filter \"odd\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | include \"flags\" \"up|odd\" }}",
-        "flag \"odd\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | include \"rfc\" \"1\" }}",
-        "RFC \"1\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | include \"type\" \"odd\" }}",
-        "type \"odd\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | include \"network\" \"x\" }}",
-        "\"x\" is not a network",
-    ),
-    (
-        "{{ GetAllInterfaces | include \"name\" \"(\" }}",
-        "\"(\" is not a regular expression",
-    ),
-    (
-        "{{ GetAllInterfaces | sort \"odd\" }}",
-        "sort key \"odd\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | attr \"odd\" }}",
-        "attribute \"odd\" is not supported",
-    ),
-    (
-        "{{ GetAllInterfaces | limit \"1\" }}",
-        "limit \"1\" is not supported",
-    ),
+    ("{{ GetInterfaceIP }}", "GetInterfaceIP is not supported here"),
+    ("{{ GetPrivateIP \"x\" }}", "GetPrivateIP \"x\" is not supported here"),
+    ("{{ GetAllInterfaces | math \"address\" \"1\" }}", "math \"address\" \"1\" is not supported"),
+    ("{{ GetAllInterfaces | include \"odd\" \"1\" }}", "filter \"odd\" is not supported"),
+    ("{{ GetAllInterfaces | include \"flags\" \"up|odd\" }}", "flag \"odd\" is not supported"),
+    ("{{ GetAllInterfaces | include \"rfc\" \"1\" }}", "RFC \"1\" is not supported"),
+    ("{{ GetAllInterfaces | include \"type\" \"odd\" }}", "type \"odd\" is not supported"),
+    ("{{ GetAllInterfaces | include \"network\" \"x\" }}", "\"x\" is not a network"),
+    ("{{ GetAllInterfaces | include \"name\" \"(\" }}", "\"(\" is not a regular expression"),
+    ("{{ GetAllInterfaces | sort \"odd\" }}", "sort key \"odd\" is not supported"),
+    ("{{ GetAllInterfaces | attr \"odd\" }}", "attribute \"odd\" is not supported"),
+    ("{{ GetAllInterfaces | limit \"1\" }}", "limit \"1\" is not supported"),
     ("{{ GetAllInterfaces | limit x }}", "x is not a count"),
-    (
-        "{{ GetPrivateIP | attr \"address\" }}",
-        "attr takes interfaces, not a string",
-    ),
+    ("{{ GetPrivateIP | attr \"address\" }}", "attr takes interfaces, not a string"),
     ("{{ with $x := 1 }}", "'$' is not supported"),
     ("{{ \"10.0.0.1\" }}", "\"10.0.0.1\" is not a function name"),
     ("{{ GetAllInterfaces | }}", "a pipeline stage is empty"),
-    (
-        "{{ GetAllInterfaces }}",
-        "it yields interfaces, not an address: add | attr \"address\"",
-    ),
+    ("{{ GetAllInterfaces }}", "it yields interfaces, not an address: add | attr \"address\""),
     ("{{ }}", "a pipeline stage is empty"),
     ("{{ GetInterfaceIP \"eth0 }}", "has no closing quote"),
     ("{{ GetPrivateIP", "has no closing }}"),
@@ -198,11 +136,7 @@ fn errors_name_the_unsupported_construct() {
         );
     }
     let long = format!("{{{{ {} }}}}", "x".repeat(MAX_TEMPLATE_BYTES));
-    assert!(
-        expand_on_test_machine(&long)
-            .unwrap_err()
-            .contains("at most 4096")
-    );
+    assert!(expand_on_test_machine(&long).unwrap_err().contains("at most 4096"));
 }
 
 proptest! {

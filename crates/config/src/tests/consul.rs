@@ -18,33 +18,15 @@ fn only_warning(settings: &serde_json::Value) -> String {
 #[test]
 fn ignored_setting_that_asks_for_an_effect_gets_a_warning() {
     for (settings, key) in [
-        (
-            json!({"default_intention_policy": "allow"}),
-            "default_intention_policy",
-        ),
+        (json!({"default_intention_policy": "allow"}), "default_intention_policy"),
         (json!({"disable_coordinates": true}), "disable_coordinates"),
-        (
-            json!({"disable_host_node_id": false}),
-            "disable_host_node_id",
-        ),
-        (
-            json!({"raft_logstore": {"backend": "default"}}),
-            "raft_logstore",
-        ),
-        (
-            json!({"telemetry": {"statsite_address": "a:1"}}),
-            "telemetry.statsite_address",
-        ),
-        (
-            json!({"use_streaming_backend": true}),
-            "use_streaming_backend",
-        ),
+        (json!({"disable_host_node_id": false}), "disable_host_node_id"),
+        (json!({"raft_logstore": {"backend": "default"}}), "raft_logstore"),
+        (json!({"telemetry": {"statsite_address": "a:1"}}), "telemetry.statsite_address"),
+        (json!({"use_streaming_backend": true}), "use_streaming_backend"),
     ] {
         let warning = only_warning(&settings);
-        assert!(
-            warning.ends_with(&format!("c.json:1: {key}: has no effect")),
-            "{warning}"
-        );
+        assert!(warning.ends_with(&format!("c.json:1: {key}: has no effect")), "{warning}");
     }
 }
 
@@ -69,10 +51,7 @@ fn configuration_of_consuls_test_server_is_accepted() {
     assert_eq!(rpc.max_conns_per_client, rpc.max_connections);
     let warnings = config.warnings.join("\n");
     for key in ["ports.https", "audit.enabled"] {
-        assert!(
-            warnings.contains(&format!("{key}: has no effect without")),
-            "{warnings}"
-        );
+        assert!(warnings.contains(&format!("{key}: has no effect without")), "{warnings}");
     }
 }
 
@@ -92,10 +71,9 @@ fn acl_datacenter_enables_acls_unless_they_are_turned_off() {
     let config = read(r#"{"acl_datacenter": "dc1"}"#).unwrap();
     assert!(config.acl.enabled && config.leader.has_acls);
     assert_eq!(config.acl.primary_datacenter.unwrap().as_str(), "dc1");
-    for text in [
-        r#"{"acl_datacenter": ""}"#,
-        r#"{"acl_datacenter": "dc1", "acl": {"enabled": false}}"#,
-    ] {
+    for text in
+        [r#"{"acl_datacenter": ""}"#, r#"{"acl_datacenter": "dc1", "acl": {"enabled": false}}"#]
+    {
         assert!(!read(text).unwrap().acl.enabled, "{text}");
     }
 }
@@ -107,20 +85,11 @@ fn value_out_of_range_is_adjusted_with_a_warning() {
     let config = read(text).unwrap();
     assert_eq!(config.gossip.lan.join.interval, Duration::from_millis(100));
     assert_eq!(config.local.limits.max_output_bytes, 1_048_576);
-    assert_eq!(
-        config.rpc.unwrap().handshake_timeout,
-        Duration::from_secs(5)
-    );
+    assert_eq!(config.rpc.unwrap().handshake_timeout, Duration::from_secs(5));
     for (settings, expected) in [
         (json!({"reconnect_timeout": "1h"}), "herald uses 8h0m0s"),
-        (
-            json!({"limits": {"kv_max_value_size": 9_000_000}}),
-            "herald uses 3145728",
-        ),
-        (
-            json!({"telemetry": {"prefix_filter": ["+a", "b"]}}),
-            "item 2: is ignored",
-        ),
+        (json!({"limits": {"kv_max_value_size": 9_000_000}}), "herald uses 3145728"),
+        (json!({"telemetry": {"prefix_filter": ["+a", "b"]}}), "item 2: is ignored"),
     ] {
         let warning = only_warning(&settings);
         assert!(warning.contains(expected), "{warning}");
@@ -132,18 +101,12 @@ fn tls_algorithms_that_herald_lacks_are_named() {
     let suites = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,\
                   TLS_RSA_WITH_AES_128_CBC_SHA";
     for (settings, expected) in [
-        (
-            json!({"tls_cipher_suites": suites}),
-            "does not have TLS_RSA_WITH_AES_128_CBC_SHA",
-        ),
+        (json!({"tls_cipher_suites": suites}), "does not have TLS_RSA_WITH_AES_128_CBC_SHA"),
         (
             json!({"tls": {"https": {"tls_ecdh_curves": "X25519MLKEM768,P-256"}}}),
             "does not have X25519MLKEM768",
         ),
-        (
-            json!({"tls_min_version": "tls10"}),
-            "peers need at least that",
-        ),
+        (json!({"tls_min_version": "tls10"}), "peers need at least that"),
     ] {
         let warning = only_warning(&settings);
         assert!(warning.ends_with(expected), "{warning}");
@@ -174,24 +137,16 @@ fn declared_name(key: &str) -> &str {
 #[test]
 fn every_consul_setting_is_stored_refused_or_warned_about() {
     let descriptions = reference::descriptions();
-    let declared: Vec<_> = descriptions
-        .iter()
-        .flat_map(|key| key.names.split('|'))
-        .collect();
+    let declared: Vec<_> = descriptions.iter().flat_map(|key| key.names.split('|')).collect();
     for key in include_str!("consul_keys.txt").lines() {
         // No setting that herald stores takes this value, and it turns no feature off.
-        let settings = key
-            .rsplit('.')
-            .fold(json!(0.5), |value, name| json!({name: value}));
+        let settings = key.rsplit('.').fold(json!(0.5), |value, name| json!({name: value}));
         match read(&settings.to_string()) {
             Ok(config) => assert!(!config.warnings.is_empty(), "{key} is dropped silently"),
             Err(error) if error.contains(UNSUPPORTED) => {}
             Err(error) => {
                 assert!(!error.contains("invalid config key"), "{error}");
-                assert!(
-                    declared.contains(&declared_name(key)),
-                    "{key} is not stored"
-                );
+                assert!(declared.contains(&declared_name(key)), "{key} is not stored");
             }
         }
     }

@@ -25,10 +25,7 @@ fn tutorial_service_file_is_accepted() {
         panic!("{definitions:?}");
     };
     let service = &entry.definition.service;
-    assert_eq!(
-        (service.id.as_str(), service.name.as_str()),
-        ("hello1", "hello")
-    );
+    assert_eq!((service.id.as_str(), service.name.as_str()), ("hello1", "hello"));
     assert_eq!(service.port, 5050);
     let [check] = &entry.definition.checks[..] else {
         panic!("{entry:?}");
@@ -37,18 +34,12 @@ fn tutorial_service_file_is_accepted() {
         panic!("{check:?}");
     };
     assert_eq!(schedule.interval, Duration::from_secs(10));
-    assert_eq!(
-        (&*http.url, &*http.method),
-        ("http://localhost:5050/health", "GET")
-    );
+    assert_eq!((&*http.url, &*http.method), ("http://localhost:5050/health", "GET"));
 }
 
 #[test]
 fn every_check_field_is_accepted_with_and_without_underscores() {
-    for spell in [
-        |name: &str| name.to_owned(),
-        |name: &str| name.replace('_', "").to_uppercase(),
-    ] {
+    for spell in [|name: &str| name.to_owned(), |name: &str| name.replace('_', "").to_uppercase()] {
         // `CHECK_FIELDS` has the name of each check field, with an example value in JSON.
         let fields = CHECK_FIELDS.iter();
         // In files, `args` and `script_args` are the same key.
@@ -89,10 +80,7 @@ fn invalid_address_is_rejected_with_location() {
         ] {
             let text = format!(r#"{{"service":{{"name":"web",{fields}}}}}"#);
             let error = read(&text).unwrap_err();
-            assert!(
-                error.contains("address") && error.contains(address),
-                "{error}"
-            );
+            assert!(error.contains("address") && error.contains(address), "{error}");
         }
     }
 }
@@ -109,10 +97,7 @@ fn every_key_of_a_service_reaches_its_definition() {
         }}"#,
     );
     let service = &definitions.services[0].definition.service;
-    assert_eq!(
-        service.tags.iter().map(|tag| &**tag).collect::<Vec<_>>(),
-        ["a", "b"]
-    );
+    assert_eq!(service.tags.iter().map(|tag| &**tag).collect::<Vec<_>>(), ["a", "b"]);
     assert_eq!(service.address.to_string(), "10.0.0.1");
     assert_eq!(service.meta.get("Rack"), Some("7"));
     assert_eq!((service.weights.passing, service.weights.warning), (5, 2));
@@ -133,10 +118,7 @@ fn missing_weight_defaults_to_1() {
         (r#"{"passing": 5, "warning": 0}"#, (5, 0)),
     ] {
         let text = format!(r#"{{"service": {{"name": "web", "weights": {weights}}}}}"#);
-        let weights = load_definitions(&text).services[0]
-            .definition
-            .service
-            .weights;
+        let weights = load_definitions(&text).services[0].definition.service.weights;
         assert_eq!((weights.passing, weights.warning), expected, "{text}");
     }
 }
@@ -178,18 +160,12 @@ fn every_key_of_a_check_reaches_its_definition() {
         (1, 2, 3)
     );
     assert_eq!(check.max_output_bytes, Some(100));
-    assert_eq!(
-        check.deregister_critical_service_after,
-        Some(Duration::from_secs(600))
-    );
+    assert_eq!(check.deregister_critical_service_after, Some(Duration::from_secs(600)));
     let CheckKind::Http(_, http) = &check.kind else {
         panic!("{check:?}");
     };
     assert!(http.tls_skip_verify && http.disable_redirects);
-    assert_eq!(
-        (&*http.method, &*http.body, &*http.tls_server_name),
-        ("PUT", "b", "s")
-    );
+    assert_eq!((&*http.method, &*http.body, &*http.tls_server_name), ("PUT", "b", "s"));
     let types: Vec<_> = definitions
         .checks
         .iter()
@@ -224,15 +200,10 @@ fn definition_keys_accept_camel_case() {
 #[test]
 fn services_accumulate_across_files() {
     let directory = TempDirectory::new();
-    directory.write(
-        "a.json",
-        r#"{"service": {"name": "one"}, "services": [{"name": "two"}]}"#,
-    );
+    directory.write("a.json", r#"{"service": {"name": "one"}, "services": [{"name": "two"}]}"#);
     directory.write("b.json", r#"{"service": {"name": "three"}}"#);
-    directory.write(
-        "c.json",
-        r#"{"SERVICE": {"name": "four"}, "check": {"name": "c", "ttl": "1s"}}"#,
-    );
+    directory
+        .write("c.json", r#"{"SERVICE": {"name": "four"}, "check": {"name": "c", "ttl": "1s"}}"#);
     directory.write("d.json", r#"{"check": {"name": "d", "ttl": "1s"}}"#);
     let definitions = load(&[&directory.0], Vec::new()).unwrap().definitions;
     let shown: Vec<String> = definitions
@@ -243,15 +214,7 @@ fn services_accumulate_across_files() {
             format!("{} {file}", entry.definition.service.name)
         })
         .collect();
-    assert_eq!(
-        shown,
-        [
-            "two a.json:1",
-            "one a.json:1",
-            "three b.json:1",
-            "four c.json:1"
-        ]
-    );
+    assert_eq!(shown, ["two a.json:1", "one a.json:1", "three b.json:1", "four c.json:1"]);
     let checks = definitions.checks.iter();
     let checks: Vec<_> = checks.map(|entry| &*entry.definition.name).collect();
     assert_eq!(checks, ["c", "d"]);
@@ -267,10 +230,7 @@ fn check_name_defaults_to_id_and_name_or_id_is_required() {
 #[test]
 fn registration_errors_have_file_line_and_key() {
     for (text, message) in [
-        (
-            "{\"service\":\n{\"port\": 1}}",
-            "c.json:2: service: Missing service name",
-        ),
+        ("{\"service\":\n{\"port\": 1}}", "c.json:2: service: Missing service name"),
         (
             "{\"services\": [{\"name\": \"a\"},\n{\"name\": \"web\", \"port\": 65536}]}",
             "c.json:2: services.item 2.port: expected a whole number from 0 to 65535, found 65536",
@@ -305,10 +265,7 @@ fn registration_errors_have_file_line_and_key() {
             r#"{"service": {"name": "web", "connect": {"native": true}}}"#,
             "c.json:1: service.connect: is not supported yet",
         ),
-        (
-            r#"{"service": "web"}"#,
-            "c.json:1: service: expected a list, found string \"web\"",
-        ),
+        (r#"{"service": "web"}"#, "c.json:1: service: expected a list, found string \"web\""),
     ] {
         assert_eq!(load_error(text), message);
     }
@@ -342,10 +299,7 @@ fn tag_limit_matches_http_api() {
         serde_json::json!({"service": {"name": "web", "tags": tags}}).to_string()
     };
     assert_eq!(load_definitions(&tags(1_024)).services.len(), 1);
-    assert_eq!(
-        load_error(&tags(1_025)),
-        "c.json:1: service: 1025 tags, at most 1024 are allowed"
-    );
+    assert_eq!(load_error(&tags(1_025)), "c.json:1: service: 1025 tags, at most 1024 are allowed");
 }
 
 #[test]
@@ -384,10 +338,7 @@ fn only_non_reloadable_changes_need_restart() {
             "dns_config": {"node_ttl": "1s", "workers": 1}, "service": {"name": "web"},
             "node_meta": {"a": "1"}, "limits": {"http_max_conns_per_client": 1}}"#,
     );
-    assert_eq!(
-        before.needing_restart(&after),
-        ["datacenter", "dns_config.workers", "ports.http"]
-    );
+    assert_eq!(before.needing_restart(&after), ["datacenter", "dns_config.workers", "ports.http"]);
     assert!(before.needing_restart(&before).is_empty());
 }
 
@@ -397,14 +348,8 @@ fn ignored_fields_and_aliases_are_validated() {
         (r#""check": {"service_id": "x"}"#, "TTL must be > 0"),
         (r#""token": 1"#, "token: expected a string"),
         (r#""tagged_addresses": {"a": null}"#, "expected an object"),
-        (
-            r#""check": {"id": "a", "check_id": "b"}"#,
-            "check_id: is given twice",
-        ),
-        (
-            r#""check": {"args": [], "script_args": []}"#,
-            "script_args: is given twice",
-        ),
+        (r#""check": {"id": "a", "check_id": "b"}"#, "check_id: is given twice"),
+        (r#""check": {"args": [], "script_args": []}"#, "script_args: is given twice"),
         (r#""check": {"chek_id": "a"}"#, "did you mean check_id?"),
     ] {
         let text = load_error(&format!(r#"{{"service": {{"name": "web", {fields}}}}}"#));

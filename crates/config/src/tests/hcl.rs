@@ -8,9 +8,7 @@ use super::*;
 
 /// Parses HCL and converts it to JSON.
 fn read_hcl(text: &str) -> Result<serde_json::Value, String> {
-    parse("c.hcl", text)
-        .map(|node| node.to_json())
-        .map_err(|problem| problem.to_string())
+    parse("c.hcl", text).map(|node| node.to_json()).map_err(|problem| problem.to_string())
 }
 
 /// Asserts that `text` is rejected with the error `error`.
@@ -111,11 +109,7 @@ fn strings_support_escapes_and_preserve_interpolation() {
         (r#""""#, ""),
         (r##""# // /* no comment""##, "# // /* no comment"),
     ] {
-        assert_eq!(
-            read_hcl(&format!("a = {text}")).unwrap(),
-            json!({"a": value}),
-            "{text}"
-        );
+        assert_eq!(read_hcl(&format!("a = {text}")).unwrap(), json!({"a": value}), "{text}");
     }
 }
 
@@ -123,26 +117,13 @@ fn strings_support_escapes_and_preserve_interpolation() {
 fn heredocs_keep_their_lines() {
     for (text, value) in [
         ("a = <<EOF\none\n  two\nEOF\nb = 1", "one\n  two\n"),
-        (
-            "a = <<-EOF\n    one\n      two\n    EOF\nb = 1",
-            "one\n  two\n",
-        ),
+        ("a = <<-EOF\n    one\n      two\n    EOF\nb = 1", "one\n  two\n"),
         // If a line is indented less than the closing marker, no indentation is stripped.
-        (
-            "a = <<-EOF\n  one\n    two\n    EOF\nb = 1",
-            "  one\n    two\n",
-        ),
+        ("a = <<-EOF\n  one\n    two\n    EOF\nb = 1", "  one\n    two\n"),
         ("a = <<EOF\nEOF\nb = 1", ""),
-        (
-            "a = <<EOF\r\n#!/bin/sh \"${x}\"\r\nEOF\r\nb = 1",
-            "#!/bin/sh \"${x}\"\n",
-        ),
+        ("a = <<EOF\r\n#!/bin/sh \"${x}\"\r\nEOF\r\nb = 1", "#!/bin/sh \"${x}\"\n"),
     ] {
-        assert_eq!(
-            read_hcl(text).unwrap(),
-            json!({"a": value, "b": 1}),
-            "{text:?}"
-        );
+        assert_eq!(read_hcl(text).unwrap(), json!({"a": value, "b": 1}), "{text:?}");
     }
 }
 
@@ -160,15 +141,7 @@ fn parses_integers_and_floats() {
     ] {
         assert_eq!(read_hcl(&format!("a={text}")).unwrap(), json!({"a": value}));
     }
-    for text in [
-        "08",
-        "1x",
-        "0x",
-        "-",
-        "1.2.3",
-        "18446744073709551616",
-        "1e999",
-    ] {
+    for text in ["08", "1x", "0x", "-", "1.2.3", "18446744073709551616", "1e999"] {
         assert_rejected(
             &format!("a = {text}"),
             &format!("c.hcl:1: a: \"{text}\" is not a number that fits 64 bits"),
@@ -213,43 +186,25 @@ fn input_starting_with_brace_is_json() {
 #[test]
 fn syntax_errors_have_line_numbers() {
     for (text, error) in [
-        (
-            "a = 1\nb",
-            "c.hcl:2: expected = or { after \"b\", found end of input",
-        ),
+        ("a = 1\nb", "c.hcl:2: expected = or { after \"b\", found end of input"),
         ("a = 1\n= 2", "c.hcl:2: expected a key, found ="),
-        (
-            "a {\nb = 1\n",
-            "c.hcl:3: a: expected a key, found end of input",
-        ),
+        ("a {\nb = 1\n", "c.hcl:3: a: expected a key, found end of input"),
         ("a = 1\n}", "c.hcl:2: expected a key, found }"),
         ("a {\n b = yes }", "c.hcl:2: a.b: yes must be quoted"),
-        (
-            "encrypt = pUqJrVyVRj5jsiYE",
-            "c.hcl:1: encrypt: the value must be quoted",
-        ),
+        ("encrypt = pUqJrVyVRj5jsiYE", "c.hcl:1: encrypt: the value must be quoted"),
         ("a =\n\n}", "c.hcl:3: a: expected a value, found }"),
-        (
-            "a = [1\n2]",
-            "c.hcl:2: a: expected , or ] in a list, found 2",
-        ),
+        ("a = [1\n2]", "c.hcl:2: a: expected , or ] in a list, found 2"),
         ("a = [1,,2]", "c.hcl:1: a: expected a value, found ,"),
         ("a \"b\" = 1", "c.hcl:1: expected { after \"a\", found ="),
         ("a: 1", "c.hcl:1: found :, write key = value"),
         ("\na = \"x", "c.hcl:2: a: unterminated string"),
-        (
-            "\na = \"x\n\"",
-            "c.hcl:2: a: newline in string: write \\n or a heredoc",
-        ),
+        ("\na = \"x\n\"", "c.hcl:2: a: newline in string: write \\n or a heredoc"),
         ("a = \"${x\"", "c.hcl:1: a: ${ has no closing }"),
         ("a = \"\\q\"", "c.hcl:1: a: \\q is not a valid escape"),
         ("a = \"\\xff\"", "c.hcl:1: a: \\xff is not a valid escape"),
         ("\n/* x", "c.hcl:2: unterminated /* comment"),
         ("a = <<EOF\nx", "c.hcl:1: a: unterminated heredoc <<EOF"),
-        (
-            "a = << EOF\nx\nEOF",
-            "c.hcl:1: a: \"<< EOF\" does not start a heredoc: write <<EOF",
-        ),
+        ("a = << EOF\nx\nEOF", "c.hcl:1: a: \"<< EOF\" does not start a heredoc: write <<EOF"),
         ("\n/*/", "c.hcl:2: unterminated /* comment"),
         ("a = ~", "c.hcl:1: a: unexpected '~'"),
     ] {
@@ -260,37 +215,22 @@ fn syntax_errors_have_line_numbers() {
 #[test]
 fn nesting_depth_is_limited() {
     let labels = format!("a {} {{}}", "\"b\" ".repeat(100_000));
-    for text in [
-        "a {".repeat(100_000),
-        format!("a = {}", "[".repeat(100_000)),
-        labels,
-    ] {
+    for text in ["a {".repeat(100_000), format!("a = {}", "[".repeat(100_000)), labels] {
         let error = read_hcl(&text).unwrap_err();
-        assert!(
-            error.ends_with("nested deeper than 32 levels"),
-            "{error:.200}"
-        );
+        assert!(error.ends_with("nested deeper than 32 levels"), "{error:.200}");
     }
 }
 
 #[test]
 fn hcl_and_json_files_are_merged() {
     let directory = TempDirectory::new();
-    directory.write(
-        "a.json",
-        r#"{"service": {"name": "one"}, "datacenter": "a"}"#,
-    );
-    directory.write(
-        "b.hcl",
-        "service {\n name = \"two\"\n}\ndatacenter = \"b\"\n",
-    );
+    directory.write("a.json", r#"{"service": {"name": "one"}, "datacenter": "a"}"#);
+    directory.write("b.hcl", "service {\n name = \"two\"\n}\ndatacenter = \"b\"\n");
     directory.write("c.txt", "datacenter = \"c\"");
     let config = load(&[&directory.0], Vec::new()).unwrap();
     assert_eq!(config.identity.datacenter.as_str(), "b");
     let names = config.definitions.services.iter();
-    let names: Vec<_> = names
-        .map(|entry| entry.definition.service.name.as_str())
-        .collect();
+    let names: Vec<_> = names.map(|entry| entry.definition.service.name.as_str()).collect();
     assert_eq!(names, ["one", "two"]);
     let bad = directory.write("d.hcl", "service {\n name = \"two\"\n prot = 1\n}");
     let error = load(&[&bad], Vec::new()).unwrap_err().to_string();
@@ -319,19 +259,12 @@ fn config_format_flag_applies_to_all_files() {
 #[test]
 fn hcl_flag_overrides_files_and_other_flags() {
     let directory = TempDirectory::new();
-    let file = directory.write(
-        "a.json",
-        r#"{"datacenter": "a", "ports": {"dns": 1, "http": 2}}"#,
-    );
+    let file = directory.write("a.json", r#"{"datacenter": "a", "ports": {"dns": 1, "http": 2}}"#);
     let fragments = |texts: &[&str]| {
         Config::load(&Flags {
             development: true,
             files: vec![file.clone()],
-            settings: vec![flag(
-                "datacenter",
-                "datacenter",
-                SettingValue::Text("b".into()),
-            )],
+            settings: vec![flag("datacenter", "datacenter", SettingValue::Text("b".into()))],
             fragments: texts.iter().map(|text| (*text).to_owned()).collect(),
             ..Flags::default()
         })
@@ -341,10 +274,7 @@ fn hcl_flag_overrides_files_and_other_flags() {
     let ports = (config.dns.unwrap().port, config.http.listen[0].port());
     assert_eq!(ports, (1, 3));
     let error = fragments(&["serevr = true"]).unwrap_err().to_string();
-    assert_eq!(
-        error,
-        "flag -hcl:1: invalid config key serevr, did you mean server?"
-    );
+    assert_eq!(error, "flag -hcl:1: invalid config key serevr, did you mean server?");
 }
 
 mod arbitrary {
@@ -397,10 +327,9 @@ mod arbitrary {
     fn within_list(value: serde_json::Value) -> serde_json::Value {
         match value {
             serde_json::Value::Array(items) => items.into_iter().map(within_list).collect(),
-            serde_json::Value::Object(members) => members
-                .into_iter()
-                .map(|(key, value)| (key, unwrapped(value)))
-                .collect(),
+            serde_json::Value::Object(members) => {
+                members.into_iter().map(|(key, value)| (key, unwrapped(value))).collect()
+            }
             other => other,
         }
     }

@@ -35,10 +35,7 @@ fn addresses_of_each_family_become_tagged_addresses() {
         "lan=127.0.0.1 lan_ipv4=127.0.0.1 lan_ipv6=fd00::1 wan=127.0.0.1 wan_ipv4=192.0.2.1"
     );
     let error = load_error(r#"{"advertise_addr_ipv4": "fd00::1"}"#);
-    assert!(
-        error.ends_with("fd00::1 is not a single IPv4 address"),
-        "{error}"
-    );
+    assert!(error.ends_with("fd00::1 is not a single IPv4 address"), "{error}");
 }
 
 #[test]
@@ -53,9 +50,7 @@ fn advertised_address_that_nothing_listens_on_gets_a_warning() {
     ] {
         let text = format!(r#"{{"bind_addr": "{bind}", "advertise_addr": "{advertised}"}}"#);
         let warnings = read(&text).unwrap().warnings;
-        let found = warnings
-            .iter()
-            .filter(|warning| warning.contains("listens only on"));
+        let found = warnings.iter().filter(|warning| warning.contains("listens only on"));
         assert_eq!(found.count(), expected, "{text}");
     }
 }
@@ -97,11 +92,8 @@ fn every_gossip_setting_reaches_its_pool() {
     assert_eq!(lan.swim.gossip_interval, Duration::from_millis(20));
     assert_eq!(lan.swim.probe_interval, Duration::from_millis(30));
     assert_eq!(lan.swim.probe_timeout, Duration::from_millis(10));
-    let numbers = (
-        lan.swim.gossip_nodes,
-        lan.swim.retransmit_multiplier,
-        lan.swim.suspicion_multiplier,
-    );
+    let numbers =
+        (lan.swim.gossip_nodes, lan.swim.retransmit_multiplier, lan.swim.suspicion_multiplier);
     assert_eq!(numbers, (5, 6, 7));
     assert_eq!(wan.swim.gossip_interval, Duration::from_secs(2));
     let hours = |hours: u64| Duration::from_secs(3_600 * hours);
@@ -143,15 +135,9 @@ fn gossip_timing_defaults_match_consul() {
     });
     let gossip = config.unwrap().gossip;
     assert_eq!(gossip.lan.swim, herald_gossip::swim::SwimConfig::lan());
-    assert_eq!(
-        gossip.wan.unwrap().swim,
-        herald_gossip::swim::SwimConfig::wan()
-    );
+    assert_eq!(gossip.wan.unwrap().swim, herald_gossip::swim::SwimConfig::wan());
     let join = gossip.lan.join;
-    assert_eq!(
-        (join.interval, join.max_attempts),
-        (milliseconds(30_000), 0)
-    );
+    assert_eq!((join.interval, join.max_attempts), (milliseconds(30_000), 0));
 }
 
 /// Takes pairs of an invalid setting and its error message, and asserts that a file with that
@@ -167,15 +153,9 @@ fn assert_errors(cases: &[(&str, &str)]) {
 #[test]
 fn invalid_gossip_keys_and_join_addresses_are_rejected_with_location() {
     assert_errors(&[
-        (
-            r#""encrypt": "c2hvcnQ=""#,
-            "encrypt: key has 5 bytes, it must have 16, 24 or 32",
-        ),
+        (r#""encrypt": "c2hvcnQ=""#, "encrypt: key has 5 bytes, it must have 16, 24 or 32"),
         (r#""encrypt": "x y""#, "encrypt: key is not base64 text"),
-        (
-            r#""encrypt": 7"#,
-            "encrypt: expected a base64-encoded key as a string, found 7",
-        ),
+        (r#""encrypt": 7"#, "encrypt: expected a base64-encoded key as a string, found 7"),
         (
             r#""retry_join": ["a", "provider=aws secret_access_key=x="]"#,
             "retry_join.item 2: argument 3 is not of the form key=value: write a value that has a \
@@ -191,20 +171,14 @@ fn invalid_gossip_keys_and_join_addresses_are_rejected_with_location() {
             "start_join.item 1: \"a:70000\" is not a valid join address: its port is not a number from 1 to \
              65535",
         ),
-        (
-            r#""retry_join": "a""#,
-            "retry_join: expected a list, found string \"a\"",
-        ),
+        (r#""retry_join": "a""#, "retry_join: expected a list, found string \"a\""),
     ]);
 }
 
 #[test]
 fn out_of_range_gossip_settings_are_rejected_with_location() {
     assert_errors(&[
-        (
-            r#""retry_max": -1"#,
-            "retry_max: expected a whole number from 0 to 4294967295, found -1",
-        ),
+        (r#""retry_max": -1"#, "retry_max: expected a whole number from 0 to 4294967295, found -1"),
         (
             r#""serf_lan_allowed_cidrs": ["10.0.0.0/33"]"#,
             "serf_lan_allowed_cidrs.item 1: \"10.0.0.0/33\" is not a network such as \
@@ -230,10 +204,7 @@ fn out_of_range_gossip_settings_are_rejected_with_location() {
         (r#""segment": "a""#, "segment: is not supported yet"),
     ]);
     let error = load_error(r#"{"advertise_addr_wan": "::"}"#);
-    assert_eq!(
-        error,
-        "advertise_addr_wan :: is a wildcard address: specify a single address"
-    );
+    assert_eq!(error, "advertise_addr_wan :: is a wildcard address: specify a single address");
 }
 
 #[test]
@@ -311,8 +282,5 @@ fn debug_output_hides_gossip_key() {
     let config = read(&format!(r#"{{"encrypt": "{KEY}"}}"#)).unwrap();
     let shown = format!("{config:?}");
     // `48, 49, 50` is how `Debug` would print the first bytes of the key.
-    assert!(
-        !shown.contains(KEY) && !shown.contains("48, 49, 50"),
-        "{shown}"
-    );
+    assert!(!shown.contains(KEY) && !shown.contains("48, 49, 50"), "{shown}");
 }

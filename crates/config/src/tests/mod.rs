@@ -57,9 +57,7 @@ fn read(text: &str) -> Result<Config, String> {
     load(&[&file], Vec::new()).map_err(|error| {
         // Remove the temporary directory from the message, because its name differs from run to
         // run.
-        error
-            .to_string()
-            .replace(&format!("{}/", directory.0.display()), "")
+        error.to_string().replace(&format!("{}/", directory.0.display()), "")
     })
 }
 
@@ -82,10 +80,7 @@ fn dev_mode_is_one_server_on_loopback() {
     assert_eq!(config.identity.server_address.to_string(), "127.0.0.1:8300");
     assert_eq!(config.log.level, Level::Debug);
     let dns = config.dns.unwrap();
-    assert_eq!(
-        (dns.port, dns.addresses),
-        (8600, vec![[127, 0, 0, 1].into()])
-    );
+    assert_eq!((dns.port, dns.addresses), (8600, vec![[127, 0, 0, 1].into()]));
     assert!(!config.leave.on_terminate && !config.leave.on_interrupt);
 }
 
@@ -95,11 +90,7 @@ fn data_dir_is_required_outside_dev_mode() {
     assert_eq!(error.to_string(), "data_dir cannot be empty");
     let bind = flag("bind", "bind_addr", SettingValue::Text("127.0.0.1".into()));
     let data = flag("data-dir", "data_dir", SettingValue::Text("/d".into()));
-    let config = Config::load(&Flags {
-        settings: vec![bind, data],
-        ..Flags::default()
-    })
-    .unwrap();
+    let config = Config::load(&Flags { settings: vec![bind, data], ..Flags::default() }).unwrap();
     assert!(!config.identity.server && !config.identity.development && !config.http.ui);
     assert!(config.leave.on_terminate && config.leave.on_interrupt);
     assert_eq!(config.log.level, Level::Info);
@@ -136,10 +127,7 @@ fn every_setting_reaches_its_component() {
     .unwrap();
     let identity = &config.identity;
     assert_eq!(identity.node.as_str(), "n1");
-    assert_eq!(
-        identity.node_id.to_string(),
-        "11111111-2222-3333-4444-555555555555"
-    );
+    assert_eq!(identity.node_id.to_string(), "11111111-2222-3333-4444-555555555555");
     assert_eq!(identity.datacenter.as_str(), "dc2");
     assert_eq!(identity.meta.get("rack"), Some("7"));
     assert_eq!(identity.server_address.to_string(), "10.1.2.3:8310");
@@ -152,23 +140,14 @@ fn every_setting_reaches_its_component() {
     assert_eq!(config.api.default_query_time, Duration::from_secs(30));
     assert_eq!(config.api.max_query_time, Duration::from_secs(60));
     assert_eq!(config.local.limits.max_output_bytes, 512);
-    assert_eq!(
-        config.local.limits.check_update_interval,
-        Duration::from_secs(420)
-    );
+    assert_eq!(config.local.limits.check_update_interval, Duration::from_secs(420));
     let limits = &config.local.limits;
     assert!(limits.enable_local_script_checks && limits.enable_script_checks);
-    assert_eq!(
-        limits.check_allowed_networks,
-        ["169.254.7.0/24".parse().unwrap()]
-    );
+    assert_eq!(limits.check_allowed_networks, ["169.254.7.0/24".parse().unwrap()]);
     assert_eq!(config.http.max_connections_per_client.loopback, 21);
     assert_eq!(config.max_catalog_bytes, 1_000_000);
     let dns = config.dns.unwrap();
-    assert_eq!(
-        dns.addresses,
-        ["127.0.0.2", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap())
-    );
+    assert_eq!(dns.addresses, ["127.0.0.2", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     assert_eq!((dns.port, dns.workers.map(usize::from)), (8601, Some(2)));
     assert_eq!(dns.queue_deadline, Duration::from_millis(50));
     assert_eq!(dns.tcp.max_connections, 17);
@@ -188,10 +167,7 @@ fn dns_config_reaches_dns_options() {
     )
     .unwrap()
     .dns_options;
-    assert_eq!(
-        (options.domain.as_str(), options.alt_domain.as_deref()),
-        ("example", Some("alt"))
-    );
+    assert_eq!((options.domain.as_str(), options.alt_domain.as_deref()), ("example", Some("alt")));
     assert_eq!((options.a_record_limit, options.udp_answer_limit), (9, 5));
     assert!(!options.allow_stale && options.disable_compression && options.enable_truncate);
     assert!(!options.enable_additional_node_meta_txt && options.only_passing);
@@ -217,15 +193,9 @@ fn domains_that_shadow_arpa_or_each_other_are_rejected() {
         |domain: &str| format!("alt_domain: domain {domain:?} is the same as the domain setting");
     for (keys, expected) in [
         (r#"{"domain": "arpa"}"#, arpa_error("domain", "arpa")),
-        (
-            r#"{"alt_domain": "10.In-Addr.ARPA."}"#,
-            arpa_error("alt_domain", "10.in-addr.arpa"),
-        ),
+        (r#"{"alt_domain": "10.In-Addr.ARPA."}"#, arpa_error("alt_domain", "10.in-addr.arpa")),
         (r#"{"alt_domain": "Consul."}"#, duplicate_error("consul")),
-        (
-            r#"{"domain": "a.example", "alt_domain": "A.Example."}"#,
-            duplicate_error("a.example"),
-        ),
+        (r#"{"domain": "a.example", "alt_domain": "A.Example."}"#, duplicate_error("a.example")),
         (
             r#"{"domain": "x.arpa", "alt_domain": "x.arpa"}"#,
             [
@@ -257,10 +227,7 @@ fn unknown_key_error_has_location_and_suggestion() {
         load_error("{\"dns_config\": {\n\n\"node_tll\": \"1s\"}}"),
         "c.json:3: invalid config key dns_config.node_tll, did you mean node_ttl?"
     );
-    assert_eq!(
-        load_error(r#"{"bogus_key": 1}"#),
-        "c.json:1: invalid config key bogus_key"
-    );
+    assert_eq!(load_error(r#"{"bogus_key": 1}"#), "c.json:1: invalid config key bogus_key");
 }
 
 #[test]
@@ -275,10 +242,7 @@ fn error_for_wrong_type_states_key_expected_type_and_value() {
             "c.json:2: check_allowed_networks.item 1: \"169.254.7.1\" is not a network such as \
              \"10.0.0.0/8\"",
         ),
-        (
-            r#"{"server": "yes"}"#,
-            "c.json:1: server: expected a boolean, found string \"yes\"",
-        ),
+        (r#"{"server": "yes"}"#, "c.json:1: server: expected a boolean, found string \"yes\""),
         (
             "{\"ports\":\n{\"dns\": \"53\"}}",
             "c.json:2: ports.dns: expected a whole number from -1 to 65535, found string \"53\"",
@@ -288,10 +252,7 @@ fn error_for_wrong_type_states_key_expected_type_and_value() {
             "c.json:1: dns_config.reverse_zones: expected a list, found string \
              \"10.in-addr.arpa\"",
         ),
-        (
-            r#"{"dns_config": 1}"#,
-            "c.json:1: dns_config: expected an object, found 1",
-        ),
+        (r#"{"dns_config": 1}"#, "c.json:1: dns_config: expected an object, found 1"),
         (
             r#"{"node_name": ["n", "m"]}"#,
             "c.json:1: node_name: expected a node name as a string, found a list",
@@ -304,35 +265,17 @@ fn error_for_wrong_type_states_key_expected_type_and_value() {
 #[test]
 fn error_for_invalid_value_states_what_is_allowed() {
     for (text, parts) in [
-        (
-            r#"{"ports": {"dns": 65536}}"#,
-            ["ports.dns", "65536", "65535"],
-        ),
+        (r#"{"ports": {"dns": 65536}}"#, ["ports.dns", "65536", "65535"]),
         (r#"{"ports": {"http": -2}}"#, ["ports.http", "-2", "-1"]),
-        (
-            r#"{"dns_config": {"max_udp_size": 511}}"#,
-            ["max_udp_size", "511", "512"],
-        ),
-        (
-            r#"{"dns_config": {"udp_answer_limit": 0}}"#,
-            ["udp_answer_limit", "found 0", "from 1"],
-        ),
+        (r#"{"dns_config": {"max_udp_size": 511}}"#, ["max_udp_size", "511", "512"]),
+        (r#"{"dns_config": {"udp_answer_limit": 0}}"#, ["udp_answer_limit", "found 0", "from 1"]),
         (
             r#"{"dns_config": {"node_ttl": "2147483648s"}}"#,
             ["node_ttl", "2147483648 s", "2147483647 s"],
         ),
-        (
-            r#"{"max_query_time": "20"}"#,
-            ["max_query_time", "\"20\"", "missing unit"],
-        ),
-        (
-            r#"{"max_query_time": "-5s"}"#,
-            ["max_query_time", "\"-5s\"", "negative"],
-        ),
-        (
-            r#"{"bootstrap_expect": -1}"#,
-            ["bootstrap_expect", "found -1", "from 0"],
-        ),
+        (r#"{"max_query_time": "20"}"#, ["max_query_time", "\"20\"", "missing unit"]),
+        (r#"{"max_query_time": "-5s"}"#, ["max_query_time", "\"-5s\"", "negative"]),
+        (r#"{"bootstrap_expect": -1}"#, ["bootstrap_expect", "found -1", "from 0"]),
         (
             r#"{"performance": {"raft_multiplier": 11}}"#,
             ["performance.raft_multiplier", "11", "10"],
@@ -341,27 +284,12 @@ fn error_for_invalid_value_states_what_is_allowed() {
             r#"{"performance": {"raft_multiplier": 0}}"#,
             ["performance.raft_multiplier", "found 0", "from 1"],
         ),
-        (
-            r#"{"datacenter": "d c"}"#,
-            ["datacenter", "\"d c\"", "letters"],
-        ),
-        (
-            r#"{"log_level": "loud"}"#,
-            ["log_level", "\"loud\"", "debug"],
-        ),
-        (
-            r#"{"bind_addr": "host"}"#,
-            ["bind_addr", "\"host\"", "IP address"],
-        ),
-        (
-            r#"{"bind_addr": "{{ GetNothing }}"}"#,
-            ["bind_addr", "GetNothing", "not supported here"],
-        ),
+        (r#"{"datacenter": "d c"}"#, ["datacenter", "\"d c\"", "letters"]),
+        (r#"{"log_level": "loud"}"#, ["log_level", "\"loud\"", "debug"]),
+        (r#"{"bind_addr": "host"}"#, ["bind_addr", "\"host\"", "IP address"]),
+        (r#"{"bind_addr": "{{ GetNothing }}"}"#, ["bind_addr", "GetNothing", "not supported here"]),
         (r#"{"node_id": "x"}"#, ["node_id", "\"x\"", "UUID"]),
-        (
-            r#"{"node_meta": {"consul-x": "1"}}"#,
-            ["node_meta", "consul-x", "reserved"],
-        ),
+        (r#"{"node_meta": {"consul-x": "1"}}"#, ["node_meta", "consul-x", "reserved"]),
     ] {
         let error = load_error(text);
         let has_all_parts = parts.iter().all(|part| error.contains(part));
@@ -379,9 +307,8 @@ fn duplicate_key_uses_last_value_and_warns() {
     assert!(!config.http.ui);
     assert_eq!(config.identity.meta.get("a"), Some("2"));
     let warnings = config.warnings.iter();
-    let without_directory: Vec<_> = warnings
-        .map(|warning| warning.rsplit('/').next().unwrap())
-        .collect();
+    let without_directory: Vec<_> =
+        warnings.map(|warning| warning.rsplit('/').next().unwrap()).collect();
     assert_eq!(
         without_directory,
         [
@@ -504,21 +431,9 @@ fn disabled_features_and_no_op_settings_are_accepted() {
 fn last_file_wins_whichever_name_it_uses_for_the_ui_setting() {
     let directory = TempDirectory::new();
     for (first, second, expected) in [
-        (
-            r#"{"ui": false}"#,
-            r#"{"ui_config": {"enabled": true}}"#,
-            true,
-        ),
-        (
-            r#"{"ui_config": {"enabled": true}}"#,
-            r#"{"ui": false}"#,
-            false,
-        ),
-        (
-            r#"{"ui": true}"#,
-            r#"{"ui_config": {"enabled": false}}"#,
-            false,
-        ),
+        (r#"{"ui": false}"#, r#"{"ui_config": {"enabled": true}}"#, true),
+        (r#"{"ui_config": {"enabled": true}}"#, r#"{"ui": false}"#, false),
+        (r#"{"ui": true}"#, r#"{"ui_config": {"enabled": false}}"#, false),
     ] {
         directory.write("a.json", first);
         directory.write("b.json", second);
@@ -533,10 +448,7 @@ fn invalid_console_path_or_link_is_rejected() {
         (r#""content_path": "/""#, "must not be / or under /v1/"),
         (r#""content_path": "v1/kv""#, "must not be / or under /v1/"),
         (r#""content_path": "/{name}/""#, "may contain only letters"),
-        (
-            r#""dashboard_url_templates": {"service": "ftp://x"}"#,
-            "must begin with http",
-        ),
+        (r#""dashboard_url_templates": {"service": "ftp://x"}"#, "must begin with http"),
     ] {
         let error = load_error(&format!(r#"{{"ui_config": {{{keys}}}}}"#));
         assert!(error.contains(reason), "{error}");
@@ -548,20 +460,14 @@ fn log_file_settings_are_applied() {
     let file = |keys: &str| read(&format!("{{{keys}}}")).unwrap().log.file;
     assert_eq!(file(r#""log_file": "", "log_rotate_bytes": 9"#), None);
     let defaults = file(r#""log_file": "/l/a.log""#).unwrap();
-    assert_eq!(
-        (defaults.max_bytes, defaults.max_rotated_files),
-        (None, None)
-    );
+    assert_eq!((defaults.max_bytes, defaults.max_rotated_files), (None, None));
     assert_eq!(defaults.max_age, Duration::from_secs(86_400));
     let limited = file(
         r#""log_file": "/l/", "log_rotate_bytes": 9, "log_rotate_duration": "1h",
             "log_rotate_max_files": 2"#,
     );
     let limited = limited.unwrap();
-    assert_eq!(
-        (limited.max_bytes, limited.max_rotated_files),
-        (Some(9), Some(2))
-    );
+    assert_eq!((limited.max_bytes, limited.max_rotated_files), (Some(9), Some(2)));
     assert_eq!(limited.max_age, Duration::from_secs(3_600));
     let no_rotated_files = file(r#""log_file": "/l/", "log_rotate_max_files": -1"#);
     assert_eq!(no_rotated_files.unwrap().max_rotated_files, Some(0));
@@ -627,10 +533,7 @@ fn only_dangerous_configurations_get_warnings() {
         ),
     ] {
         let warnings = warnings(&text, mode);
-        assert!(
-            warnings.len() == 1 && warnings[0].contains(part),
-            "{text}: {warnings:?}"
-        );
+        assert!(warnings.len() == 1 && warnings[0].contains(part), "{text}: {warnings:?}");
     }
     for text in [
         "{}".to_owned(),
@@ -724,17 +627,12 @@ fn later_files_override_values_and_extend_lists() {
         r#"{"datacenter": "one", "node_meta": {"a": "1", "b": "1"},
             "dns_config": {"reverse_zones": ["10.in-addr.arpa"], "node_ttl": "1s"}}"#,
     );
-    directory.write(
-        "z.json",
-        r#"{"DataCenter": "three", "node_meta": {"b": "2", "B": "3"}}"#,
-    );
+    directory.write("z.json", r#"{"DataCenter": "three", "node_meta": {"b": "2", "B": "3"}}"#);
     directory.write("m.json", r#"{"datacenter": "two"}"#);
     directory.write("ignored.txt", "not read");
     let later = TempDirectory::new();
-    let last = later.write(
-        "l.json",
-        r#"{"dns_config": {"reverse_zones": ["16.172.in-addr.arpa"]}}"#,
-    );
+    let last =
+        later.write("l.json", r#"{"dns_config": {"reverse_zones": ["16.172.in-addr.arpa"]}}"#);
     let config = load(&[&first, &directory.0, &last], Vec::new()).unwrap();
     assert_eq!(config.identity.datacenter.as_str(), "three");
     let meta: Vec<_> = config.identity.meta.iter().collect();
@@ -748,22 +646,12 @@ fn later_files_override_values_and_extend_lists() {
 #[test]
 fn flags_override_files_and_are_named_in_errors() {
     let directory = TempDirectory::new();
-    let file = directory.write(
-        "c.json",
-        r#"{"datacenter": "one", "ports": {"dns": 1, "http": 2}}"#,
-    );
+    let file =
+        directory.write("c.json", r#"{"datacenter": "one", "ports": {"dns": 1, "http": 2}}"#);
     let settings = vec![
         flag("dns-port", "ports.dns", SettingValue::Number(0)),
-        flag(
-            "node-meta",
-            "node_meta",
-            SettingValue::Pair("a".into(), "1".into()),
-        ),
-        flag(
-            "node-meta",
-            "node_meta",
-            SettingValue::Pair("b.c".into(), "2".into()),
-        ),
+        flag("node-meta", "node_meta", SettingValue::Pair("a".into(), "1".into())),
+        flag("node-meta", "node_meta", SettingValue::Pair("b.c".into(), "2".into())),
     ];
     // The error names `b.c` as an invalid metadata key. This shows that the key was not split at
     // the dot like a setting path.
@@ -793,10 +681,7 @@ fn unreadable_file_is_named_in_error() {
     let directory = TempDirectory::new();
     let missing = directory.0.join("missing.json");
     let error = load(&[&missing], Vec::new()).unwrap_err().to_string();
-    assert!(
-        error.contains("missing.json") && error.contains("no such file"),
-        "{error}"
-    );
+    assert!(error.contains("missing.json") && error.contains("no such file"), "{error}");
     let other = directory.write("c.conf", "{}");
     assert!(load(&[&other], Vec::new()).is_err());
 }
@@ -806,11 +691,7 @@ fn invalid_json_is_rejected_with_line() {
     assert!(load_error("{\n\"ui\": tru\n}").starts_with("c.json:2: not valid JSON"));
     assert!(load_error("[]").contains("one object"));
     // Deep nesting must cause an error, not a stack overflow.
-    let deep = format!(
-        "{{\"acl\": {}{}}}",
-        "[".repeat(100_000),
-        "]".repeat(100_000)
-    );
+    let deep = format!("{{\"acl\": {}{}}}", "[".repeat(100_000), "]".repeat(100_000));
     assert!(load_error(&deep).contains("c.json:1"));
 }
 
@@ -854,10 +735,8 @@ mod arbitrary {
             ".{0,20}".prop_map(Json::from),
         ];
         leaf.prop_recursive(4, 32, 6, |inner| {
-            let key = prop_oneof![
-                proptest::sample::select(&KEYS[..]).prop_map(str::to_owned),
-                ".{0,8}"
-            ];
+            let key =
+                prop_oneof![proptest::sample::select(&KEYS[..]).prop_map(str::to_owned), ".{0,8}"];
             prop_oneof![
                 proptest::collection::vec(inner.clone(), 0..4).prop_map(Json::from),
                 proptest::collection::btree_map(key, inner, 0..6)
@@ -902,23 +781,11 @@ fn recursors_must_not_be_this_agent() {
     assert_eq!(format!("{addresses:?}"), "[192.0.2.1:53, [fd00::1]:5353]");
     for (content, expected) in [
         (r#"{"recursors": ["ns..example"]}"#, "cannot be resolved"),
-        (
-            r#"{"recursors": ["localhost:8600"]}"#,
-            "is this agent itself",
-        ),
+        (r#"{"recursors": ["localhost:8600"]}"#, "is this agent itself"),
         (r#"{"recursors": ["0.0.0.0"]}"#, "wildcard address"),
-        (
-            r#"{"recursors": ["127.0.0.1:8600"]}"#,
-            "is this agent itself",
-        ),
-        (
-            r#"{"recursors": ["127.0.0.9:8600"], "client_addr": "0.0.0.0"}"#,
-            "is this agent itself",
-        ),
-        (
-            r#"{"dns_config": {"recursor_strategy": "any"}}"#,
-            "neither sequential nor random",
-        ),
+        (r#"{"recursors": ["127.0.0.1:8600"]}"#, "is this agent itself"),
+        (r#"{"recursors": ["127.0.0.9:8600"], "client_addr": "0.0.0.0"}"#, "is this agent itself"),
+        (r#"{"dns_config": {"recursor_strategy": "any"}}"#, "neither sequential nor random"),
     ] {
         let error = load_error(content);
         assert!(error.contains(expected), "{error}");
@@ -929,34 +796,20 @@ fn recursors_must_not_be_this_agent() {
 fn transfer_key_is_validated_and_secret_is_hidden() {
     let secret = "c2l4dGVlbiBvY3RldHMgb3IgbW9yZQ==";
     let transfer = |keys: &str| format!(r#"{{"dns_config": {{"transfer": {{{keys}}}}}}}"#);
-    let config = read(&transfer(&format!(
-        r#""key_name": "Herald.", "key_secret": "{secret}""#
-    )))
-    .unwrap();
-    assert_eq!(
-        config.dns_options.transfer.key_name.as_deref(),
-        Some("herald")
-    );
+    let config =
+        read(&transfer(&format!(r#""key_name": "Herald.", "key_secret": "{secret}""#))).unwrap();
+    assert_eq!(config.dns_options.transfer.key_name.as_deref(), Some("herald"));
     assert!(!format!("{} {:?}", config.to_debug_json(), config.dns_options).contains(secret));
     // The invalid secrets contain the word `hidden`, which no error message may repeat.
     for (keys, expected) in [
         (r#""key_name": "k""#, "must be set together"),
-        (
-            r#""key_name": "k", "key_secret": "hidden!""#,
-            "is not base64",
-        ),
-        (
-            r#""key_name": "k", "key_secret": "hiddenAA""#,
-            "has 6 bytes, at least 16",
-        ),
+        (r#""key_name": "k", "key_secret": "hidden!""#, "is not base64"),
+        (r#""key_name": "k", "key_secret": "hiddenAA""#, "has 6 bytes, at least 16"),
         (r#""allow": ["10.0.0.1"]"#, "is not a network"),
         (r#""notify": ["ns.example"]"#, "needs an IP address"),
         (r#""max_records_per_type": 0"#, "from 1 to 1000"),
     ] {
         let error = load_error(&transfer(keys));
-        assert!(
-            error.contains(expected) && !error.contains("hidden"),
-            "{error}"
-        );
+        assert!(error.contains(expected) && !error.contains("hidden"), "{error}");
     }
 }

@@ -9,11 +9,8 @@ use super::*;
 fn server(text: &str) -> Result<Config, String> {
     let directory = TempDirectory::new();
     let file = directory.write("c.json", text);
-    let setting = |key, value: &str| Setting {
-        flag: key,
-        key,
-        value: SettingValue::Text(value.to_owned()),
-    };
+    let setting =
+        |key, value: &str| Setting { flag: key, key, value: SettingValue::Text(value.to_owned()) };
     let data_dir = directory.0.join("data").display().to_string();
     let loaded = Config::load(&Flags {
         files: vec![file],
@@ -126,26 +123,14 @@ fn compaction_settings_are_applied() {
     let configured =
         r#"{"server": true, "raft_snapshot_threshold": 500, "raft_trailing_logs": 100}"#;
     let (snapshot_threshold, trailing_logs) = (500, 100);
-    assert_eq!(
-        compaction(configured),
-        CompactionConfig {
-            snapshot_threshold,
-            trailing_logs
-        }
-    );
+    assert_eq!(compaction(configured), CompactionConfig { snapshot_threshold, trailing_logs });
     // 0 selects the default.
     let zero = r#"{"server": true, "raft_snapshot_threshold": 0, "raft_trailing_logs": 0}"#;
     assert_eq!(compaction(zero), defaults);
-    for (key, value) in [
-        ("raft_snapshot_threshold", 16_777_217),
-        ("raft_trailing_logs", -1),
-    ] {
+    for (key, value) in [("raft_snapshot_threshold", 16_777_217), ("raft_trailing_logs", -1)] {
         let error = load_error(&format!(r#"{{"{key}": {value}}}"#));
         let expected_parts = [key, &value.to_string(), "from 0 to 16777216"];
-        assert!(
-            expected_parts.iter().all(|text| error.contains(text)),
-            "{error}"
-        );
+        assert!(expected_parts.iter().all(|text| error.contains(text)), "{error}");
     }
 }
 

@@ -34,10 +34,7 @@ fn only_servers_have_rpc_config() {
     let bound = read(r#"{"server": false, "bind_addr": "127.0.0.1"}"#).unwrap();
     assert_eq!(bound.rpc_pool.source, Some([127, 0, 0, 1].into()));
     assert_eq!(rpc.handshake_timeout, Duration::from_secs(5));
-    assert_eq!(
-        (rpc.max_streams, rpc.max_request_bytes),
-        (32_768, 4_194_304)
-    );
+    assert_eq!((rpc.max_streams, rpc.max_request_bytes), (32_768, 4_194_304));
     assert!(rpc.tls.is_none() && !rpc.tls_only);
     assert_eq!(server.tls.rpc(), TlsConfig::default());
     assert!(read(r#"{"server": false}"#).unwrap().rpc.is_none());
@@ -150,11 +147,8 @@ fn most_specific_section_applies_to_each_protocol() {
         let settings = tls.select(protocol);
         (settings.cert_file.unwrap(), settings.min_version)
     });
-    let expected = [
-        ("c.pem", TlsVersion::Tls13),
-        ("c.pem", TlsVersion::Tls12),
-        ("d.pem", TlsVersion::Tls13),
-    ];
+    let expected =
+        [("c.pem", TlsVersion::Tls13), ("c.pem", TlsVersion::Tls12), ("d.pem", TlsVersion::Tls13)];
     assert_eq!(selected, expected.map(|it| (directory.0.join(it.0), it.1)));
 }
 
@@ -165,23 +159,15 @@ fn each_spelling_of_verify_incoming_applies_to_its_protocols() {
         (r#""verify_incoming": true"#, [true, true, false]),
         (r#""verify_incoming_rpc": true"#, [true, false, false]),
         (r#""verify_incoming_https": true"#, [false, true, false]),
-        (
-            r#""tls": {"defaults": {"verify_incoming": true}}"#,
-            [true, true, false],
-        ),
-        (
-            r#""tls": {"dns": {"verify_incoming": true}}"#,
-            [false, false, true],
-        ),
+        (r#""tls": {"defaults": {"verify_incoming": true}}"#, [true, true, false]),
+        (r#""tls": {"dns": {"verify_incoming": true}}"#, [false, false, true]),
         (
             r#""tls": {"defaults": {"verify_incoming": true}, "https": {"verify_incoming": false}}"#,
             [true, false, false],
         ),
     ] {
         let files = r#""cert_file": "D/c.pem", "key_file": "D/k.pem", "ca_file": "D/c.pem""#;
-        let tls = read_in(&directory, &format!("{{{files}, {keys}}}"))
-            .unwrap()
-            .tls;
+        let tls = read_in(&directory, &format!("{{{files}, {keys}}}")).unwrap().tls;
         let protocols = [Protocol::Rpc, Protocol::Https, Protocol::Dns];
         let actual = protocols.map(|protocol| tls.select(protocol).verify_incoming);
         assert_eq!(actual, rpc_https_dns, "{keys}");
@@ -217,10 +203,7 @@ fn tls_setting_that_needs_another_is_named_in_the_error_as_it_was_written() {
              TLS"
             .to_owned(),
         ),
-        (
-            r#""verify_outgoing": true"#,
-            format!("verify_outgoing: {authorities}"),
-        ),
+        (r#""verify_outgoing": true"#, format!("verify_outgoing: {authorities}")),
         (
             r#""tls": {"internal_rpc": {"verify_server_hostname": true}}"#,
             format!("tls.internal_rpc.verify_server_hostname: {authorities}"),
@@ -236,10 +219,7 @@ fn unusable_certificate_files_are_named_in_error() {
     let directory = certificates();
     let missing = r#"{"cert_file": "D/c.pem", "key_file": "D/nowhere.pem"}"#;
     let text = read_in(&directory, missing).unwrap_err();
-    let expected = format!(
-        "config: cannot read key {}/nowhere.pem: ",
-        directory.0.display()
-    );
+    let expected = format!("config: cannot read key {}/nowhere.pem: ", directory.0.display());
     assert!(text.starts_with(&expected), "{text}");
     directory.write("other.pem", &KeyPair::generate().unwrap().serialize_pem());
     let other = r#"{"server": false, "cert_file": "D/c.pem", "key_file": "D/other.pem"}"#;
@@ -259,11 +239,8 @@ fn certificates_and_handshake_timeout_need_restart() {
             "rpc_handshake_timeout": "1s"},
         "tls": {"defaults": {"cert_file": "D/c.pem", "key_file": "D/k.pem"}}}"#;
     let after = read_in(&directory, text).unwrap().restart_keys;
-    let expected = [
-        "limits.rpc_handshake_timeout",
-        "tls.defaults.cert_file",
-        "tls.defaults.key_file",
-    ];
+    let expected =
+        ["limits.rpc_handshake_timeout", "tls.defaults.cert_file", "tls.defaults.key_file"];
     assert_eq!(before.needing_restart(&after), expected);
 }
 
@@ -281,14 +258,7 @@ fn readable_key_and_unverified_server_name_get_warnings() {
         let settings = serde_json::json!({"ca_file": certificate, "cert_file": certificate,
             "key_file": key, "verify_incoming": true, "verify_server_hostname": verifies_name});
         let warnings = read(&settings.to_string()).unwrap().warnings;
-        assert_eq!(
-            warnings.len(),
-            usize::from(expected.is_some()),
-            "{warnings:?}"
-        );
-        assert!(
-            warnings.iter().all(|it| it.contains(expected.unwrap())),
-            "{warnings:?}"
-        );
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
+        assert!(warnings.iter().all(|it| it.contains(expected.unwrap())), "{warnings:?}");
     }
 }

@@ -26,53 +26,22 @@ fn conflicting_settings_are_rejected_and_create_no_file() {
     let (empty, ca) = (TempDirectory::new(), store.ca_file());
     for (mut settings, expected) in [
         (json!({"secure": true, "data_dir": null}), "needs data_dir"),
-        (
-            json!({"secure": true, "ca_file": ca}),
-            "conflicts with ca_file",
-        ),
-        (
-            json!({"secure": true, "server": false}),
-            "pass -secret @FILE",
-        ),
-        (
-            json!({"join_secret": secret(Role::Client)}),
-            "a server needs the file server.secret",
-        ),
+        (json!({"secure": true, "ca_file": ca}), "conflicts with ca_file"),
+        (json!({"secure": true, "server": false}), "pass -secret @FILE"),
+        (json!({"join_secret": secret(Role::Client)}), "a server needs the file server.secret"),
         (
             json!({"join_secret": secret(Role::Server), "server": false}),
             "needs the file client.secret",
         ),
-        (
-            json!({"join_secret": "hunter2"}),
-            "not a complete join secret",
-        ),
-        (
-            json!({"auto_encrypt": {"tls": true}, "ca_file": ca}),
-            "is for client agents",
-        ),
-        (
-            json!({"auto_encrypt": {"tls": true}, "server": false}),
-            "needs ca_file",
-        ),
-        (
-            json!({"auto_encrypt": {"allow_tls": true}}),
-            "is for servers that have",
-        ),
-        (
-            json!({"auto_encrypt": {"dns_san": [{}]}}),
-            "auto_encrypt.dns_san",
-        ),
+        (json!({"join_secret": "hunter2"}), "not a complete join secret"),
+        (json!({"auto_encrypt": {"tls": true}, "ca_file": ca}), "is for client agents"),
+        (json!({"auto_encrypt": {"tls": true}, "server": false}), "needs ca_file"),
+        (json!({"auto_encrypt": {"allow_tls": true}}), "is for servers that have"),
+        (json!({"auto_encrypt": {"dns_san": [{}]}}), "auto_encrypt.dns_san"),
     ] {
-        settings
-            .as_object_mut()
-            .unwrap()
-            .entry("data_dir")
-            .or_insert(json!(empty.0));
+        settings.as_object_mut().unwrap().entry("data_dir").or_insert(json!(empty.0));
         let error = read_json(&settings).unwrap_err();
-        assert!(
-            error.contains(expected) && !error.contains("hunter2"),
-            "{settings}: {error}"
-        );
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{settings}: {error}");
     }
     read_json(&json!({"secure": true, "data_dir": empty.0})).unwrap();
     assert_eq!(fs::read_dir(&empty.0).unwrap().count(), 0);
@@ -84,10 +53,7 @@ fn member_stays_closed_without_settings_unless_a_ca_is_configured() {
     let tls = read_json(&json!({"data_dir": server.0})).unwrap().tls.rpc();
     assert!(tls.is_issued && tls.verify_incoming && tls.verify_server_hostname);
     let config = read_json(&json!({"data_dir": server.0, "ca_file": store.ca_file()})).unwrap();
-    assert!(matches!(
-        config.security.source,
-        CertificateSource::Configured
-    ));
+    assert!(matches!(config.security.source, CertificateSource::Configured));
 }
 
 #[test]
@@ -96,19 +62,10 @@ fn secret_on_the_command_line_gets_a_warning_and_is_never_shown() {
     let secret = fs::read_to_string(store.secret_file(Role::Server)).unwrap();
     let text = |text: &str| SettingValue::Text(text.trim().to_owned());
     let data_dir = flag("data-dir", "data_dir", text(empty.0.to_str().unwrap()));
-    let config = load(
-        &[],
-        vec![flag("secret", "join_secret", text(&secret)), data_dir],
-    )
-    .unwrap();
+    let config = load(&[], vec![flag("secret", "join_secret", text(&secret)), data_dir]).unwrap();
     assert!(config.warnings[0].contains("use -secret @file"));
     let shown = format!("{} {:?}", config.to_debug_json(), config.warnings);
-    assert!(
-        secret
-            .split('.')
-            .skip(3)
-            .all(|field| !shown.contains(field))
-    );
+    assert!(secret.split('.').skip(3).all(|field| !shown.contains(field)));
 }
 
 /// Returns the settings of a client agent that gets its certificates for RPC and HTTPS from a server.

@@ -37,12 +37,7 @@ pub(super) async fn region(environment: &Arguments) -> Result<String, AwsError> 
         let request = Request::new(Method::GET, &format!("{base}/task"))?;
         let text = fetch(request).await?;
         let task: Task = serde_json::from_str(&text).map_err(|_| malformed())?;
-        return task
-            .arn
-            .split(':')
-            .nth(3)
-            .map(str::to_owned)
-            .ok_or_else(malformed);
+        return task.arn.split(':').nth(3).map(str::to_owned).ok_or_else(malformed);
     }
     let instance = Instance::connect(environment).await?;
     let text = instance.get("dynamic/instance-identity/document").await?;
@@ -57,10 +52,7 @@ pub(super) async fn credentials(environment: &Arguments) -> Result<Credentials, 
     } else {
         let instance = Instance::connect(environment).await?;
         let roles = instance.get("meta-data/iam/security-credentials/").await?;
-        let role = roles
-            .lines()
-            .next()
-            .ok_or(AwsError::Malformed("the role"))?;
+        let role = roles.lines().next().ok_or(AwsError::Malformed("the role"))?;
         let path = format!("meta-data/iam/security-credentials/{role}");
         instance.get(&path).await?
     };
@@ -79,9 +71,7 @@ fn container_request(environment: &Arguments) -> Result<Option<Request>, AwsErro
     let mut request = Request::new(Method::GET, &url)?;
     if let Some(path) = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") {
         let token = std::fs::read_to_string(path).map_err(AwsError::TokenFile)?;
-        request
-            .headers
-            .push(("authorization", token.trim().to_owned()));
+        request.headers.push(("authorization", token.trim().to_owned()));
     } else if let Some(token) = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN") {
         request.headers.push(("authorization", token.to_owned()));
     }
@@ -109,9 +99,7 @@ impl Instance {
         };
         let base = format!("{endpoint}/latest");
         let mut request = Request::new(Method::PUT, &format!("{base}/api/token"))?;
-        request
-            .headers
-            .push(("x-aws-ec2-metadata-token-ttl-seconds", "60".to_owned()));
+        request.headers.push(("x-aws-ec2-metadata-token-ttl-seconds", "60".to_owned()));
         // With the default hop limit, the token does not reach a container. Like AWS's own clients,
         // go on without one, which works unless the instance requires tokens.
         let token = fetch(request).await.ok();
@@ -121,9 +109,7 @@ impl Instance {
     async fn get(&self, path: &str) -> Result<String, AwsError> {
         let mut request = Request::new(Method::GET, &format!("{}/{path}", self.base))?;
         if let Some(token) = &self.token {
-            request
-                .headers
-                .push(("x-aws-ec2-metadata-token", token.clone()));
+            request.headers.push(("x-aws-ec2-metadata-token", token.clone()));
         }
         fetch(request).await
     }

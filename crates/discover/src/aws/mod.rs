@@ -52,10 +52,8 @@ pub(crate) fn warnings(arguments: &Arguments) -> Vec<String> {
     if arguments.get("tag_key").is_none() {
         warnings.push("no instance matches without tag_key".to_owned());
     }
-    if !matches!(
-        arguments.get("addr_type"),
-        None | Some("private_v4" | "public_v4" | "public_v6")
-    ) {
+    if !matches!(arguments.get("addr_type"), None | Some("private_v4" | "public_v4" | "public_v6"))
+    {
         warnings.push(
             "addr_type is not private_v4, public_v4 or public_v6: using private_v4".to_owned(),
         );
@@ -82,18 +80,9 @@ pub(crate) async fn addresses(
     let mut next_token: Option<String> = None;
     for _ in 0..MAX_PAGES {
         let mut request = Request::new(Method::POST, &endpoint)?;
-        request.headers.push((
-            "content-type",
-            "application/x-www-form-urlencoded".to_owned(),
-        ));
+        request.headers.push(("content-type", "application/x-www-form-urlencoded".to_owned()));
         request.body = form(arguments, next_token.as_deref());
-        sign(
-            &mut request,
-            &credentials,
-            &region,
-            "ec2",
-            clock::since_epoch(),
-        );
+        sign(&mut request, &credentials, &region, "ec2", clock::since_epoch());
         let response = request.send(TIMEOUT).await?;
         let page = Page::parse(&response, arguments.get("addr_type"))?;
         addresses.extend(page.addresses.iter().map(IpAddr::to_string));
@@ -117,10 +106,7 @@ async fn region(arguments: &Arguments, environment: &Arguments) -> Result<String
             .map_err(|error| AwsError::NoRegion(Box::new(error)))?,
     };
     // The region becomes part of the host name to which the credentials are presented.
-    if !region
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    {
+    if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
         return Err(AwsError::Region);
     }
     Ok(region)
@@ -130,20 +116,14 @@ async fn credentials(
     arguments: &Arguments,
     environment: &Arguments,
 ) -> Result<Credentials, AwsError> {
-    let configured = read_credentials(
-        arguments,
-        ["access_key_id", "secret_access_key", "session_token"],
-    )
-    .or_else(|| {
-        read_credentials(
-            environment,
-            [
-                "AWS_ACCESS_KEY_ID",
-                "AWS_SECRET_ACCESS_KEY",
-                "AWS_SESSION_TOKEN",
-            ],
-        )
-    });
+    let configured =
+        read_credentials(arguments, ["access_key_id", "secret_access_key", "session_token"])
+            .or_else(|| {
+                read_credentials(
+                    environment,
+                    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"],
+                )
+            });
     if let Some(credentials) = configured {
         return Ok(credentials);
     }
@@ -187,10 +167,7 @@ fn form(arguments: &Arguments, next_token: Option<&str>) -> String {
         .append_pair("Version", "2016-11-15")
         .append_pair("MaxResults", "1000")
         .append_pair("Filter.1.Name", &tag)
-        .append_pair(
-            "Filter.1.Value.1",
-            arguments.get("tag_value").unwrap_or_default(),
-        )
+        .append_pair("Filter.1.Value.1", arguments.get("tag_value").unwrap_or_default())
         .append_pair("Filter.2.Name", "instance-state-name")
         .append_pair("Filter.2.Value.1", "running");
     if let Some(token) = next_token {
@@ -217,10 +194,7 @@ impl Page {
                 root.and_then(|root| root.descendants().find(|node| node.has_tag_name("Code")));
             return Err(AwsError::Refused {
                 status: response.status,
-                code: code
-                    .and_then(|node| node.text())
-                    .unwrap_or("no error code")
-                    .to_owned(),
+                code: code.and_then(|node| node.text()).unwrap_or("no error code").to_owned(),
             });
         }
         let root = root
@@ -231,15 +205,10 @@ impl Page {
             Some("public_v6") => "networkInterfaceSet/item/ipv6AddressesSet/item/ipv6Address",
             _ => "privateIpAddress",
         };
-        let addresses = texts(
-            root,
-            &format!("reservationSet/item/instancesSet/item/{within_instance}"),
-        );
+        let addresses =
+            texts(root, &format!("reservationSet/item/instancesSet/item/{within_instance}"));
         Ok(Self {
-            addresses: addresses
-                .iter()
-                .filter_map(|text| text.parse().ok())
-                .collect(),
+            addresses: addresses.iter().filter_map(|text| text.parse().ok()).collect(),
             next_token: texts(root, "nextToken").pop(),
         })
     }
@@ -253,10 +222,7 @@ fn texts(root: Node<'_, '_>, path: &str) -> Vec<String> {
         nodes = children.filter(|child| child.has_tag_name(name)).collect();
     }
     let texts = nodes.iter().filter_map(Node::text).map(str::trim);
-    texts
-        .filter(|text| !text.is_empty())
-        .map(str::to_owned)
-        .collect()
+    texts.filter(|text| !text.is_empty()).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -79,12 +79,7 @@ impl Request {
     /// Creates a request without headers or a body.
     pub(super) fn new(method: Method, url: &str) -> Result<Self, AwsError> {
         let url = Url::parse(url).map_err(|_| AwsError::Endpoint)?;
-        Ok(Self {
-            method,
-            url,
-            headers: Vec::new(),
-            body: String::new(),
-        })
+        Ok(Self { method, url, headers: Vec::new(), body: String::new() })
     }
 
     /// Returns the value of the `Host` header, which omits a default port.

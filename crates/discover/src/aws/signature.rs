@@ -31,15 +31,12 @@ pub(super) fn sign(
     service: &str,
     now: Duration,
 ) {
-    let time = Utc::new(Duration::from_secs(now.as_secs()))
-        .to_exact_string(0)
-        .replace(['-', ':'], "");
+    let time =
+        Utc::new(Duration::from_secs(now.as_secs())).to_exact_string(0).replace(['-', ':'], "");
     let date = time.split('T').next().unwrap_or_default();
     request.headers.push(("x-amz-date", time.clone()));
     if let Some(token) = &credentials.token {
-        request
-            .headers
-            .push(("x-amz-security-token", token.clone()));
+        request.headers.push(("x-amz-security-token", token.clone()));
     }
 
     let mut headers = request.headers.clone();
@@ -47,10 +44,8 @@ pub(super) fn sign(
     headers.sort();
     let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
     let names = names.join(";");
-    let lines: Vec<String> = headers
-        .iter()
-        .map(|(name, value)| format!("{name}:{value}"))
-        .collect();
+    let lines: Vec<String> =
+        headers.iter().map(|(name, value)| format!("{name}:{value}")).collect();
     // The empty line after the path is the query string.
     let canonical = format!(
         "{}\n{}\n\n{}\n\n{names}\n{}",
@@ -94,10 +89,7 @@ mod tests {
     #[test]
     fn signature_matches_the_published_test_vector() {
         let mut request = Request::new(Method::POST, "https://example.amazonaws.com").unwrap();
-        request.headers.push((
-            "content-type",
-            "application/x-www-form-urlencoded".to_owned(),
-        ));
+        request.headers.push(("content-type", "application/x-www-form-urlencoded".to_owned()));
         request.body.push_str("Param1=value1");
         let credentials = Credentials {
             access_key_id: "AKIDEXAMPLE".to_owned(),

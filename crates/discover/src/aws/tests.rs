@@ -16,10 +16,7 @@ impl Script {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let requests = std::thread::spawn(move || {
-            bodies
-                .iter()
-                .map(|body| respond(&listener, status, body))
-                .collect()
+            bodies.iter().map(|body| respond(&listener, status, body)).collect()
         });
         Self { url, requests }
     }
@@ -33,19 +30,10 @@ fn respond(listener: &TcpListener, status: u16, body: &str) -> String {
         assert_ne!(stream.read_line(&mut request).unwrap(), 0);
     }
     let lower_case = request.to_lowercase();
-    let length = lower_case
-        .lines()
-        .find_map(|line| line.strip_prefix("content-length: "));
+    let length = lower_case.lines().find_map(|line| line.strip_prefix("content-length: "));
     let length: u64 = length.map_or(0, |text| text.parse().unwrap());
-    stream
-        .by_ref()
-        .take(length)
-        .read_to_string(&mut request)
-        .unwrap();
-    let response = format!(
-        "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
+    stream.by_ref().take(length).read_to_string(&mut request).unwrap();
+    let response = format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.get_mut().write_all(response.as_bytes()).unwrap();
     request
 }
@@ -109,15 +97,9 @@ async fn instance_provides_the_region_and_its_role() {
     let instance = Script::start(200, bodies.map(str::to_owned).into());
     let ec2 = Script::start(200, vec![page(1, "")]);
     let arguments = values(&format!("endpoint={}", ec2.url));
-    let environment = values(&format!(
-        "AWS_EC2_METADATA_SERVICE_ENDPOINT={}/",
-        instance.url
-    ));
+    let environment = values(&format!("AWS_EC2_METADATA_SERVICE_ENDPOINT={}/", instance.url));
 
-    assert_eq!(
-        addresses(&arguments, &environment).await.unwrap(),
-        ["10.0.0.1"]
-    );
+    assert_eq!(addresses(&arguments, &environment).await.unwrap(), ["10.0.0.1"]);
 
     let requests = instance.requests.join().unwrap();
     assert!(requests[0].starts_with("PUT /latest/api/token "));
@@ -133,15 +115,10 @@ async fn instance_provides_the_region_and_its_role() {
 async fn refusal_gives_the_code_but_not_the_message() {
     let body = "<Response><Errors><Error><Code>AuthFailure</Code><Message>session</Message></Error></Errors></Response>";
     let ec2 = Script::start(401, vec![body.to_owned()]);
-    let arguments = values(&format!(
-        "region=r access_key_id=a secret_access_key=s endpoint={}",
-        ec2.url
-    ));
+    let arguments =
+        values(&format!("region=r access_key_id=a secret_access_key=s endpoint={}", ec2.url));
 
     let error = addresses(&arguments, &values("")).await.unwrap_err();
 
-    assert_eq!(
-        error.to_string(),
-        "ec2:DescribeInstances fails with 401 Unauthorized: AuthFailure"
-    );
+    assert_eq!(error.to_string(), "ec2:DescribeInstances fails with 401 Unauthorized: AuthFailure");
 }

@@ -68,11 +68,7 @@ pub(crate) struct SlotCache<V> {
 impl<V> SlotCache<V> {
     /// Creates an empty cache. The seed keeps attackers from choosing names that collide.
     pub(crate) fn new(seed: u64) -> Self {
-        Self {
-            entries: Vec::new(),
-            seed,
-            victim: 0,
-        }
+        Self { entries: Vec::new(), seed, victim: 0 }
     }
 
     /// Removes all entries and frees the table.
@@ -92,13 +88,7 @@ impl<V> SlotCache<V> {
             let (slot, ttl) = find()?;
             // The name may have been removed since `find` returned its slot.
             let view = Some(slot.load()).filter(|view| view.is_some())?;
-            let entry = Entry {
-                hash,
-                key: key.into(),
-                slot,
-                ttl,
-                decision: Decision::default(),
-            };
+            let entry = Entry { hash, key: key.into(), slot, ttl, decision: Decision::default() };
             Some((self.insert(entry), view))
         })?;
         let entry = self.entries.get_mut(position)?.as_mut()?;

@@ -71,11 +71,9 @@ impl Exchange<'_> {
         // SERVFAIL may have replaced the answer since the alias was written.
         let is_noerror = code & RCODE == Rcode::NoError as u8;
         match (length.try_into(), self.max_bytes.try_into()) {
-            (Ok(length), Ok(max_bytes)) if is_resolvable && is_noerror => Action::Alias {
-                length,
-                max_bytes,
-                has_edns: self.edns.is_some(),
-            },
+            (Ok(length), Ok(max_bytes)) if is_resolvable && is_noerror => {
+                Action::Alias { length, max_bytes, has_edns: self.edns.is_some() }
+            }
             _ => action,
         }
     }

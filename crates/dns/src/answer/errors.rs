@@ -10,11 +10,7 @@ use crate::wire::edns::EdeCode;
 use crate::wire::encode::{Rcode, ResponseHeader};
 
 pub(super) fn error_header(rcode: Rcode) -> ResponseHeader {
-    ResponseHeader {
-        rcode,
-        authoritative: false,
-        truncated: false,
-    }
+    ResponseHeader { rcode, authoritative: false, truncated: false }
 }
 
 impl Exchange<'_> {

@@ -84,11 +84,8 @@ impl Responder {
     pub fn new(sources: Sources) -> Self {
         let settings = sources.settings.load_full();
         let remotes = RemoteStates::new(sources.datacenters.clone(), sources.unencodable.clone());
-        let mut state = WorkerState::new(
-            sources.catalog,
-            sources.unencodable,
-            sources.partial_answer_log,
-        );
+        let mut state =
+            WorkerState::new(sources.catalog, sources.unencodable, sources.partial_answer_log);
         state.datacenters = sources.datacenters;
         state.reset(&settings);
         Self {
@@ -318,11 +315,7 @@ impl Exchange<'_> {
         age: Duration,
     ) -> Action {
         let edns = self.edns.copied().map(Edns::scoped);
-        Exchange {
-            edns: edns.as_ref(),
-            ..*self
-        }
-        .finish(state, message, outcome, age)
+        Exchange { edns: edns.as_ref(), ..*self }.finish(state, message, outcome, age)
     }
 
     /// Answers from the catalog in `state`. Returns [`Action::FailOver`] only if
@@ -349,9 +342,8 @@ impl Exchange<'_> {
             Staleness::NeedsLeader => return Action::SlowPath,
             Staleness::Unusable(code) => return self.fail(state, buffer, zone, code),
         };
-        let query = self
-            .may_be_unregistered(query_name)
-            .then(|| buffer[..self.received.length].to_vec());
+        let query =
+            self.may_be_unregistered(query_name).then(|| buffer[..self.received.length].to_vec());
         let mut message = self.message(buffer, zone);
         message.reuse_question(self.name, zone_start);
         match self.answer_name(state, &mut message, query_name) {

@@ -56,22 +56,13 @@ pub(crate) fn report(
     if !should_log && !ede_fits {
         return;
     }
-    let instances = service_match
-        .candidates
-        .count_distinct(context, state, omission.kind);
+    let instances = service_match.candidates.count_distinct(context, state, omission.kind);
     // `count_distinct` may undercount, but at least one instance is known to be omitted.
-    let coverage = Coverage {
-        answered: omission.answered,
-        instances: instances.max(omission.answered + 1),
-    };
+    let coverage =
+        Coverage { answered: omission.answered, instances: instances.max(omission.answered + 1) };
     state.query.coverage = ede_fits.then_some(coverage);
     if should_log {
-        log_partial_answer(
-            context.client,
-            &service_match.view.name,
-            coverage,
-            omission.limit,
-        );
+        log_partial_answer(context.client, &service_match.view.name, coverage, omission.limit);
     }
 }
 

@@ -87,10 +87,7 @@ pub(crate) struct LogThrottle {
 
 impl LogThrottle {
     pub(crate) fn new(log: Option<Arc<PartialAnswerLog>>) -> Self {
-        Self {
-            log,
-            credit: INITIAL_CHECKS * CHECK_EVERY,
-        }
+        Self { log, credit: INITIAL_CHECKS * CHECK_EVERY }
     }
 
     /// Counts a partial answer, and returns whether to log a line about `service` now.

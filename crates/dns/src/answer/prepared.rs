@@ -59,11 +59,7 @@ pub(crate) fn answer(
     let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
         // `_tcp.query` is the parent of names that may exist (RFC 8020).
         let is_parent = labels == 1 && name.label(0).starts_with(b"_");
-        let rcode = if is_parent {
-            Rcode::NoError
-        } else {
-            Rcode::NxDomain
-        };
+        let rcode = if is_parent { Rcode::NoError } else { Rcode::NxDomain };
         let owner = NameParts::question_suffix(name, labels);
         return Some(zone::write_negative(message, rcode, owner));
     };
@@ -82,9 +78,7 @@ pub(crate) fn answer(
     );
     // `false`: unlike `_web._tcp.consul`, this name is not restricted to SRV records.
     let truncated = service::write_records(context, state, message, &service_match, false);
-    Some(zone::finish_answer(
-        context, message, name, labels, truncated,
-    ))
+    Some(zone::finish_answer(context, message, name, labels, truncated))
 }
 
 /// Extracts a prepared query's name: the labels joined with dots, or the `name` of
@@ -92,9 +86,7 @@ pub(crate) fn answer(
 pub(crate) fn prepared_query_name(name: &Name, labels: usize) -> Option<String> {
     let mut dotted = DottedName::default();
     let joined = str::from_utf8(dotted.join(name.wire(0, labels))?).ok()?;
-    let rfc2782 = joined
-        .strip_prefix('_')
-        .and_then(|rest| rest.rsplit_once("._"));
+    let rfc2782 = joined.strip_prefix('_').and_then(|rest| rest.rsplit_once("._"));
     let rfc2782 = rfc2782.filter(|(_, protocol)| !protocol.contains('.'));
     Some(rfc2782.map_or(joined, |(query, _)| query).to_owned())
 }
@@ -106,15 +98,11 @@ pub(crate) fn ttl(settings: &Settings, catalog: &Reader, selected: &QueryInstanc
         (Some(ttl), _) => ttl.as_secs().min(MAX_TTL_SECONDS).try_into().unwrap_or(0),
         (None, Some(service)) => {
             // The result lacks the unhealthy instances, whose hints count too.
-            let (folded, is_local) = (
-                service.folded(),
-                selected.datacenter.as_ref() == Some(&settings.datacenter),
-            );
+            let (folded, is_local) =
+                (service.folded(), selected.datacenter.as_ref() == Some(&settings.datacenter));
             let slot = catalog.dns().service(&folded).filter(|_| is_local);
             let stated = slot.and_then(|it| it.load().as_ref()?.routing.hints.ttl);
-            settings
-                .service_ttls
-                .resolve(&folded, stated.or(selected.stated_ttl))
+            settings.service_ttls.resolve(&folded, stated.or(selected.stated_ttl))
         }
         (None, None) => 0,
     }

@@ -96,13 +96,7 @@ impl QueryName {
         zone_start: usize,
         settings: &Settings,
     ) -> (Self, DatacenterMatch) {
-        let service = |labels, implied| {
-            Self::Service(ServiceQuery {
-                labels,
-                implied,
-                port: None,
-            })
-        };
+        let service = |labels, implied| Self::Service(ServiceQuery { labels, implied, port: None });
         let (datacenter_start, query_name) = match last_keyword(name, zone_start) {
             None => return without_keyword(name, zone_start, settings),
             Some((label @ 1.., Keyword::Address)) => {
@@ -174,10 +168,9 @@ impl QueryName {
             return None;
         };
         let query_name = match self {
-            Self::Service(service) => Self::Service(ServiceQuery {
-                port: Some(port.try_into().ok()?),
-                ..service
-            }),
+            Self::Service(service) => {
+                Self::Service(ServiceQuery { port: Some(port.try_into().ok()?), ..service })
+            }
             Self::EmptyNonTerminal => self,
             _ => return None,
         };
@@ -371,33 +364,17 @@ mod tests {
     /// Returns a service name with `labels` labels before the keyword. `implied` means that the
     /// `service` keyword is omitted.
     fn service(labels: usize, implied: bool) -> QueryName {
-        QueryName::Service(ServiceQuery {
-            labels,
-            implied,
-            port: None,
-        })
+        QueryName::Service(ServiceQuery { labels, implied, port: None })
     }
 
     #[test]
     fn last_keyword_determines_the_kind_of_name() {
         assert_eq!(parse_local("web.service.consul"), service(1, false));
-        assert_eq!(
-            parse_local("v1.0.WEB.Service.DC1.consul"),
-            service(3, false)
-        );
+        assert_eq!(parse_local("v1.0.WEB.Service.DC1.consul"), service(3, false));
         assert_eq!(parse_local("node.service.consul"), service(1, false));
-        assert_eq!(
-            parse_local("service.node.consul"),
-            QueryName::Node { labels: 1 }
-        );
-        assert_eq!(
-            parse_local("a.b.node.dc1.consul"),
-            QueryName::Node { labels: 2 }
-        );
-        assert_eq!(
-            parse_local("_q._tcp.query.dc1.consul"),
-            QueryName::PreparedQuery { labels: 2 }
-        );
+        assert_eq!(parse_local("service.node.consul"), QueryName::Node { labels: 1 });
+        assert_eq!(parse_local("a.b.node.dc1.consul"), QueryName::Node { labels: 2 });
+        assert_eq!(parse_local("_q._tcp.query.dc1.consul"), QueryName::PreparedQuery { labels: 2 });
     }
 
     #[test]
@@ -422,10 +399,7 @@ mod tests {
             parse_name("web.service.dc2.consul"),
             (service(1, false), DatacenterMatch::Remote)
         );
-        assert_eq!(
-            parse_name("_web._tcp.dc2.consul"),
-            (service(2, true), DatacenterMatch::Remote)
-        );
+        assert_eq!(parse_name("_web._tcp.dc2.consul"), (service(2, true), DatacenterMatch::Remote));
         assert_eq!(
             parse_name("service.dc2.consul"),
             (QueryName::EmptyNonTerminal, DatacenterMatch::Remote)
@@ -464,11 +438,8 @@ mod tests {
             ("dc2.dc.grpc.port", 4, DatacenterMatch::Remote),
         ] {
             let text = format!("api.service.{suffix}.consul");
-            let expected = QueryName::Service(ServiceQuery {
-                labels: 1,
-                implied: false,
-                port: Some(port),
-            });
+            let expected =
+                QueryName::Service(ServiceQuery { labels: 1, implied: false, port: Some(port) });
             assert_eq!(parse_name(&text), (expected, datacenter), "{text}");
             if datacenter == DatacenterMatch::Remote {
                 let mut name = Name::default();
@@ -478,10 +449,7 @@ mod tests {
         }
         let in_datacenter_port = (service(1, false), DatacenterMatch::Remote);
         assert_eq!(parse_name("api.service.port.consul"), in_datacenter_port);
-        for text in [
-            "n1.node.grpc.port.consul",
-            "api.service.a.port.b.port.consul",
-        ] {
+        for text in ["n1.node.grpc.port.consul", "api.service.a.port.b.port.consul"] {
             assert_eq!(parse_name(text).0, QueryName::Missing, "{text}");
         }
     }
@@ -563,11 +531,7 @@ mod tests {
         );
         // Too short, too long, not hexadecimal, signed, and with an extra label.
         for text in ["0a00001", "0a0000012", "0a00000g", "+a000001", "x.0a000001"] {
-            assert_eq!(
-                parse_local(&format!("{text}.addr.consul")),
-                QueryName::Missing,
-                "{text}"
-            );
+            assert_eq!(parse_local(&format!("{text}.addr.consul")), QueryName::Missing, "{text}");
         }
     }
 }

@@ -220,17 +220,9 @@ impl Exchange<'_> {
         }
         let query = buffer.get(..self.received.length).unwrap_or_default();
         remote_state.start_query(query, results);
-        remote_state.query.when_empty = if is_failover {
-            WhenEmpty::Defer
-        } else {
-            WhenEmpty::Deny
-        };
-        let exchange = Exchange {
-            settings,
-            freshness: &watched.freshness,
-            results,
-            ..*self
-        };
+        remote_state.query.when_empty =
+            if is_failover { WhenEmpty::Defer } else { WhenEmpty::Deny };
+        let exchange = Exchange { settings, freshness: &watched.freshness, results, ..*self };
         let zone = settings.matching_zone(zone);
         let action = exchange.answer_local(remote_state, buffer, zone, query_name);
         match exchange.check_misses(remote_state, buffer, action) {

@@ -69,11 +69,7 @@ impl Access {
 
     /// Says why a service or node is hidden, if it is.
     pub(crate) fn explain(&self, service: Option<&str>, node: Option<&str>) -> Option<String> {
-        let Restriction {
-            visibility,
-            hides_nodes,
-            ..
-        } = match self {
+        let Restriction { visibility, hides_nodes, .. } = match self {
             Self::All => return None,
             Self::Only(restriction) => &**restriction,
             Self::Unavailable => {
@@ -98,9 +94,7 @@ impl Access {
             }
             _ => return None,
         };
-        Some(format!(
-            "the agent's DNS token (acl.tokens.dns) lacks permission {lacks}"
-        ))
+        Some(format!("the agent's DNS token (acl.tokens.dns) lacks permission {lacks}"))
     }
 }
 
@@ -135,11 +129,7 @@ impl Restriction {
     ) -> Option<View<NodeView>> {
         // Rules apply to the name as it was registered.
         let evaluate = |node: &NodeView| {
-            if self.hides_node(node.name.as_str()) {
-                Visible::Nothing
-            } else {
-                Visible::All
-            }
+            if self.hides_node(node.name.as_str()) { Visible::Nothing } else { Visible::All }
         };
         if let Some((view, _, decision)) = found
             && let Some(visible) = decision.apply(view, is_filtered, evaluate)

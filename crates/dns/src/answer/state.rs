@@ -205,19 +205,11 @@ pub(crate) struct Outcome {
 impl Outcome {
     /// Returns NOERROR for the records that were written.
     pub(crate) fn answered(truncated: bool) -> Self {
-        Self {
-            rcode: Rcode::NoError,
-            truncated,
-            error: None,
-        }
+        Self { rcode: Rcode::NoError, truncated, error: None }
     }
 
     pub(crate) fn failed(code: EdeCode) -> Self {
-        Self {
-            rcode: Rcode::ServFail,
-            truncated: false,
-            error: Some(code),
-        }
+        Self { rcode: Rcode::ServFail, truncated: false, error: Some(code) }
     }
 }
 
@@ -284,9 +276,9 @@ impl WorkerState {
             return None;
         }
         let dns = self.catalog.dns();
-        let found = self.services.view(folded, || {
-            Some((dns.service(folded)?, settings.service_ttls.get(folded)))
-        });
+        let found = self
+            .services
+            .view(folded, || Some((dns.service(folded)?, settings.service_ttls.get(folded))));
         let is_missing = found.is_none();
         if let Some(lookups) = &mut self.lookups {
             lookups.record(folded, !is_missing);
@@ -351,11 +343,7 @@ impl WorkerState {
         let restriction = self.restriction.as_deref();
         let is_suffix = dns.is_node_suffix(folded)
             && restriction.is_none_or(|restriction| restriction.shows_node_suffix(folded, dns));
-        let rcode = if is_suffix {
-            Rcode::NoError
-        } else {
-            Rcode::NxDomain
-        };
+        let rcode = if is_suffix { Rcode::NoError } else { Rcode::NxDomain };
         if !exists && self.catalog_mode != CatalogMode::Complete {
             let key = parse(folded).map(ViewKey::Node);
             self.record_miss(key);

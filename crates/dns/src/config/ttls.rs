@@ -37,11 +37,7 @@ impl ServiceTtls {
         }
         // With the longest prefix first, the first match in `entry` is the most specific.
         prefixes.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
-        Self {
-            exact,
-            prefixes,
-            max_stated: settings.max_service_ttl.unwrap_or(0),
-        }
+        Self { exact, prefixes, max_stated: settings.max_service_ttl.unwrap_or(0) }
     }
 
     /// Returns the TTL of the service with this lowercased name.
@@ -53,21 +49,14 @@ impl ServiceTtls {
     /// service's whole name, but not to a prefix.
     pub(crate) fn resolve(&self, folded: &[u8], stated: Option<u32>) -> u32 {
         match stated {
-            Some(stated) => self
-                .exact
-                .get(folded)
-                .map_or(stated.min(self.max_stated), |it| *it),
+            Some(stated) => self.exact.get(folded).map_or(stated.min(self.max_stated), |it| *it),
             None => self.get(folded),
         }
     }
 
     /// Returns the entry that determines the service's TTL.
     pub(crate) fn entry(&self, folded: &[u8]) -> Option<TtlEntry<'_>> {
-        let entry = |key, is_prefix, ttl| TtlEntry {
-            key,
-            is_prefix,
-            ttl,
-        };
+        let entry = |key, is_prefix, ttl| TtlEntry { key, is_prefix, ttl };
         if let Some((key, ttl)) = self.exact.get_key_value(folded) {
             return Some(entry(key, false, *ttl));
         }

@@ -41,21 +41,9 @@ struct ClientProfile {
 }
 
 const CLIENTS: [ClientProfile; 3] = [
-    ClientProfile {
-        name: "UDP without EDNS",
-        transport: Transport::Udp,
-        edns: None,
-    },
-    ClientProfile {
-        name: "UDP with EDNS 1232",
-        transport: Transport::Udp,
-        edns: Some(EDNS_BYTES),
-    },
-    ClientProfile {
-        name: "TCP",
-        transport: Transport::Tcp,
-        edns: Some(EDNS_BYTES),
-    },
+    ClientProfile { name: "UDP without EDNS", transport: Transport::Udp, edns: None },
+    ClientProfile { name: "UDP with EDNS 1232", transport: Transport::Udp, edns: Some(EDNS_BYTES) },
+    ClientProfile { name: "TCP", transport: Transport::Tcp, edns: Some(EDNS_BYTES) },
 ];
 
 /// Sends the question as each kind of client, and returns the responses. Also returns the
@@ -73,14 +61,7 @@ pub(super) async fn query_all(
     let mut replies = Vec::with_capacity(CLIENTS.len());
     for client in &CLIENTS {
         replies.push(
-            query_as(
-                &mut responder,
-                &target_responders,
-                slow_sources,
-                question,
-                client,
-            )
-            .await,
+            query_as(&mut responder, &target_responders, slow_sources, question, client).await,
         );
     }
     (replies, responder.failed_over().cloned())
@@ -96,11 +77,8 @@ async fn query_as(
     client: &ClientProfile,
 ) -> Vec<u8> {
     let query = encode_query(question, client.edns);
-    let received = ReceivedQuery {
-        length: query.len(),
-        transport: client.transport,
-        source: question.client,
-    };
+    let received =
+        ReceivedQuery { length: query.len(), transport: client.transport, source: question.client };
     let mut buffer = query.clone();
     buffer.resize(MAX_MESSAGE_BYTES, 0);
     let settings = sources.settings.load_full();

@@ -39,11 +39,7 @@ pub(super) struct ServiceQuestion<'a> {
 /// Returns the number of records that the answer would have if no limit applied.
 pub(super) fn record_count(instances: &Instances) -> usize {
     // A name can have only one CNAME.
-    if instances.aliases {
-        instances.included.min(1)
-    } else {
-        instances.included
-    }
+    if instances.aliases { instances.included.min(1) } else { instances.included }
 }
 
 /// Reports on all instances of the service, or returns `None` if it does not exist. Memory use is
@@ -141,11 +137,8 @@ impl Candidate<'_> {
     /// excluded.
     fn report(self, result: Result<String, String>) -> InstanceReport {
         let service = &self.instance.service;
-        let address = if service.address.is_none() {
-            &self.node.node.address
-        } else {
-            &service.address
-        };
+        let address =
+            if service.address.is_none() { &self.node.node.address } else { &service.address };
         let worst = self.node.worst_check_of(self.instance);
         let check = worst.map(|entry| CheckReport {
             id: entry.check.id.to_string(),
@@ -191,10 +184,7 @@ impl ServiceQuestion<'_> {
     ) -> Result<Arc<InstanceView>, String> {
         // The servers of a remote datacenter have applied the token already.
         if !self.settings.is_remote
-            && self
-                .settings
-                .access
-                .hides(&instance.service.name, &node.node.name)
+            && self.settings.access.hides(&instance.service.name, &node.node.name)
         {
             return Err("hidden: the agent's DNS token may not read it".to_owned());
         }
@@ -207,19 +197,19 @@ impl ServiceQuestion<'_> {
             });
         }
         let mut added = self.routed.added.iter();
-        let added = added
-            .find(|it| it.id == instance.service.id && it.node.name == instance.node)
-            .cloned();
-        let mut view = added
-            .map_or_else(|| eligibility(node, instance), Ok)
-            .map_err(|exclusion| match exclusion {
-                Exclusion::Maintenance => describe_maintenance(node, instance),
-                Exclusion::Critical => {
-                    let checks = describe_checks(node, instance, Status::Critical);
-                    format!("critical: {checks}")
-                }
-                Exclusion::Unencodable => {
-                    format!("not encodable: {}", describe_unencodable(node, instance))
+        let added =
+            added.find(|it| it.id == instance.service.id && it.node.name == instance.node).cloned();
+        let mut view =
+            added.map_or_else(|| eligibility(node, instance), Ok).map_err(|exclusion| {
+                match exclusion {
+                    Exclusion::Maintenance => describe_maintenance(node, instance),
+                    Exclusion::Critical => {
+                        let checks = describe_checks(node, instance, Status::Critical);
+                        format!("critical: {checks}")
+                    }
+                    Exclusion::Unencodable => {
+                        format!("not encodable: {}", describe_unencodable(node, instance))
+                    }
                 }
             })?;
         if let Some(name) = &self.service.port {
@@ -234,19 +224,9 @@ impl ServiceQuestion<'_> {
             return Err(format!("only_passing: warning: {warnings}"));
         }
         let key = (instance.node.clone(), instance.service.id.clone());
-        if self
-            .routed
-            .near
-            .as_ref()
-            .is_some_and(|it| !it.contains(&key))
-        {
-            let locality = view
-                .locality
-                .as_ref()
-                .map_or("unknown".to_owned(), ToString::to_string);
-            return Err(format!(
-                "locality: {locality}, and there are enough nearer ones"
-            ));
+        if self.routed.near.as_ref().is_some_and(|it| !it.contains(&key)) {
+            let locality = view.locality.as_ref().map_or("unknown".to_owned(), ToString::to_string);
+            return Err(format!("locality: {locality}, and there are enough nearer ones"));
         }
         Ok(view)
     }
@@ -259,9 +239,7 @@ impl ServiceQuestion<'_> {
             return Ok(service_record(view));
         }
         if self.service.implied {
-            return Err(format!(
-                "only SRV records have this name, {type_name} was queried"
-            ));
+            return Err(format!("only SRV records have this name, {type_name} was queried"));
         }
         let ip = match self.qtype {
             rtype::A => view.v4.map(IpAddr::V4),
@@ -309,9 +287,8 @@ fn describe_checks(node: &NodeEntry, instance: &Instance, status: Status) -> Str
     };
     let of_node = node.node_checks().filter(has_status);
     let of_instance = instance.checks.iter().filter(has_status);
-    let mut descriptions = of_node
-        .map(|entry| text("node ", entry))
-        .chain(of_instance.map(|entry| text("", entry)));
+    let mut descriptions =
+        of_node.map(|entry| text("node ", entry)).chain(of_instance.map(|entry| text("", entry)));
     let mut named: Vec<String> = descriptions.by_ref().take(MAX_CHECKS).collect();
     match descriptions.count() {
         0 => {}
@@ -344,9 +321,8 @@ fn describe_unencodable(node: &NodeEntry, instance: &Instance) -> String {
         (None, None) if instance_address.is_none() && node_address.is_none() => {
             "there is no address".to_owned()
         }
-        (None, None) => format!(
-            "node name {:?} is not a valid domain name",
-            node.node.name.as_str()
-        ),
+        (None, None) => {
+            format!("node name {:?} is not a valid domain name", node.node.name.as_str())
+        }
     }
 }

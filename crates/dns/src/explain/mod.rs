@@ -107,17 +107,12 @@ impl Question {
         let record_type = parse_type(record_type)
             // The input is echoed in the error, so its length is limited.
             .ok_or_else(|| QuestionError::Type(record_type.chars().take(64).collect()))?;
-        Ok(Self {
-            wire,
-            record_type,
-            client: answers::CLIENT_ADDRESS,
-        })
+        Ok(Self { wire, record_type, client: answers::CLIENT_ADDRESS })
     }
 
     fn name(&self) -> Name {
         let mut name = Name::default();
-        name.parse(&self.wire)
-            .expect("`parse` only produces valid names");
+        name.parse(&self.wire).expect("`parse` only produces valid names");
         name
     }
 
@@ -138,10 +133,7 @@ fn parse_type(text: &str) -> Option<RecordType> {
 impl Explainer {
     /// Creates an explainer for the answers that come from these sources.
     pub fn new(sources: Sources, slow_sources: impl Into<SlowPathSources>) -> Self {
-        Self {
-            sources,
-            slow_sources: slow_sources.into(),
-        }
+        Self { sources, slow_sources: slow_sources.into() }
     }
 
     /// Explains the current answer to `question`. The cost grows with the size of the service, so
@@ -228,13 +220,9 @@ impl Explainer {
 fn data_notes(sources: &Sources, settings: &Settings) -> impl Iterator<Item = String> {
     let omitted = (sources.unencodable.get() > 0)
         .then(|| "records that cannot be encoded were omitted".to_owned());
-    [
-        omitted,
-        staleness_note(sources, settings),
-        origin_note(sources, settings),
-    ]
-    .into_iter()
-    .flatten()
+    [omitted, staleness_note(sources, settings), origin_note(sources, settings)]
+        .into_iter()
+        .flatten()
 }
 
 /// Returns a note on how current the data is, or `None` on the leader.
@@ -262,9 +250,7 @@ fn staleness_note(sources: &Sources, settings: &Settings) -> Option<String> {
 fn origin_note(sources: &Sources, settings: &Settings) -> Option<String> {
     if settings.is_remote {
         let remote = &settings.datacenter;
-        return Some(format!(
-            "all of this was reported by the servers of {remote}"
-        ));
+        return Some(format!("all of this was reported by the servers of {remote}"));
     }
     (!sources.catalog.is_complete()).then(|| PARTIAL_CATALOG_NOTE.to_owned())
 }

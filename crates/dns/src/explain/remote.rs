@@ -51,10 +51,8 @@ pub(super) fn remote_sources(
         other => other?,
     };
     let settings = sources.settings.load().for_datacenter(&datacenter)?;
-    let mut sources = Sources {
-        settings: Arc::new(ArcSwap::from_pointee(settings)),
-        ..sources.clone()
-    };
+    let mut sources =
+        Sources { settings: Arc::new(ArcSwap::from_pointee(settings)), ..sources.clone() };
     // Only node and service names are answered from the local copy of that datacenter's catalog.
     if query_name.needs_views() {
         let label = datacenter.as_str().as_bytes();

@@ -38,19 +38,13 @@ pub(super) fn find(
     let routed = lookup::resolve(context, state, name, labels, has_port, |state, found| {
         let mut port_view = None;
         let (mut routes, mut found) = (None, found);
-        found
-            .select_port(context, state, port, &mut port_view)
-            .ok()?;
+        found.select_port(context, state, port, &mut port_view).ok()?;
         routing::apply(context, state, &mut found, &mut routes).ok()?;
-        let mut effects = Routed {
-            notes: found.view.routing.hints.problems().collect(),
-            ..Routed::default()
-        };
+        let mut effects =
+            Routed { notes: found.view.routing.hints.problems().collect(), ..Routed::default() };
         if let Some(step) = state.query.step {
             let client = context.origin.0.ip();
-            let locality = state
-                .localities
-                .get(client, &context.settings.routing, &state.catalog);
+            let locality = state.localities.get(client, &context.settings.routing, &state.catalog);
             let locality = locality.map_or("an unknown locality".to_owned(), ToString::to_string);
             let result = match step {
                 LocalityStep::Zone => "the instances of its zone",
@@ -62,18 +56,15 @@ pub(super) fn find(
                 }
                 LocalityStep::Unknown => "all instances",
             };
-            effects.notes.push(format!(
-                "locality: the client {client} is in {locality}, and gets {result}"
-            ));
+            effects
+                .notes
+                .push(format!("locality: the client {client} is in {locality}, and gets {result}"));
             let near = found
                 .candidates
                 .whole_subset()
                 .filter(|_| matches!(step, LocalityStep::Zone | LocalityStep::Region));
-            effects.near = near.map(|it| {
-                it.views()
-                    .map(|it| (it.node.name.clone(), it.id.clone()))
-                    .collect()
-            });
+            effects.near =
+                near.map(|it| it.views().map(|it| (it.node.name.clone(), it.id.clone())).collect());
         }
         if let Some(guard) = routes.as_ref().and_then(|it| it.guard.as_ref()) {
             effects.notes.push(format!(
@@ -92,14 +83,9 @@ impl Explainer {
     /// Returns the services to whose answers the guard adds instances. A client agent knows only the
     /// services that it has cached.
     pub fn guarded(&self) -> Vec<(ServiceName, GuardReason)> {
-        let (policy, views) = (
-            self.sources.settings.load().route_policy,
-            self.sources.catalog.dns().service_views(),
-        );
-        views
-            .iter()
-            .filter_map(|it| Some((it.name.clone(), it.guard(policy)?)))
-            .collect()
+        let (policy, views) =
+            (self.sources.settings.load().route_policy, self.sources.catalog.dns().service_views());
+        views.iter().filter_map(|it| Some((it.name.clone(), it.guard(policy)?))).collect()
     }
 
     /// Returns the tap that gets this agent's answers.
@@ -120,16 +106,11 @@ impl Explainer {
             _ if settings.repeats_zone(&name, zone_start) => return None,
             (_, DatacenterMatch::Remote) => Called::Service(dotted(name.wire(0, zone_start))),
             (QueryName::Service(ServiceQuery { labels, .. }), _) if labels > 0 => Called::Service(
-                lookup::split_service_name(&name, labels)
-                    .0
-                    .escape_ascii()
-                    .to_string(),
+                lookup::split_service_name(&name, labels).0.escape_ascii().to_string(),
             ),
             (QueryName::PreparedQuery { labels }, _) => Called::Service(format!(
                 "{}.query",
-                prepared_query_name(&name, labels)?
-                    .as_bytes()
-                    .escape_ascii()
+                prepared_query_name(&name, labels)?.as_bytes().escape_ascii()
             )),
             _ => Called::Other,
         })

@@ -58,11 +58,7 @@ pub(super) struct NamedService {
 
 impl Rule {
     fn new(keyword: &'static str, meaning: impl Into<String>) -> Self {
-        Self {
-            keyword,
-            meaning: meaning.into(),
-            ..Self::default()
-        }
+        Self { keyword, meaning: meaning.into(), ..Self::default() }
     }
 
     fn with_node_ttl(mut self, settings: &Settings) -> Self {
@@ -86,10 +82,9 @@ pub(super) fn find(
 ) -> Rule {
     let settings = context.settings;
     match settings.match_zone(name) {
-        ZoneMatch::External if settings.has_recursors() => Rule::new(
-            "outside",
-            "in none of herald's zones: the recursors answer it",
-        ),
+        ZoneMatch::External if settings.has_recursors() => {
+            Rule::new("outside", "in none of herald's zones: the recursors answer it")
+        }
         ZoneMatch::External => {
             let zones = settings.catalog_zones().map(dotted_name).join(" and ");
             let meaning = format!("not below {zones}, arpa. or a static zone");
@@ -269,8 +264,7 @@ fn node_name(
         address => format!("address {address}"),
     };
     let addresses = std::iter::once(address).chain(tagged).join(", ");
-    rule.notes
-        .push(truncate(format!("the node has {addresses}")));
+    rule.notes.push(truncate(format!("the node has {addresses}")));
     rule
 }
 
@@ -283,9 +277,7 @@ fn service_name(
     query: ServiceQuery,
 ) -> Rule {
     let settings = context.settings;
-    let ServiceQuery {
-        labels, implied, ..
-    } = query;
+    let ServiceQuery { labels, implied, .. } = query;
     let port = query.port(name);
     match lookup::describe(context, worker_state, name, labels, port) {
         Ok(matched) => {
@@ -303,11 +295,7 @@ fn service_name(
                 None => instances,
             };
             let mut rule = Rule::new(keyword, meaning);
-            rule.ttl = Some(service_ttl(
-                settings,
-                &matched.service.folded(),
-                matched.ttl,
-            ));
+            rule.ttl = Some(service_ttl(settings, &matched.service.folded(), matched.ttl));
             rule.routed =
                 routing::find(context, worker_state, name, labels, port).unwrap_or_default();
             if implied {
@@ -321,12 +309,8 @@ fn service_name(
                 let note = format!("no service is named {queried:?}: - is read as _");
                 rule.notes.push(note);
             }
-            rule.service = Some(NamedService {
-                name: service.to_owned(),
-                tags,
-                port: matched.port,
-                implied,
-            });
+            rule.service =
+                Some(NamedService { name: service.to_owned(), tags, port: matched.port, implied });
             rule
         }
         Err(NoMatch::EmptyNonTerminal) => {
@@ -362,12 +346,7 @@ fn missing_service(
     };
     let meaning = format!("{}: there are none", describe_instances(&service, &tags));
     let mut rule = Rule::new("tag", meaning).with_negative_ttl(settings);
-    rule.service = Some(NamedService {
-        name: entry.name.to_string(),
-        tags,
-        port: None,
-        implied,
-    });
+    rule.service = Some(NamedService { name: entry.name.to_string(), tags, port: None, implied });
     rule
 }
 
@@ -425,9 +404,9 @@ fn reverse_name(
             let meaning = format!("{ip}, the address of an instance of service {service:?}");
             rule(meaning).with_node_ttl(settings)
         }
-        None if settings.has_recursors() => rule(format!(
-            "{ip}, which belongs to no node or instance: the recursors answer it"
-        )),
+        None if settings.has_recursors() => {
+            rule(format!("{ip}, which belongs to no node or instance: the recursors answer it"))
+        }
         None => negative(&format!("{ip}, which belongs to no node or instance")),
     }
 }

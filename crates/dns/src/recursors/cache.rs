@@ -77,10 +77,7 @@ impl Cache {
     /// Creates a cache of `max_entries` responses, rounded up to an even number. With 0 nothing is
     /// cached.
     pub(super) fn new(max_entries: usize) -> Self {
-        Self {
-            generation_entries: max_entries.div_ceil(2),
-            generations: RwLock::default(),
-        }
+        Self { generation_entries: max_entries.div_ceil(2), generations: RwLock::default() }
     }
 
     /// Returns the cached response with its remaining TTLs and its addresses reshuffled.
@@ -96,11 +93,8 @@ impl Cache {
         };
         let age = entry.age()?;
         let mut response = Message::from_vec(&entry.answer.message).ok()?;
-        let sections = [
-            &mut response.answers,
-            &mut response.authorities,
-            &mut response.additionals,
-        ];
+        let sections =
+            [&mut response.answers, &mut response.authorities, &mut response.additionals];
         for record in sections.into_iter().flatten() {
             record.decrement_ttl(age);
         }
@@ -141,14 +135,8 @@ impl Cache {
         if let (Some(Key(key)), Some(answer)) = (Key::of(request), CachedAnswer::new(&stored))
             && answer.message.len() <= MAX_RESPONSE_BYTES
         {
-            let entry = Entry {
-                answer: Arc::new(answer),
-                stored_at: clock::now(),
-                ttl_seconds,
-            };
-            self.generations
-                .write()
-                .insert(key.as_slice().into(), entry, self.generation_entries);
+            let entry = Entry { answer: Arc::new(answer), stored_at: clock::now(), ttl_seconds };
+            self.generations.write().insert(key.as_slice().into(), entry, self.generation_entries);
         }
     }
 

@@ -47,18 +47,11 @@ impl CachedAnswer {
             offset = ttl + 6 + number(&message, ttl + 4)?;
             u16::try_from(ttl).ok()
         };
-        let ttl_offsets = response
-            .all_sections()
-            .map(next_ttl)
-            .collect::<Option<_>>()?;
+        let ttl_offsets = response.all_sections().map(next_ttl).collect::<Option<_>>()?;
         let mut position = 0;
         let locate = |set: &[Record]| {
             position += set.len();
-            let length = if set[0].data.ip_addr()?.is_ipv4() {
-                4
-            } else {
-                16
-            };
+            let length = if set[0].data.ip_addr()?.is_ipv4() { 4 } else { 16 };
             (set.len() > 1).then_some((position - set.len()..position, length))
         };
         let targets = response.answers.iter().filter_map(alias_target);
@@ -69,9 +62,7 @@ impl CachedAnswer {
                 .chunk_by(is_same_address_set)
                 .filter_map(locate)
                 .collect(),
-            alias_targets: targets
-                .map(|it| it.to_bytes().ok())
-                .collect::<Option<_>>()?,
+            alias_targets: targets.map(|it| it.to_bytes().ok()).collect::<Option<_>>()?,
             has_errors: response.edns.is_some(),
             message: message.into(),
         })
@@ -91,10 +82,7 @@ impl CachedAnswer {
         let is_own = |target: &Vec<u8>| {
             let mut name = Name::default();
             name.parse(target).is_none()
-                || matches!(
-                    settings.match_zone(&name),
-                    ZoneMatch::Catalog(_) | ZoneMatch::Static
-                )
+                || matches!(settings.match_zone(&name), ZoneMatch::Catalog(_) | ZoneMatch::Static)
         };
         if self.has_errors || !settings.compress || self.alias_targets.iter().any(is_own) {
             return None;
@@ -112,9 +100,8 @@ impl CachedAnswer {
         answer[3] =
             self.message[3] & !omitted | answer[3] & CHECKING_DISABLED | RECURSION_AVAILABLE;
         for offset in &self.ttl_offsets {
-            let ttl = answer[usize::from(*offset)..]
-                .first_chunk_mut()
-                .expect("the record is complete");
+            let ttl =
+                answer[usize::from(*offset)..].first_chunk_mut().expect("the record is complete");
             *ttl = u32::from_be_bytes(*ttl).saturating_sub(age).to_be_bytes();
         }
         for (set, length) in &self.address_sets {
@@ -145,9 +132,7 @@ impl CachedAnswer {
 
 /// Shuffles the addresses, of `length` bytes each, of the records whose TTLs are at `ttl_offsets`.
 fn shuffle(answer: &mut [u8], ttl_offsets: &[u16], length: usize) {
-    let (mut rng, data) = (rand::rng(), |index: usize| {
-        usize::from(ttl_offsets[index]) + 6
-    });
+    let (mut rng, data) = (rand::rng(), |index: usize| usize::from(ttl_offsets[index]) + 6);
     for last in 1..ttl_offsets.len() {
         let other = rng.random_range(0..=last);
         if other != last {

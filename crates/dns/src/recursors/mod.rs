@@ -70,9 +70,7 @@ impl Recursors {
         settings: &Settings,
     ) -> Option<usize> {
         let (resolver, mut question) = (self.resolver.load(), QuestionBuffers::default());
-        let resolver = resolver
-            .as_ref()
-            .filter(|it| it.options == settings.recursors)?;
+        let resolver = resolver.as_ref().filter(|it| it.options == settings.recursors)?;
         let Packet::Query(query) = decode(buffer, received.length, &mut question) else {
             return None;
         };
@@ -121,8 +119,7 @@ impl Recursors {
                 return Arc::clone(resolver);
             }
             let created = Resolver::new(options, self.metrics.clone(), &self.tasks);
-            self.resolver
-                .compare_and_swap(&current, Some(Arc::new(created)));
+            self.resolver.compare_and_swap(&current, Some(Arc::new(created)));
         }
     }
 }

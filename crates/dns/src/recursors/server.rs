@@ -50,12 +50,7 @@ struct Health {
 
 impl Server {
     pub(super) fn new(address: SocketAddr, timeout: Duration, tasks: &Tasks) -> Self {
-        Self {
-            address,
-            timeout,
-            health: Mutex::default(),
-            tasks: tasks.clone(),
-        }
+        Self { address, timeout, health: Mutex::default(), tasks: tasks.clone() }
     }
 
     pub(super) fn is_unresponsive(&self) -> bool {
@@ -125,8 +120,7 @@ impl Server {
             // Prefer a question that is known to work, since the unanswered name may itself be the
             // problem.
             let question = health.answered.as_ref().unwrap_or(unanswered).clone();
-            self.tasks
-                .spawn(probe(Arc::downgrade(self), since, question));
+            self.tasks.spawn(probe(Arc::downgrade(self), since, question));
         }
     }
 }

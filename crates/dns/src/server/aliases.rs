@@ -71,12 +71,7 @@ impl SlowPathSources {
         received: &ReceivedQuery,
     ) -> Option<Vec<u8>> {
         let settings = self.settings.load_full();
-        let resolver = AliasResolver {
-            memory,
-            sources: self,
-            settings: &settings,
-            received,
-        };
+        let resolver = AliasResolver { memory, sources: self, settings: &settings, received };
         // The future is boxed, so that the slow path's tasks for other queries stay small.
         Box::pin(resolver.complete(action, message)).await
     }
@@ -211,10 +206,7 @@ impl AliasResolver<'_> {
     /// Answers `query` from the catalog, asking the servers for whatever is missing from memory.
     async fn query_memory(&self, query: &Message) -> Result<(Action, Vec<u8>), EdeCode> {
         let query = query.to_vec().map_err(|_| EdeCode::Other)?;
-        let received = ReceivedQuery {
-            length: query.len(),
-            ..*self.received
-        };
+        let received = ReceivedQuery { length: query.len(), ..*self.received };
         let deadline = clock::now() + UPSTREAM_TIMEOUT;
         let (upstream, datacenters) = (&self.sources.upstream, &self.sources.datacenters);
         self.sources.freshness.wait_until_loaded(deadline).await;
@@ -240,10 +232,7 @@ impl Chain {
     /// Appends the CNAME that `step_response` has for the end of the chain, and returns the new
     /// end.
     fn advance(&mut self, step_response: &Message) -> Option<Name> {
-        let records = step_response
-            .answers
-            .iter()
-            .filter(|it| it.name == self.end.name);
+        let records = step_response.answers.iter().filter(|it| it.name == self.end.name);
         let target = records.clone().find_map(alias_target)?.clone();
         // Any other record with this name can only be the CNAME's signature, so it is copied too.
         self.aliases.extend(records.cloned());

@@ -23,10 +23,7 @@ struct PooledHandler<H> {
 impl<H: Handler> HandlerPool<H> {
     /// Creates a pool that calls `factory` whenever it needs another handler.
     pub(crate) fn new(factory: HandlerFactory<H>) -> Self {
-        Self {
-            factory,
-            free: Mutex::default(),
-        }
+        Self { factory, free: Mutex::default() }
     }
 
     /// Copies `query` into a pooled buffer, and calls `work` with the handler and the whole buffer.

@@ -26,9 +26,7 @@ const BUCKETS: usize = 21;
 
 /// Query types that are counted separately (RFC 1035 §3.2.2, RFC 3596 §2.1, RFC 2782). All others
 /// share one counter.
-const TYPES: [&str; 10] = [
-    "A", "AAAA", "SRV", "TXT", "ANY", "PTR", "SOA", "NS", "CNAME", "other",
-];
+const TYPES: [&str; 10] = ["A", "AAAA", "SRV", "TXT", "ANY", "PTR", "SOA", "NS", "CNAME", "other"];
 
 /// The label of each `LocalityStep`.
 const STEPS: [&str; 4] = ["zone", "region", "all", "unknown"];
@@ -151,10 +149,7 @@ impl MetricsShard {
     /// Records the query type, and whether the answer was stale, omitted instances or failed over.
     /// `add` is [`ShardCounter::add`] on a worker's shard, else [`ShardCounter::add_atomic`].
     pub(crate) fn record_query(&self, summary: QuerySummary, add: impl Fn(&ShardCounter, u64)) {
-        if let Some(count) = summary
-            .qtype
-            .and_then(|it| self.questions.get(type_index(it)))
-        {
+        if let Some(count) = summary.qtype.and_then(|it| self.questions.get(type_index(it))) {
             add(count, 1);
         }
         self.record_properties(summary, add);
@@ -202,11 +197,7 @@ impl MetricsShard {
 
     /// Records `count` queries of type `qtype` that got NOERROR after an unknown time.
     pub(crate) fn record_answered(&self, qtype: u16, count: u64) {
-        for counter in [
-            &self.received,
-            &self.questions[type_index(qtype)],
-            &self.answers[0],
-        ] {
+        for counter in [&self.received, &self.questions[type_index(qtype)], &self.answers[0]] {
             counter.add_atomic(count);
         }
     }
@@ -329,12 +320,7 @@ impl DnsMetrics {
     /// Sums the value that `pick` reads over all shards of `transport`.
     fn sum(&self, transport: Transport, pick: impl Fn(&MetricsShard) -> u64) -> u64 {
         match transport {
-            Transport::Udp => self
-                .workers
-                .iter()
-                .chain([&self.slow, &self.kernel])
-                .map(pick)
-                .sum(),
+            Transport::Udp => self.workers.iter().chain([&self.slow, &self.kernel]).map(pick).sum(),
             Transport::Tcp => pick(&self.tcp),
         }
     }
@@ -368,9 +354,7 @@ impl SumMetric {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
             let value = self.counters.sum(transport, |shard| pick(shard).get());
-            encoder
-                .encode_family(&labels)?
-                .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
+            encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
         }
         Ok(())
     }
@@ -406,12 +390,7 @@ impl SumMetric {
             let total = |pick: &dyn Fn(&MetricsShard) -> u64| self.counters.sum(transport, pick);
             let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
             let counts = (0..BUCKETS).map(|index| {
-                total(&|shard| {
-                    shard
-                        .latency_buckets
-                        .get(index)
-                        .map_or(0, ShardCounter::get)
-                })
+                total(&|shard| shard.latency_buckets.get(index).map_or(0, ShardCounter::get))
             });
             // The encoder writes a bound of `f64::MAX` as `+Inf`.
             let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
@@ -438,12 +417,9 @@ impl EncodeMetric for SumMetric {
                 |it| STEPS[it].to_owned(),
                 |shard| &shard.steps,
             ),
-            MetricKind::Answers => self.encode_labeled(
-                encoder,
-                "rcode",
-                |it| it.to_string(),
-                |shard| &shard.answers,
-            ),
+            MetricKind::Answers => {
+                self.encode_labeled(encoder, "rcode", |it| it.to_string(), |shard| &shard.answers)
+            }
             MetricKind::Sum(pick) => self.encode_sum(encoder, pick),
             MetricKind::Latency => self.encode_latency(encoder),
             MetricKind::KernelDrops => {
@@ -487,18 +463,13 @@ mod tests {
             );
             // 65,280 is a private-use type, so it counts as "other".
             shard.record_query(
-                QuerySummary {
-                    qtype: Some(65_280),
-                    ..QuerySummary::default()
-                },
+                QuerySummary { qtype: Some(65_280), ..QuerySummary::default() },
                 ShardCounter::add,
             );
             // A message without a question is not counted under any type.
             shard.record_query(QuerySummary::default(), ShardCounter::add);
         }
-        counters
-            .tcp
-            .record_answer(&nxdomain, Duration::from_secs(9), ShardCounter::add_atomic);
+        counters.tcp.record_answer(&nxdomain, Duration::from_secs(9), ShardCounter::add_atomic);
         let text = metrics.to_openmetrics();
         for line in [
             "herald_dns_queries_total{transport=\"udp\"} 10",

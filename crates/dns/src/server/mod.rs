@@ -176,12 +176,7 @@ pub fn start<H: Handler>(
         let listener = TcpListener::from_std(listener)?;
         tasks.spawn(Arc::clone(&server).accept(listener, tls, tasks.clone()));
     }
-    Ok(Handle {
-        addresses,
-        tls_addresses,
-        workers,
-        metrics: dns_metrics,
-    })
+    Ok(Handle { addresses, tls_addresses, workers, metrics: dns_metrics })
 }
 
 /// Waits until the catalog is loaded, for at most [`INITIAL_STATE_TIMEOUT`] or until the agent
@@ -197,16 +192,12 @@ async fn wait_for_initial_state(freshness: Arc<Freshness>, stopping: Cancellatio
 /// arrives alone takes 29% more instructions. So the wildcards of the two families each get
 /// `workers` threads.
 fn assign_sockets(bound: &[BoundSockets], workers: usize) -> Vec<Vec<Arc<DnsSocket>>> {
-    let are_wildcards = bound
-        .iter()
-        .all(|sockets| sockets.address.ip().is_unspecified());
+    let are_wildcards = bound.iter().all(|sockets| sockets.address.ip().is_unspecified());
     let addresses_per_worker = if are_wildcards { 1 } else { bound.len() };
     let mut assignments = Vec::new();
     for group in bound.chunks(addresses_per_worker) {
         for worker in 0..workers {
-            let sockets = group
-                .iter()
-                .filter_map(|address| address.udp_sockets.get(worker));
+            let sockets = group.iter().filter_map(|address| address.udp_sockets.get(worker));
             assignments.push(sockets.cloned().collect());
         }
     }

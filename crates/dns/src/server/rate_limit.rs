@@ -72,9 +72,7 @@ impl ResponseLimiter {
         if self.answers.try_acquire(network.address, rate) {
             return None;
         }
-        if self
-            .logged_networks
-            .try_acquire(network.address, LOG_RATE_PER_NETWORK)
+        if self.logged_networks.try_acquire(network.address, LOG_RATE_PER_NETWORK)
             && self.log_lines.try_acquire((), LOG_RATE)
         {
             tracing::warn!(

@@ -110,9 +110,7 @@ impl SlowPathSources {
         if action != Action::Forward {
             return action;
         }
-        let length = self
-            .recursors
-            .answer_in_place(received, buffer, &self.settings.load());
+        let length = self.recursors.answer_in_place(received, buffer, &self.settings.load());
         length.map_or(action, Action::Send)
     }
 
@@ -132,10 +130,8 @@ impl From<StaticZones> for SlowPathSources {
     /// Creates sources with only static zones, default settings and nothing to wait for.
     fn from(zones: StaticZones) -> Self {
         let why_valid = "the datacenter and node names are valid";
-        let mut options = Options::new(
-            "dc1".parse().expect(why_valid),
-            "n1".parse().expect(why_valid),
-        );
+        let mut options =
+            Options::new("dc1".parse().expect(why_valid), "n1".parse().expect(why_valid));
         options.static_zones = zones.origins().to_vec();
         let settings = Settings::new(options).expect("the defaults are valid");
         let max_forwarded = SlowPathConfig::default().max_forwarded;
@@ -346,10 +342,7 @@ impl Pool {
         let upstream_deadline = job.started + self.deadline * 9 / 10;
         // Wait without a concurrency permit, so that static zones are answered in the meantime.
         sources.freshness.wait_until_loaded(upstream_deadline).await;
-        sources
-            .freshness
-            .wait_until_complete(upstream_deadline)
-            .await;
+        sources.freshness.wait_until_complete(upstream_deadline).await;
         let mut concurrency_permit = Some(self.acquire_concurrency().await?);
         let attempt = |results: &UpstreamResults| {
             let answer = self.memory.answer(&job.message, &job.received, results);
@@ -415,9 +408,7 @@ fn write_servfail(buffer: &mut [u8], length: usize, action: Action, code: EdeCod
     let [high, low] = (code as u16).to_be_bytes();
     // The OPT record has the root name, type 41, a size of 1,232 bytes, no flags, and one option:
     // the extended error (15) with its two-byte code (RFC 6891 §6.1.2, RFC 8914 §2).
-    let opt: [u8; 17] = [
-        0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
-    ];
+    let opt: [u8; 17] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low];
     let questions = u8::from(question_end_offset.is_some());
     // The question, answer, authority and additional counts, two bytes each.
     let header = [0, questions, 0, 0, 0, 0, 0, u8::from(edns)];

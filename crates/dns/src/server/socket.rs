@@ -133,24 +133,13 @@ fn bind_one(
     let (address, listener) = bind_tcp(address, listed, config)?;
     let inherited = config.sockets.take_udp(address);
     let udp_sockets = if inherited.is_empty() {
-        share_port(
-            Endpoint::among(address, listed.iter().copied()),
-            config,
-            workers,
-        )
+        share_port(Endpoint::among(address, listed.iter().copied()), config, workers)
     } else {
         adopt_all(inherited, address, config, workers)
     };
-    let udp_sockets = udp_sockets.map_err(|source| BindError {
-        address,
-        transport: "udp",
-        source,
-    })?;
-    Ok(BoundSockets {
-        address,
-        listener,
-        udp_sockets,
-    })
+    let udp_sockets =
+        udp_sockets.map_err(|source| BindError { address, transport: "udp", source })?;
+    Ok(BoundSockets { address, listener, udp_sockets })
 }
 
 /// Binds the addresses for DNS over TLS, if there is a certificate. Returns each listener with its
@@ -177,11 +166,7 @@ fn bind_tcp(
         socket2::SockRef::from(&listener).set_tcp_nodelay(true)?;
         Ok((listener.local_addr()?, listener))
     });
-    bound.map_err(|source| BindError {
-        address,
-        transport: "tcp",
-        source,
-    })
+    bound.map_err(|source| BindError { address, transport: "tcp", source })
 }
 
 /// Distributes inherited sockets among the workers.
@@ -204,12 +189,8 @@ fn share_port(
 ) -> io::Result<Vec<Arc<DnsSocket>>> {
     // If another program had bound only the UDP port, also with `SO_REUSEPORT`, the two would share
     // it unnoticed. This exclusive bind, which is closed again at once, detects such a program.
-    endpoint
-        .socket(Type::DGRAM)?
-        .bind(&endpoint.address().into())?;
-    (0..workers)
-        .map(|_| DnsSocket::bind(endpoint, config).map(Arc::new))
-        .collect()
+    endpoint.socket(Type::DGRAM)?.bind(&endpoint.address().into())?;
+    (0..workers).map(|_| DnsSocket::bind(endpoint, config).map(Arc::new)).collect()
 }
 
 impl DnsSocket {
@@ -233,10 +214,7 @@ impl DnsSocket {
         Self::new(socket.into(), address, config)
     }
 
-    #[cfg_attr(
-        not(target_os = "linux"),
-        expect(unused_variables, reason = "see the field")
-    )]
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "see the field"))]
     fn new(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
         // The timeouts let a blocked worker notice the stop signal.
         socket.set_read_timeout(Some(POLL_TIMEOUT))?;
@@ -366,15 +344,11 @@ pub(crate) mod system {
             match local {
                 LocalAddress::V4(address) => Self::V4(libc::in_pktinfo {
                     ipi_ifindex: 0,
-                    ipi_spec_dst: libc::in_addr {
-                        s_addr: u32::from_ne_bytes(address.octets()),
-                    },
+                    ipi_spec_dst: libc::in_addr { s_addr: u32::from_ne_bytes(address.octets()) },
                     ipi_addr: libc::in_addr { s_addr: 0 },
                 }),
                 LocalAddress::V6(address, interface) => Self::V6(libc::in6_pktinfo {
-                    ipi6_addr: libc::in6_addr {
-                        s6_addr: address.octets(),
-                    },
+                    ipi6_addr: libc::in6_addr { s6_addr: address.octets() },
                     ipi6_ifindex: interface,
                 }),
             }
@@ -438,10 +412,7 @@ mod system {
 
     use super::LocalAddress;
 
-    #[expect(
-        clippy::unnecessary_wraps,
-        reason = "matches the signature of the Linux version"
-    )]
+    #[expect(clippy::unnecessary_wraps, reason = "matches the signature of the Linux version")]
     pub(super) fn prepare(_: &Socket, _: SocketAddr) -> io::Result<()> {
         Ok(())
     }
@@ -507,10 +478,7 @@ mod tests {
         let port = first[0].address.port();
         let error = bind(&config(&["127.0.0.1"], port), 1).unwrap_err();
         let text = error.to_string();
-        assert!(
-            text.contains(&format!("127.0.0.1 port {port} (tcp)")),
-            "{text}"
-        );
+        assert!(text.contains(&format!("127.0.0.1 port {port} (tcp)")), "{text}");
         assert_eq!(error.source.kind(), io::ErrorKind::AddrInUse);
     }
 

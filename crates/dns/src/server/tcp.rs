@@ -149,13 +149,8 @@ impl<H: Handler> Server<H> {
         let padded = (padding == Padding::Requested).then(|| padding::pad(answer));
         frame(outgoing, padded.flatten().as_deref().unwrap_or(answer));
         let latency = clock::now() - start;
-        self.metrics
-            .tcp
-            .record_answer(answer, latency, ShardCounter::add_atomic);
-        self.slow_path
-            .sources()
-            .tap
-            .record(answer, peer, Transport::Tcp, latency);
+        self.metrics.tcp.record_answer(answer, latency, ShardCounter::add_atomic);
+        self.slow_path.sources().tap.record(answer, peer, Transport::Tcp, latency);
     }
 
     /// Accepts connections until the agent stops.
@@ -198,9 +193,7 @@ impl<H: Handler> Server<H> {
         // The connection watches the stop signal itself, and finishes the answers in flight.
         match tls.cloned() {
             None => tasks.spawn_draining(async move {
-                Connection::new(server, stream, peer, Padding::Useless)
-                    .run()
-                    .await;
+                Connection::new(server, stream, peer, Padding::Useless).run().await;
                 drop(guards);
             }),
             Some(tls) => tasks.spawn_draining(async move {
@@ -219,9 +212,7 @@ impl<H: Handler> Server<H> {
         match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(mut stream) => {
                 let write_timeout = self.limits.write_timeout;
-                Connection::new(self, &mut stream, peer, Padding::NotRequested)
-                    .run()
-                    .await;
+                Connection::new(self, &mut stream, peer, Padding::NotRequested).run().await;
                 // Send `close_notify`, or the client could not tell the end from an attack.
                 drop(timeout(write_timeout, stream.shutdown()).await);
             }
@@ -300,8 +291,7 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
     async fn read(&mut self, deadline: Instant) -> Result<(), CloseReason> {
         // Reserve the whole message at once if its length is already known.
         let missing = missing_bytes(&self.incoming).max(1);
-        self.incoming
-            .reserve(missing.clamp(READ_BYTES, MAX_MESSAGE_BYTES));
+        self.incoming.reserve(missing.clamp(READ_BYTES, MAX_MESSAGE_BYTES));
         loop {
             let read = timeout_at(deadline, self.stream.read_buf(&mut self.incoming));
             let (answer, start) = tokio::select! {
@@ -359,17 +349,11 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
         if self.padding == Padding::NotRequested && padding::is_padded(query) {
             self.padding = Padding::Requested;
         }
-        let received = ReceivedQuery {
-            length: query.len(),
-            transport: Transport::Tcp,
-            source: self.peer,
-        };
+        let received =
+            ReceivedQuery { length: query.len(), transport: Transport::Tcp, source: self.peer };
         let next_step = server.handlers.with_handler(query, |handler, buffer| {
             let action = handler.handle(&received, buffer);
-            let action = server
-                .slow_path
-                .sources()
-                .skip_if_cached(action, &received, buffer);
+            let action = server.slow_path.sources().skip_if_cached(action, &received, buffer);
             let summary = handler.summary();
             shard.record_query(summary, ShardCounter::add_atomic);
             let bytes = match action {
@@ -418,8 +402,7 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
 
     /// Arranges for an answer to be sent whenever it arrives (RFC 7766 §7).
     fn defer(&mut self, answer: oneshot::Receiver<Vec<u8>>, start: Instant) {
-        self.pending
-            .push(answer.map(move |it| (it.ok(), start)).boxed());
+        self.pending.push(answer.map(move |it| (it.ok(), start)).boxed());
     }
 
     /// Sends the messages of a zone transfer as fast as the peer reads them. They count as one
@@ -448,8 +431,7 @@ impl<H: Handler, S: AsyncRead + AsyncWrite + Unpin> Connection<H, S> {
     /// Appends the slow path's answer to a query that arrived at `start`.
     fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
         if let Some(answer) = answer {
-            self.server
-                .push(&mut self.outgoing, answer, (self.peer, self.padding), start);
+            self.server.push(&mut self.outgoing, answer, (self.peer, self.padding), start);
         }
     }
 

@@ -71,10 +71,7 @@ struct Stale(QuerySummary);
 
 impl Handler for Stale {
     fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Action {
-        self.0 = QuerySummary {
-            qtype: Some(33),
-            ..QuerySummary::default()
-        };
+        self.0 = QuerySummary { qtype: Some(33), ..QuerySummary::default() };
         Action::SlowPath
     }
 
@@ -140,11 +137,7 @@ struct TestEngine {
 }
 
 fn config() -> Config {
-    Config {
-        port: 0,
-        workers: NonZeroUsize::new(1),
-        ..Config::default()
-    }
+    Config { port: 0, workers: NonZeroUsize::new(1), ..Config::default() }
 }
 
 fn start_engine<H: Handler>(
@@ -154,11 +147,7 @@ fn start_engine<H: Handler>(
 ) -> TestEngine {
     let (metrics, tasks) = (Metrics::new(), Tasks::new());
     let handle = start(config, sources, handlers, &metrics, &tasks).unwrap();
-    TestEngine {
-        handle,
-        metrics,
-        tasks,
-    }
+    TestEngine { handle, metrics, tasks }
 }
 
 fn start_echo(config: &Config) -> TestEngine {
@@ -191,9 +180,7 @@ impl TestEngine {
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(self.address()).unwrap();
-        stream
-            .set_read_timeout(Some(Duration::from_secs(10)))
-            .unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         stream
     }
 
@@ -204,16 +191,10 @@ impl TestEngine {
 
 /// Returns a socket that accepts answers only from `server`.
 fn client(server: SocketAddr) -> UdpSocket {
-    let any = if server.is_ipv6() {
-        "[::]:0"
-    } else {
-        "0.0.0.0:0"
-    };
+    let any = if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
     let socket = UdpSocket::bind(any).unwrap();
     socket.connect(server).unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket
 }
 
@@ -264,10 +245,7 @@ fn assert_answers(address: SocketAddr, id: u16) {
 /// Runs a UDP test with and without batched system calls.
 fn with_and_without_batching(test: impl Fn(Config)) {
     for batching in [true, false] {
-        test(Config {
-            batching,
-            ..config()
-        });
+        test(Config { batching, ..config() });
     }
 }
 
@@ -303,10 +281,7 @@ fn assert_every_address_answers(addresses: &[&str]) {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn wildcard_socket_replies_from_queried_address() {
-    let engine = start_echo(&Config {
-        addresses: vec!["0.0.0.0".parse().unwrap()],
-        ..config()
-    });
+    let engine = start_echo(&Config { addresses: vec!["0.0.0.0".parse().unwrap()], ..config() });
     let port = engine.address().port();
     for host in ["127.0.0.1", "127.0.0.5", "127.9.9.9"] {
         assert_answers(SocketAddr::new(host.parse().unwrap(), port), 1);
@@ -318,10 +293,7 @@ async fn wildcard_socket_replies_from_queried_address() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs IPv6"]
 async fn ipv6_wildcard_socket_replies_from_queried_address() {
-    let engine = start_echo(&Config {
-        addresses: vec!["::".parse().unwrap()],
-        ..config()
-    });
+    let engine = start_echo(&Config { addresses: vec!["::".parse().unwrap()], ..config() });
     let port = engine.address().port();
     assert_answers(SocketAddr::new("::1".parse().unwrap(), port), 2);
     // If `0.0.0.0` is not also configured, `::` accepts IPv4 too.
@@ -336,10 +308,7 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
 
     for listed in ["0.0.0.0 ::", "0.0.0.0", "0.0.0.0 ::1"] {
         let engine = start_echo(&Config {
-            addresses: listed
-                .split(' ')
-                .map(|text| text.parse().unwrap())
-                .collect(),
+            addresses: listed.split(' ').map(|text| text.parse().unwrap()).collect(),
             ..config()
         });
         let port = engine.address().port();
@@ -353,18 +322,11 @@ async fn ipv6_wildcard_socket_replies_from_queried_address() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn one_batch_may_hold_queries_to_many_addresses() {
-    let (entered, release, engine) = start_gated(&Config {
-        addresses: vec!["0.0.0.0".parse().unwrap()],
-        ..config()
-    });
+    let (entered, release, engine) =
+        start_gated(&Config { addresses: vec!["0.0.0.0".parse().unwrap()], ..config() });
     let port = engine.address().port();
     let clients: Vec<_> = (1..=9)
-        .map(|host| {
-            client(SocketAddr::new(
-                format!("127.0.0.{host}").parse().unwrap(),
-                port,
-            ))
-        })
+        .map(|host| client(SocketAddr::new(format!("127.0.0.{host}").parse().unwrap(), port)))
         .collect();
     // While the handler blocks on the first query, the other queries queue up and form one batch.
     clients[0].send(&query(0)).unwrap();
@@ -404,10 +366,7 @@ fn start_gated(config: &Config) -> (Receiver<()>, SyncSender<()>, TestEngine) {
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_delayed_by_a_brief_stall_are_answered_not_shed() {
     let deadline = Duration::from_millis(20);
-    let (entered, release, engine) = start_gated(&Config {
-        queue_deadline: deadline,
-        ..config()
-    });
+    let (entered, release, engine) = start_gated(&Config { queue_deadline: deadline, ..config() });
     let client = engine.client();
     // One query is in the handler and two are queued while the worker stalls past `queue_deadline`,
     // the time after which a queue that never empties counts as overload.
@@ -440,18 +399,11 @@ async fn queries_are_shed_under_overload() {
     let start = clock::monotonic();
     while engine.handle.totals().shed == 0 {
         let elapsed = clock::monotonic() - start;
-        assert!(
-            elapsed < Duration::from_secs(30),
-            "{:?}",
-            engine.handle.totals()
-        );
+        assert!(elapsed < Duration::from_secs(30), "{:?}", engine.handle.totals());
         client.send(&query(1)).unwrap();
     }
     let text = engine.metrics.to_openmetrics();
-    assert!(
-        !text.contains("herald_dns_shed_total{transport=\"udp\"} 0"),
-        "{text}"
-    );
+    assert!(!text.contains("herald_dns_shed_total{transport=\"udp\"} 0"), "{text}");
     engine.stop().await;
 }
 
@@ -469,10 +421,7 @@ async fn non_queries_are_dropped_and_next_query_is_answered() {
         client.send(&response).unwrap();
         assert_eq!(exchange_udp(&client, &query(10))[..2], [0, 10]);
         let totals = engine.settled_totals();
-        assert_eq!(
-            (totals.received, totals.dropped, totals.answered),
-            (14, 13, 1)
-        );
+        assert_eq!((totals.received, totals.dropped, totals.answered), (14, 13, 1));
     });
 }
 
@@ -522,10 +471,7 @@ async fn error_for_a_used_port_contains_address_and_port() {
     let (metrics, tasks) = (Metrics::new(), Tasks::new());
     let error = start(&second, StaticZones::none(), || Echo, &metrics, &tasks).unwrap_err();
     let text = error.to_string();
-    assert!(
-        text.starts_with(&format!("cannot listen on 127.0.0.1 port {port} (tcp): ")),
-        "{text}"
-    );
+    assert!(text.starts_with(&format!("cannot listen on 127.0.0.1 port {port} (tcp): ")), "{text}");
     first.stop().await;
 }
 
@@ -533,10 +479,7 @@ mod tcp {
     use super::*;
 
     fn start_with_limits(limits: TcpLimits) -> TestEngine {
-        start_echo(&Config {
-            tcp: limits,
-            ..config()
-        })
+        start_echo(&Config { tcp: limits, ..config() })
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -584,17 +527,12 @@ mod tcp {
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_are_closed_after_first_byte_or_idle_timeout() {
         let short = Duration::from_millis(50);
-        let engine = start_with_limits(TcpLimits {
-            first_byte_timeout: short,
-            ..TcpLimits::default()
-        });
+        let engine =
+            start_with_limits(TcpLimits { first_byte_timeout: short, ..TcpLimits::default() });
         assert!(is_closed(&mut engine.connect()));
         engine.stop().await;
 
-        let engine = start_with_limits(TcpLimits {
-            idle_timeout: short,
-            ..TcpLimits::default()
-        });
+        let engine = start_with_limits(TcpLimits { idle_timeout: short, ..TcpLimits::default() });
         let mut stream = engine.connect();
         stream.write_all(&framed(&query(6))).unwrap();
         assert_eq!(read_framed(&mut stream)[..2], [0, 6]);
@@ -659,16 +597,9 @@ mod tcp {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connection_over_limit_is_closed_and_others_survive() {
-        assert_enforces_limit(TcpLimits {
-            max_connections: 2,
-            ..TcpLimits::default()
-        })
-        .await;
-        assert_enforces_limit(TcpLimits {
-            max_client_connections: 2,
-            ..TcpLimits::default()
-        })
-        .await;
+        assert_enforces_limit(TcpLimits { max_connections: 2, ..TcpLimits::default() }).await;
+        assert_enforces_limit(TcpLimits { max_client_connections: 2, ..TcpLimits::default() })
+            .await;
     }
 
     /// Asserts that `limits` allow two connections, and that a third is closed without affecting
@@ -765,22 +696,10 @@ mod slow_path {
     #[tokio::test(flavor = "multi_thread")]
     async fn slow_path_answer_is_sent_from_queried_address() {
         let addresses = vec!["0.0.0.0".parse().unwrap()];
-        let engine = start_engine(
-            &Config {
-                addresses,
-                ..config()
-            },
-            zones(),
-            || AlwaysSlow,
-        );
+        let engine = start_engine(&Config { addresses, ..config() }, zones(), || AlwaysSlow);
         let destination = SocketAddr::new("127.0.0.5".parse().unwrap(), engine.address().port());
         let bytes = question("www.example.", RecordType::AAAA, None);
-        assert_eq!(
-            decode_message(&exchange_udp(&client(destination), &bytes))
-                .answers
-                .len(),
-            1
-        );
+        assert_eq!(decode_message(&exchange_udp(&client(destination), &bytes)).answers.len(), 1);
         engine.stop().await;
     }
 
@@ -806,10 +725,7 @@ mod slow_path {
         let bytes = question("big.limits.test.", RecordType::A, None);
         stream.write_all(&framed(&bytes)).unwrap();
         let answer = decode_message(&read_framed(&mut stream));
-        assert_eq!(
-            (answer.answers.len(), answer.metadata.truncation),
-            (100, false)
-        );
+        assert_eq!((answer.answers.len(), answer.metadata.truncation), (100, false));
         engine.stop().await;
         std::fs::remove_dir_all(directory).unwrap();
         // A client outside the local networks gets no large datagram.
@@ -824,11 +740,7 @@ mod slow_path {
             let Some((_, answer)) = zones.answer(&bytes, &received, &settings) else {
                 panic!("no answer to {client}");
             };
-            assert_eq!(
-                decode_message(&answer).metadata.truncation,
-                truncated,
-                "{client}"
-            );
+            assert_eq!(decode_message(&answer).metadata.truncation, truncated, "{client}");
             assert_eq!(answer.len() <= 1_232, truncated, "{client}");
         }
     }
@@ -857,22 +769,11 @@ mod slow_path {
             deadline: Duration::from_millis(20),
             ..SlowPathConfig::default()
         };
-        let full = SlowPathConfig {
-            max_queries: 0,
-            ..SlowPathConfig::default()
-        };
-        for (limits, metric) in [
-            (timing_out, "dns_slow_path_timeouts"),
-            (full, "dns_slow_path_rejected"),
-        ] {
-            let engine = start_engine(
-                &Config {
-                    slow: limits,
-                    ..config()
-                },
-                zones(),
-                || AlwaysSlow,
-            );
+        let full = SlowPathConfig { max_queries: 0, ..SlowPathConfig::default() };
+        for (limits, metric) in
+            [(timing_out, "dns_slow_path_timeouts"), (full, "dns_slow_path_rejected")]
+        {
+            let engine = start_engine(&Config { slow: limits, ..config() }, zones(), || AlwaysSlow);
             for edns in [None, Some(1_232)] {
                 let bytes = question("www.example.", RecordType::A, edns);
                 assert_failure(&exchange_udp(&engine.client(), &bytes), edns.is_some());
@@ -915,10 +816,7 @@ mod slow_path {
                 step
             }
         }
-        let slow = SlowPathConfig {
-            max_queries: 0,
-            ..SlowPathConfig::default()
-        };
+        let slow = SlowPathConfig { max_queries: 0, ..SlowPathConfig::default() };
         let engine = start_engine(&Config { slow, ..config() }, zones(), || Aliasing);
         for edns in [None, Some(1_232)] {
             let query = question("ftp.example.", RecordType::A, edns);
@@ -978,14 +876,10 @@ mod initial_state {
         let mut stream = engine.connect();
         stream.write_all(&framed(&long)).unwrap();
         // No answer arrives before the state is loaded.
-        client
-            .set_read_timeout(Some(Duration::from_millis(50)))
-            .unwrap();
+        client.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         assert!(client.recv(&mut [0; 64]).is_err());
         freshness.set_loaded();
-        client
-            .set_read_timeout(Some(Duration::from_secs(10)))
-            .unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let mut answer = [0; 64];
         client.recv(&mut answer).unwrap();
         assert_eq!(answer[..4], [0, 1, 0x80, 6]);
@@ -995,10 +889,7 @@ mod initial_state {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn rejected_query_gets_no_servfail_before_initial_state() {
-        let slow = SlowPathConfig {
-            max_queries: 0,
-            ..SlowPathConfig::default()
-        };
+        let slow = SlowPathConfig { max_queries: 0, ..SlowPathConfig::default() };
         let (engine, freshness) = start_unloaded(&Config { slow, ..config() });
         let client = engine.client();
         client.send(&query(1)).unwrap();
@@ -1034,22 +925,10 @@ mod zones {
     #[test]
     fn error_for_a_bad_file_contains_file_and_reason() {
         for (file, text, reason) in [
-            (
-                "soa.zone",
-                "@ 60 IN A 192.0.2.1\n",
-                "SOA record must be present",
-            ),
+            ("soa.zone", "@ 60 IN A 192.0.2.1\n", "SOA record must be present"),
             ("type.zone", "@ IN WHAT 1\n", "WHAT"),
-            (
-                "long.zone",
-                &format!("@ IN TXT {}\n", "x".repeat(5_000)),
-                "line 1 has 5009 bytes",
-            ),
-            (
-                "include.zone",
-                "$INCLUDE /etc/passwd\n",
-                "$INCLUDE is not supported",
-            ),
+            ("long.zone", &format!("@ IN TXT {}\n", "x".repeat(5_000)), "line 1 has 5009 bytes"),
+            ("include.zone", "$INCLUDE /etc/passwd\n", "$INCLUDE is not supported"),
             ("a..b.zone", "", "not a domain name"),
         ] {
             let error = load_error(file, text);
@@ -1060,21 +939,12 @@ mod zones {
     #[test]
     fn error_for_a_missing_directory_contains_its_path() {
         let error = StaticZones::load(Path::new("/nonexistent/zones")).unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .starts_with("cannot read zones in /nonexistent/zones: ")
-        );
+        assert!(error.to_string().starts_with("cannot read zones in /nonexistent/zones: "));
     }
 
     #[test]
     fn shipped_example_zone_loads() {
-        assert_eq!(
-            StaticZones::load(Path::new("../../zones"))
-                .unwrap()
-                .origins(),
-            ["example."]
-        );
+        assert_eq!(StaticZones::load(Path::new("../../zones")).unwrap().origins(), ["example."]);
     }
 }
 

@@ -28,18 +28,12 @@ pub(super) struct Entry<'a> {
 impl ZoneFileError {
     /// Creates an error for one line.
     pub(super) fn at(line: usize, reason: impl Into<String>) -> Self {
-        Self {
-            line: Some(line),
-            reason: reason.into(),
-        }
+        Self { line: Some(line), reason: reason.into() }
     }
 
     /// Creates an error for the whole file.
     pub(super) fn whole_file(reason: impl Into<String>) -> Self {
-        Self {
-            line: None,
-            reason: reason.into(),
-        }
+        Self { line: None, reason: reason.into() }
     }
 }
 

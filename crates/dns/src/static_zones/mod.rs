@@ -96,10 +96,7 @@ impl StaticZones {
             origins.push(origin.to_ascii());
             zones.insert(origin, zone);
         }
-        Ok(Self {
-            zones: Arc::new(zones),
-            origins,
-        })
+        Ok(Self { zones: Arc::new(zones), origins })
     }
 
     /// Returns the zone names, fully qualified and in lower case, like `example.`. The DNS options

@@ -196,9 +196,7 @@ fn parse_rdata(record_type: RecordType, fields: &[&str], origin: &Name) -> Resul
     }
     let parsed = Parser::new(line, None, Some(origin.clone())).parse();
     let (_, sets) = parsed.map_err(|error| bad(describe_error(&error)))?;
-    let record = sets
-        .values()
-        .find_map(|set| set.records_without_rrsigs().next());
+    let record = sets.values().find_map(|set| set.records_without_rrsigs().next());
     let data = &record.ok_or("the parser found no record")?.data;
     // Data that cannot be encoded, such as an overlong string, would make every answer fail.
     data.to_bytes().map_err(|error| bad(error.to_string()))?;

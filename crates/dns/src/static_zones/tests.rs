@@ -46,10 +46,8 @@ fn error_has_path_line_and_reason() {
         StaticZones::load(&directory).unwrap_err().to_string()
     });
     std::fs::remove_dir_all(&directory).unwrap();
-    let expected = [
-        ":4: unknown type or class \"WHAT\"",
-        ": an SOA record must be present at example.",
-    ];
+    let expected =
+        [":4: unknown type or class \"WHAT\"", ": an SOA record must be present at example."];
     let expected = expected.map(|rest| format!("bad zone file {}{rest}", path.display()));
     assert_eq!(errors, expected);
 }
@@ -68,10 +66,7 @@ fn bad_record_error_has_the_line_number() {
         ("a..b A 192.0.2.1", 4, "\"a..b\" is not a domain name"),
     ]);
     let error = |text: &str| read(text.as_bytes()).err().unwrap();
-    assert_eq!(
-        error("\n@ A 192.0.2.1"),
-        ZoneFileError::at(2, records::NO_TTL)
-    );
+    assert_eq!(error("\n@ A 192.0.2.1"), ZoneFileError::at(2, records::NO_TTL));
     let nameless = error(" 60 A 192.0.2.1");
     assert_eq!(nameless, ZoneFileError::at(1, records::NO_NAME));
 }
@@ -149,10 +144,7 @@ fn valid_file_yields_the_same_records_as_the_hickory_parser() {
     let varied_syntax = "@ 1h soa ns host (1 2 3 4 5)\r\n NS ns\na IN 5 TXT \"x; \\\"y\" z \"\"\n\
         $ORIGIN sub.example.\n MX 1 m\n* A 192.0.2.1\n$TTL 7\n@ 9 CAA 0 issue \"ca\"\n\
         b TXT ( $x @ )\nb TXT ( $x @ )\nc HTTPS 1 . alpn=\"h2,h3\"";
-    for text in [
-        include_str!("../../../../zones/example.zone"),
-        varied_syntax,
-    ] {
+    for text in [include_str!("../../../../zones/example.zone"), varied_syntax] {
         let origin = Name::from_str("example.").ok();
         let parser = hickory_proto::serialize::txt::Parser::new(text, None, origin);
         let (_, sets) = parser.parse().unwrap();
@@ -164,10 +156,7 @@ fn valid_file_yields_the_same_records_as_the_hickory_parser() {
 #[test]
 fn quotes_work_inside_parentheses() {
     let parse = |record| records_of(&format!("{HEAD}{record}"));
-    assert_eq!(
-        parse("a TXT ( \"v=1; k=2\"\n \"p=3\" )"),
-        parse("a TXT \"v=1; k=2\" \"p=3\"")
-    );
+    assert_eq!(parse("a TXT ( \"v=1; k=2\"\n \"p=3\" )"), parse("a TXT \"v=1; k=2\" \"p=3\""));
 }
 
 #[test]

@@ -24,11 +24,9 @@ const OTHER_TYPES: [&str; 5] = ["MX", "TXT", "SRV", "CNAME", "DS"];
 /// Builds a catalog with one instance of `web`, which has four tags, on node `n1`.
 fn single_instance() -> Fixture {
     let mut fixture = Fixture::new();
-    fixture
-        .node("n1", "10.0.0.1")
-        .instance("n1", "web", |service| {
-            service.tags = tags(&["v1.0", "a", "b", "x.y"]);
-        });
+    fixture.node("n1", "10.0.0.1").instance("n1", "web", |service| {
+        service.tags = tags(&["v1.0", "a", "b", "x.y"]);
+    });
     fixture
 }
 
@@ -71,16 +69,8 @@ mod missing_node {
     #[test]
     fn is_nxdomain_for_every_type() {
         let mut fixture = single_instance();
-        for qtype in OTHER_TYPES
-            .into_iter()
-            .chain(["A", "AAAA", "ANY", "NS", "SOA"])
-        {
-            assert!(
-                fixture
-                    .send(&new_query("no.node.consul", qtype))
-                    .is_nxdomain(),
-                "{qtype}"
-            );
+        for qtype in OTHER_TYPES.into_iter().chain(["A", "AAAA", "ANY", "NS", "SOA"]) {
+            assert!(fixture.send(&new_query("no.node.consul", qtype)).is_nxdomain(), "{qtype}");
         }
     }
 }
@@ -123,10 +113,7 @@ mod rfc8020 {
                 if name == "consul" && qtype == "NS" {
                     continue; // the apex has NS records, although there are no servers here
                 }
-                assert!(
-                    fixture.send(&new_query(name, qtype)).is_nodata(),
-                    "{name} {qtype}"
-                );
+                assert!(fixture.send(&new_query(name, qtype)).is_nodata(), "{name} {qtype}");
             }
         }
         for name in [
@@ -143,11 +130,7 @@ mod rfc8020 {
     #[test]
     fn repeated_zone_is_nxdomain() {
         let mut fixture = single_instance();
-        for name in [
-            "consul.consul",
-            "web.service.consul.consul",
-            "0a000001.addr.consul.consul",
-        ] {
+        for name in ["consul.consul", "web.service.consul.consul", "0a000001.addr.consul.consul"] {
             assert!(fixture.send(&new_query(name, "A")).is_nxdomain(), "{name}");
         }
     }
@@ -161,9 +144,7 @@ mod name_without_eligible_instances {
     #[test]
     fn is_nodata_and_says_why() {
         let mut fixture = single_instance();
-        fixture
-            .node("n2", "10.0.0.2")
-            .instance("n2", "web-2", |_| {});
+        fixture.node("n2", "10.0.0.2").instance("n2", "web-2", |_| {});
         fixture.check("n1", "c", Some("web"), Status::Critical);
         fixture.check("n2", "_node_maintenance", None, Status::Critical);
         for qtype in ["A", "SRV", "MX"] {
@@ -177,32 +158,16 @@ mod name_without_eligible_instances {
             assert!(answer.is_nodata());
             assert_eq!(answer.errors(), [(0, "1 instance: 1 critical".to_owned())]);
         }
-        assert!(
-            fixture
-                .send(&new_query("web.service.consul", "A").without_edns())
-                .is_nodata()
-        );
+        assert!(fixture.send(&new_query("web.service.consul", "A").without_edns()).is_nodata());
     }
 
     #[test]
     fn differs_from_a_name_that_matches_nothing() {
         let mut fixture = single_instance();
         fixture.check("n1", "c", None, Status::Critical);
-        assert!(
-            fixture
-                .send(&new_query("nosuch.service.consul", "A"))
-                .is_nxdomain()
-        );
-        assert!(
-            fixture
-                .send(&new_query("nosuch.web.service.consul", "A"))
-                .is_nxdomain()
-        );
-        assert!(
-            fixture
-                .send(&new_query("_web._nosuch.service.consul", "A"))
-                .is_nxdomain()
-        );
+        assert!(fixture.send(&new_query("nosuch.service.consul", "A")).is_nxdomain());
+        assert!(fixture.send(&new_query("nosuch.web.service.consul", "A")).is_nxdomain());
+        assert!(fixture.send(&new_query("_web._nosuch.service.consul", "A")).is_nxdomain());
     }
 }
 
@@ -255,12 +220,7 @@ mod operations {
     #[test]
     fn zone_transfer_is_refused_unless_it_is_configured() {
         let mut fixture = single_instance();
-        for name in [
-            "consul",
-            "web.service.consul",
-            "no.node.consul",
-            "10.in-addr.arpa",
-        ] {
+        for name in ["consul", "web.service.consul", "no.node.consul", "10.in-addr.arpa"] {
             for qtype in ["AXFR", "IXFR"] {
                 let answer = fixture.send(&new_query(name, qtype));
                 assert_eq!(answer.rcode(), ResponseCode::Refused);
@@ -282,13 +242,7 @@ mod rfc6891 {
             let edns = answer.message.edns.unwrap();
             assert_eq!((edns.max_payload(), edns.version()), (1232, 0));
             assert!(!edns.flags().dnssec_ok);
-            assert!(
-                fixture
-                    .send(&new_query(name, "A").without_edns())
-                    .message
-                    .edns
-                    .is_none()
-            );
+            assert!(fixture.send(&new_query(name, "A").without_edns()).message.edns.is_none());
         }
     }
 
@@ -358,23 +312,14 @@ mod addresses {
     fn wrong_family_is_nodata_and_wrong_length_is_nxdomain() {
         let mut fixture = single_instance();
         for qtype in OTHER_TYPES.into_iter().chain(["AAAA"]) {
-            assert!(
-                fixture
-                    .send(&new_query("0a000001.addr.consul", qtype))
-                    .is_nodata(),
-                "{qtype}"
-            );
+            assert!(fixture.send(&new_query("0a000001.addr.consul", qtype)).is_nodata(), "{qtype}");
         }
         let v6 = "00000000000000000000ffff0a000001.addr.consul";
         assert!(fixture.send(&new_query(v6, "A")).is_nodata());
         assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers().len(), 1);
         // Too long, too short, and not hexadecimal.
         for digits in ["0a0000011", "0a00", "0a00000z"] {
-            assert!(
-                fixture
-                    .send(&new_query(&format!("{digits}.addr.consul"), "A"))
-                    .is_nxdomain()
-            );
+            assert!(fixture.send(&new_query(&format!("{digits}.addr.consul"), "A")).is_nxdomain());
         }
     }
 }
@@ -387,12 +332,7 @@ mod other_types_of_a_service {
     fn are_nodata() {
         let mut fixture = single_instance();
         for qtype in ["TXT", "MX", "CNAME", "NS", "SOA", "PTR", "DNSKEY"] {
-            assert!(
-                fixture
-                    .send(&new_query("web.service.consul", qtype))
-                    .is_nodata(),
-                "{qtype}"
-            );
+            assert!(fixture.send(&new_query("web.service.consul", qtype)).is_nodata(), "{qtype}");
         }
     }
 }
@@ -419,11 +359,7 @@ mod alt_domain {
         // Reverse lookups always use the primary zone.
         let answer = fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"));
         assert!(answer.answers()[0].ends_with("PTR n1.node.dc1.consul."));
-        assert!(
-            fixture
-                .send(&new_query("web.service.consul.sub.consul", "A"))
-                .is_nxdomain()
-        );
+        assert!(fixture.send(&new_query("web.service.consul.sub.consul", "A")).is_nxdomain());
     }
 }
 
@@ -438,19 +374,10 @@ mod name_servers {
         let answer = fixture.send(&new_query("NS.consul", "A"));
         assert_eq!(answer.answers(), ["NS.consul. A 10.0.0.1"]);
         assert!(fixture.send(&new_query("ns.consul", "MX")).is_nodata());
-        fixture
-            .node("n7", "10.0.0.7")
-            .instance("n7", "consul", |_| {});
-        assert_eq!(
-            fixture.send(&new_query("ns.consul", "A")).answers(),
-            ["ns.consul. A 10.0.0.7"]
-        );
+        fixture.node("n7", "10.0.0.7").instance("n7", "consul", |_| {});
+        assert_eq!(fixture.send(&new_query("ns.consul", "A")).answers(), ["ns.consul. A 10.0.0.7"]);
         let answer = fixture.send(&new_query("consul", "NS"));
-        let target = answer.answers()[0]
-            .split(' ')
-            .next_back()
-            .unwrap()
-            .to_owned();
+        let target = answer.answers()[0].split(' ').next_back().unwrap().to_owned();
         assert_eq!(
             fixture.send(&new_query(&target, "A")).answers(),
             [format!("{target} A 10.0.0.7")]
@@ -472,18 +399,11 @@ mod reverse_names {
         let negative_answer = |fixture: &mut Fixture, name: &str, qtype: &str| {
             let answer = fixture.send(&new_query(name, qtype));
             assert!(answer.is_authoritative());
-            (
-                answer.is_nodata(),
-                answer.is_nxdomain(),
-                answer.soa_owner().unwrap(),
-            )
+            (answer.is_nodata(), answer.is_nxdomain(), answer.soa_owner().unwrap())
         };
         for qtype in ["A", "TXT", "NS", "SOA"] {
             let nodata = (true, false, "10.in-addr.arpa.".to_owned());
-            assert_eq!(
-                negative_answer(&mut fixture, "1.0.0.10.in-addr.arpa", qtype),
-                nodata
-            );
+            assert_eq!(negative_answer(&mut fixture, "1.0.0.10.in-addr.arpa", qtype), nodata);
         }
         let nxdomain = |apex: &str| (false, true, apex.to_owned());
         let nodata = |apex: &str| (true, false, apex.to_owned());
@@ -497,11 +417,7 @@ mod reverse_names {
             ("in-addr.arpa", nodata("in-addr.arpa.")),
             ("8.b.d.0.ip6.arpa", nodata("ip6.arpa.")),
         ] {
-            assert_eq!(
-                negative_answer(&mut fixture, name, "PTR"),
-                expected,
-                "{name}"
-            );
+            assert_eq!(negative_answer(&mut fixture, name, "PTR"), expected, "{name}");
         }
         let apex = fixture.send(&new_query("10.in-addr.arpa", "SOA"));
         assert!(
@@ -535,11 +451,7 @@ mod unencodable_records {
         let answer =
             fixture.send(&new_query(&format!("web.service.{zone}"), "A").with_edns_size(4096));
         assert_eq!(answer.answers().len(), 2);
-        assert!(
-            fixture
-                .send(&new_query(&format!("bad.node.{zone}"), "A"))
-                .is_nodata()
-        );
+        assert!(fixture.send(&new_query(&format!("bad.node.{zone}"), "A")).is_nodata());
     }
 
     #[test]
@@ -552,10 +464,7 @@ mod unencodable_records {
         assert!(answer.bytes.len() > 512);
         // Metadata that does not fit must not displace the SRV record.
         assert_eq!(
-            fixture
-                .send(&new_query("web.service.consul", "SRV").without_edns())
-                .answers()
-                .len(),
+            fixture.send(&new_query("web.service.consul", "SRV").without_edns()).answers().len(),
             1
         );
     }
@@ -593,18 +502,9 @@ mod chains {
     #[test]
     fn are_resolved_with_the_query_type() {
         let mut fixture = chain(&[("a", "n1.node.consul")]);
-        assert_eq!(
-            fixture
-                .send(&new_query("a.service.consul", "A"))
-                .answers()
-                .len(),
-            2
-        );
+        assert_eq!(fixture.send(&new_query("a.service.consul", "A")).answers().len(), 2);
         let answer = fixture.send(&new_query("a.service.consul", "AAAA"));
-        assert_eq!(
-            answer.answers(),
-            ["a.service.consul. CNAME n1.node.consul."]
-        );
+        assert_eq!(answer.answers(), ["a.service.consul. CNAME n1.node.consul."]);
         assert_eq!(answer.soa_owner().as_deref(), Some("node.consul."));
     }
 
@@ -618,38 +518,14 @@ mod chains {
             ("e", "n1.node.consul"),
         ]);
         // From `a`, the worker stops after four CNAMEs. From `c`, three CNAMEs and the address fit.
-        assert_eq!(
-            fixture
-                .send(&new_query("a.service.consul", "A"))
-                .answers()
-                .len(),
-            4
-        );
-        assert_eq!(
-            fixture
-                .send(&new_query("c.service.consul", "A"))
-                .answers()
-                .len(),
-            4
-        );
-        assert_eq!(
-            fixture
-                .send(&new_query("e.service.consul", "A"))
-                .answers()
-                .len(),
-            2
-        );
+        assert_eq!(fixture.send(&new_query("a.service.consul", "A")).answers().len(), 4);
+        assert_eq!(fixture.send(&new_query("c.service.consul", "A")).answers().len(), 4);
+        assert_eq!(fixture.send(&new_query("e.service.consul", "A")).answers().len(), 2);
         for (name, qtype, is_complete) in [("a", "A", false), ("c", "A", true), ("c", "AAAA", true)]
         {
-            let step = fixture.next_step(
-                "127.0.0.1",
-                &new_query(&format!("{name}.service.consul"), qtype),
-            );
-            assert_eq!(
-                matches!(step, Action::Send(_)),
-                is_complete,
-                "{name} {qtype}"
-            );
+            let step = fixture
+                .next_step("127.0.0.1", &new_query(&format!("{name}.service.consul"), qtype));
+            assert_eq!(matches!(step, Action::Send(_)), is_complete, "{name} {qtype}");
         }
     }
 
@@ -664,20 +540,8 @@ mod chains {
         let question = new_query("a.service.consul", "A");
         // One CNAME record, plus three addresses, which is the default limit for a client without
         // EDNS.
-        assert_eq!(
-            fixture
-                .send(&question.clone().without_edns())
-                .answers()
-                .len(),
-            4
-        );
-        assert!(
-            fixture
-                .send(&question.clone().with_edns_size(600))
-                .bytes
-                .len()
-                <= 600
-        );
+        assert_eq!(fixture.send(&question.clone().without_edns()).answers().len(), 4);
+        assert!(fixture.send(&question.clone().with_edns_size(600)).bytes.len() <= 600);
         assert_eq!(fixture.send(&question.over_tcp()).answers().len(), 61);
     }
 }
@@ -701,26 +565,10 @@ mod rfc8914 {
     #[test]
     fn answers_are_stale_after_five_seconds_without_a_leader() {
         let mut fixture = with_freshness(Freshness::fresh());
-        assert!(
-            fixture
-                .send(&new_query("n1.node.consul", "A"))
-                .errors()
-                .is_empty()
-        );
-        fixture
-            .sources
-            .freshness
-            .set_last_contact(Duration::from_secs(4));
-        assert!(
-            fixture
-                .send(&new_query("n1.node.consul", "A"))
-                .errors()
-                .is_empty()
-        );
-        fixture
-            .sources
-            .freshness
-            .set_last_contact(Duration::from_secs(6));
+        assert!(fixture.send(&new_query("n1.node.consul", "A")).errors().is_empty());
+        fixture.sources.freshness.set_last_contact(Duration::from_secs(4));
+        assert!(fixture.send(&new_query("n1.node.consul", "A")).errors().is_empty());
+        fixture.sources.freshness.set_last_contact(Duration::from_secs(6));
         let codes = |fixture: &mut Fixture, name: &str| -> Vec<u16> {
             let errors = fixture.send(&new_query(name, "A")).errors();
             errors.into_iter().map(|(code, _)| code).collect()
@@ -742,29 +590,13 @@ mod rfc8914 {
             fixture.send(&new_query(name, qtype));
             fixture.responder.summary()
         };
-        let srv = |stale| QuerySummary {
-            qtype: Some(33),
-            stale,
-            ..QuerySummary::default()
-        };
-        assert_eq!(
-            summary_of(&mut fixture, "web.service.consul", "SRV"),
-            srv(false)
-        );
+        let srv = |stale| QuerySummary { qtype: Some(33), stale, ..QuerySummary::default() };
+        assert_eq!(summary_of(&mut fixture, "web.service.consul", "SRV"), srv(false));
         assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
-        fixture
-            .sources
-            .freshness
-            .set_last_contact(Duration::from_secs(6));
-        assert_eq!(
-            summary_of(&mut fixture, "web.service.consul", "SRV"),
-            srv(true)
-        );
+        fixture.sources.freshness.set_last_contact(Duration::from_secs(6));
+        assert_eq!(summary_of(&mut fixture, "web.service.consul", "SRV"), srv(true));
         // An answer that does not come from the catalog is never stale, even after a stale answer.
-        assert_eq!(
-            summary_of(&mut fixture, "0a000001.addr.consul", "SRV"),
-            srv(false)
-        );
+        assert_eq!(summary_of(&mut fixture, "0a000001.addr.consul", "SRV"), srv(false));
         assert_eq!(summary_of(&mut fixture, "example.org", "SRV"), srv(false));
         let mut non_query = new_query("n1.node.consul", "A").encode();
         non_query[2] |= 0x20; // Not a QUERY.
@@ -776,31 +608,16 @@ mod rfc8914 {
     fn above_max_stale_the_leader_is_consulted_first() {
         let mut fixture = with_freshness(Freshness::fresh());
         fixture.reload(|options| options.max_stale = Duration::from_secs(10));
-        fixture
-            .sources
-            .freshness
-            .set_last_contact(Duration::from_secs(60));
+        fixture.sources.freshness.set_last_contact(Duration::from_secs(60));
         let query = new_query("n1.node.consul", "A").encode();
-        assert_eq!(
-            fixture.send_raw(&query, Transport::Udp),
-            Err(Action::SlowPath)
-        );
-        assert_eq!(
-            fixture
-                .send(&new_query("0a000001.addr.consul", "A"))
-                .answers()
-                .len(),
-            1
-        );
+        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
+        assert_eq!(fixture.send(&new_query("0a000001.addr.consul", "A")).answers().len(), 1);
         // If the leader is unreachable, the server answers from its own stale state.
         let answer = fixture.send_without_upstream(&query);
         assert_eq!((answer.answers().len(), answer.errors()[0].0), (1, 3));
         fixture.reload(|options| options.allow_stale = false);
         fixture.sources.freshness.set_last_contact(Duration::ZERO);
-        assert_eq!(
-            fixture.send_raw(&query, Transport::Udp),
-            Err(Action::SlowPath)
-        );
+        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.rcode(), ResponseCode::ServFail);
         assert_eq!(answer.errors()[0].0, 22);
@@ -809,78 +626,42 @@ mod rfc8914 {
     #[test]
     fn catalog_queries_wait_and_then_fail_until_state_is_loaded() {
         let mut fixture = with_freshness(Freshness::new());
-        for name in [
-            "n1.node.consul",
-            "web.service.consul",
-            "1.0.0.10.in-addr.arpa",
-        ] {
+        for name in ["n1.node.consul", "web.service.consul", "1.0.0.10.in-addr.arpa"] {
             let query = new_query(name, "A").encode();
-            assert_eq!(
-                fixture.send_raw(&query, Transport::Udp),
-                Err(Action::SlowPath)
-            );
+            assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
             let answer = fixture.send_without_upstream(&query);
             assert_eq!(answer.rcode(), ResponseCode::ServFail);
             assert_eq!(answer.errors(), [(14, String::new())]);
             assert!(answer.is_authoritative());
         }
-        assert_eq!(
-            fixture
-                .send(&new_query("0a000001.addr.consul", "A"))
-                .answers()
-                .len(),
-            1
-        );
-        assert_eq!(
-            fixture.send(&new_query("com", "A")).rcode(),
-            ResponseCode::Refused
-        );
+        assert_eq!(fixture.send(&new_query("0a000001.addr.consul", "A")).answers().len(), 1);
+        assert_eq!(fixture.send(&new_query("com", "A")).rcode(), ResponseCode::Refused);
         // The zone's own records do not need a catalog.
         let apex = fixture.send(&new_query("consul", "SOA"));
         assert_eq!((apex.answers().len(), apex.errors().len()), (1, 0));
         for (name, qtype) in [("consul", "A"), ("service.consul", "A")] {
             let answer = fixture.send(&new_query(name, qtype));
-            assert!(
-                answer.is_nodata() && answer.errors().is_empty(),
-                "{name} {qtype}"
-            );
+            assert!(answer.is_nodata() && answer.errors().is_empty(), "{name} {qtype}");
         }
         // The list of datacenters is not known yet.
         let remote = new_query("web.service.dc9.consul", "A");
-        assert_eq!(
-            fixture.send_without_upstream(&remote.encode()).errors(),
-            [(14, String::new())]
-        );
+        assert_eq!(fixture.send_without_upstream(&remote.encode()).errors(), [(14, String::new())]);
         fixture.sources.freshness.set_loaded();
         assert_eq!(fixture.send(&remote).rcode(), ResponseCode::NXDomain);
-        assert_eq!(
-            fixture
-                .send(&new_query("n1.node.consul", "A"))
-                .answers()
-                .len(),
-            1
-        );
+        assert_eq!(fixture.send(&new_query("n1.node.consul", "A")).answers().len(), 1);
     }
 
     #[test]
     fn unreachable_datacenter_is_servfail_not_nxdomain() {
         let mut fixture = Fixture::new();
         fixture.sources.datacenters.set(["dc2".parse().unwrap()]);
-        for name in [
-            "web.service.DC2.consul",
-            "n1.node.dc2.consul",
-            "_web._tcp.dc2.consul",
-        ] {
+        for name in ["web.service.DC2.consul", "n1.node.dc2.consul", "_web._tcp.dc2.consul"] {
             let answer = fixture.send_without_upstream(&new_query(name, "SRV").encode());
             assert_eq!(answer.rcode(), ResponseCode::ServFail);
             assert_eq!(answer.errors()[0].0, 22);
             assert!(answer.is_authoritative() && answer.authorities().is_empty());
         }
-        assert!(
-            fixture
-                .send(&new_query("service.dc2.consul", "A"))
-                .is_nodata()
-        );
+        assert!(fixture.send(&new_query("service.dc2.consul", "A")).is_nodata());
     }
 
     #[test]
@@ -918,15 +699,12 @@ mod several_tags {
     #[test]
     fn match_one_dotted_tag_or_else_every_tag() {
         let mut fixture = single_instance();
-        fixture
-            .node("n2", "10.0.0.2")
-            .instance("n2", "web-2", |service| {
-                service.tags = tags(&["A", "b.a"]);
-            });
+        fixture.node("n2", "10.0.0.2").instance("n2", "web-2", |service| {
+            service.tags = tags(&["A", "b.a"]);
+        });
         let addresses = |fixture: &mut Fixture, name: &str| -> Vec<String> {
-            let answers = fixture
-                .send(&new_query(&format!("{name}.service.consul"), "A"))
-                .answers();
+            let answers =
+                fixture.send(&new_query(&format!("{name}.service.consul"), "A")).answers();
             let address_of = |text: &String| text.rsplit(' ').next().unwrap().to_owned();
             answers.iter().map(address_of).collect()
         };
@@ -934,11 +712,7 @@ mod several_tags {
         assert_eq!(addresses(&mut fixture, "a.B.web"), ["10.0.0.1"]);
         assert_eq!(addresses(&mut fixture, "b.a.web"), ["10.0.0.2"]);
         assert_eq!(addresses(&mut fixture, "x.y.web"), ["10.0.0.1"]);
-        assert!(
-            fixture
-                .send(&new_query("a.nosuch.web.service.consul", "A"))
-                .is_nxdomain()
-        );
+        assert!(fixture.send(&new_query("a.nosuch.web.service.consul", "A")).is_nxdomain());
         let answer = fixture.send(&new_query("a.b.web.service.consul", "SRV"));
         assert_eq!(answer.answers().len(), 1);
         assert_eq!(answer.additionals(), ["n1.node.dc1.consul. A 10.0.0.1"]);
@@ -951,11 +725,7 @@ mod several_tags {
         for number in 0..600 {
             fixture.instance("n1", &format!("web-{number}"), |service| {
                 service.name = "web".parse().unwrap();
-                service.tags = tags(if number == 7 {
-                    &["a", "b"]
-                } else {
-                    &["a", "c"]
-                });
+                service.tags = tags(if number == 7 { &["a", "b"] } else { &["a", "c"] });
                 service.address = Address::from_text("10.1.0.7");
             });
         }
@@ -964,19 +734,13 @@ mod several_tags {
         let answer = fixture.send(&new_query("a.b.web.service.consul", "A"));
         assert_eq!(answer.answers(), ["a.b.web.service.consul. A 10.1.0.7"]);
         let query = new_query("a.c.web.service.consul", "A").encode();
-        assert_eq!(
-            fixture.send_raw(&query, Transport::Udp),
-            Err(Action::SlowPath)
-        );
+        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.answers(), ["a.c.web.service.consul. A 10.1.0.7"]);
         // If the service has an unhealthy instance, all its instances may have to be scanned.
         fixture.check("n1", "down", Some("web-7"), Status::Critical);
         let query = new_query("a.b.web.service.consul", "A").encode();
-        assert_eq!(
-            fixture.send_raw(&query, Transport::Udp),
-            Err(Action::SlowPath)
-        );
+        assert_eq!(fixture.send_raw(&query, Transport::Udp), Err(Action::SlowPath));
         let answer = fixture.send_without_upstream(&query);
         assert_eq!(answer.rcode(), ResponseCode::NoError);
         assert!(answer.answers().is_empty());
@@ -996,17 +760,11 @@ mod any {
         fixture.instance("n6", "web-6", |_| {});
         let answer = fixture.send(&new_query("web.service.consul", "ANY"));
         let name = "web.service.consul.";
-        let both = [
-            format!("{name} A 10.0.0.1"),
-            format!("{name} AAAA 2001:db8::6"),
-        ];
+        let both = [format!("{name} A 10.0.0.1"), format!("{name} AAAA 2001:db8::6")];
         assert_eq!(answer.answers(), both);
         let answer = fixture.send(&new_query("n6.node.consul", "ANY"));
         let name = "n6.node.consul.";
-        let all = [
-            format!("{name} AAAA 2001:db8::6"),
-            format!("{name} TXT k=v"),
-        ];
+        let all = [format!("{name} AAAA 2001:db8::6"), format!("{name} TXT k=v")];
         assert_eq!(answer.answers(), all);
     }
 }
@@ -1019,22 +777,10 @@ mod soa_and_ns {
     fn are_at_the_apex_only() {
         let mut fixture = single_instance();
         for qtype in ["SOA", "NS"] {
-            for name in [
-                "web.service.consul",
-                "service.consul",
-                "n1.node.consul",
-                "ns.consul",
-            ] {
-                assert!(
-                    fixture.send(&new_query(name, qtype)).is_nodata(),
-                    "{name} {qtype}"
-                );
+            for name in ["web.service.consul", "service.consul", "n1.node.consul", "ns.consul"] {
+                assert!(fixture.send(&new_query(name, qtype)).is_nodata(), "{name} {qtype}");
             }
-            assert!(
-                fixture
-                    .send(&new_query("no.service.consul", qtype))
-                    .is_nxdomain()
-            );
+            assert!(fixture.send(&new_query("no.service.consul", qtype)).is_nxdomain());
         }
     }
 }
@@ -1063,11 +809,7 @@ mod rfc2181 {
         fixture.check("n1", "c", Some("web"), Status::Critical);
         for qtype in ["A", "AAAA", "ANY", "TXT", "MX", "CNAME"] {
             let answers = fixture.send(&new_query(name, qtype)).answers();
-            assert_eq!(
-                answers,
-                [format!("{name}. CNAME www.example.com.")],
-                "{qtype}"
-            );
+            assert_eq!(answers, [format!("{name}. CNAME www.example.com.")], "{qtype}");
         }
         assert!(fixture.send(&new_query(name, "SRV")).answers()[0].contains(" SRV "));
     }
@@ -1076,14 +818,10 @@ mod rfc2181 {
     fn cname_points_to_a_random_one_of_several_host_names() {
         let mut fixture = Fixture::new();
         fixture.node("n1", "a.example").node("n2", "b.example");
-        fixture
-            .instance("n1", "web-1", |_| {})
-            .instance("n2", "web-2", |_| {});
+        fixture.instance("n1", "web-1", |_| {}).instance("n2", "web-2", |_| {});
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..100 {
-            let answers = fixture
-                .send(&new_query("web.service.consul", "A"))
-                .answers();
+            let answers = fixture.send(&new_query("web.service.consul", "A")).answers();
             assert_eq!(answers.len(), 1);
             seen.extend(answers);
         }
@@ -1117,16 +855,8 @@ mod client_derived_names {
             "_MongoDB._TCP.orders.service.dc1.consul",
             "_kerberos._udp.orders.service.consul",
         ] {
-            assert_eq!(
-                fixture.send(&new_query(name, "SRV")).answers().len(),
-                2,
-                "{name}"
-            );
-            assert_eq!(
-                fixture.send(&new_query(name, "A")).answers().len(),
-                1,
-                "{name}"
-            );
+            assert_eq!(fixture.send(&new_query(name, "SRV")).answers().len(), 2, "{name}");
+            assert_eq!(fixture.send(&new_query(name, "A")).answers().len(), 1, "{name}");
         }
         let tagged = "_mongodb._tcp.primary.orders.service.consul";
         assert_eq!(fixture.send(&new_query(tagged, "SRV")).answers().len(), 1);
@@ -1135,10 +865,7 @@ mod client_derived_names {
             "_mongodb._tls.orders.service.consul",
             "mongodb._tcp.orders.service.consul",
         ] {
-            assert!(
-                fixture.send(&new_query(name, "SRV")).is_nxdomain(),
-                "{name}"
-            );
+            assert!(fixture.send(&new_query(name, "SRV")).is_nxdomain(), "{name}");
         }
         // An instance that has `_mongodb._tcp` as a tag takes precedence.
         fixture.instance("n1", "orders-3", |service| {
@@ -1157,21 +884,12 @@ mod client_derived_names {
         let targets = ["0a000001.orders.service.consul.", v6];
         let records = targets.map(|target| format!("{name}. SRV 1 1 80 {target}"));
         assert_eq!(answer.answers(), records);
-        let addresses = [
-            format!("{} A 10.0.0.1", targets[0]),
-            format!("{v6} AAAA 2001:db8::6"),
-        ];
+        let addresses = [format!("{} A 10.0.0.1", targets[0]), format!("{v6} AAAA 2001:db8::6")];
         assert_eq!(answer.additionals(), addresses);
         // Each target resolves only to the address that it encodes.
-        assert_eq!(
-            fixture.send(&new_query(targets[0], "A")).answers(),
-            [&*addresses[0]]
-        );
+        assert_eq!(fixture.send(&new_query(targets[0], "A")).answers(), [&*addresses[0]]);
         assert!(fixture.send(&new_query(targets[0], "AAAA")).is_nodata());
-        assert_eq!(
-            fixture.send(&new_query(v6, "AAAA")).answers(),
-            [&*addresses[1]]
-        );
+        assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers(), [&*addresses[1]]);
         // A hex label resolves only if it is the address of an instance of that service. Otherwise
         // a removed tag, such as a commit hash, would be mistaken for an address.
         for missing in ["0a000001.nosuch", "3f2a91bc.orders", "0a000001.x.orders"] {
@@ -1183,10 +901,7 @@ mod client_derived_names {
             service.tags = tags(&["0A000001"]);
         });
         assert!(fixture.send(&new_query(targets[0], "A")).is_nodata());
-        assert_eq!(
-            fixture.send(&new_query(targets[0], "AAAA")).answers().len(),
-            1
-        );
+        assert_eq!(fixture.send(&new_query(targets[0], "AAAA")).answers().len(), 1);
     }
 
     #[test]
@@ -1197,10 +912,7 @@ mod client_derived_names {
             let name = format!("_x.{protocol}.orders.service.consul");
             fixture.send(&new_query(&name, "SRV")).answers().len()
         };
-        assert_eq!(
-            (answers(&mut fixture, "_udp"), answers(&mut fixture, "_tcp")),
-            (1, 2)
-        );
+        assert_eq!((answers(&mut fixture, "_udp"), answers(&mut fixture, "_tcp")), (1, 2));
     }
 }
 
@@ -1241,16 +953,10 @@ mod hyphens {
             let answer = fixture.send(&new_query(name, "A"));
             assert_eq!(answer.answers(), [format!("{name}. A 10.0.0.1")]);
         }
-        assert!(
-            fixture
-                .send(&new_query("my-apps.service.consul", "A"))
-                .is_nxdomain()
-        );
-        fixture
-            .node("n2", "10.0.0.2")
-            .instance("n2", "x", |service| {
-                service.name = "my-app".parse().unwrap();
-            });
+        assert!(fixture.send(&new_query("my-apps.service.consul", "A")).is_nxdomain());
+        fixture.node("n2", "10.0.0.2").instance("n2", "x", |service| {
+            service.name = "my-app".parse().unwrap();
+        });
         let answer = fixture.send(&new_query("my-app.service.consul", "A"));
         assert_eq!(answer.answers(), ["my-app.service.consul. A 10.0.0.2"]);
     }

@@ -72,11 +72,7 @@ pub(crate) fn wire(name: &str) -> Vec<u8> {
     let escaped = name.trim_end_matches('.').replace("\\.", "\u{1}");
     for label in escaped.split('.').filter(|label| !label.is_empty()) {
         bytes.push(u8::try_from(label.len()).unwrap());
-        bytes.extend(
-            label
-                .bytes()
-                .map(|byte| if byte == 1 { b'.' } else { byte }),
-        );
+        bytes.extend(label.bytes().map(|byte| if byte == 1 { b'.' } else { byte }));
     }
     bytes.push(0);
     bytes
@@ -134,10 +130,7 @@ impl Answer {
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let message =
             Message::from_vec(bytes).unwrap_or_else(|error| panic!("{error} in {bytes:02x?}"));
-        Self {
-            message,
-            bytes: bytes.to_vec(),
-        }
+        Self { message, bytes: bytes.to_vec() }
     }
 
     pub(crate) fn rcode(&self) -> ResponseCode {
@@ -271,9 +264,7 @@ impl Fixture {
             settings: Arc::clone(self.sources.settings.load().transfer_settings().unwrap()),
         };
         let command = Command::new(0, [herald_store::Operation::Zone(version)]);
-        self.writer
-            .apply(vec![(self.writer.applied().next(), command)])
-            .unwrap();
+        self.writer.apply(vec![(self.writer.applied().next(), command)]).unwrap();
         self
     }
 
@@ -389,10 +380,8 @@ impl Fixture {
     pub(crate) fn send_from(&mut self, client: IpAddr, query: &TestQuery) -> Answer {
         let bytes = query.encode();
         self.buffer[..bytes.len()].copy_from_slice(&bytes);
-        let received = ReceivedQuery {
-            source: (client, 5353).into(),
-            ..received(&bytes, query.transport)
-        };
+        let received =
+            ReceivedQuery { source: (client, 5353).into(), ..received(&bytes, query.transport) };
         let reply = self.responder.handle(&received, &mut self.buffer);
         let Action::Send(length) = reply else {
             panic!("{reply:?} to {query:?}");
@@ -467,19 +456,12 @@ pub(crate) fn tags(tags: &[&str]) -> Arc<[Arc<str>]> {
 
 /// Adds a tagged address to an instance.
 pub(crate) fn add_tagged_address(service: &mut Service, label: &str, address: &str) {
-    let tagged = TaggedAddress {
-        address: Address::from_text(address),
-        port: service.port,
-    };
+    let tagged = TaggedAddress { address: Address::from_text(address), port: service.port };
     let addresses = service.tagged_addresses.get_or_insert_default();
     addresses.insert(label.into(), tagged);
 }
 
 /// Builds metadata from key-value pairs.
 pub(crate) fn meta(pairs: &[(&str, &str)]) -> Meta {
-    Meta::from_pairs(
-        pairs
-            .iter()
-            .map(|(k, v)| ((*k).to_owned(), (*v).to_owned())),
-    )
+    Meta::from_pairs(pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())))
 }

@@ -34,10 +34,7 @@ fn service_answers_a_and_srv_queries() {
     assert!(answer.is_authoritative() && !answer.is_truncated());
     assert_eq!(
         answer.answers(),
-        [
-            "web.service.consul. A 10.0.0.1",
-            "web.service.consul. A 10.1.0.2"
-        ]
+        ["web.service.consul. A 10.0.0.1", "web.service.consul. A 10.1.0.2"]
     );
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
@@ -49,10 +46,7 @@ fn service_answers_a_and_srv_queries() {
     );
     assert_eq!(
         answer.additionals(),
-        [
-            "0a010002.addr.dc1.consul. A 10.1.0.2",
-            "n1.node.dc1.consul. A 10.0.0.1",
-        ]
+        ["0a010002.addr.dc1.consul. A 10.1.0.2", "n1.node.dc1.consul. A 10.0.0.1",]
     );
 }
 
@@ -60,10 +54,7 @@ fn service_answers_a_and_srv_queries() {
 fn question_letter_case_is_echoed() {
     let mut fixture = web();
     let answer = fixture.send(&new_query("wEb.SeRvIcE.dC1.ConSul", "SRV"));
-    assert_eq!(
-        answer.message.queries[0].name.to_string(),
-        "wEb.SeRvIcE.dC1.ConSul."
-    );
+    assert_eq!(answer.message.queries[0].name.to_string(), "wEb.SeRvIcE.dC1.ConSul.");
     assert_eq!(answer.answers().len(), 2);
     assert!(answer.answers()[0].starts_with("wEb.SeRvIcE.dC1.ConSul. SRV"));
     // Names that the server generates, such as SRV targets, do not copy the case of the question.
@@ -82,16 +73,8 @@ fn tags_and_datacenters_narrow_a_service() {
         let answer = fixture.send(&new_query(name, "A"));
         assert_eq!(answer.answers(), [format!("{name}. A {address}")]);
     }
-    for name in [
-        "_web._tcp.service.consul",
-        "_web._TCP.service.consul",
-        "_web._.service.consul",
-    ] {
-        assert_eq!(
-            fixture.send(&new_query(name, "A")).answers().len(),
-            2,
-            "{name}"
-        );
+    for name in ["_web._tcp.service.consul", "_web._TCP.service.consul", "_web._.service.consul"] {
+        assert_eq!(fixture.send(&new_query(name, "A")).answers().len(), 2, "{name}");
     }
     for name in [
         "nosuch.web.service.consul",
@@ -110,38 +93,20 @@ fn tags_and_datacenters_narrow_a_service() {
 #[test]
 fn srv_names_may_omit_the_service_keyword() {
     let mut fixture = web();
-    for name in [
-        "_web._tcp.consul",
-        "_web._tcp.dc1.consul",
-        "_web._prod.consul",
-    ] {
-        assert!(
-            !fixture.send(&new_query(name, "SRV")).answers().is_empty(),
-            "{name}"
-        );
+    for name in ["_web._tcp.consul", "_web._tcp.dc1.consul", "_web._prod.consul"] {
+        assert!(!fixture.send(&new_query(name, "SRV")).answers().is_empty(), "{name}");
         assert!(fixture.send(&new_query(name, "A")).is_nodata(), "{name}");
     }
-    assert!(
-        fixture
-            .send(&new_query("_nosuch._tcp.consul", "SRV"))
-            .is_nxdomain()
-    );
-    assert!(
-        fixture
-            .send(&new_query("_nosuch._tcp.consul", "A"))
-            .is_nxdomain()
-    );
+    assert!(fixture.send(&new_query("_nosuch._tcp.consul", "SRV")).is_nxdomain());
+    assert!(fixture.send(&new_query("_nosuch._tcp.consul", "A")).is_nxdomain());
 }
 
 #[test]
 fn unsupported_forms_are_nxdomain() {
     let mut fixture = web();
-    for name in [
-        "web.connect.consul",
-        "web.ingress.consul",
-        "web.virtual.consul",
-        "web.query.dc9.consul",
-    ] {
+    for name in
+        ["web.connect.consul", "web.ingress.consul", "web.virtual.consul", "web.query.dc9.consul"]
+    {
         assert!(fixture.send(&new_query(name, "A")).is_nxdomain(), "{name}");
     }
 }
@@ -149,31 +114,18 @@ fn unsupported_forms_are_nxdomain() {
 #[test]
 fn worker_defers_prepared_queries_to_the_slow_path() {
     let (mut fixture, query) = (web(), new_query("web.query.consul", "A").encode());
-    assert_eq!(
-        fixture.send_raw(&query, crate::Transport::Udp),
-        Err(Action::SlowPath)
-    );
+    assert_eq!(fixture.send_raw(&query, crate::Transport::Udp), Err(Action::SlowPath));
     assert!(fixture.send_without_upstream(&query).is_nxdomain());
 }
 
 #[test]
 fn service_with_a_dot_in_its_name_does_not_resolve() {
     let mut fixture = Fixture::new();
-    fixture
-        .node("n1", "10.0.0.1")
-        .instance("n1", "web", |service| {
-            service.name = "a.b".parse().unwrap();
-        });
-    assert!(
-        fixture
-            .send(&new_query("a.b.service.consul", "A"))
-            .is_nxdomain()
-    );
-    assert!(
-        fixture
-            .send(&new_query("a\\.b.service.consul", "A"))
-            .is_nxdomain()
-    );
+    fixture.node("n1", "10.0.0.1").instance("n1", "web", |service| {
+        service.name = "a.b".parse().unwrap();
+    });
+    assert!(fixture.send(&new_query("a.b.service.consul", "A")).is_nxdomain());
+    assert!(fixture.send(&new_query("a\\.b.service.consul", "A")).is_nxdomain());
 }
 
 #[test]
@@ -183,20 +135,13 @@ fn node_name_resolves_to_address_and_metadata() {
         node.meta = meta(&[("rack", "7"), ("rfc1035-text", "plain")]);
     });
     let name = "foo.bar.node.consul";
-    assert_eq!(
-        fixture.send(&new_query(name, "A")).answers(),
-        [format!("{name}. A 10.0.0.9")]
-    );
+    assert_eq!(fixture.send(&new_query(name, "A")).answers(), [format!("{name}. A 10.0.0.9")]);
     // As in Consul, a key that starts with `rfc1035-` yields only its value.
     let texts = [format!("{name}. TXT plain"), format!("{name}. TXT rack=7")];
     assert_eq!(fixture.send(&new_query(name, "A")).additionals(), texts);
     assert_eq!(fixture.send(&new_query(name, "TXT")).answers(), texts);
     assert_eq!(fixture.send(&new_query(name, "ANY")).answers().len(), 3);
-    assert!(
-        fixture
-            .send(&new_query("foo\\.bar.node.consul", "A"))
-            .is_nxdomain()
-    );
+    assert!(fixture.send(&new_query("foo\\.bar.node.consul", "A")).is_nxdomain());
     let answer = fixture.send(&new_query(name, "AAAA"));
     assert!(answer.is_nodata());
     assert_eq!(answer.additionals(), texts);
@@ -210,70 +155,37 @@ fn node_name_resolves_to_address_and_metadata() {
 fn critical_node_still_resolves() {
     let mut fixture = web();
     fixture.check("n1", "serfHealth", None, Status::Critical);
-    assert_eq!(
-        fixture
-            .send(&new_query("n1.node.consul", "A"))
-            .answers()
-            .len(),
-        1
-    );
+    assert_eq!(fixture.send(&new_query("n1.node.consul", "A")).answers().len(), 1);
     // The node's service instance is excluded, though.
-    assert_eq!(
-        fixture
-            .send(&new_query("web.service.consul", "A"))
-            .answers()
-            .len(),
-        1
-    );
+    assert_eq!(fixture.send(&new_query("web.service.consul", "A")).answers().len(), 1);
 }
 
 #[test]
 fn addr_names_resolve_to_their_address() {
     let mut fixture = Fixture::new();
     let v4 = "0A000001.addr.consul";
-    assert_eq!(
-        fixture.send(&new_query(v4, "A")).answers(),
-        [format!("{v4}. A 10.0.0.1")]
-    );
+    assert_eq!(fixture.send(&new_query(v4, "A")).answers(), [format!("{v4}. A 10.0.0.1")]);
     let v6 = "20010db8000000000000000000000001.addr.anywhere.consul";
-    assert_eq!(
-        fixture.send(&new_query(v6, "AAAA")).answers(),
-        [format!("{v6}. AAAA 2001:db8::1")]
-    );
+    assert_eq!(fixture.send(&new_query(v6, "AAAA")).answers(), [format!("{v6}. AAAA 2001:db8::1")]);
     assert_eq!(fixture.send(&new_query(v6, "ANY")).answers().len(), 1);
-    assert!(
-        fixture
-            .send(&new_query("x.0a000001.addr.consul", "A"))
-            .is_nxdomain()
-    );
+    assert!(fixture.send(&new_query("x.0a000001.addr.consul", "A")).is_nxdomain());
 }
 
 #[test]
 fn reverse_lookup_prefers_nodes_to_services() {
     let mut fixture = web();
     // `N0` shares its address with `n1`.
-    fixture
-        .node("N0", "10.0.0.1")
-        .instance("n2", "db", |service| {
-            service.address = Address::from_text("2001:db8::1");
-        });
+    fixture.node("N0", "10.0.0.1").instance("n2", "db", |service| {
+        service.address = Address::from_text("2001:db8::1");
+    });
     fixture.check("n1", "serfHealth", None, Status::Critical);
     let answer = fixture.send(&new_query("1.0.0.10.IN-addr.arpa", "PTR"));
-    assert_eq!(
-        answer.answers(),
-        ["1.0.0.10.IN-addr.arpa. PTR N0.node.dc1.consul."]
-    );
+    assert_eq!(answer.answers(), ["1.0.0.10.IN-addr.arpa. PTR N0.node.dc1.consul."]);
     let answer = fixture.send(&new_query("2.0.1.10.in-addr.arpa", "PTR"));
-    assert_eq!(
-        answer.answers(),
-        ["2.0.1.10.in-addr.arpa. PTR web.service.dc1.consul."]
-    );
+    assert_eq!(answer.answers(), ["2.0.1.10.in-addr.arpa. PTR web.service.dc1.consul."]);
     let digits = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2";
     let answer = fixture.send(&new_query(&format!("{digits}.ip6.arpa"), "ANY"));
-    assert_eq!(
-        answer.answers(),
-        [format!("{digits}.ip6.arpa. PTR db.service.dc1.consul.")]
-    );
+    assert_eq!(answer.answers(), [format!("{digits}.ip6.arpa. PTR db.service.dc1.consul.")]);
 }
 
 #[test]
@@ -294,15 +206,9 @@ fn static_zone_names_are_deferred_to_the_slow_path() {
     });
     for name in ["www.example", "example", "a.STATIC.consul"] {
         let query = new_query(name, "A").encode();
-        assert_eq!(
-            fixture.send_raw(&query, crate::Transport::Udp),
-            Err(Action::SlowPath)
-        );
+        assert_eq!(fixture.send_raw(&query, crate::Transport::Udp), Err(Action::SlowPath));
     }
-    assert_eq!(
-        fixture.send(&new_query("com", "A")).rcode(),
-        ResponseCode::Refused
-    );
+    assert_eq!(fixture.send(&new_query("com", "A")).rcode(), ResponseCode::Refused);
 }
 
 #[test]
@@ -315,17 +221,8 @@ fn with_recursors_the_ra_flag_is_set_and_unknown_reverse_names_are_forwarded() {
     // The RA flag is set.
     assert!(answer.flag(3, 0x80) && answer.is_authoritative());
     let unknown = new_query("9.9.9.9.in-addr.arpa", "PTR").encode();
-    assert_eq!(
-        fixture.send_raw(&unknown, crate::Transport::Udp),
-        Err(Action::Forward)
-    );
-    assert_eq!(
-        fixture
-            .send(&new_query("1.0.0.10.in-addr.arpa", "PTR"))
-            .answers()
-            .len(),
-        1
-    );
+    assert_eq!(fixture.send_raw(&unknown, crate::Transport::Udp), Err(Action::Forward));
+    assert_eq!(fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR")).answers().len(), 1);
 }
 
 #[test]
@@ -340,20 +237,9 @@ fn only_private_and_listed_networks_may_use_the_recursors() {
     let allowed = "127.0.0.9 10.1.2.3 172.31.0.1 192.168.0.1 100.64.0.1 169.254.0.1 ::1 fd00::1 \
         fe80::1 ::ffff:10.0.0.1 198.51.100.7";
     for client in allowed.split(' ') {
-        assert_eq!(
-            fixture.next_step(client, &external),
-            Action::Forward,
-            "{client}"
-        );
-        assert_eq!(
-            fixture.next_step(client, &reverse),
-            Action::Forward,
-            "{client}"
-        );
-        assert!(matches!(
-            fixture.next_step(client, &alias),
-            Action::Alias { .. }
-        ));
+        assert_eq!(fixture.next_step(client, &external), Action::Forward, "{client}");
+        assert_eq!(fixture.next_step(client, &reverse), Action::Forward, "{client}");
+        assert!(matches!(fixture.next_step(client, &alias), Action::Alias { .. }));
     }
     // Public addresses. Two of them lie just past the end of a private range.
     for client in ["192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
@@ -383,18 +269,13 @@ fn reregistered_service_is_found() {
 #[test]
 fn tagged_lan_addresses_override_the_address() {
     let mut fixture = Fixture::new();
-    fixture
-        .node("n1", "10.0.0.1")
-        .instance("n1", "web", |service| {
-            service.address = Address::from_text("192.0.2.1");
-            add_tagged_address(service, "lan_ipv4", "10.9.0.1");
-            add_tagged_address(service, "lan_ipv6", "2001:db8::9");
-        });
+    fixture.node("n1", "10.0.0.1").instance("n1", "web", |service| {
+        service.address = Address::from_text("192.0.2.1");
+        add_tagged_address(service, "lan_ipv4", "10.9.0.1");
+        add_tagged_address(service, "lan_ipv6", "2001:db8::9");
+    });
     let name = "web.service.consul";
-    assert_eq!(
-        fixture.send(&new_query(name, "A")).answers(),
-        [format!("{name}. A 10.9.0.1")]
-    );
+    assert_eq!(fixture.send(&new_query(name, "A")).answers(), [format!("{name}. A 10.9.0.1")]);
     assert_eq!(
         fixture.send(&new_query(name, "AAAA")).answers(),
         [format!("{name}. AAAA 2001:db8::9")]
@@ -414,11 +295,7 @@ fn tagged_lan_addresses_override_the_address() {
 fn labels_and_names_are_accepted_up_to_their_limits() {
     let mut fixture = Fixture::new();
     let label = "a".repeat(63);
-    assert!(
-        fixture
-            .send(&new_query(&format!("{label}.service.consul"), "A"))
-            .is_nxdomain()
-    );
+    assert!(fixture.send(&new_query(&format!("{label}.service.consul"), "A")).is_nxdomain());
     // 255 bytes in wire format: three labels of 63 bytes, one of 46, and `service.consul`.
     let name = format!("{}.{label}.{label}.{label}.service.consul", "b".repeat(46));
     assert_eq!(wire(&name).len(), 255);

@@ -32,15 +32,9 @@ fn responses_and_short_packets_are_dropped() {
     let mut response = query();
     // Set the QR flag.
     response[2] |= 0x80;
-    assert_eq!(
-        fixture.send_raw(&response, Transport::Udp),
-        Err(Action::Drop)
-    );
+    assert_eq!(fixture.send_raw(&response, Transport::Udp), Err(Action::Drop));
     for length in 0..12 {
-        assert_eq!(
-            fixture.send_raw(&query()[..length], Transport::Udp),
-            Err(Action::Drop)
-        );
+        assert_eq!(fixture.send_raw(&query()[..length], Transport::Udp), Err(Action::Drop));
     }
     // A valid query still gets NOERROR.
     assert_eq!(outcome(&mut fixture, &query()).0, 0);
@@ -119,22 +113,14 @@ fn truncated_question_is_parsed_as_far_as_possible() {
     // A bare header gets REFUSED (5).
     assert_eq!(outcome(&mut fixture, &packet[..12]), (5, 12));
     for length in 13..end - 4 {
-        assert_eq!(
-            outcome(&mut fixture, &packet[..length]),
-            FORMERR,
-            "{length}"
-        );
+        assert_eq!(outcome(&mut fixture, &packet[..length]), FORMERR, "{length}");
     }
     // A question that ends before its type and class is treated as a query for type 0.
-    let answer = fixture
-        .send_bytes(&packet[..end - 4], Transport::Udp)
-        .unwrap();
+    let answer = fixture.send_bytes(&packet[..end - 4], Transport::Udp).unwrap();
     assert!(answer.is_nodata());
     assert_eq!(outcome(&mut fixture, &packet[..end - 3]), FORMERR);
     // A question that lacks only its class is answered.
-    let answer = fixture
-        .send_bytes(&packet[..end - 2], Transport::Udp)
-        .unwrap();
+    let answer = fixture.send_bytes(&packet[..end - 2], Transport::Udp).unwrap();
     assert_eq!(answer.answers().len(), 1);
     assert_eq!(outcome(&mut fixture, &packet[..end - 1]), FORMERR);
     // A cut-off question is malformed if the header announces a record after it.
@@ -183,20 +169,12 @@ fn record_pointers_must_point_backwards() {
     let loops = [1, b'a', 0xc0, u8::try_from(offset).unwrap()];
     // The last two owners point into the header and past the end of the packet.
     for owner in [&itself[..], &forward, &loops, b"\xc0\x02", b"\xff\xff"] {
-        assert_eq!(
-            outcome(&mut fixture, &with_owner(owner)),
-            FORMERR,
-            "{owner:02x?}"
-        );
+        assert_eq!(outcome(&mut fixture, &with_owner(owner)), FORMERR, "{owner:02x?}");
     }
     // Valid owners: a pointer to the question; the label `a` followed by a pointer into the
     // question; the root.
     for owner in [&b"\xc0\x0c"[..], b"\x01a\xc0\x0f", b"\0"] {
-        assert_eq!(
-            outcome(&mut fixture, &with_owner(owner)).0,
-            0,
-            "{owner:02x?}"
-        );
+        assert_eq!(outcome(&mut fixture, &with_owner(owner)).0, 0, "{owner:02x?}");
     }
 }
 

@@ -8,19 +8,13 @@ use crate::Action;
 
 /// Gives `service` these ports, of which the first is the default.
 fn set_ports(service: &mut Service, ports: &[(&'static str, u16)]) {
-    let named = ports
-        .iter()
-        .enumerate()
-        .map(|(position, &(name, port))| ServicePort {
-            name: name.into(),
-            port: port.into(),
-            is_default: position == 0,
-        });
-    let row = NodeService {
-        service: "api".into(),
-        ports: named.collect(),
-        ..NodeService::default()
-    };
+    let named = ports.iter().enumerate().map(|(position, &(name, port))| ServicePort {
+        name: name.into(),
+        port: port.into(),
+        is_default: position == 0,
+    });
+    let row =
+        NodeService { service: "api".into(), ports: named.collect(), ..NodeService::default() };
     let stored = row.into_model().unwrap();
     service.port = stored.port;
     service.passthrough = stored.passthrough;
@@ -47,9 +41,7 @@ fn api() -> Fixture {
 fn srv_ports(fixture: &mut Fixture, name: &str) -> Vec<u16> {
     let answer = fixture.send(&new_query(name, "SRV"));
     let records = answer.answers();
-    let ports = records
-        .iter()
-        .map(|record| record.rsplit(' ').nth(1).unwrap().parse().unwrap());
+    let ports = records.iter().map(|record| record.rsplit(' ').nth(1).unwrap().parse().unwrap());
     let mut ports: Vec<u16> = ports.collect();
     ports.sort_unstable();
     ports
@@ -76,18 +68,9 @@ fn name_selects_the_instances_with_its_port() {
         assert_eq!(srv_ports(&mut fixture, name), [9001], "{name}");
     }
     let answer = fixture.send(&new_query("api.service.grpc.port.consul", "A"));
-    assert_eq!(
-        answer.answers(),
-        ["api.service.grpc.port.consul. A 10.0.0.1"]
-    );
-    for name in [
-        "api.service.admin.port.consul",
-        "old.api.service.grpc.port.consul",
-    ] {
-        assert!(
-            fixture.send(&new_query(name, "SRV")).is_nxdomain(),
-            "{name}"
-        );
+    assert_eq!(answer.answers(), ["api.service.grpc.port.consul. A 10.0.0.1"]);
+    for name in ["api.service.admin.port.consul", "old.api.service.grpc.port.consul"] {
+        assert!(fixture.send(&new_query(name, "SRV")).is_nxdomain(), "{name}");
     }
 }
 
@@ -144,14 +127,8 @@ fn guard_keeps_an_instance_at_the_named_port() {
         .check("n2", "alive", Some("api-4"), Status::Passing)
         .check("n2", "alive", Some("api-4"), Status::Critical);
 
-    assert_eq!(
-        srv_ports(&mut fixture, "api.service.admin.port.consul"),
-        [7004]
-    );
-    assert_eq!(
-        srv_ports(&mut fixture, "api.service.http.port.consul"),
-        [8001, 8002]
-    );
+    assert_eq!(srv_ports(&mut fixture, "api.service.admin.port.consul"), [7004]);
+    assert_eq!(srv_ports(&mut fixture, "api.service.http.port.consul"), [8001, 8002]);
 }
 
 #[test]

@@ -250,20 +250,14 @@ fn catalog() -> impl Strategy<Value = Catalog> {
         prop::collection::vec(dotted(), 0..4),
         prop::bool::weighted(0.3),
     );
-    (
-        prop::collection::vec(service, 1..5),
-        prop::collection::vec(dotted(), 1..4),
-    )
+    (prop::collection::vec(service, 1..5), prop::collection::vec(dotted(), 1..4))
 }
 
 /// Builds a fixture from a generated catalog, and returns it with the names that might resolve in
 /// it.
 fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
     let mut fixture = Fixture::new();
-    let mut names = vec![
-        "0a000001.addr.dc1.consul".to_owned(),
-        "ns.consul".to_owned(),
-    ];
+    let mut names = vec!["0a000001.addr.dc1.consul".to_owned(), "ns.consul".to_owned()];
     for node in nodes {
         fixture.node(node, "10.0.0.1");
         names.push(format!("{node}.node.consul"));
@@ -278,10 +272,8 @@ fn build((services, nodes): &Catalog) -> (Fixture, Vec<String>) {
         }
         // Each tag alone, and each pair of tags.
         let forms = service_tags.iter().chain(service_tags).flat_map(|tag| {
-            let pairs: Vec<String> = service_tags
-                .iter()
-                .map(|other| format!("{tag}.{other}"))
-                .collect();
+            let pairs: Vec<String> =
+                service_tags.iter().map(|other| format!("{tag}.{other}")).collect();
             pairs.into_iter().chain([tag.clone()])
         });
         let prefixes: Vec<String> = forms.map(|tag| format!("{tag}.{name}")).collect();
@@ -308,10 +300,7 @@ fn every_name_and_type_gets_a_valid_reply() {
     let mut fixture = mixed_catalog();
     for name in NAMES {
         for qtype in TYPES {
-            let question = TestQuery {
-                qtype,
-                ..new_query(name, "A")
-            };
+            let question = TestQuery { qtype, ..new_query(name, "A") };
             assert_valid_reply(&mut fixture, &question.encode(), Transport::Udp);
             assert_valid_reply(&mut fixture, &question.encode(), Transport::Tcp);
         }

@@ -21,31 +21,18 @@ fn records_use_the_configured_node_or_service_ttl() {
         options.node_ttl = Duration::from_secs(7);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(9))].into();
     });
-    fixture
-        .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")]))
-        .instance("n1", "web", |_| {});
+    fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("a", "b")])).instance(
+        "n1",
+        "web",
+        |_| {},
+    );
     // The A record, and the TXT record that holds the node's metadata.
-    assert_eq!(
-        ttls(&fixture.send(&new_query("n1.node.consul", "A"))),
-        [7, 7]
-    );
+    assert_eq!(ttls(&fixture.send(&new_query("n1.node.consul", "A"))), [7, 7]);
     // The SRV record, the target's address and the TXT record.
-    assert_eq!(
-        ttls(&fixture.send(&new_query("WEB.service.consul", "SRV"))),
-        [9, 9, 9]
-    );
-    assert_eq!(
-        ttls(&fixture.send(&new_query("_web._tcp.consul", "SRV"))),
-        [9, 9, 9]
-    );
-    assert_eq!(
-        ttls(&fixture.send(&new_query("0a000001.addr.consul", "A"))),
-        [7]
-    );
-    assert_eq!(
-        ttls(&fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"))),
-        [7]
-    );
+    assert_eq!(ttls(&fixture.send(&new_query("WEB.service.consul", "SRV"))), [9, 9, 9]);
+    assert_eq!(ttls(&fixture.send(&new_query("_web._tcp.consul", "SRV"))), [9, 9, 9]);
+    assert_eq!(ttls(&fixture.send(&new_query("0a000001.addr.consul", "A"))), [7]);
+    assert_eq!(ttls(&fixture.send(&new_query("1.0.0.10.in-addr.arpa", "PTR"))), [7]);
 }
 
 #[test]
@@ -55,9 +42,7 @@ fn reload_changes_ttls_immediately() {
     let question = new_query("web.service.consul", "A");
     assert_eq!(ttls(&fixture.send(&question)), [0]);
     fixture.reload(|options| {
-        options
-            .service_ttl
-            .insert("web".to_owned(), Duration::from_secs(3));
+        options.service_ttl.insert("web".to_owned(), Duration::from_secs(3));
     });
     assert_eq!(ttls(&fixture.send(&question)), [3]);
 }
@@ -65,14 +50,9 @@ fn reload_changes_ttls_immediately() {
 #[test]
 fn srv_weight_depends_on_check_status() {
     let mut fixture = Fixture::new();
-    fixture
-        .node("n1", "10.0.0.1")
-        .instance("n1", "web", |service| {
-            service.weights = Weights {
-                passing: 10,
-                warning: 3,
-            };
-        });
+    fixture.node("n1", "10.0.0.1").instance("n1", "web", |service| {
+        service.weights = Weights { passing: 10, warning: 3 };
+    });
     let priority_and_weight = |fixture: &mut Fixture| match &fixture
         .send(&new_query("web.service.consul", "SRV"))
         .message
@@ -90,25 +70,21 @@ fn srv_weight_depends_on_check_status() {
 #[test]
 fn srv_answer_has_node_metadata_in_the_additional_section() {
     let mut fixture = Fixture::new();
-    fixture
-        .node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("rack", "7")]))
-        .instance("n1", "web-1", |service| {
+    fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&[("rack", "7")])).instance(
+        "n1",
+        "web-1",
+        |service| {
             service.address = Address::from_text("10.1.0.1");
-        });
+        },
+    );
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     assert_eq!(
         answer.additionals(),
-        [
-            "0a010001.addr.dc1.consul. A 10.1.0.1",
-            "n1.node.dc1.consul. TXT rack=7"
-        ]
+        ["0a010001.addr.dc1.consul. A 10.1.0.1", "n1.node.dc1.consul. TXT rack=7"]
     );
     fixture.reload(|options| options.enable_additional_node_meta_txt = false);
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
-    assert_eq!(
-        answer.additionals(),
-        ["0a010001.addr.dc1.consul. A 10.1.0.1"]
-    );
+    assert_eq!(answer.additionals(), ["0a010001.addr.dc1.consul. A 10.1.0.1"]);
 }
 
 /// If several SRV records have the same target, its address is repeated for each of them, because
@@ -134,9 +110,8 @@ fn additional_section_repeats_addresses_but_not_metadata() {
     let answer = fixture.send(&new_query("web.service.consul", "SRV"));
     let targets: Vec<String> = answer.message.answers.iter().map(target_of).collect();
     let records = answer.message.additionals.iter();
-    let kinds: Vec<(String, String)> = records
-        .map(|record| (record.record_type().to_string(), record.name.to_string()))
-        .collect();
+    let kinds: Vec<(String, String)> =
+        records.map(|record| (record.record_type().to_string(), record.name.to_string())).collect();
     let owners = |kind: &str| -> Vec<String> {
         let same = kinds.iter().filter(|(other, _)| other == kind);
         same.map(|(_, owner)| owner.clone()).collect()
@@ -169,11 +144,9 @@ fn srv_target_is_not_compressed() {
         .node("N2.rack", "2001:db8::2")
         .instance("n1", "web-1", |_| {})
         .instance("N2.rack", "web-2", |_| {});
-    for (id, address) in [
-        ("web-3", "10.1.0.3"),
-        ("web-4", "2001:db8::4"),
-        ("web-5", "www.service.consul"),
-    ] {
+    for (id, address) in
+        [("web-3", "10.1.0.3"), ("web-4", "2001:db8::4"), ("web-5", "www.service.consul")]
+    {
         fixture.instance("n1", id, |service| {
             service.address = Address::from_text(address);
         });
@@ -184,10 +157,7 @@ fn srv_target_is_not_compressed() {
         for target in answer.message.answers.iter().map(target_of) {
             let uncompressed = wire(&target);
             let mut bytes = answer.bytes.windows(uncompressed.len());
-            assert!(
-                bytes.any(|bytes| bytes == uncompressed),
-                "{target} in {name}"
-            );
+            assert!(bytes.any(|bytes| bytes == uncompressed), "{target} in {name}");
         }
     }
 }
@@ -197,9 +167,7 @@ fn duplicate_records_are_answered_once() {
     let mut fixture = Fixture::new();
     fixture.node("n1", "10.0.0.1").node("n2", "10.0.0.1");
     for id in ["web-1", "web-2", "web-3"] {
-        fixture.instance("n1", id, |service| {
-            service.port = if id == "web-3" { 81 } else { 80 }
-        });
+        fixture.instance("n1", id, |service| service.port = if id == "web-3" { 81 } else { 80 });
     }
     fixture.instance("n2", "web-4", |_| {});
     fixture.check("n1", "web-2", Some("web-2"), Status::Warning);
@@ -220,10 +188,7 @@ fn duplicate_records_are_answered_once() {
 fn soa_and_ns_answers_list_only_servers_with_valid_host_names() {
     let mut fixture =
         Fixture::with_options(|options| options.soa.min_ttl = Duration::from_secs(30));
-    fixture
-        .node("N1", "10.0.0.1")
-        .node("bad_name", "10.0.0.2")
-        .node("n3", "2001:db8::3");
+    fixture.node("N1", "10.0.0.1").node("bad_name", "10.0.0.2").node("n3", "2001:db8::3");
     // The `consul` service marks a node as a server.
     for node in ["N1", "bad_name", "n3"] {
         fixture.instance(node, "consul", |_| {});
@@ -234,21 +199,12 @@ fn soa_and_ns_answers_list_only_servers_with_valid_host_names() {
     };
     assert_eq!(soa.mname.to_string(), "ns.consul.");
     assert_eq!(soa.rname.to_string(), "hostmaster.consul.");
-    assert_eq!(
-        (soa.refresh, soa.retry, soa.expire, soa.minimum),
-        (3600, 600, 86400, 30)
-    );
+    assert_eq!((soa.refresh, soa.retry, soa.expire, soa.minimum), (3600, 600, 86400, 30));
     assert_eq!(answer.message.answers[0].ttl, 30);
     assert!(soa.serial > 1_700_000_000);
-    let servers = [
-        "consul. NS n1.node.dc1.consul.",
-        "consul. NS n3.node.dc1.consul.",
-    ];
+    let servers = ["consul. NS n1.node.dc1.consul.", "consul. NS n3.node.dc1.consul."];
     assert_eq!(answer.authorities(), servers);
-    let addresses = [
-        "n1.node.dc1.consul. A 10.0.0.1",
-        "n3.node.dc1.consul. AAAA 2001:db8::3",
-    ];
+    let addresses = ["n1.node.dc1.consul. A 10.0.0.1", "n3.node.dc1.consul. AAAA 2001:db8::3"];
     assert_eq!(answer.additionals(), addresses);
 
     let answer = fixture.send(&new_query("Consul", "NS"));
@@ -327,31 +283,19 @@ fn srv_target_that_is_a_host_name_gets_its_addresses() {
             service.address = Address::from_text("www.example.com");
         });
     let answer = fixture.send(&new_query("a.service.consul", "SRV"));
-    assert_eq!(
-        answer.answers(),
-        ["a.service.consul. SRV 1 1 80 n2.node.consul."]
-    );
+    assert_eq!(answer.answers(), ["a.service.consul. SRV 1 1 80 n2.node.consul."]);
     assert_eq!(answer.additionals(), ["n2.node.consul. A 10.0.0.2"]);
     let answer = fixture.send(&new_query("b.service.consul", "SRV"));
-    assert_eq!(
-        answer.answers(),
-        ["b.service.consul. SRV 1 1 80 www.example.com."]
-    );
+    assert_eq!(answer.answers(), ["b.service.consul. SRV 1 1 80 www.example.com."]);
     assert!(answer.additionals().is_empty());
 }
 
 #[test]
 fn srv_target_is_resolved_if_the_node_address_is_a_host_name() {
     let mut fixture = Fixture::new();
-    fixture
-        .node("n2", "10.0.0.2")
-        .node("n3", "n2.node.consul")
-        .instance("n3", "a-1", |_| {});
+    fixture.node("n2", "10.0.0.2").node("n3", "n2.node.consul").instance("n3", "a-1", |_| {});
     let answer = fixture.send(&new_query("a.service.consul", "SRV"));
-    assert_eq!(
-        answer.answers(),
-        ["a.service.consul. SRV 1 1 80 n2.node.consul."]
-    );
+    assert_eq!(answer.answers(), ["a.service.consul. SRV 1 1 80 n2.node.consul."]);
     let address = "n2.node.consul. A 10.0.0.2";
     assert_eq!(answer.additionals(), [address]);
     // The target is also resolved if the node has metadata.
@@ -359,25 +303,17 @@ fn srv_target_is_resolved_if_the_node_address_is_a_host_name() {
         node.meta = meta(&[("k", "v")]);
     });
     let answer = fixture.send(&new_query("a.service.consul", "SRV"));
-    assert_eq!(
-        answer.additionals(),
-        [address, "n3.node.dc1.consul. TXT k=v"]
-    );
+    assert_eq!(answer.additionals(), [address, "n3.node.dc1.consul. TXT k=v"]);
 }
 
 #[test]
 fn service_that_points_to_itself_resolves_to_its_node() {
     let mut fixture = Fixture::new();
-    fixture
-        .node("n1", "10.0.0.1")
-        .instance("n1", "web", |service| {
-            service.address = Address::from_text("web.service.consul");
-        });
+    fixture.node("n1", "10.0.0.1").instance("n1", "web", |service| {
+        service.address = Address::from_text("web.service.consul");
+    });
     let name = "web.service.consul";
-    assert_eq!(
-        fixture.send(&new_query(name, "A")).answers(),
-        [format!("{name}. A 10.0.0.1")]
-    );
+    assert_eq!(fixture.send(&new_query(name, "A")).answers(), [format!("{name}. A 10.0.0.1")]);
     assert_eq!(
         fixture.send(&new_query(name, "SRV")).answers(),
         [format!("{name}. SRV 1 1 80 n1.node.dc1.consul.")]
@@ -385,10 +321,7 @@ fn service_that_points_to_itself_resolves_to_its_node() {
     // If the query uses another name for the service, the address is an ordinary CNAME target.
     let tagged = "_web._tcp.service.consul";
     let answer = fixture.send(&new_query(tagged, "A"));
-    assert_eq!(
-        answer.answers()[0],
-        format!("{tagged}. CNAME web.service.consul.")
-    );
+    assert_eq!(answer.answers()[0], format!("{tagged}. CNAME web.service.consul."));
 }
 
 #[test]
@@ -401,26 +334,14 @@ fn only_passing_excludes_warnings() {
         .instance("n2", "web-2", |_| {})
         .check("n2", "load", None, Status::Warning);
     for qtype in ["A", "SRV", "ANY"] {
-        assert_eq!(
-            fixture
-                .send(&new_query("web.service.consul", qtype))
-                .answers()
-                .len(),
-            1
-        );
+        assert_eq!(fixture.send(&new_query("web.service.consul", qtype)).answers().len(), 1);
     }
     fixture.check("n1", "c", Some("web-1"), Status::Warning);
     let answer = fixture.send(&new_query("web.service.consul", "A"));
     assert!(answer.is_nodata());
     assert_eq!(answer.errors(), [(0, "2 instances: 2 warning".to_owned())]);
     fixture.reload(|options| options.only_passing = false);
-    assert_eq!(
-        fixture
-            .send(&new_query("web.service.consul", "A"))
-            .answers()
-            .len(),
-        2
-    );
+    assert_eq!(fixture.send(&new_query("web.service.consul", "A")).answers().len(), 2);
 }
 
 #[test]

@@ -18,13 +18,9 @@ fn large_service(count: usize) -> Fixture {
     }
     for number in 0..count {
         let (high, low) = (number / 250, number % 250);
-        fixture.instance(
-            &format!("n{}", number % 10),
-            &format!("big-{number}"),
-            |service| {
-                service.address = Address::from_text(&format!("10.1.{high}.{low}"));
-            },
-        );
+        fixture.instance(&format!("n{}", number % 10), &format!("big-{number}"), |service| {
+            service.address = Address::from_text(&format!("10.1.{high}.{low}"));
+        });
     }
     fixture
 }
@@ -35,51 +31,24 @@ fn big_query(qtype: &str) -> TestQuery {
 }
 
 fn has_txt(answer: &Answer) -> bool {
-    answer
-        .additionals()
-        .iter()
-        .any(|record| record.contains(" TXT "))
+    answer.additionals().iter().any(|record| record.contains(" TXT "))
 }
 
 #[test]
 fn client_without_edns_gets_three_answers_and_no_tc() {
     let mut fixture = large_service(40);
-    for question in [
-        big_query("A").without_edns(),
-        big_query("SRV").without_edns(),
-    ] {
+    for question in [big_query("A").without_edns(), big_query("SRV").without_edns()] {
         let answer = fixture.send(&question);
         assert_eq!(answer.answers().len(), 3);
         assert!(!answer.is_truncated() && answer.bytes.len() <= 512);
         assert!(!has_txt(&answer));
     }
-    assert_eq!(
-        fixture
-            .send(&big_query("SRV").without_edns())
-            .additionals()
-            .len(),
-        3
-    );
+    assert_eq!(fixture.send(&big_query("SRV").without_edns()).additionals().len(), 3);
     // A `udp_answer_limit` above 8 is treated as 8.
     fixture.reload(|options| options.udp_answer_limit = 100);
-    assert_eq!(
-        fixture.send(&big_query("A").without_edns()).answers().len(),
-        8
-    );
-    assert_eq!(
-        fixture
-            .send(&big_query("A").with_edns_size(1232))
-            .answers()
-            .len(),
-        40
-    );
-    assert_eq!(
-        fixture
-            .send(&big_query("A").without_edns().over_tcp())
-            .answers()
-            .len(),
-        40
-    );
+    assert_eq!(fixture.send(&big_query("A").without_edns()).answers().len(), 8);
+    assert_eq!(fixture.send(&big_query("A").with_edns_size(1232)).answers().len(), 40);
+    assert_eq!(fixture.send(&big_query("A").without_edns().over_tcp()).answers().len(), 40);
 }
 
 /// An advertised size below 512 bytes counts as 512.
@@ -90,13 +59,7 @@ fn ten_instances_reach_a_client_that_advertises_512_bytes() {
         let answer = fixture.send(&big_query("SRV").with_edns_size(size));
         assert_eq!(answer.answers().len(), 10, "{size}");
         assert!(answer.bytes.len() <= 512 && !has_txt(&answer));
-        assert_eq!(
-            fixture
-                .send(&big_query("A").with_edns_size(size))
-                .answers()
-                .len(),
-            10
-        );
+        assert_eq!(fixture.send(&big_query("A").with_edns_size(size)).answers().len(), 10);
     }
 }
 
@@ -105,10 +68,7 @@ fn ten_instances_reach_a_client_that_advertises_512_bytes() {
 #[test]
 fn records_that_do_not_fit_are_dropped_in_order() {
     let mut fixture = large_service(20);
-    let complete = fixture
-        .send(&big_query("SRV").with_edns_size(4096))
-        .bytes
-        .len();
+    let complete = fixture.send(&big_query("SRV").with_edns_size(4096)).bytes.len();
     // The numbers of SRV, A and TXT records at the previous size.
     let mut previous_counts = (usize::MAX, usize::MAX, usize::MAX);
     for size in (512..=u16::try_from(complete).unwrap()).rev() {
@@ -116,21 +76,14 @@ fn records_that_do_not_fit_are_dropped_in_order() {
         let additionals = answer.additionals();
         let addresses = additionals.iter().filter(|r| r.contains(" A ")).count();
         // The numbers of SRV (`.0`), A (`.1`) and TXT (`.2`) records at this size.
-        let counts = (
-            answer.answers().len(),
-            addresses,
-            additionals.len() - addresses,
-        );
+        let counts = (answer.answers().len(), addresses, additionals.len() - addresses);
         if counts.2 > 0 {
             assert_eq!(counts, (20, 20, 10), "{size}");
         }
         if counts.0 < 20 {
             assert_eq!(addresses, 0, "{size}");
         }
-        assert!(
-            counts.0 <= previous_counts.0 && counts.2 <= previous_counts.2,
-            "{size}"
-        );
+        assert!(counts.0 <= previous_counts.0 && counts.2 <= previous_counts.2, "{size}");
         previous_counts = counts;
     }
     // Ten SRV records still fit in 512 bytes.
@@ -149,11 +102,7 @@ fn tc_marks_omitted_answers_only_if_enabled() {
         (false, big_query("A").over_tcp()),
     ] {
         fixture.reload(|options| options.enable_truncate = true);
-        assert_eq!(
-            fixture.send(&question).is_truncated(),
-            expects_tc,
-            "{question:?}"
-        );
+        assert_eq!(fixture.send(&question).is_truncated(), expects_tc, "{question:?}");
         fixture.reload(|options| options.enable_truncate = false);
         assert!(!fixture.send(&question).is_truncated(), "{question:?}");
     }
@@ -172,10 +121,7 @@ fn a_record_limit_does_not_set_tc() {
         assert_eq!(answer.answers().len(), 5);
         assert!(!answer.is_truncated());
     }
-    assert_eq!(
-        fixture.send(&big_query("SRV").over_tcp()).answers().len(),
-        40
-    );
+    assert_eq!(fixture.send(&big_query("SRV").over_tcp()).answers().len(), 40);
     let answer = fixture.send(&big_query("A").without_edns());
     assert!(answer.answers().len() == 3 && answer.is_truncated());
 }
@@ -238,10 +184,7 @@ fn largest_datagram_is_65000_bytes() {
 #[test]
 fn clients_outside_local_networks_get_small_datagrams() {
     let mut fixture = large_service(200);
-    let local = Network {
-        address: [10, 0, 0, 0].into(),
-        prefix: 8,
-    };
+    let local = Network { address: [10, 0, 0, 0].into(), prefix: 8 };
     fixture.reload(|options| options.local_networks = vec![local]);
     let question = big_query("SRV").with_edns_size(4096);
     for (client, is_limited) in [
@@ -262,10 +205,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
     // An explicit `max_udp_size` applies to all clients.
     fixture.reload(|options| options.max_udp_size = Some(2000));
     for client in ["127.0.0.1", "11.0.0.1"] {
-        let bytes = fixture
-            .send_from(client.parse().unwrap(), &question)
-            .bytes
-            .len();
+        let bytes = fixture.send_from(client.parse().unwrap(), &question).bytes.len();
         assert!((1900..=2000).contains(&bytes), "{client}: {bytes}");
     }
 }
@@ -273,10 +213,7 @@ fn clients_outside_local_networks_get_small_datagrams() {
 #[test]
 fn tcp_answers_use_the_maximum_message_size() {
     let mut fixture = large_service(2500);
-    assert_eq!(
-        fixture.send(&big_query("A").over_tcp()).answers().len(),
-        2500
-    );
+    assert_eq!(fixture.send(&big_query("A").over_tcp()).answers().len(), 2500);
     assert!(fixture.send(&big_query("SRV").over_tcp()).answers().len() > 1400);
     // Every SRV target gets its address record, even past the first 16 KiB of the message, which
     // compression pointers cannot reach.
@@ -296,9 +233,7 @@ fn metadata_is_dropped_before_any_answer() {
     let complete = fixture.send(&big_query("SRV").with_edns_size(4096));
     assert!(has_txt(&complete) && complete.answers().len() == 8);
     let bytes = u16::try_from(complete.bytes.len()).unwrap();
-    assert!(has_txt(
-        &fixture.send(&big_query("SRV").with_edns_size(bytes))
-    ));
+    assert!(has_txt(&fixture.send(&big_query("SRV").with_edns_size(bytes))));
     let shorter = fixture.send(&big_query("SRV").with_edns_size(bytes - 1));
     assert!(!has_txt(&shorter) && shorter.answers().len() == 8);
     assert_eq!(shorter.additionals().len(), 8);
@@ -307,9 +242,8 @@ fn metadata_is_dropped_before_any_answer() {
 #[test]
 fn node_answers_respect_the_size_limit() {
     let mut fixture = Fixture::new();
-    let pairs: Vec<(String, String)> = (0..30)
-        .map(|number| (format!("key{number}"), "value of some length".to_owned()))
-        .collect();
+    let pairs: Vec<(String, String)> =
+        (0..30).map(|number| (format!("key{number}"), "value of some length".to_owned())).collect();
     let pairs: Vec<(&str, &str)> = pairs.iter().map(|(k, v)| (&**k, &**v)).collect();
     fixture.node_with("n1", "10.0.0.1", |node| node.meta = meta(&pairs));
     for expects_tc in [false, true] {
@@ -325,10 +259,7 @@ fn node_answers_respect_the_size_limit() {
         assert_eq!(answer.answers().len(), 1);
         assert!(answer.additionals().is_empty() && !answer.is_truncated());
         assert_eq!(
-            fixture
-                .send(&new_query("n1.node.consul", "A").over_tcp())
-                .additionals()
-                .len(),
+            fixture.send(&new_query("n1.node.consul", "A").over_tcp()).additionals().len(),
             30
         );
     }

@@ -7,10 +7,7 @@ use herald_types::{Address, Status};
 use super::fixture::{Fixture, new_query, tags};
 
 fn set_unreachable(fixture: &mut Fixture, node: &str, is_unreachable: bool) {
-    fixture.apply(vec![Operation::SetUnreachable(
-        node.parse().unwrap(),
-        is_unreachable,
-    )]);
+    fixture.apply(vec![Operation::SetUnreachable(node.parse().unwrap(), is_unreachable)]);
 }
 
 /// Returns the number of answer records.
@@ -23,11 +20,7 @@ fn answer_count(fixture: &mut Fixture, name: &str, qtype: &str) -> usize {
 /// node's name as a tag.
 fn three_instances() -> Fixture {
     let mut fixture = Fixture::new();
-    for (node, address) in [
-        ("n1", "10.0.0.1"),
-        ("n2", "10.0.0.2"),
-        ("n3", "2001:db8::3"),
-    ] {
+    for (node, address) in [("n1", "10.0.0.1"), ("n2", "10.0.0.2"), ("n3", "2001:db8::3")] {
         fixture.node(node, address);
         fixture.instance(node, &format!("web-{node}"), |service| {
             service.tags = tags(&["all", node]);
@@ -65,11 +58,8 @@ fn unreachable_instance_is_returned_if_no_other_has_the_address_family() {
     fixture.instance("n1", "web-host", |service| {
         service.address = Address::from_text("h.example");
     });
-    let records = |fixture: &mut Fixture| {
-        fixture
-            .send(&new_query("web.service.consul", "AAAA"))
-            .answers()
-    };
+    let records =
+        |fixture: &mut Fixture| fixture.send(&new_query("web.service.consul", "AAAA")).answers();
     assert!(records(&mut fixture)[0].contains("AAAA"));
     fixture.remove("n1", "web-n1").remove("n2", "web-n2");
     assert!(records(&mut fixture)[0].contains("CNAME"));
@@ -90,16 +80,10 @@ fn unreachable_instances_are_returned_if_only_passing_excludes_the_others() {
 #[test]
 fn unreachable_instance_yields_no_cname_if_a_reachable_one_has_an_ip_address() {
     let mut fixture = three_instances();
-    fixture
-        .remove("n3", "web-n3")
-        .instance("n2", "web-n2", |service| {
-            service.address = Address::from_text("h.example");
-        });
+    fixture.remove("n3", "web-n3").instance("n2", "web-n2", |service| {
+        service.address = Address::from_text("h.example");
+    });
     set_unreachable(&mut fixture, "n2", true);
     assert_eq!(answer_count(&mut fixture, "web", "A"), 1);
-    assert!(
-        fixture
-            .send(&new_query("web.service.consul", "AAAA"))
-            .is_nodata()
-    );
+    assert!(fixture.send(&new_query("web.service.consul", "AAAA")).is_nodata());
 }

@@ -58,10 +58,7 @@ impl Content<'_> {
     /// memory at a time.
     pub(super) fn all_records(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
-        let nodes = self
-            .catalog
-            .nodes()
-            .filter(|it| origin.settings.shows_node(&it.node.name));
+        let nodes = self.catalog.nodes().filter(|it| origin.settings.shows_node(&it.node.name));
         let nodes = nodes.flat_map(|it| origin.node(it.view()));
         let services = self.catalog.services();
         let services = services.flat_map(|it| self.service(&it.name).records);
@@ -105,15 +102,9 @@ impl Content<'_> {
         }
         for (ip, (old_count, new_count)) in references {
             // An unchanged service that targets the address keeps it in the zone.
-            let has_other_user = summary
-                .targets
-                .get(&ip)
-                .is_some_and(|total| *total > new_count);
+            let has_other_user = summary.targets.get(&ip).is_some_and(|total| *total > new_count);
             // Whether the address was in the zone before, and whether it is now.
-            match (
-                has_other_user || old_count > 0,
-                has_other_user || new_count > 0,
-            ) {
+            match (has_other_user || old_count > 0, has_other_user || new_count > 0) {
                 (true, false) => difference.removed.extend(origin.address(ip)),
                 (false, true) => difference.added.extend(origin.address(ip)),
                 _ => {}
@@ -128,11 +119,7 @@ impl Content<'_> {
     /// Builds the current records of a service.
     fn service(&self, name: &ServiceName) -> ServiceRecords {
         let instances = self.origin.settings.instances(self.catalog, name);
-        self.origin.service(
-            name,
-            &instances,
-            self.origin.settings.stated_ttl(self.catalog, name),
-        )
+        self.origin.service(name, &instances, self.origin.settings.stated_ttl(self.catalog, name))
     }
 }
 

@@ -221,12 +221,8 @@ impl Primary {
         let Some((serial, origin)) = origin(&state, settings) else {
             return;
         };
-        let content = Content {
-            origin: &origin,
-            catalog: &state.catalog,
-            zone: &state.zone,
-            serial,
-        };
+        let content =
+            Content { origin: &origin, catalog: &state.catalog, zone: &state.zone, serial };
         summary.advance(&content);
         set_count(&self.0.metrics.omitted, summary.omitted);
         // If the changes since `from` are unknown or larger than the zone, an IXFR is answered with

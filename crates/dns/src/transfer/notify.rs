@@ -173,10 +173,7 @@ mod tests {
             ("0.0.0.0", "[fd00::53]:53", "::"),
         ] {
             let local: Vec<_> = local.split(' ').map(|it| it.parse().unwrap()).collect();
-            assert_eq!(
-                source_address(&local, to.parse().unwrap()).to_string(),
-                expected
-            );
+            assert_eq!(source_address(&local, to.parse().unwrap()).to_string(), expected);
         }
     }
 }

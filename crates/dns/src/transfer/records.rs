@@ -187,8 +187,7 @@ impl Origin {
         let node = &view.node;
         let node_name = || {
             let name = format!("{}.node.{}", node.name, self.datacenter);
-            self.full_name(&name)
-                .filter(|_| is_literal(node.name.as_str()))
+            self.full_name(&name).filter(|_| is_literal(node.name.as_str()))
         };
         let mut endpoint = Endpoint {
             view,
@@ -200,8 +199,7 @@ impl Origin {
         let target = match &view.target {
             Target::V4(_) | Target::V6(_) => {
                 endpoint.target_address = view.any();
-                view.any()
-                    .and_then(|ip| self.full_name(&self.address_name(ip)))
+                view.any().and_then(|ip| self.full_name(&self.address_name(ip)))
             }
             // An instance whose host name is the service's own name resolves to its node.
             Target::Host(host) if is_service_name(host) => {
@@ -339,9 +337,7 @@ fn reachable_first<'v, T: Ord>(
         let values = members.filter_map(|it| value(it));
         values.sorted().dedup().collect()
     };
-    Some(values(false))
-        .filter(|it| !it.is_empty())
-        .unwrap_or_else(|| values(true))
+    Some(values(false)).filter(|it| !it.is_empty()).unwrap_or_else(|| values(true))
 }
 
 /// Returns whether a node name, service name or tag is free of empty labels and `*` labels.
@@ -361,10 +357,5 @@ fn alias(host: &[u8]) -> Data {
 }
 
 fn at_apex((rtype, rdata): Data, ttl: u32) -> Record {
-    Record {
-        owner: Arc::default(),
-        rtype,
-        ttl,
-        rdata,
-    }
+    Record { owner: Arc::default(), rtype, ttl, rdata }
 }

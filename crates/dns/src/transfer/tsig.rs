@@ -53,11 +53,7 @@ impl Signer {
             Some(key) => (Some(key), (!is_in_time).then_some(TsigError::BadTime)),
         };
         tsig.error = error;
-        Some(Self {
-            key,
-            previous,
-            is_first: true,
-        })
+        Some(Self { key, previous, is_first: true })
     }
 
     /// Returns why the request failed verification, if it did.
@@ -82,8 +78,7 @@ impl Signer {
         }
         if let Some(key) = &self.key {
             let to_sign = if self.is_first {
-                key.encode_response_tbs(&previous_tsig.mac, message, &tsig)
-                    .ok()?
+                key.encode_response_tbs(&previous_tsig.mac, message, &tsig).ok()?
             } else {
                 // RFC 8945 §5.3.1: later messages sign the previous MAC, their own bytes and the
                 // timers.

@@ -152,10 +152,7 @@ impl PreparedQueryCall {
 
 /// The results fetched from the upstream for one query.
 #[derive(Clone, Debug, Default)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each is an independent result"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent result")]
 pub struct UpstreamResults {
     /// The names that servers have looked up, each with whether it exists.
     pub(super) names: Vec<(ViewKey, Presence)>,
@@ -219,11 +216,8 @@ impl UpstreamResults {
         let (datacenter, key, fresh) = (name.datacenter, name.key, name.fresh);
         // During failover, one unresponsive datacenter must not use up the time that is left for
         // the other failover datacenters.
-        let deadline = if name.is_failover {
-            deadline.min(clock::now() + FAILOVER_TIMEOUT)
-        } else {
-            deadline
-        };
+        let deadline =
+            if name.is_failover { deadline.min(clock::now() + FAILOVER_TIMEOUT) } else { deadline };
         let fetch = |key| datacenters.fetch_name(&datacenter, key, fresh, deadline);
         // If this name is missing, the next name to try is its spelling with `_` in place of `-`.
         // Prefetch that spelling, which saves a second round trip.
@@ -358,11 +352,7 @@ impl Upstream {
         };
         let context = RequestContext {
             datacenter: Some(call.datacenter.clone()),
-            consistency: if call.fresh {
-                Consistency::Default
-            } else {
-                Consistency::Stale
-            },
+            consistency: if call.fresh { Consistency::Default } else { Consistency::Stale },
             ..api.own_context(TokenKind::Dns)
         };
         let mut request = ExecuteRequest {

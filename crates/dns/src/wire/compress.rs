@@ -26,10 +26,7 @@ pub(crate) struct NameSpan {
 impl NameSpan {
     /// Returns the suffix of an uncompressed name that remains after skipping `bytes`.
     pub(crate) fn without_first(self, bytes: usize) -> Self {
-        Self {
-            offset: self.offset + bytes,
-            length: self.length.saturating_sub(bytes),
-        }
+        Self { offset: self.offset + bytes, length: self.length.saturating_sub(bytes) }
     }
 }
 
@@ -58,10 +55,7 @@ impl NameParts<'_> {
     /// Returns the suffix of the query name that starts at `label`.
     pub(crate) fn question_suffix(name: &Name, label: usize) -> Self {
         let start = name.start(label);
-        Self::Existing(NameSpan {
-            offset: HEADER_BYTES + start,
-            length: name.length() - start,
-        })
+        Self::Existing(NameSpan { offset: HEADER_BYTES + start, length: name.length() - start })
     }
 }
 
@@ -174,10 +168,7 @@ impl Message<'_> {
             }
             NameParts::Whole(bytes) => self.put(bytes)?,
         }
-        Ok(NameSpan {
-            offset,
-            length: self.offset - offset,
-        })
+        Ok(NameSpan { offset, length: self.offset - offset })
     }
 
     /// Writes a name uncompressed and returns its position. Later names may point to its suffix.
@@ -209,10 +200,7 @@ impl Message<'_> {
             }
             UncompressedName::Host(host) => self.put(host)?,
         }
-        Ok(NameSpan {
-            offset,
-            length: self.offset - offset,
-        })
+        Ok(NameSpan { offset, length: self.offset - offset })
     }
 
     /// Writes an address as one hexadecimal label.

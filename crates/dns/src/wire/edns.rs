@@ -30,12 +30,7 @@ impl Edns {
     /// other than 0, since their format is unknown.
     pub(crate) fn parse(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
         let [_, version, flags, _] = ttl;
-        let mut edns = Self {
-            size: class,
-            version,
-            dnssec_ok: flags & 0x80 != 0,
-            subnet: None,
-        };
+        let mut edns = Self { size: class, version, dnssec_ok: flags & 0x80 != 0, subnet: None };
         if version == 0 {
             edns.parse_options(rdata)?;
         }
@@ -110,13 +105,9 @@ impl Subnet {
             return None;
         }
         let mut data = [0; MAX_SUBNET_BYTES];
-        data.get_mut(..4)?
-            .copy_from_slice(&[family0, family1, prefix, 0]);
+        data.get_mut(..4)?.copy_from_slice(&[family0, family1, prefix, 0]);
         data.get_mut(4..option.len())?.copy_from_slice(address);
-        Some(Self {
-            data,
-            length: option.len(),
-        })
+        Some(Self { data, length: option.len() })
     }
 
     /// Returns the first address of the subnet, or `None` if the client withholds it.
@@ -171,10 +162,7 @@ mod tests {
         fn unknown_options_are_ignored() {
             // A cookie (option 10), and an empty option 65,535.
             let parsed = edns(b"\0\x0a\0\x08cookie12\xff\xff\0\0").unwrap();
-            assert_eq!(
-                (parsed.size, parsed.version, parsed.subnet),
-                (4096, 0, None)
-            );
+            assert_eq!((parsed.size, parsed.version, parsed.subnet), (4096, 0, None));
             assert_eq!(parsed.encoded_len(), 11);
         }
 
@@ -200,10 +188,7 @@ mod tests {
         fn subnet_is_echoed_with_scope_zero() {
             // Option 8: the IPv4 subnet 10.1.2.0/24, with scope 16.
             let parsed = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
-            assert_eq!(
-                parsed.subnet.unwrap().as_bytes(),
-                b"\0\x01\x18\0\x0a\x01\x02"
-            );
+            assert_eq!(parsed.subnet.unwrap().as_bytes(), b"\0\x01\x18\0\x0a\x01\x02");
             assert_eq!(parsed.encoded_len(), 11 + 4 + 7);
         }
 

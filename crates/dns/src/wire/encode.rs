@@ -136,9 +136,7 @@ impl Message<'_> {
             let [t0, t1] = rtype::SRV.to_be_bytes();
             // The bytes are: type, class IN, TTL, the RDATA length (filled in below), priority 1,
             // weight and port.
-            message.put(&[
-                t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1,
-            ])?;
+            message.put(&[t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1])?;
             let target = message.write_uncompressed_name(target)?;
             message.patch_length(start)?;
             Ok(target)
@@ -236,9 +234,7 @@ impl Message<'_> {
             let flags_low = flag(recursion_available, 0x80) | (flags_low & 0x10) | rcode_low;
             let [[q0, q1], [an0, an1], [ns0, ns1], [ar0, ar1]] =
                 [self.question_count, answers, authority, additional].map(u16::to_be_bytes);
-            *header = [
-                id0, id1, flags, flags_low, q0, q1, an0, an1, ns0, ns1, ar0, ar1,
-            ];
+            *header = [id0, id1, flags, flags_low, q0, q1, an0, an1, ns0, ns1, ar0, ar1];
         }
         self.offset
     }
@@ -276,10 +272,8 @@ impl Message<'_> {
         let length = u16::try_from(head.len() + tail.len()).map_err(|_| WriteError::Unencodable)?;
         let start = self.offset;
         let ([c0, c1], [l0, l1]) = (code.to_be_bytes(), length.to_be_bytes());
-        let written = self
-            .put(&[c0, c1, l0, l1])
-            .and_then(|()| self.put(head))
-            .and_then(|()| self.put(tail));
+        let written =
+            self.put(&[c0, c1, l0, l1]).and_then(|()| self.put(head)).and_then(|()| self.put(tail));
         // Roll back a partial option, which would make the OPT record malformed.
         if written.is_err() {
             self.offset = start;

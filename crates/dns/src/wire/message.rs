@@ -104,11 +104,7 @@ impl<'b> Message<'b> {
     /// Saves the current position.
     #[inline]
     pub(crate) fn mark(&self) -> Mark {
-        Mark {
-            offset: self.offset,
-            suffixes: self.suffixes,
-            counts: self.counts,
-        }
+        Mark { offset: self.offset, suffixes: self.suffixes, counts: self.counts }
     }
 
     /// Discards everything written since `mark`.

@@ -256,19 +256,13 @@ mod tests {
         assert_eq!(&*wire_from_text("Consul.", 255).unwrap(), b"\x06consul\0");
         assert_eq!(&*wire_from_text("a.B", 255).unwrap(), b"\x01a\x01b\0");
         assert_eq!(&*wire_from_text(".", 255).unwrap(), b"\0");
-        assert!(matches!(
-            wire_from_text("a..b", 255),
-            Err(DomainError::Label { bytes: 0, .. })
-        ));
+        assert!(matches!(wire_from_text("a..b", 255), Err(DomainError::Label { bytes: 0, .. })));
         assert!(matches!(
             wire_from_text(&"a".repeat(64), 255),
             Err(DomainError::Label { bytes: 64, .. })
         ));
         let long = ["a".repeat(63).as_str(); 4].join(".");
-        assert!(matches!(
-            wire_from_text(&long, 255),
-            Err(DomainError::Length { bytes: 257, .. })
-        ));
+        assert!(matches!(wire_from_text(&long, 255), Err(DomainError::Length { bytes: 257, .. })));
     }
 
     #[test]

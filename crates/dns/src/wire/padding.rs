@@ -37,9 +37,7 @@ pub(crate) fn pad(answer: &[u8]) -> Option<Vec<u8>> {
     padded.resize(total, 0);
     // The RDLENGTH field directly precedes the data.
     let data_length = u16::try_from(total - data).ok()?.to_be_bytes();
-    padded
-        .get_mut(data - 2..data)?
-        .copy_from_slice(&data_length);
+    padded.get_mut(data - 2..data)?.copy_from_slice(&data_length);
     Some(padded)
 }
 

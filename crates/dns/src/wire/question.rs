@@ -131,12 +131,8 @@ fn read_question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Qu
     let [in0, in1] = CLASS_IN.to_be_bytes();
     match *buffer.get(name_end..length.min(end))? {
         [_, _, _, _] => {}
-        [type0, type1] => buffer
-            .get_mut(name_end..end)?
-            .copy_from_slice(&[type0, type1, in0, in1]),
-        [] => buffer
-            .get_mut(name_end..end)?
-            .copy_from_slice(&[0, 0, in0, in1]),
+        [type0, type1] => buffer.get_mut(name_end..end)?.copy_from_slice(&[type0, type1, in0, in1]),
+        [] => buffer.get_mut(name_end..end)?.copy_from_slice(&[0, 0, in0, in1]),
         _ => return None,
     }
     let [type0, type1, class0, class1] = *buffer.get(name_end..end)?.first_chunk()?;
@@ -179,11 +175,7 @@ struct Record<'a> {
 
 impl<'a, 'e> RecordReader<'a, 'e> {
     fn new(buffer: &'a [u8], length: usize, offset: usize, edns: &'e mut Option<Edns>) -> Self {
-        Self {
-            packet: buffer.get(..length).unwrap_or_default(),
-            offset,
-            edns,
-        }
+        Self { packet: buffer.get(..length).unwrap_or_default(), offset, edns }
     }
 
     /// Reads all records, and returns `None` at the first error. Trailing bytes are ignored.

@@ -140,10 +140,7 @@ mod tests {
     #[test]
     fn address_behind_an_alias_gets_the_queried_name_and_the_lower_ttl() {
         let alias = RData::CNAME(CNAME("host.test.".parse().unwrap()));
-        let records = vec![
-            record("web.example.", 5, alias),
-            address("host.test.", 300, 1),
-        ];
+        let records = vec![record("web.example.", 5, alias), address("host.test.", 300, 1)];
         let (truncated, _) = truncate(&answer(RecordType::A, records));
         assert_eq!(truncated.answers, [address("web.example.", 5, 1)]);
         assert_eq!(truncated.answers[0].ttl, 5);
@@ -151,11 +148,7 @@ mod tests {
 
     #[test]
     fn other_answers_lose_all_records_but_not_their_rcode() {
-        let text = record(
-            "web.example.",
-            0,
-            RData::TXT(TXT::try_from("x".repeat(200)).unwrap()),
-        );
+        let text = record("web.example.", 0, RData::TXT(TXT::try_from("x".repeat(200)).unwrap()));
         let mut missing = answer(RecordType::A, Vec::new());
         missing.metadata.response_code = ResponseCode::NXDomain;
         for message in [
@@ -164,10 +157,7 @@ mod tests {
             missing,
         ] {
             let (truncated, growth) = truncate(&message);
-            assert_eq!(
-                (truncated.response_code, growth),
-                (message.response_code, 0)
-            );
+            assert_eq!((truncated.response_code, growth), (message.response_code, 0));
         }
     }
 

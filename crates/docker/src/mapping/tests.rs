@@ -19,10 +19,7 @@ fn map_with(
     instances(
         &serde_json::from_value(container).unwrap(),
         config,
-        &Host {
-            name: "n1".into(),
-            ip: [10, 0, 0, 1].into(),
-        },
+        &Host { name: "n1".into(), ip: [10, 0, 0, 1].into() },
     )
 }
 
@@ -33,35 +30,16 @@ fn map(labels: &Value, changes: &[(&str, Value)]) -> Result<Vec<ServiceDefinitio
 fn describe(definitions: Result<Vec<ServiceDefinition>, Skip>) -> Vec<String> {
     let services = definitions.unwrap().into_iter().map(|it| it.service);
     services
-        .map(|it| {
-            format!(
-                "{} {} {}:{} {}",
-                it.name,
-                it.id,
-                it.address,
-                it.port,
-                it.tags.join("+")
-            )
-        })
+        .map(|it| format!("{} {} {}:{} {}", it.name, it.id, it.address, it.port, it.tags.join("+")))
         .collect()
 }
 
 #[test]
 fn only_containers_that_ask_are_taken() {
-    let all = Config {
-        all: true,
-        ..Config::default()
-    };
+    let all = Config { all: true, ..Config::default() };
     assert_eq!(describe(map(&json!({}), &[])), [""; 0]);
-    assert_eq!(
-        describe(map_with(&all, &json!({}), &[])),
-        ["api n1:c:80 :8080 "]
-    );
-    for key in [
-        "SERVICE_IGNORE",
-        "SERVICE_80_IGNORE",
-        "com.docker.compose.oneoff",
-    ] {
+    assert_eq!(describe(map_with(&all, &json!({}), &[])), ["api n1:c:80 :8080 "]);
+    for key in ["SERVICE_IGNORE", "SERVICE_80_IGNORE", "com.docker.compose.oneoff"] {
         assert_eq!(
             describe(map(&json!({"SERVICE_NAME": "web", key: "True"}), &[])),
             [""; 0],
@@ -77,13 +55,7 @@ fn each_port_is_an_instance() {
 
     let found = describe(map(&labels, &[("/NetworkSettings/Ports", ports)]));
 
-    assert_eq!(
-        found,
-        [
-            "web-53 n1:c:53:udp 10.0.0.9:5353 a+b,c+udp",
-            "ui ui-1 :8080 d"
-        ]
-    );
+    assert_eq!(found, ["web-53 n1:c:53:udp 10.0.0.9:5353 a+b,c+udp", "ui ui-1 :8080 d"]);
 }
 
 #[test]
@@ -118,39 +90,23 @@ fn name_of_a_port_may_be_in_lower_case() {
 fn address_depends_on_the_network() {
     let (labels, back) = (
         json!({"SERVICE_80_NAME": "web"}),
-        Config {
-            network: Some("back".into()),
-            ..Config::default()
-        },
+        Config { network: Some("back".into()), ..Config::default() },
     );
-    assert_eq!(
-        describe(map_with(&back, &labels, &[])),
-        ["web n1:c:80 172.18.0.2:80 "]
-    );
-    let host = [
-        ("/HostConfig/NetworkMode", json!("host")),
-        ("/NetworkSettings/Ports", json!({})),
-    ];
+    assert_eq!(describe(map_with(&back, &labels, &[])), ["web n1:c:80 172.18.0.2:80 "]);
+    let host = [("/HostConfig/NetworkMode", json!("host")), ("/NetworkSettings/Ports", json!({}))];
     assert_eq!(describe(map(&labels, &host)), ["web n1:c:80 :80 "]);
 }
 
 #[test]
 fn labels_win_and_variables_never_become_metadata() {
-    let variables = json!([
-        "SERVICE_NAME=old",
-        "SERVICE_TAGS=v1",
-        "SERVICE_PASSWORD=secret"
-    ]);
+    let variables = json!(["SERVICE_NAME=old", "SERVICE_TAGS=v1", "SERVICE_PASSWORD=secret"]);
     let labels =
         json!({"SERVICE_NAME": "web", "SERVICE_DNS-TTL": "5s", "SERVICE_EXTERNAL-SOURCE": "other"});
 
     let found = map(&labels, &[("/Config/Env", variables)]);
 
     let meta = found.clone().unwrap().remove(0).service.meta;
-    assert_eq!(
-        meta.iter().collect_vec(),
-        [("dns-ttl", "5s"), ("external-source", "docker")]
-    );
+    assert_eq!(meta.iter().collect_vec(), [("dns-ttl", "5s"), ("external-source", "docker")]);
     assert_eq!(describe(found), ["web n1:c:80 :8080 v1"]);
 }
 
@@ -172,16 +128,8 @@ fn checks_go_to_the_address_that_clients_use() {
 #[test]
 fn bad_setting_skips_the_container_with_a_reason() {
     for (key, value, reason) in [
-        (
-            "SERVICE_CHECK_SCRIPT",
-            "true",
-            "SERVICE_CHECK_SCRIPT is refused",
-        ),
-        (
-            "SERVICE_80_CHECK_CMD",
-            "true",
-            "SERVICE_CHECK_CMD is refused",
-        ),
+        ("SERVICE_CHECK_SCRIPT", "true", "SERVICE_CHECK_SCRIPT is refused"),
+        ("SERVICE_80_CHECK_CMD", "true", "SERVICE_CHECK_CMD is refused"),
         ("SERVICE_CHECK_HTTP", "health", "must be a path"),
         ("SERVICE_CHECK_HTPP", "/", "is not known"),
         ("SERVICE_CHECK_TTL", "soon", "soon"),
@@ -189,15 +137,9 @@ fn bad_setting_skips_the_container_with_a_reason() {
         ("SERVICE_9_NAME", "web", "9/tcp is not published"),
     ] {
         let skip = map(&json!({"SERVICE_NAME": "web", key: value}), &[]).unwrap_err();
-        assert!(
-            skip.service == "web" && skip.reason.contains(reason),
-            "{skip:?}"
-        );
+        assert!(skip.service == "web" && skip.reason.contains(reason), "{skip:?}");
     }
-    let local = [(
-        "/NetworkSettings/Ports/80~1tcp/0/HostIp",
-        json!("127.0.0.1"),
-    )];
+    let local = [("/NetworkSettings/Ports/80~1tcp/0/HostIp", json!("127.0.0.1"))];
     assert!(
         map(&json!({"SERVICE_NAME": "web"}), &local)
             .unwrap_err()

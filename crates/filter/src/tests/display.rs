@@ -8,9 +8,7 @@ use crate::syntax::{Condition, Expression, Operator, Selector};
 /// `_`.
 fn is_word(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphabetic())
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 /// Prints the expression so that it parses back to the same tree.

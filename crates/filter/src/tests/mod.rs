@@ -50,10 +50,7 @@ fn catalog_with_checks(checks: Vec<Check>) -> Arc<Catalog> {
         meta: meta_from_pairs(&[("rack", "7"), ("a.b", "dotted")]),
         locality: None,
     };
-    let lan = TaggedAddress {
-        address: Address::from_text("10.1.0.7"),
-        port: 8081,
-    };
+    let lan = TaggedAddress { address: Address::from_text("10.1.0.7"), port: 8081 };
     let service = Service {
         id: "web-1".parse().unwrap(),
         name: "web".parse().unwrap(),
@@ -61,20 +58,13 @@ fn catalog_with_checks(checks: Vec<Check>) -> Arc<Catalog> {
         address: Address::from_text("web.example.net"),
         port: 8080,
         meta: Meta::default(),
-        weights: Weights {
-            passing: 5,
-            warning: 0,
-        },
+        weights: Weights { passing: 5, warning: 0 },
         enable_tag_override: true,
         tagged_addresses: Some(Box::new([("lan".into(), lan)].into())),
         passthrough: None,
     };
-    let registration = Registration {
-        node,
-        skip_node_update: false,
-        service: Some(service),
-        checks,
-    };
+    let registration =
+        Registration { node, skip_node_update: false, service: Some(service), checks };
     let command = Command::new(0, vec![Operation::Register(Box::new(registration))]);
     writer.apply(vec![(Index(1), command)]).unwrap();
     reader.catalog()
@@ -85,10 +75,7 @@ fn catalog_with_checks(checks: Vec<Check>) -> Arc<Catalog> {
 fn filter_matches(checks: &[Status], text: &str) -> bool {
     let numbered_check =
         |(number, status): (usize, &Status)| check(&format!("c{number}"), *status, Some("web-1"));
-    filter_matches_with_checks(
-        checks.iter().enumerate().map(numbered_check).collect(),
-        text,
-    )
+    filter_matches_with_checks(checks.iter().enumerate().map(numbered_check).collect(), text)
 }
 
 /// Returns whether the filter `text` matches the instance `web-1` in a catalog with these checks.
@@ -99,22 +86,14 @@ fn filter_matches_with_checks(checks: Vec<Check>, text: &str) -> bool {
     let instance = node.instances().next().unwrap();
     let filter = Filter::parse(text, RowKind::Health);
     let filter = filter.unwrap_or_else(|error| panic!("{text}: {error}"));
-    filter.matches(&HealthRow {
-        node,
-        instance,
-        datacenter: &datacenter,
-    })
+    filter.matches(&HealthRow { node, instance, datacenter: &datacenter })
 }
 
 /// Asserts the result of each filter on the instance that `catalog_with_checks` builds, with one
 /// passing check.
 fn assert_each(cases: &[(&str, bool)]) {
     for (text, expected) in cases {
-        assert_eq!(
-            filter_matches(&[Status::Passing], text),
-            *expected,
-            "{text}"
-        );
+        assert_eq!(filter_matches(&[Status::Passing], text), *expected, "{text}");
     }
 }
 
@@ -135,10 +114,7 @@ fn type_that_herald_does_not_know_is_matched() {
         passthrough: herald_types::PassthroughFields::new(fields.to_vec()),
         ..check("c", Status::Passing, Some("web-1"))
     };
-    assert!(filter_matches_with_checks(
-        vec![custom],
-        r#"Checks.Type == "custom""#
-    ));
+    assert!(filter_matches_with_checks(vec![custom], r#"Checks.Type == "custom""#));
 }
 
 mod grammar {
@@ -227,83 +203,31 @@ mod grammar {
 
     /// Filters with a malformed token or condition, each with the error's position and message.
     const MALFORMED_FILTERS: &[(&str, &str, &str)] = &[
-        (
-            "Node.Node = n1",
-            "1:12 (11)",
-            "no match found, expected: \"=\"",
-        ),
-        (
-            "Service.Port == 80x",
-            "1:19 (18)",
-            r#"no match found, expected: ")", [ \t\r\n] or EOF"#,
-        ),
-        (
-            "Service.Port == -",
-            "1:18 (17)",
-            "no match found, expected: [0-9]",
-        ),
+        ("Node.Node = n1", "1:12 (11)", "no match found, expected: \"=\""),
+        ("Service.Port == 80x", "1:19 (18)", r#"no match found, expected: ")", [ \t\r\n] or EOF"#),
+        ("Service.Port == -", "1:18 (17)", "no match found, expected: [0-9]"),
         (
             "Service.Port == 080",
             "1:20 (19)",
             "a number cannot have a leading zero; put other values in quotes",
         ),
-        (
-            "Node. == a",
-            "1:6 (5)",
-            "no match found, expected: [a-zA-Z]",
-        ),
-        (
-            "Node.Meta[a] == a",
-            "1:11 (10)",
-            "no match found, expected: string",
-        ),
-        (
-            r#"Node.Meta["a" == a"#,
-            "1:15 (14)",
-            "no match found, expected: \"]\"",
-        ),
+        ("Node. == a", "1:6 (5)", "no match found, expected: [a-zA-Z]"),
+        ("Node.Meta[a] == a", "1:11 (10)", "no match found, expected: string"),
+        (r#"Node.Meta["a" == a"#, "1:15 (14)", "no match found, expected: \"]\""),
         (r#"Node.Node == Meta["a"]"#, "1:14 (13)", VALUE),
-        (
-            r#"Node.Node == "a"#,
-            "1:14 (13)",
-            "string has no closing quote",
-        ),
+        (r#"Node.Node == "a"#, "1:14 (13)", "string has no closing quote"),
         (
             r#"Node.Node == "\d""#,
             "1:15 (14)",
             "unknown escape sequence: double the backslash, or use backticks",
         ),
-        (
-            r#"Node.Node == "\ud800""#,
-            "1:15 (14)",
-            "the escape is not a valid character",
-        ),
-        (
-            r#"Node.Node == "\xff""#,
-            "1:15 (14)",
-            "the escape is not a valid character",
-        ),
-        (
-            r#""a" contains Tags"#,
-            "1:5 (4)",
-            "no match found, expected: \"in\" or \"not\"",
-        ),
+        (r#"Node.Node == "\ud800""#, "1:15 (14)", "the escape is not a valid character"),
+        (r#"Node.Node == "\xff""#, "1:15 (14)", "the escape is not a valid character"),
+        (r#""a" contains Tags"#, "1:5 (4)", "no match found, expected: \"in\" or \"not\""),
         ("a not in", "1:9 (8)", "no match found, expected: selector"),
-        (
-            "a not b",
-            "1:7 (6)",
-            "no match found, expected: \"contains\", \"in\" or \"matches\"",
-        ),
-        (
-            "Tags is nothing",
-            "1:9 (8)",
-            "no match found, expected: \"empty\" or \"not\"",
-        ),
-        (
-            "Tags is not a",
-            "1:13 (12)",
-            "no match found, expected: \"empty\"",
-        ),
+        ("a not b", "1:7 (6)", "no match found, expected: \"contains\", \"in\" or \"matches\""),
+        ("Tags is nothing", "1:9 (8)", "no match found, expected: \"empty\" or \"not\""),
+        ("Tags is not a", "1:13 (12)", "no match found, expected: \"empty\""),
     ];
 
     #[test]
@@ -472,11 +396,7 @@ mod operators {
             (&mixed, "Checks is empty", false),
             (&mixed, "Checks is not empty", true),
         ] {
-            assert_eq!(
-                filter_matches(checks, text),
-                expected,
-                "{text} on {checks:?}"
-            );
+            assert_eq!(filter_matches(checks, text), expected, "{text} on {checks:?}");
         }
     }
 
@@ -510,11 +430,7 @@ mod operators {
             ("Checks.Type == http", true),
             ("Checks.ServiceID == `web-2`", false),
         ] {
-            assert_eq!(
-                filter_matches_with_checks(checks(), text),
-                expected,
-                "{text}"
-            );
+            assert_eq!(filter_matches_with_checks(checks(), text), expected, "{text}");
         }
     }
 }
@@ -531,10 +447,7 @@ mod errors {
             ("Service.ModifyIndex == 1", "Service.ModifyIndex"),
             ("Checks.Definition is empty", "Checks.Definition"),
             ("Node.Meta.a.b == 1", "Node.Meta.a.b"),
-            (
-                "Service.TaggedAddresses.lan.Host == 1",
-                "Service.TaggedAddresses.lan.Host",
-            ),
+            ("Service.TaggedAddresses.lan.Host == 1", "Service.TaggedAddresses.lan.Host"),
             ("a in Node.Node.x", "Node.Node.x"),
             ("not == 1", "not"),
         ] {
@@ -547,11 +460,7 @@ mod errors {
     fn unsupported_operator_is_reported() {
         for (text, operator, selector) in [
             ("Service.Address is empty", "Is Empty", "Service.Address"),
-            (
-                "Service.Address is not empty",
-                "Is Not Empty",
-                "Service.Address",
-            ),
+            ("Service.Address is not empty", "Is Not Empty", "Service.Address"),
             ("Service.Tags == v1", "Equal", "Service.Tags"),
             ("Service.Tags != v1", "Not Equal", "Service.Tags"),
             ("Service.Tags matches v1", "Matches", "Service.Tags"),
@@ -561,18 +470,10 @@ mod errors {
             ("8 not in Service.Port", "Not In", "Service.Port"),
             ("Service.Port contains 8", "In", "Service.Port"),
             ("Service.Port matches 8", "Matches", "Service.Port"),
-            (
-                "Service.EnableTagOverride is empty",
-                "Is Empty",
-                "Service.EnableTagOverride",
-            ),
+            ("Service.EnableTagOverride is empty", "Is Empty", "Service.EnableTagOverride"),
             ("Checks == a", "Equal", "Checks"),
             ("a in Checks", "In", "Checks"),
-            (
-                "Service.TaggedAddresses.lan == a",
-                "Equal",
-                "Service.TaggedAddresses.lan",
-            ),
+            ("Service.TaggedAddresses.lan == a", "Equal", "Service.TaggedAddresses.lan"),
         ] {
             let expected = format!("Invalid match operator {operator:?} for selector {selector:?}");
             assert_eq!(error(text), expected, "{text}");
@@ -609,10 +510,7 @@ mod errors {
         let message = error("Node.Node matches `[`");
         let expected = r#"Failed to compile regular expression "[": error parsing regexp: "#;
         assert!(message.starts_with(expected), "{message}");
-        assert!(
-            message.len() > expected.len() && !message.contains('\n'),
-            "{message}"
-        );
+        assert!(message.len() > expected.len() && !message.contains('\n'), "{message}");
         // A thousand Unicode letters: short to write, but very large when compiled.
         let message = error("Node.Node matches `\\pL{1000}`");
         assert!(
@@ -639,23 +537,8 @@ mod errors {
             "ServiceTaggedAddresses.lan.Address",
             "ServiceProxy.DestinationServiceName",
         ];
-        let checks = [
-            "Node",
-            "CheckID",
-            "Name",
-            "Status",
-            "Notes",
-            "Output",
-            "ServiceID",
-        ];
-        let service = [
-            "ID",
-            "Service",
-            "Kind",
-            "Address",
-            "Meta.a",
-            "Proxy.MeshGateway.Mode",
-        ];
+        let checks = ["Node", "CheckID", "Name", "Status", "Notes", "Output", "ServiceID"];
+        let service = ["ID", "Service", "Kind", "Address", "Meta.a", "Proxy.MeshGateway.Mode"];
         let is_known =
             |rows, selector: &str| Filter::parse(&format!("{selector} == a"), rows).is_ok();
         let all_known =
@@ -663,10 +546,7 @@ mod errors {
         assert!(all_known(Rows::Catalog, &catalog));
         assert!(all_known(Rows::Check, &checks));
         assert!(all_known(Rows::Service, &service));
-        assert!(all_known(
-            Rows::Node,
-            &["ID", "Node", "Address", "Datacenter", "Meta.a"]
-        ));
+        assert!(all_known(Rows::Node, &["ID", "Node", "Address", "Datacenter", "Meta.a"]));
         for (rows, selector) in [
             (Rows::Catalog, "Meta.a"),
             (Rows::Catalog, "Service"),
@@ -691,10 +571,7 @@ mod properties {
     }
 
     fn condition() -> impl Strategy<Value = Expression> {
-        let selector = (
-            word(),
-            proptest::collection::vec(prop_oneof![word(), ".{0,6}"], 0..3),
-        );
+        let selector = (word(), proptest::collection::vec(prop_oneof![word(), ".{0,6}"], 0..3));
         let operator = (0..4_usize, ".{0,12}").prop_map(|(choice, value)| match choice {
             0 => Operator::Equal(value),
             1 => Operator::Matches(value),
@@ -704,11 +581,7 @@ mod properties {
         let parts = (selector, operator, any::<bool>());
         parts.prop_map(|((first, rest), operator, negated)| {
             let selector = Selector(std::iter::once(first).chain(rest).collect());
-            Expression::Condition(Condition {
-                selector,
-                operator,
-                negated,
-            })
+            Expression::Condition(Condition { selector, operator, negated })
         })
     }
 
@@ -729,9 +602,7 @@ mod properties {
             prop_oneof![
                 children().prop_map(Expression::All),
                 children().prop_map(Expression::Any),
-                inner
-                    .clone()
-                    .prop_map(|part| Expression::Not(Box::new(part))),
+                inner.clone().prop_map(|part| Expression::Not(Box::new(part))),
             ]
         });
         tree.prop_filter("`not` cannot be written as a selector", is_printable)

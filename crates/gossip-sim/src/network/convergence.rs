@@ -21,16 +21,11 @@ impl Network {
         self.check_each_view(|_, state, running| (state == SwimState::Alive) == running)?;
         // The check above overlooks a running member that is missing from another member's table.
         for member in self.members.iter().filter(|member| member.running) {
-            let seen_alive = member
-                .swim
-                .nodes()
-                .filter(|(_, state)| *state == SwimState::Alive)
-                .count();
+            let seen_alive =
+                member.swim.nodes().filter(|(_, state)| *state == SwimState::Alive).count();
             if seen_alive != running {
                 let name = &member.swim.own().name;
-                return Err(format!(
-                    "{name} sees {seen_alive} of {running} members as alive"
-                ));
+                return Err(format!("{name} sees {seen_alive} of {running} members as alive"));
             }
         }
         Ok(())
@@ -55,11 +50,7 @@ impl Network {
                 let running = self.members[index].running;
                 if !is_correct(index, state, running) {
                     let (own, name) = (&member.swim.own().name, &node.name);
-                    let what = if running {
-                        "is running"
-                    } else {
-                        "is not running"
-                    };
+                    let what = if running { "is running" } else { "is not running" };
                     return Err(format!("{own} sees {name}, which {what}, as {state:?}"));
                 }
             }

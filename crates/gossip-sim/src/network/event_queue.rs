@@ -19,10 +19,7 @@ struct Entry<T> {
 
 impl<T> Default for EventQueue<T> {
     fn default() -> Self {
-        Self {
-            entries: BinaryHeap::new(),
-            added: 0,
-        }
+        Self { entries: BinaryHeap::new(), added: 0 }
     }
 }
 

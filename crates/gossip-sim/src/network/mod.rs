@@ -165,9 +165,7 @@ impl Network {
             network.members.push(member);
             network.schedule_tick(index);
             let first_reconnect = network.random_time(RECONNECT_INTERVAL);
-            network
-                .events
-                .schedule(first_reconnect, SimEvent::Reconnect(index));
+            network.events.schedule(first_reconnect, SimEvent::Reconnect(index));
         }
         network
     }
@@ -181,11 +179,7 @@ impl Network {
         meta_bytes: usize,
     ) -> Self {
         let mut network = Self::new(seed, config, count, meta_bytes);
-        let nodes: Vec<_> = network
-            .members
-            .iter()
-            .map(|it| it.swim.own().clone())
-            .collect();
+        let nodes: Vec<_> = network.members.iter().map(|it| it.swim.own().clone()).collect();
         for member in &mut network.members {
             member.swim.assume_alive(&nodes, Time::ZERO);
         }
@@ -201,8 +195,7 @@ impl Network {
     /// and attempts are repeated until one succeeds.
     pub(crate) fn join(&mut self, joiner: usize, contact: usize, after: Duration) {
         self.members[joiner].joining = Some(contact);
-        self.events
-            .schedule(self.now + after, SimEvent::Join(joiner, contact));
+        self.events.schedule(self.now + after, SimEvent::Join(joiner, contact));
     }
 
     /// Stops a member abruptly, without a graceful leave.
@@ -242,9 +235,7 @@ impl Network {
 
     /// Returns a random running member.
     pub(crate) fn any_running(&mut self) -> usize {
-        let running: Vec<_> = (0..self.len())
-            .filter(|&index| self.is_running(index))
-            .collect();
+        let running: Vec<_> = (0..self.len()).filter(|&index| self.is_running(index)).collect();
         running[self.random.random_range(0..running.len())]
     }
 
@@ -286,12 +277,7 @@ impl Network {
             versions: Versions::OWN,
         };
         Member {
-            swim: Swim::new(
-                self.config.clone(),
-                own_node,
-                self.random.random(),
-                self.now,
-            ),
+            swim: Swim::new(self.config.clone(), own_node, self.random.random(), self.now),
             delegate: SimDelegate::default(),
             running: true,
             joining: None,
@@ -376,17 +362,14 @@ impl Network {
     /// Decides at random whether to reconnect to one of the failed members. The probability of an
     /// attempt is the number of failed members divided by the number of alive members.
     fn reconnect(&mut self, index: usize) {
-        self.events
-            .schedule(self.now + RECONNECT_INTERVAL, SimEvent::Reconnect(index));
+        self.events.schedule(self.now + RECONNECT_INTERVAL, SimEvent::Reconnect(index));
         let delegate = &self.members[index].delegate;
         let failed_count = delegate.failed.len();
         if failed_count == 0 || !self.is_awake(index) {
             return;
         }
         let known = self.members[index].swim.nodes();
-        let alive = known
-            .filter(|(_, state)| *state == SwimState::Alive)
-            .count();
+        let alive = known.filter(|(_, state)| *state == SwimState::Alive).count();
         if self.random.random_range(0..alive.max(1)) < failed_count {
             let position = self.random.random_range(0..failed_count);
             let target = self.members[index].delegate.failed.values().nth(position);
@@ -399,10 +382,8 @@ impl Network {
     fn try_join(&mut self, joiner: usize, contact: usize) {
         if self.is_running(joiner) && self.members[joiner].joining == Some(contact) {
             // Schedule the retry first. It does nothing once the join has succeeded.
-            self.events.schedule(
-                self.now + Duration::from_secs(2),
-                SimEvent::Join(joiner, contact),
-            );
+            self.events
+                .schedule(self.now + Duration::from_secs(2), SimEvent::Join(joiner, contact));
             self.exchange(joiner, contact, true);
         }
     }
@@ -489,8 +470,7 @@ impl Network {
         for _ in 0..copies {
             if !self.is_lost(from, to) {
                 let at = self.now + self.delay();
-                self.events
-                    .schedule(at, SimEvent::Packet(from, to, payload.to_vec()));
+                self.events.schedule(at, SimEvent::Packet(from, to, payload.to_vec()));
             }
         }
     }
@@ -501,12 +481,7 @@ impl Network {
         let mut bytes = Vec::new();
         (member.swim).write_push_pull(join, true, &mut member.delegate, &mut bytes);
         let length = bytes.len();
-        self.stream(
-            from,
-            to,
-            length,
-            SimEvent::PushPullRequest(from, to, join, bytes),
-        );
+        self.stream(from, to, length, SimEvent::PushPullRequest(from, to, join, bytes));
     }
 
     fn on_push_pull_request(&mut self, from: usize, to: usize, join: bool, bytes: &[u8]) {
@@ -517,12 +492,7 @@ impl Network {
         let mut response = Vec::new();
         (member.swim).write_push_pull(join, true, &mut member.delegate, &mut response);
         let length = response.len();
-        self.stream(
-            to,
-            from,
-            length,
-            SimEvent::PushPullResponse(to, from, response),
-        );
+        self.stream(to, from, length, SimEvent::PushPullResponse(to, from, response));
         // Merge after writing the response, as a real agent does.
         self.merge(from, to, bytes);
     }

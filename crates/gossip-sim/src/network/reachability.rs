@@ -37,16 +37,11 @@ impl Network {
     /// Sets or clears an unreachable mark.
     pub(crate) fn apply_reachability(&mut self, result: Reachability) {
         if !result.reachable {
-            self.unreachable_marks
-                .active
-                .entry(result.node)
-                .or_insert(self.now);
+            self.unreachable_marks.active.entry(result.node).or_insert(self.now);
             let update_at = self.now + self.random_time(MAX_LEADER_DELAY);
             self.events.schedule(update_at, SimEvent::UpdateWatched);
         } else if let Some(marked_at) = self.unreachable_marks.active.remove(&result.node) {
-            self.unreachable_marks
-                .cleared
-                .push(self.now.saturating_sub(marked_at));
+            self.unreachable_marks.cleared.push(self.now.saturating_sub(marked_at));
         }
     }
 

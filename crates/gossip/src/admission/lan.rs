@@ -8,11 +8,7 @@ use crate::tags::{self, AgentTags, Build, Role, tag_value};
 use super::{Admission, AdmissionError, Candidate, reject};
 
 /// The first Consul release with unique node IDs. Older agents may share their machine's ID.
-const IDS_UNIQUE_SINCE: Build = Build {
-    major: 0,
-    minor: 8,
-    patch: 5,
-};
+const IDS_UNIQUE_SINCE: Build = Build { major: 0, minor: 8, patch: 5 };
 
 /// The rules of a LAN pool.
 ///
@@ -142,9 +138,7 @@ impl Admission for LanAdmission {
         }
         // Any of the members that share an ID may be the one that has stopped, so return all of
         // them. The caller pings them to find out.
-        let duplicated = indexes_by_id
-            .into_values()
-            .filter(|indexes| indexes.len() > 1);
+        let duplicated = indexes_by_id.into_values().filter(|indexes| indexes.len() > 1);
         blockers.extend(duplicated.flatten());
         blockers.into_iter().collect()
     }

@@ -65,9 +65,7 @@ pub trait Admission: Send + Sync + 'static {
     /// # Errors
     /// The reason for the rejection. None of the candidates is admitted.
     fn check_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
-        candidates
-            .iter()
-            .try_for_each(|candidate| self.check_node(candidate))
+        candidates.iter().try_for_each(|candidate| self.check_node(candidate))
     }
 
     /// Checks whether a single reported node may be in the pool.

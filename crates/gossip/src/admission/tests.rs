@@ -41,12 +41,7 @@ impl TestMember {
     }
 
     fn candidate(&self) -> Candidate<'_> {
-        Candidate {
-            name: &self.name,
-            address: self.address,
-            tags: &self.tags,
-            state: self.state,
-        }
+        Candidate { name: &self.name, address: self.address, tags: &self.tags, state: self.state }
     }
 }
 
@@ -63,19 +58,12 @@ fn consul_server(name: &str) -> TestMember {
 }
 
 fn consul_client(name: &str) -> TestMember {
-    let tags = [
-        ("role", "node"),
-        ("dc", "dc1"),
-        ("segment", ""),
-        ("build", "1.8.7:"),
-    ];
+    let tags = [("role", "node"), ("dc", "dc1"), ("segment", ""), ("build", "1.8.7:")];
     TestMember::new(name, &tags)
 }
 
 fn herald_server(name: &str) -> TestMember {
-    consul_server(name)
-        .with_tag("build", "1.8.7:herald")
-        .with_tag("impl", "herald/0.1.0")
+    consul_server(name).with_tag("build", "1.8.7:herald").with_tag("impl", "herald/0.1.0")
 }
 
 fn plain_serf_agent(name: &str) -> TestMember {
@@ -138,18 +126,9 @@ fn admits_agents_of_this_datacenter_and_plain_serf_agents() {
 #[test]
 fn rejects_other_datacenter_or_segment() {
     for (member, expected) in [
-        (
-            consul_client("c1").with_tag("dc", "dc2"),
-            "Member 'c1' part of wrong datacenter 'dc2'",
-        ),
-        (
-            herald_server("h1").with_tag("dc", "dc2"),
-            "Member 'h1' part of wrong datacenter 'dc2'",
-        ),
-        (
-            TestMember::new("c2", &[("role", "node")]),
-            "Member 'c2' part of wrong datacenter ''",
-        ),
+        (consul_client("c1").with_tag("dc", "dc2"), "Member 'c1' part of wrong datacenter 'dc2'"),
+        (herald_server("h1").with_tag("dc", "dc2"), "Member 'h1' part of wrong datacenter 'dc2'"),
+        (TestMember::new("c2", &[("role", "node")]), "Member 'c2' part of wrong datacenter ''"),
         (
             consul_client("c3").with_tag("segment", "alpha"),
             "Member 'c3' part of wrong segment 'alpha' (expected '')",
@@ -167,10 +146,7 @@ fn rejects_other_datacenter_or_segment() {
 
 #[test]
 fn one_bad_member_rejects_the_whole_merge() {
-    let all = [
-        consul_client("c1"),
-        consul_client("c2").with_tag("dc", "dc2"),
-    ];
+    let all = [consul_client("c1"), consul_client("c2").with_tag("dc", "dc2")];
     let expected = "Member 'c2' part of wrong datacenter 'dc2'";
     assert_eq!(merge(&lan(false), &all), Err(expected.to_owned()));
 }
@@ -185,10 +161,7 @@ fn rejects_member_with_this_agents_id() {
     // A member with this agent's ID is no conflict if it is dead or has left: it is this agent
     // under a former name.
     for state in [SwimState::Dead, SwimState::Left] {
-        assert_eq!(
-            admit(&lan(false), &member.clone().with_state(state)),
-            Ok(())
-        );
+        assert_eq!(admit(&lan(false), &member.clone().with_state(state)), Ok(()));
     }
 }
 
@@ -200,33 +173,18 @@ fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     let merged = |first: TestMember, second: TestMember| merge(&lan(false), &[first, second]);
     assert_eq!(merged(first.clone(), second.clone()), Err(conflict.clone()));
     for state in [SwimState::Dead, SwimState::Left] {
-        assert_eq!(
-            merged(first.clone(), second.clone().with_state(state)),
-            Ok(())
-        );
-        assert_eq!(
-            merged(first.clone().with_state(state), second.clone()),
-            Ok(())
-        );
+        assert_eq!(merged(first.clone(), second.clone().with_state(state)), Ok(()));
+        assert_eq!(merged(first.clone().with_state(state), second.clone()), Ok(()));
     }
     let suspect = second.clone().with_state(SwimState::Suspect);
     assert_eq!(merged(first.clone(), suspect), Err(conflict.clone()));
     // IDs are unique only since Consul 0.8.5. An older or unknown build does not claim its ID.
-    assert_eq!(
-        merged(first.clone().with_tag("build", "0.8.4"), second.clone()),
-        Ok(())
-    );
-    assert_eq!(
-        merged(first.clone().with_tag("build", "?"), second.clone()),
-        Ok(())
-    );
+    assert_eq!(merged(first.clone().with_tag("build", "0.8.4"), second.clone()), Ok(()));
+    assert_eq!(merged(first.clone().with_tag("build", "?"), second.clone()), Ok(()));
     let oldest_checked = first.clone().with_tag("build", "0.8.5");
     assert_eq!(merged(oldest_checked, second.clone()), Err(conflict));
     // Members without an ID do not conflict.
-    assert_eq!(
-        merged(first.with_tag("id", ""), second.with_tag("id", "")),
-        Ok(())
-    );
+    assert_eq!(merged(first.with_tag("id", ""), second.with_tag("id", "")), Ok(()));
 }
 
 #[test]
@@ -253,9 +211,7 @@ fn server_accepts_member_list_with_stopped_consul_servers() {
         consul_client("c2"),
         consul_server("s1").with_state(SwimState::Dead),
         consul_server("s2").with_state(SwimState::Left),
-        consul_server("s3")
-            .with_state(SwimState::Dead)
-            .with_ip([10, 0, 0, 3]),
+        consul_server("s3").with_state(SwimState::Dead).with_ip([10, 0, 0, 3]),
         herald_server("h2"),
     ];
     assert_eq!(merge(&lan(true), &survivors), Ok(()));
@@ -268,15 +224,8 @@ fn server_accepts_member_list_with_stopped_consul_servers() {
 fn herald_server_replaces_consul_server_with_same_name_and_address() {
     // The predecessor has the name, ID and address of the local agent, so it is admitted in any
     // state and with any tags.
-    let predecessor = consul_server("n1")
-        .with_tag("id", OWN_ID)
-        .with_ip([10, 0, 0, 1]);
-    for state in [
-        SwimState::Alive,
-        SwimState::Suspect,
-        SwimState::Dead,
-        SwimState::Left,
-    ] {
+    let predecessor = consul_server("n1").with_tag("id", OWN_ID).with_ip([10, 0, 0, 1]);
+    for state in [SwimState::Alive, SwimState::Suspect, SwimState::Dead, SwimState::Left] {
         let predecessor = predecessor.clone().with_state(state);
         assert_eq!(admit(&lan(true), &predecessor), Ok(()));
         let moved = predecessor.clone().with_tag("dc", "dc2");
@@ -289,11 +238,7 @@ fn herald_server_replaces_consul_server_with_same_name_and_address() {
 
 #[test]
 fn client_joins_herald_or_consul_servers() {
-    let all = [
-        consul_server("s1"),
-        consul_server("s2"),
-        consul_client("c1"),
-    ];
+    let all = [consul_server("s1"), consul_server("s2"), consul_client("c1")];
     assert_eq!(merge(&lan(false), &all), Ok(()));
     let all = [herald_server("h1"), consul_client("c1")];
     assert_eq!(merge(&lan(false), &all), Ok(()));
@@ -301,30 +246,19 @@ fn client_joins_herald_or_consul_servers() {
 
 #[test]
 fn wan_pool_admits_only_servers() {
-    for member in [
-        consul_server("s1.dc1"),
-        herald_server("h1.dc2").with_tag("dc", "dc2"),
-    ] {
-        assert_eq!(
-            admit(&WanAdmission::new("dc1".parse().unwrap()), &member),
-            Ok(())
-        );
+    for member in [consul_server("s1.dc1"), herald_server("h1.dc2").with_tag("dc", "dc2")] {
+        assert_eq!(admit(&WanAdmission::new("dc1".parse().unwrap()), &member), Ok(()));
     }
-    for member in [
-        consul_client("c1"),
-        plain_serf_agent("c1"),
-        consul_server("c1").with_tag("port", "x"),
-    ] {
+    for member in
+        [consul_client("c1"), plain_serf_agent("c1"), consul_server("c1").with_tag("port", "x")]
+    {
         let expected = "Member 'c1' is not a server";
         assert_eq!(
             admit(&WanAdmission::new("dc1".parse().unwrap()), &member),
             Err(expected.to_owned())
         );
         assert_eq!(
-            admit(
-                &WanAdmission::new("dc1".parse().unwrap()),
-                &member.with_state(SwimState::Left)
-            ),
+            admit(&WanAdmission::new("dc1".parse().unwrap()), &member.with_state(SwimState::Left)),
             Ok(())
         );
     }
@@ -332,20 +266,14 @@ fn wan_pool_admits_only_servers() {
 
 #[test]
 fn admit_all_accepts_any_member() {
-    assert_eq!(
-        admit(&AdmitAll, &consul_server("s1").with_tag("dc", "dc2")),
-        Ok(())
-    );
+    assert_eq!(admit(&AdmitAll, &consul_server("s1").with_tag("dc", "dc2")), Ok(()));
 }
 
 #[test]
 fn rejects_other_cluster_with_same_datacenter_name() {
     let rules = WanAdmission::new("dc1".parse().unwrap());
-    let (own, new, consul) = (
-        herald_server("own.dc1"),
-        herald_server("new.dc1"),
-        consul_server("c.dc1"),
-    );
+    let (own, new, consul) =
+        (herald_server("own.dc1"), herald_server("new.dc1"), consul_server("c.dc1"));
     let all = [&own, &new, &consul].map(TestMember::candidate);
     // Until `set_foreign_server_predicate` is called, no server counts as a member of another
     // cluster.
@@ -354,18 +282,12 @@ fn rejects_other_cluster_with_same_datacenter_name() {
     rules.set_foreign_server_predicate(|node| node != "own");
     let error = rules.check_join(&all).unwrap_err().0;
     let expected = "another cluster also uses the datacenter name 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
-    assert_eq!(
-        (&*error, rules.merge_blockers(&all)),
-        (expected, vec![1, 2])
-    );
+    assert_eq!((&*error, rules.merge_blockers(&all)), (expected, vec![1, 2]));
     // `check_join` above applies when this server joins others, and `check_merge` when others join
     // this server. The latter accepts the unknown herald server, which may be a new server of this
     // cluster that has not reached the LAN pool yet. It still rejects the Consul server.
     assert_eq!(rules.check_merge(&all[..2]), Ok(()));
     assert!(rules.check_merge(&all).is_err());
     // A dead server of another cluster does not block a join.
-    assert_eq!(
-        rules.check_join(&[consul.with_state(SwimState::Dead).candidate()]),
-        Ok(())
-    );
+    assert_eq!(rules.check_join(&[consul.with_state(SwimState::Dead).candidate()]), Ok(()));
 }

@@ -28,10 +28,7 @@ pub struct WanAdmission {
 impl WanAdmission {
     /// Creates the rules for a server in `datacenter`.
     pub fn new(datacenter: Datacenter) -> Self {
-        Self {
-            datacenter,
-            is_outside: Arc::default(),
-        }
+        Self { datacenter, is_outside: Arc::default() }
     }
 
     /// Installs the predicate that returns `true` for the node name of another cluster's server.

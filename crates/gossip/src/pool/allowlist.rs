@@ -53,22 +53,16 @@ mod tests {
             own: "192.0.2.1:8301".parse().unwrap(),
         };
         let tags = BTreeMap::new();
-        for (address, allowed) in [
-            ("10.1.1.1:8301", true),
-            ("192.0.2.2:8301", false),
-            ("192.0.2.1:8301", true),
-        ] {
+        for (address, allowed) in
+            [("10.1.1.1:8301", true), ("192.0.2.2:8301", false), ("192.0.2.1:8301", true)]
+        {
             let candidate = Candidate {
                 name: "n",
                 address: address.parse().unwrap(),
                 tags: &tags,
                 state: SwimState::Alive,
             };
-            assert_eq!(
-                allowlist.check_node(&candidate).is_ok(),
-                allowed,
-                "{address}"
-            );
+            assert_eq!(allowlist.check_node(&candidate).is_ok(), allowed, "{address}");
         }
     }
 }

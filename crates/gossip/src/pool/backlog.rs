@@ -98,11 +98,7 @@ mod tests {
     }
 
     fn suspect(incarnation: u32) -> Message<'static> {
-        Message::Suspect(Accusation {
-            incarnation,
-            node: "n",
-            from: "m",
-        })
+        Message::Suspect(Accusation { incarnation, node: "n", from: "m" })
     }
 
     /// Pops all messages. Returns the type (`a` for alive, `s` for suspect) and incarnation of

@@ -67,11 +67,7 @@ impl GossipPoolConfig {
         Self {
             scope: Scope::Lan,
             bind: address,
-            own: LocalNode {
-                name: name.into(),
-                address,
-                tags: serf::Tags::new(),
-            },
+            own: LocalNode { name: name.into(), address, tags: serf::Tags::new() },
             swim: swim::SwimConfig::lan(),
             serf: serf::SerfConfig::default(),
             wire: wire::WireSettings {

@@ -55,17 +55,9 @@ pub(super) async fn push_pull(
     // On a join, the admission rules check the remote pool as a whole, so a member that has just
     // stopped but is still listed as alive could block the join. Pinging finds such members. A
     // periodic push/pull has no such check, and needs no pings.
-    let unresponsive = if join {
-        unresponsive_blockers(shared, &remote.nodes).await
-    } else {
-        Vec::new()
-    };
-    let remote_state = RemoteState {
-        from: to,
-        content: response,
-        unresponsive,
-        ignore_old,
-    };
+    let unresponsive =
+        if join { unresponsive_blockers(shared, &remote.nodes).await } else { Vec::new() };
+    let remote_state = RemoteState { from: to, content: response, unresponsive, ignore_old };
     let command = |reply| Command::Merge(remote_state, reply);
     let merged = shared.call(command).await;
     merged.ok_or_else(stopped)?.map_err(JoinFailure::Join)
@@ -86,12 +78,7 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
     let task_shared = Arc::clone(shared);
     shared.spawn(async move {
         match request {
-            StreamRequest::Ping {
-                to,
-                node,
-                sequence,
-                deadline,
-            } => {
+            StreamRequest::Ping { to, node, sequence, deadline } => {
                 // The deadline counts from the start of the pool. Part of the time may have passed
                 // before this task runs.
                 let time_limit = deadline.saturating_sub(task_shared.now());

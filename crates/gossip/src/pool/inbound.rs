@@ -82,12 +82,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
             } else {
                 Vec::new()
             };
-            let remote_state = RemoteState {
-                from,
-                content,
-                unresponsive,
-                ignore_old: false,
-            };
+            let remote_state = RemoteState { from, content, unresponsive, ignore_old: false };
             let command = |reply| Command::Respond(remote_state, reply);
             let Some(response) = shared.call(command).await else {
                 return StreamOutcome::Failed;
@@ -96,10 +91,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
         }
         // The target's name is optional in memberlist's pings.
         Ok(StreamMessage::Ping(ping)) if ping.node.is_empty() || *ping.node == *shared.name => {
-            let ack = Ack {
-                sequence: ping.sequence,
-                payload: &[],
-            };
+            let ack = Ack { sequence: ping.sequence, payload: &[] };
             StreamMessage::Ack(ack).to_bytes()
         }
         // As over UDP, a ping addressed to another node is ignored.

@@ -107,9 +107,8 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
 pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
     let saved = saved_state.members.into_iter();
     let failed = saved.filter(|(name, _)| !saved_state.alive.contains_key(name.as_str()));
-    let failed: Vec<(Name, _)> = failed
-        .map(|(name, member)| (name.into(), member.address))
-        .collect();
+    let failed: Vec<(Name, _)> =
+        failed.map(|(name, member)| (name.into(), member.address)).collect();
     // The attempts that remain once the LAN pool has been rejoined.
     let mut attempts_left = None;
     // Try the members that were alive first, since they are the most likely to respond.
@@ -140,10 +139,9 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
                     attempts_left.get_or_insert(MAX_FURTHER_REJOINS);
                 }
             }
-            Err(error) => tracing::info!(
-                pool,
-                "could not rejoin through {name} at {address}: {error}"
-            ),
+            Err(error) => {
+                tracing::info!(pool, "could not rejoin through {name} at {address}: {error}");
+            }
         }
     }
 }
@@ -182,10 +180,7 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
         }
         let pause = retry_delay(interval, &failed);
         let reasons = format_join_failures(&failed);
-        tracing::warn!(
-            pool = scope,
-            "no agent joined, next attempt in {pause:?}: {reasons}"
-        );
+        tracing::warn!(pool = scope, "no agent joined, next attempt in {pause:?}: {reasons}");
         tokio::time::sleep(pause).await;
         if clock::now().duration_since(found_at) >= interval {
             found = targets().await;

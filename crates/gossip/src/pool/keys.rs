@@ -45,10 +45,7 @@ pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
         })
         .collect();
     responses.sort_by(|(left, _), (right, _)| left.cmp(right));
-    KeyReport {
-        members: collected.members,
-        responses,
-    }
+    KeyReport { members: collected.members, responses }
 }
 
 /// An operation on the local keyring, with the query to respond to.
@@ -66,10 +63,7 @@ pub(super) async fn run_worker(
         let response = perform(&shared.keyring, file.as_ref(), &operation).await;
         if !response.success {
             let message = &response.message;
-            tracing::warn!(
-                pool,
-                "a keyring operation requested by a member failed: {message}"
-            );
+            tracing::warn!(pool, "a keyring operation requested by a member failed: {message}");
         } else if operation != KeyOperation::List {
             tracing::info!(pool, "{}", success_message(&operation));
         }
@@ -119,10 +113,7 @@ async fn perform(
         }
     }
     keyring.store(Some(updated));
-    KeyResponse {
-        success: true,
-        ..KeyResponse::default()
-    }
+    KeyResponse { success: true, ..KeyResponse::default() }
 }
 
 /// Parses `bytes` as a key and applies `change` to it. Either failure becomes the message of the
@@ -146,10 +137,7 @@ fn list_response(keyring: &Keyring) -> KeyResponse {
 }
 
 pub(super) fn failure_response(message: impl Into<String>) -> KeyResponse {
-    KeyResponse {
-        message: message.into(),
-        ..KeyResponse::default()
-    }
+    KeyResponse { message: message.into(), ..KeyResponse::default() }
 }
 
 #[cfg(test)]
@@ -230,11 +218,7 @@ mod tests {
         let operation = KeyOperation::Install(vec![2; 16]);
         let response = perform(&keyring, Some(&file), &operation).await;
         assert!(!response.success);
-        assert!(
-            response
-                .message
-                .starts_with("cannot write the keyring file: ")
-        );
+        assert!(response.message.starts_with("cannot write the keyring file: "));
         assert_eq!(keyring.load_full(), before);
     }
 }

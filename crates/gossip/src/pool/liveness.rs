@@ -41,9 +41,7 @@ pub(super) fn candidates<'a>(
     port: u16,
 ) -> Vec<Candidate<'a>> {
     let pairs = nodes.iter().zip(tags);
-    pairs
-        .filter_map(|(node, tags)| candidate(node, tags, port))
-        .collect()
+    pairs.filter_map(|(node, tags)| candidate(node, tags, port)).collect()
 }
 
 /// Returns the names of the nodes that would block the merge but do not respond to a ping.
@@ -56,13 +54,8 @@ pub(super) async fn unresponsive_blockers(
         let candidates = candidates(nodes, &tags, shared.address.port());
         let indexes = shared.admission.merge_blockers(&candidates);
         let blockers = indexes.iter().filter_map(|index| candidates.get(*index));
-        let blockers = blockers.map(|it| {
-            (
-                it.name.to_owned(),
-                it.address,
-                is_non_herald_server(it.tags),
-            )
-        });
+        let blockers =
+            blockers.map(|it| (it.name.to_owned(), it.address, is_non_herald_server(it.tags)));
         blockers.take(MAX_PINGS).collect()
     };
     let mut pings = Vec::with_capacity(blockers.len());
@@ -97,17 +90,10 @@ async fn name_if_gone(
 
 /// Asks the node at `address` for its own tags, without revealing this node.
 async fn runs_herald(shared: &Shared, name: &str, address: SocketAddr) -> Option<bool> {
-    let request = shared
-        .call(|reply| Command::LocalState {
-            join: false,
-            offer: false,
-            reply,
-        })
-        .await?;
-    let response = timeout(PING_TIMEOUT, dial_and_exchange(shared, address, &request))
-        .await
-        .ok()?
-        .ok()?;
+    let request =
+        shared.call(|reply| Command::LocalState { join: false, offer: false, reply }).await?;
+    let response =
+        timeout(PING_TIMEOUT, dial_and_exchange(shared, address, &request)).await.ok()?.ok()?;
     let Ok(StreamMessage::PushPull(state)) = StreamMessage::decode(&response) else {
         return None;
     };
@@ -127,16 +113,8 @@ pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: S
     const ATTEMPTS: u32 = 4;
     let (mut payload, mut datagram) = (Vec::new(), Vec::new());
     // Without a source, the ack goes to the address that the ping came from.
-    Message::Ping(Ping {
-        sequence: 0,
-        node: name,
-        source: None,
-    })
-    .encode(&mut payload);
-    shared
-        .streams
-        .packet_codec()
-        .seal(&payload, false, &mut datagram);
+    Message::Ping(Ping { sequence: 0, node: name, source: None }).encode(&mut payload);
+    shared.streams.packet_codec().seal(&payload, false, &mut datagram);
     // A wildcard covers both families, so the member's family decides.
     let source: IpAddr = match (shared.address.ip(), address) {
         (bound, _) if !bound.is_unspecified() => bound,

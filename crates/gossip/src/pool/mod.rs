@@ -105,10 +105,8 @@ impl Pool {
     ) -> Result<Self, StartError> {
         // Open the snapshot before the driver starts, so that a failure leaves no task running.
         let snapshot_file = config.snapshot.as_ref().map(|path| {
-            SnapshotFile::open(path, config.rejoin_after_leave).map_err(|source| StartError::File {
-                path: path.display().to_string(),
-                source,
-            })
+            SnapshotFile::open(path, config.rejoin_after_leave)
+                .map_err(|source| StartError::File { path: path.display().to_string(), source })
         });
         let snapshot_file = snapshot_file.transpose()?;
         let driver = Driver::start(config, admission, snapshot_file, metrics, tasks)?;
@@ -186,11 +184,8 @@ impl Pool {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<LamportTime, PoolError> {
-        let input = Input::FireEvent {
-            name: name.to_owned(),
-            payload: payload.to_owned(),
-            coalesce,
-        };
+        let input =
+            Input::FireEvent { name: name.to_owned(), payload: payload.to_owned(), coalesce };
         Ok(match self.apply(input).await? {
             Outcome::EventFired(time) => time,
             // `FireEvent` never has these outcomes.
@@ -218,10 +213,7 @@ impl Pool {
     /// # Errors
     /// The encoded tags are too long.
     pub async fn set_tag(&self, name: &str, value: Option<&str>) -> Result<(), PoolError> {
-        let input = Input::SetTag {
-            name: name.to_owned(),
-            value: value.map(str::to_owned),
-        };
+        let input = Input::SetTag { name: name.to_owned(), value: value.map(str::to_owned) };
         self.apply(input).await.map(drop)
     }
 

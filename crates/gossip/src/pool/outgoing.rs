@@ -37,11 +37,7 @@ pub(super) async fn ping(
     sequence: u32,
     limit: Duration,
 ) -> Option<Input<'static>> {
-    let ping = StreamMessage::Ping(Ping {
-        sequence,
-        node,
-        source: None,
-    });
+    let ping = StreamMessage::Ping(Ping { sequence, node, source: None });
     let exchange = timeout(limit, async {
         let stream = match dial(to, limit).await {
             // A refused connection shows that the host is up but the agent is gone. A server that
@@ -51,9 +47,7 @@ pub(super) async fn ping(
             }
             dialled => dialled.ok()?,
         };
-        let response = send_and_receive(shared, stream, to, &ping.to_bytes())
-            .await
-            .ok()?;
+        let response = send_and_receive(shared, stream, to, &ping.to_bytes()).await.ok()?;
         let StreamMessage::Ack(ack) = StreamMessage::decode(&response).ok()? else {
             return None;
         };

@@ -78,11 +78,7 @@ impl RemoteState {
 
     /// Builds the input that merges `remote`, the result of [`RemoteState::decode`].
     pub(super) fn merge_input<'a>(&self, remote: PushPull<'a>) -> Input<'a> {
-        Input::PushPull {
-            from: self.from,
-            remote,
-            ignore_old: self.ignore_old,
-        }
+        Input::PushPull { from: self.from, remote, ignore_old: self.ignore_old }
     }
 }
 

@@ -32,11 +32,7 @@ pub(super) struct RecentEvents {
 
 impl RecentEvents {
     pub(super) fn new(min_time: LamportTime) -> Self {
-        Self {
-            slots: BTreeMap::new(),
-            min_time,
-            bytes: 0,
-        }
+        Self { slots: BTreeMap::new(), min_time, bytes: 0 }
     }
 
     /// Ignores all events before `time` from now on.

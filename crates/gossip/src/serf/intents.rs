@@ -25,9 +25,7 @@ pub(super) enum Intent {
 /// Returns how many names received from peers a table may hold, in a pool with this number of
 /// `members`.
 pub(super) fn capacity(members: usize) -> usize {
-    members
-        .saturating_mul(CAPACITY_PER_MEMBER)
-        .max(MIN_CAPACITY)
+    members.saturating_mul(CAPACITY_PER_MEMBER).max(MIN_CAPACITY)
 }
 
 #[derive(Debug, Default)]

@@ -118,12 +118,7 @@ impl KeyResponse {
             b"PrimaryKey" => primary = reader.string()?.to_owned(),
             b"Keys" => keys = reader.list(|reader| reader.string().map(str::to_owned))?,
         });
-        Ok(Self {
-            success,
-            message,
-            keys,
-            primary,
-        })
+        Ok(Self { success, message, keys, primary })
     }
 
     /// Encodes the response payload.

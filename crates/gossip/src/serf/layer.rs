@@ -117,9 +117,7 @@ impl SerfLayer {
             name: own.name.clone(),
             gossip_interval: swim.gossip_interval,
             // Subtract the two-byte header of a compound packet and the header of one part.
-            max_broadcast_bytes: swim
-                .max_packet_bytes
-                .saturating_sub(2 + swim::PART_HEADER_BYTES),
+            max_broadcast_bytes: swim.max_packet_bytes.saturating_sub(2 + swim::PART_HEADER_BYTES),
             admission,
             members: Members::new(own, swim.max_nodes),
             intents: IntentBuffer::default(),
@@ -143,11 +141,7 @@ impl SerfLayer {
             to_challenge: Vec::new(),
             newest_event: saved_state.event_clock,
             newest_query: saved_state.query_clock,
-            persisted_clocks: [
-                saved_state.clock,
-                saved_state.event_clock,
-                saved_state.query_clock,
-            ],
+            persisted_clocks: [saved_state.clock, saved_state.event_clock, saved_state.query_clock],
             quiet_until: now,
             reap_due: now + config.reap_interval,
             reconnect_due: now + config.reconnect_interval,
@@ -214,16 +208,9 @@ impl SerfLayer {
         self.event_queue.prune(depth);
         self.query_queue.prune(depth);
         // The member clock holds the next time to use, while the snapshot stores the last one used.
-        let times = [
-            self.clock.time().saturating_sub(1),
-            self.newest_event,
-            self.newest_query,
-        ];
-        let records = [
-            SnapshotRecord::Clock,
-            SnapshotRecord::EventClock,
-            SnapshotRecord::QueryClock,
-        ];
+        let times = [self.clock.time().saturating_sub(1), self.newest_event, self.newest_query];
+        let records =
+            [SnapshotRecord::Clock, SnapshotRecord::EventClock, SnapshotRecord::QueryClock];
         for (index, time) in times.into_iter().enumerate() {
             if time > self.persisted_clocks[index] {
                 self.persisted_clocks[index] = time;
@@ -350,9 +337,8 @@ impl Delegate for SerfLayer {
 
     fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError> {
         // A node with malformed tags does not fail the merge. `check_node` rejects that node later.
-        let tags: Vec<_> = (nodes.iter())
-            .map(|(node, _)| meta::decode(&node.meta).unwrap_or_default())
-            .collect();
+        let tags: Vec<_> =
+            (nodes.iter()).map(|(node, _)| meta::decode(&node.meta).unwrap_or_default()).collect();
         let candidates: Vec<_> = (nodes.iter().zip(&tags))
             .map(|((node, state), tags)| Candidate {
                 name: &node.name,
@@ -379,17 +365,9 @@ impl Delegate for SerfLayer {
                     actions.notices.push(notice);
                 }
             }
-            Event::RoundTrip {
-                node,
-                time,
-                payload,
-            } => self.on_round_trip(node, time, payload),
+            Event::RoundTrip { node, time, payload } => self.on_round_trip(node, time, payload),
             Event::User { from, bytes } => self.on_message(now, from, bytes, actions),
-            Event::Rejected {
-                node,
-                address,
-                reason,
-            } => actions.notices.push(Notice::Rejected {
+            Event::Rejected { node, address, reason } => actions.notices.push(Notice::Rejected {
                 node: node.to_owned(),
                 address,
                 reason: reason.to_string(),
@@ -404,11 +382,7 @@ impl Delegate for SerfLayer {
 
     fn piggyback(&mut self, budget: &mut PacketBudget<'_>, max_transmits: u32) {
         // Serf's order of priority: intents get the space first, and events get what is left.
-        for queue in [
-            &mut self.intent_queue,
-            &mut self.query_queue,
-            &mut self.event_queue,
-        ] {
+        for queue in [&mut self.intent_queue, &mut self.query_queue, &mut self.event_queue] {
             queue.fill(budget, max_transmits, |_| ());
         }
     }

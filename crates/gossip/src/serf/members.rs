@@ -154,10 +154,7 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(own: &Node, limit: usize) -> Self {
-        let mut members = Self {
-            limit,
-            ..Self::default()
-        };
+        let mut members = Self { limit, ..Self::default() };
         members.insert(own);
         members
     }
@@ -176,20 +173,17 @@ impl Members {
 
     /// Applies a leave intent to a member.
     pub(super) fn leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
-        self.modify(name, |record| record.leave(time, now))
-            .unwrap_or(LeaveEffect::Stale)
+        self.modify(name, |record| record.leave(time, now)).unwrap_or(LeaveEffect::Stale)
     }
 
     /// Applies a leave reported by a push/pull to a member.
     pub(super) fn merge_leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
-        self.modify(name, |record| record.merge_leave(time, now))
-            .unwrap_or(LeaveEffect::Stale)
+        self.modify(name, |record| record.merge_leave(time, now)).unwrap_or(LeaveEffect::Stale)
     }
 
     /// Applies a join intent to a member. Returns whether it was new.
     pub(super) fn join(&mut self, name: &str, time: LamportTime) -> bool {
-        self.modify(name, |record| record.join(time))
-            .unwrap_or(false)
+        self.modify(name, |record| record.join(time)).unwrap_or(false)
     }
 
     /// Records that SWIM declared a member dead. Returns the new status, if it changed.
@@ -240,8 +234,7 @@ impl Members {
             .and_then(|name| self.remove(&name));
         self.version += 1;
         *self.addresses.entry(node.address).or_default() += 1;
-        self.records
-            .insert(node.name.clone(), MemberRecord::new(node));
+        self.records.insert(node.name.clone(), MemberRecord::new(node));
         evicted
     }
 

@@ -44,8 +44,7 @@ impl SerfLayer {
         }
         // A live member with the same ID may be the joined node under its former name, so have SWIM
         // check whether that member still responds.
-        self.to_challenge
-            .extend(self.members.register_id(&node.name));
+        self.to_challenge.extend(self.members.register_id(&node.name));
         self.notify(MemberChange::Joined, &node.name, actions);
         let record = SnapshotRecord::Alive(node.name.clone(), node.address);
         self.persist(record, actions);
@@ -183,12 +182,7 @@ impl SerfLayer {
             self.events.ignore_before(state.event_time);
         }
         for (time, name, payload) in &state.events {
-            let event = message::Event {
-                time: *time,
-                name,
-                payload,
-                coalesce: false,
-            };
+            let event = message::Event { time: *time, name, payload, coalesce: false };
             self.on_user_event(event, actions);
         }
     }
@@ -259,11 +253,7 @@ impl SerfLayer {
         let time = self.clock.increment();
         let name = self.name.clone();
         self.members.leave(&name, time, now);
-        let leave = message::Leave {
-            time,
-            node: &name,
-            prune: false,
-        };
+        let leave = message::Leave { time, node: &name, prune: false };
         self.broadcast_intent(Some(name.clone()), &Message::Leave(leave));
     }
 

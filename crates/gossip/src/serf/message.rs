@@ -224,12 +224,7 @@ fn read_event(mut reader: Reader<'_>) -> Result<Event<'_>, MessageError> {
         b"Payload" => payload = reader.bytes()?,
         b"CC" => coalesce = reader.boolean()?,
     });
-    Ok(Event {
-        time,
-        name,
-        payload,
-        coalesce,
-    })
+    Ok(Event { time, name, payload, coalesce })
 }
 
 fn write_event(event: &Event<'_>, mut writer: Writer<'_>) {
@@ -332,11 +327,7 @@ fn read_relay(mut reader: Reader<'_>) -> Result<Relay<'_>, MessageError> {
         b"DestName" => node = reader.string()?,
     });
     let (address, port) = destination;
-    Ok(Relay {
-        address: socket_address(address, port)?,
-        node,
-        inner: reader.remaining(),
-    })
+    Ok(Relay { address: socket_address(address, port)?, node, inner: reader.remaining() })
 }
 
 fn write_relay(relay: &Relay<'_>, mut writer: Writer<'_>) {

@@ -41,10 +41,9 @@ impl SerfLayer {
             }
         };
         let (is_new, queue) = match message {
-            Message::Leave(body) => (
-                self.on_leave_intent(now, body, actions),
-                &mut self.intent_queue,
-            ),
+            Message::Leave(body) => {
+                (self.on_leave_intent(now, body, actions), &mut self.intent_queue)
+            }
             Message::Join(body) => (self.on_join_intent(now, body), &mut self.intent_queue),
             Message::Event(body) => (self.on_user_event(body, actions), &mut self.event_queue),
             Message::Query(body) => (
@@ -98,12 +97,7 @@ impl SerfLayer {
             return Err(SerfError::EventTooLarge("before"));
         }
         let time = self.event_clock.time();
-        let event = message::Event {
-            time,
-            name,
-            payload,
-            coalesce,
-        };
+        let event = message::Event { time, name, payload, coalesce };
         let packet = Message::Event(event).to_packet();
         // The limit counts the message without memberlist's type byte.
         if packet.len() - 1 > limit {
@@ -157,10 +151,7 @@ impl SerfLayer {
         if packet.len() - 1 > self.config.max_query_bytes {
             return Err(SerfError::QueryTooLarge);
         }
-        let id = QueryId {
-            time: wire_query.time,
-            id: wire_query.id,
-        };
+        let id = QueryId { time: wire_query.time, id: wire_query.id };
         // Register the query first, because this node may respond to it immediately.
         self.outbound_queries.start(id, now + timeout);
         self.on_query(now, &wire_query, actions);
@@ -170,10 +161,7 @@ impl SerfLayer {
 
     /// Handles a query, responding if its filters match. Returns whether it was new.
     fn on_query(&mut self, now: Time, query: &message::Query<'_>, actions: &mut Actions) -> bool {
-        let id = QueryId {
-            time: query.time,
-            id: query.id,
-        };
+        let id = QueryId { time: query.time, id: query.id };
         if !self.query_clock.witness(query.time)
             || !self.recent_queries.insert(self.query_clock, id)
         {
@@ -304,11 +292,8 @@ impl SerfLayer {
         if factor == 0 || self.members.len() < factor + 1 {
             return;
         }
-        let relay = Message::Relay(message::Relay {
-            address: to,
-            node: &origin.name,
-            inner: bytes,
-        });
+        let relay =
+            Message::Relay(message::Relay { address: to, node: &origin.name, inner: bytes });
         let packet = relay.to_packet();
         let own_name = self.name.clone();
         let relays = self.sample_members(factor, |record| {
@@ -341,10 +326,7 @@ impl SerfLayer {
         response: &message::QueryResponse<'_>,
         actions: &mut Actions,
     ) {
-        let query = QueryId {
-            time: response.time,
-            id: response.id,
-        };
+        let query = QueryId { time: response.time, id: response.id };
         let payload = (!response.acknowledgement).then_some(response.payload);
         self.deliver(now, query, &Name::from(response.from), payload, actions);
     }

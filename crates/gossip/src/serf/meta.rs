@@ -86,10 +86,7 @@ mod tests {
     use super::*;
 
     fn tags(pairs: &[(&str, &str)]) -> Tags {
-        pairs
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-            .collect()
+        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
     #[test]
@@ -129,17 +126,7 @@ mod tests {
         assert_eq!(parse_timeout("1h30m0s"), Some(Duration::from_secs(5_400)));
         assert_eq!(parse_timeout("1.5s"), Some(Duration::from_millis(1_500)));
         assert_eq!(parse_timeout("15ms"), Some(Duration::from_millis(15)));
-        for text in [
-            "",
-            "0s",
-            "h",
-            "1",
-            "1x",
-            "-1s",
-            "1..5s",
-            "s1",
-            "99999999999999999999999h",
-        ] {
+        for text in ["", "0s", "h", "1", "1x", "-1s", "1..5s", "s1", "99999999999999999999999h"] {
             assert_eq!(parse_timeout(text), None, "{text}");
         }
         assert_eq!(reconnect_timeout(&Tags::new()), None);

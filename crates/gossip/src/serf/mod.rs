@@ -71,12 +71,7 @@ impl Serf {
         now: Time,
     ) -> Result<Self, SerfError> {
         let meta = encode_tags(&own.tags)?;
-        let node = Node {
-            name: own.name,
-            address: own.address,
-            meta,
-            versions: Versions::OWN,
-        };
+        let node = Node { name: own.name, address: own.address, meta, versions: Versions::OWN };
         let layer = SerfLayer::new(config, &swim, &node, admission, saved_state, seed, now);
         // Each layer has its own random generator, so neither affects the other's sequence.
         let swim = Swim::new(swim, node, seed.rotate_left(32), now);
@@ -138,21 +133,15 @@ impl Serf {
     ) -> Result<Outcome, SerfError> {
         match input {
             Input::Swim(input) => self.handle_swim(now, input, actions)?,
-            Input::PushPull {
-                from,
-                remote,
-                ignore_old,
-            } => self.handle_push_pull(now, from, remote, ignore_old, actions)?,
+            Input::PushPull { from, remote, ignore_old } => {
+                self.handle_push_pull(now, from, remote, ignore_old, actions)?;
+            }
             Input::Tick => {
                 self.handle_swim(now, swim::Input::Tick, actions)?;
                 self.layer.tick(now, actions);
             }
             Input::SetTag { name, value } => self.set_tag(now, name, value, actions)?,
-            Input::FireEvent {
-                name,
-                payload,
-                coalesce,
-            } => {
+            Input::FireEvent { name, payload, coalesce } => {
                 let time = self.layer.fire_event(&name, &payload, coalesce, actions)?;
                 return Ok(Outcome::EventFired(time));
             }
@@ -161,8 +150,7 @@ impl Serf {
                 return Ok(Outcome::QuerySent(query));
             }
             Input::RespondToKeyQuery { query, response } => {
-                self.layer
-                    .respond_to_key_query(now, query, response, actions);
+                self.layer.respond_to_key_query(now, query, response, actions);
             }
             // "Displaced" means that another node now holds this node's name. An announced leave
             // would mark that other node as left.

@@ -164,11 +164,8 @@ impl OutboundQueries {
     }
 
     pub(super) fn start(&mut self, query: QueryId, deadline: Time) {
-        let pending = PendingQuery {
-            deadline,
-            acknowledged: BTreeSet::new(),
-            responded: BTreeSet::new(),
-        };
+        let pending =
+            PendingQuery { deadline, acknowledged: BTreeSet::new(), responded: BTreeSet::new() };
         self.0.insert(query, pending);
     }
 
@@ -187,11 +184,8 @@ impl OutboundQueries {
             return false;
         };
         // A node may send one acknowledgement and one response, and relays duplicate both.
-        let names = if acknowledgement {
-            &mut pending.acknowledged
-        } else {
-            &mut pending.responded
-        };
+        let names =
+            if acknowledgement { &mut pending.acknowledged } else { &mut pending.responded };
         now <= pending.deadline && names.len() < max_names && names.insert(from.clone())
     }
 

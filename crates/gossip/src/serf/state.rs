@@ -38,14 +38,7 @@ impl<'a> PushPullState<'a> {
             b"LeftMembers" => left = reader.list(Reader::string)?,
             b"Events" => events = read_events(&mut reader)?,
         });
-        Ok(Self {
-            time,
-            event_time,
-            query_time,
-            statuses,
-            left,
-            events,
-        })
+        Ok(Self { time, event_time, query_time, statuses, left, events })
     }
 }
 

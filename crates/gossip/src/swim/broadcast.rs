@@ -45,8 +45,7 @@ impl BroadcastQueue {
             self.remove(key);
             self.by_key.insert(key.clone(), priority);
         }
-        self.by_priority
-            .insert(priority, Broadcast { key, message });
+        self.by_priority.insert(priority, Broadcast { key, message });
     }
 
     /// Removes the broadcast with this key. Returns whether there was one.
@@ -193,15 +192,9 @@ mod tests {
         let mut queue = BroadcastQueue::new();
         push(&mut queue, "a", "aa");
         for _ in 0..2 {
-            assert_eq!(
-                fill_packet(&mut queue, 100, 3),
-                (vec!["aa".to_owned()], vec![])
-            );
+            assert_eq!(fill_packet(&mut queue, 100, 3), (vec!["aa".to_owned()], vec![]));
         }
-        assert_eq!(
-            fill_packet(&mut queue, 100, 3),
-            (vec!["aa".to_owned()], vec!["a".into()])
-        );
+        assert_eq!(fill_packet(&mut queue, 100, 3), (vec!["aa".to_owned()], vec!["a".into()]));
         assert_eq!((queue.len(), queue.contains("a")), (0, false));
     }
 
@@ -212,10 +205,7 @@ mod tests {
         fill_packet(&mut queue, 100, 2);
         push(&mut queue, "a", "new");
         assert_eq!(queue.len(), 1);
-        assert_eq!(
-            fill_packet(&mut queue, 100, 2),
-            (vec!["new".to_owned()], vec![])
-        );
+        assert_eq!(fill_packet(&mut queue, 100, 2), (vec!["new".to_owned()], vec![]));
         push(&mut queue, "", "x");
         push(&mut queue, "", "x");
         assert_eq!(queue.len(), 3);

@@ -111,15 +111,7 @@ mod tests {
     #[test]
     fn retransmit_limit_scales_with_log_of_pool_size() {
         let config = SwimConfig::lan();
-        for (nodes, times) in [
-            (0, 4),
-            (1, 4),
-            (9, 4),
-            (10, 8),
-            (99, 8),
-            (100, 12),
-            (999, 12),
-        ] {
+        for (nodes, times) in [(0, 4), (1, 4), (9, 4), (10, 8), (99, 8), (100, 12), (999, 12)] {
             assert_eq!(config.retransmit_limit(nodes), times, "{nodes} nodes");
         }
     }
@@ -127,21 +119,11 @@ mod tests {
     #[test]
     fn push_pulls_become_rarer_beyond_32_nodes() {
         let config = SwimConfig::lan();
-        for (nodes, seconds) in [
-            (1, 30),
-            (32, 30),
-            (33, 60),
-            (64, 60),
-            (65, 90),
-            (1_024, 180),
-        ] {
+        for (nodes, seconds) in [(1, 30), (32, 30), (33, 60), (64, 60), (65, 90), (1_024, 180)] {
             let every = config.scaled_push_pull_interval(nodes);
             assert_eq!(every, Some(Duration::from_secs(seconds)), "{nodes} nodes");
         }
-        let never = SwimConfig {
-            push_pull_interval: Duration::ZERO,
-            ..config
-        };
+        let never = SwimConfig { push_pull_interval: Duration::ZERO, ..config };
         assert_eq!(never.scaled_push_pull_interval(100), None);
     }
 }

@@ -322,9 +322,7 @@ impl Swim {
         let prober = &mut self.fast_prober;
         let mut new_names: HashSet<Name> = names.iter().cloned().collect();
         // This keeps the nodes that are still wanted, and leaves only the new names in `new_names`.
-        prober
-            .watched
-            .retain(|target| new_names.remove(&target.name));
+        prober.watched.retain(|target| new_names.remove(&target.name));
         for name in names.into_iter().filter(|name| new_names.contains(name)) {
             let sequence = self.probes.next_sequence();
             // Newly watched nodes go first, so that they are pinged on the next beat.
@@ -361,11 +359,7 @@ impl Swim {
     /// Sends a UDP ping. Like all fast probes, it carries no broadcasts, because their limited
     /// retransmits would be wasted on a node that is probably dead.
     fn ping_directly(&mut self, step: &mut StepContext<'_>, target: &Target, address: SocketAddr) {
-        let ping = Ping {
-            sequence: target.sequence,
-            node: &target.name,
-            source: None,
-        };
+        let ping = Ping { sequence: target.sequence, node: &target.name, source: None };
         self.send(step, Recipient::bare(address), &Message::Ping(ping));
     }
 

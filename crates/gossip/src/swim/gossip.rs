@@ -107,8 +107,7 @@ impl Swim {
     fn choose(&mut self, now: Time, count: usize, predicate: impl Fn(Slot, &NodeRecord) -> bool) {
         let selection = (count, now, self.config.gossip_to_the_dead);
         let chosen = &mut self.buffers.chosen;
-        self.members
-            .choose(&mut self.random, selection, chosen, predicate);
+        self.members.choose(&mut self.random, selection, chosen, predicate);
     }
 
     /// Normalizes an address, or returns `None` if no node can have it. Old peers send port 0 to

@@ -100,10 +100,7 @@ impl NodeTable {
         let mut own = NodeRecord::new(own, now);
         own.state = SwimState::Alive;
         own.incarnation = 1;
-        let mut members = Self {
-            records: vec![Some(own)],
-            ..Self::default()
-        };
+        let mut members = Self { records: vec![Some(own)], ..Self::default() };
         members.index_by_name(LOCAL_SLOT);
         members
     }
@@ -125,9 +122,7 @@ impl NodeTable {
 
     pub(super) fn find(&self, name: &str) -> Option<Slot> {
         let has_name = |slot: &Slot| self.get(*slot).is_some_and(|it| *it.node.name == *name);
-        self.by_name
-            .find(self.hasher.hash_one(name), has_name)
-            .copied()
+        self.by_name.find(self.hasher.hash_one(name), has_name).copied()
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&NodeRecord> {
@@ -151,9 +146,7 @@ impl NodeTable {
 
     /// Whether any other node is live.
     pub(super) fn has_live_peers(&self) -> bool {
-        self.targets
-            .iter()
-            .any(|&slot| self.get(slot).is_some_and(NodeRecord::is_live))
+        self.targets.iter().any(|&slot| self.get(slot).is_some_and(NodeRecord::is_live))
     }
 
     /// Inserts a new node as dead, at a random position in the probe order.
@@ -474,14 +467,8 @@ mod tests {
         for (slot, record) in members.records.iter().enumerate().skip(1) {
             let Some(record) = record else { continue };
             assert!(!record.is_live() || record.target_index.is_some(), "{slot}");
-            assert!(
-                record.state != SwimState::Left || record.target_index.is_none(),
-                "{slot}"
-            );
-            assert_eq!(
-                record.suspicion.is_some(),
-                record.state == SwimState::Suspect
-            );
+            assert!(record.state != SwimState::Left || record.target_index.is_none(), "{slot}");
+            assert_eq!(record.suspicion.is_some(), record.state == SwimState::Suspect);
         }
     }
 
@@ -493,11 +480,7 @@ mod tests {
         for _ in 0..3 {
             let mut seen = BTreeSet::new();
             for _ in 0..19 {
-                seen.insert(
-                    members
-                        .next_probe_target(&mut random, NOW, DEAD_RETENTION)
-                        .unwrap(),
-                );
+                seen.insert(members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap());
             }
             assert_eq!(seen.len(), 19);
             assert!(!seen.contains(&gone));
@@ -517,9 +500,7 @@ mod tests {
             for _ in 0..5 {
                 assert!(
                     seen.insert(
-                        members
-                            .next_probe_target(&mut random, NOW, DEAD_RETENTION)
-                            .unwrap()
+                        members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap()
                     )
                 );
             }
@@ -528,9 +509,7 @@ mod tests {
             assert_invariants(&members);
             seen.remove(&gone);
             while seen.len() < 9 {
-                let slot = members
-                    .next_probe_target(&mut random, NOW, DEAD_RETENTION)
-                    .unwrap();
+                let slot = members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap();
                 assert!(seen.insert(slot), "{slot} was probed twice");
             }
         }
@@ -541,16 +520,8 @@ mod tests {
         let (mut members, mut random) = table(0);
         // `choose` must clear what the vector held before.
         let mut chosen = vec![7];
-        assert_eq!(
-            members.next_probe_target(&mut random, NOW, DEAD_RETENTION),
-            None
-        );
-        members.choose(
-            &mut random,
-            (3, NOW, DEAD_RETENTION),
-            &mut chosen,
-            |_, _| true,
-        );
+        assert_eq!(members.next_probe_target(&mut random, NOW, DEAD_RETENTION), None);
+        members.choose(&mut random, (3, NOW, DEAD_RETENTION), &mut chosen, |_, _| true);
         assert!(chosen.is_empty());
     }
 
@@ -562,12 +533,7 @@ mod tests {
         let mut all = BTreeSet::new();
         for _ in 0..200 {
             let mut chosen = Vec::new();
-            members.choose(
-                &mut random,
-                (3, NOW, DEAD_RETENTION),
-                &mut chosen,
-                |slot, _| slot != 3,
-            );
+            members.choose(&mut random, (3, NOW, DEAD_RETENTION), &mut chosen, |slot, _| slot != 3);
             chosen.sort_unstable();
             chosen.dedup();
             assert_eq!(chosen.len(), 3);
@@ -592,12 +558,7 @@ mod tests {
         );
         assert_eq!(chosen.len(), 2);
         let later = NOW + DEAD_RETENTION + Duration::from_millis(1);
-        members.choose(
-            &mut random,
-            (9, later, DEAD_RETENTION),
-            &mut chosen,
-            |_, _| true,
-        );
+        members.choose(&mut random, (9, later, DEAD_RETENTION), &mut chosen, |_, _| true);
         assert_eq!(chosen.len(), 1);
         members.start_round(&mut random, later, DEAD_RETENTION);
         assert_eq!((members.find("n0"), members.len()), (None, 2));

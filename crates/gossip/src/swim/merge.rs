@@ -44,11 +44,8 @@ impl Swim {
                 versions: record.node.versions,
             }));
         }
-        let exchange = StreamMessage::PushPull(PushPull {
-            join,
-            nodes: states,
-            user_state: &user_state,
-        });
+        let exchange =
+            StreamMessage::PushPull(PushPull { join, nodes: states, user_state: &user_state });
         exchange.encode(out);
     }
 
@@ -66,9 +63,8 @@ impl Swim {
         // As in memberlist, the remote nodes are checked as a group only on a join. In other
         // push/pulls they are admitted one by one.
         if remote.join {
-            let nodes: Vec<_> = (remote.nodes.iter())
-                .filter_map(|node| self.candidate(node))
-                .collect();
+            let nodes: Vec<_> =
+                (remote.nodes.iter()).filter_map(|node| self.candidate(node)).collect();
             delegate.check_merge(&nodes)?;
         }
         Ok(())
@@ -93,11 +89,8 @@ impl Swim {
                 is_live && self.normalize_address(node.address) != Some(self.own().address);
         }
         for node in &remote.nodes {
-            let accusation = |from| Accusation {
-                incarnation: node.incarnation,
-                node: node.name,
-                from,
-            };
+            let accusation =
+                |from| Accusation { incarnation: node.incarnation, node: node.name, from };
             match SwimState::from_repr(node.state) {
                 Some(SwimState::Alive) => self.on_alive(step, &alive_message(node)),
                 // A leave is expressed as a dead message that a node sends about itself.
@@ -150,10 +143,9 @@ impl Swim {
         self.choose_alive(step.now, 1, None);
         let chosen = self.buffers.chosen.first();
         if let Some(record) = chosen.and_then(|&slot| self.members.get(slot)) {
-            step.actions.requests.push(StreamRequest::PushPull {
-                to: record.node.address,
-                join: false,
-            });
+            step.actions
+                .requests
+                .push(StreamRequest::PushPull { to: record.node.address, join: false });
         }
     }
 

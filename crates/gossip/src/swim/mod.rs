@@ -87,11 +87,7 @@ impl Node {
 
     /// Builds a ping from this node to `node`.
     fn ping<'a>(&'a self, node: &'a str, sequence: u32) -> Message<'a> {
-        Message::Ping(Ping {
-            sequence,
-            node,
-            source: Some(self.source()),
-        })
+        Message::Ping(Ping { sequence, node, source: Some(self.source()) })
     }
 }
 
@@ -312,11 +308,7 @@ impl Swim {
         delegate: &mut dyn Delegate,
         actions: &mut Actions,
     ) -> Result<(), SwimError> {
-        let mut step = StepContext {
-            now,
-            delegate,
-            actions,
-        };
+        let mut step = StepContext { now, delegate, actions };
         // Push/pulls do not count as hearing a peer, because a node may be configured to join
         // itself.
         if matches!(input, Input::Packet { .. } | Input::StreamAck { .. }) {
@@ -363,9 +355,7 @@ impl Swim {
     /// Iterates over all known nodes and their states: the local node first, the others in no
     /// particular order.
     pub fn nodes(&self) -> impl Iterator<Item = (&Node, SwimState)> {
-        self.members
-            .iter()
-            .map(|record| (&record.node, record.state()))
+        self.members.iter().map(|record| (&record.node, record.state()))
     }
 
     /// Looks up a node, its state and its incarnation by name.

@@ -208,11 +208,7 @@ impl Swim {
         });
         let own = self.own().clone();
         self.send(step, Recipient::member(address), &own.ping(&name, sequence));
-        Some(PendingPing {
-            name,
-            sequence,
-            deadline,
-        })
+        Some(PendingPing { name, sequence, deadline })
     }
 
     /// Handles an ack that belongs to no regular probe. If it is from the holder of a claimed name,
@@ -243,10 +239,7 @@ impl Swim {
         }
         claim.quiet_until = step.now + NOTIFY_INTERVAL;
         let claim = claim.clone();
-        step.notify(Event::Conflict {
-            known: &known.node,
-            other: claim.node.address,
-        });
+        step.notify(Event::Conflict { known: &known.node, other: claim.node.address });
         for (address, node, incarnation) in [
             (known.node.address, &claim.node, claim.incarnation),
             (claim.node.address, &known.node, known.incarnation),

@@ -31,11 +31,7 @@ impl<'b> PacketBudget<'b> {
     ) -> Self {
         bytes.clear();
         lengths.clear();
-        let first_part = if used_bytes == 0 {
-            0
-        } else {
-            used_bytes + PART_HEADER_BYTES
-        };
+        let first_part = if used_bytes == 0 { 0 } else { used_bytes + PART_HEADER_BYTES };
         Self {
             remaining_bytes: max_bytes.saturating_sub(COMPOUND_HEADER_BYTES + first_part),
             parts_left: MAX_PARTS - usize::from(used_bytes != 0),
@@ -106,20 +102,14 @@ mod tests {
 
     #[test]
     fn single_message_is_not_a_compound() {
-        assert_eq!(
-            filled(12, b"0123456789", b"abc"),
-            (0, b"0123456789".to_vec())
-        );
+        assert_eq!(filled(12, b"0123456789", b"abc"), (0, b"0123456789".to_vec()));
         assert_eq!(filled(8, b"", b"abc"), (1, b"abc".to_vec()));
     }
 
     #[test]
     fn a_compound_has_lengths_before_bodies() {
         // Type 7, two parts, their two-byte lengths (4 and 3), then the parts.
-        assert_eq!(
-            filled(16, b"ping", b"abc"),
-            (1, b"\x07\x02\x00\x04\x00\x03pingabc".to_vec())
-        );
+        assert_eq!(filled(16, b"ping", b"abc"), (1, b"\x07\x02\x00\x04\x00\x03pingabc".to_vec()));
     }
 
     #[test]
@@ -129,11 +119,7 @@ mod tests {
             assert!(out.len() <= limit, "{} of {limit}", out.len());
             // Either the packet holds only `ping`, or the rest is too small for `abc` and its
             // length.
-            assert!(
-                out.len() == 4 || limit - out.len() < 5,
-                "{} of {limit}",
-                out.len()
-            );
+            assert!(out.len() == 4 || limit - out.len() < 5, "{} of {limit}", out.len());
         }
     }
 

@@ -191,9 +191,7 @@ impl Swim {
         let interval = self.config.probe_interval * (self.health_score + 1);
         self.probes.next = step.now + interval;
         let dead_for = self.config.gossip_to_the_dead;
-        let next_slot = self
-            .members
-            .next_probe_target(&mut self.random, step.now, dead_for);
+        let next_slot = self.members.next_probe_target(&mut self.random, step.now, dead_for);
         let Some((slot, record)) = next_slot.and_then(|slot| Some((slot, self.members.get(slot)?)))
         else {
             return;
@@ -214,11 +212,8 @@ impl Swim {
             return self.send(step, Recipient::member(node.address), &ping);
         }
         // Include the suspicion in the ping of a suspect node, so that it can refute immediately.
-        let suspect = Message::Suspect(Accusation {
-            incarnation,
-            node: &node.name,
-            from: &own.name,
-        });
+        let suspect =
+            Message::Suspect(Accusation { incarnation, node: &node.name, from: &own.name });
         self.send_pair(step, slot, &ping, &suspect);
     }
 
@@ -302,11 +297,8 @@ impl Swim {
             return;
         };
         let own_name = self.own().name.clone();
-        let accusation = Accusation {
-            incarnation: record.incarnation,
-            node: name,
-            from: &own_name,
-        };
+        let accusation =
+            Accusation { incarnation: record.incarnation, node: name, from: &own_name };
         self.on_suspect(step, &accusation);
     }
 
@@ -406,10 +398,7 @@ impl Swim {
         let mut payload = std::mem::take(&mut self.buffers.payload);
         payload.clear();
         step.delegate.write_ack_payload(&mut payload);
-        let ack = Ack {
-            sequence: ping.sequence,
-            payload: &payload,
-        };
+        let ack = Ack { sequence: ping.sequence, payload: &payload };
         self.send(step, reply_to, &Message::Ack(ack));
         self.buffers.payload = payload;
     }
@@ -457,10 +446,7 @@ impl Swim {
             let address = self.normalize_address(source.address)?;
             self.is_member_at(source.node, address).then_some(address)
         });
-        Recipient {
-            address: named.unwrap_or(from),
-            is_member: named.is_some(),
-        }
+        Recipient { address: named.unwrap_or(from), is_member: named.is_some() }
     }
 
     /// Whether the member with this name has this address.

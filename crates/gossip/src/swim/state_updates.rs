@@ -71,11 +71,7 @@ impl Swim {
         let known = known.map(|(slot, _)| slot);
         // Check admission before the name conflict, so that a rejected node cannot claim a name.
         if let Err(error) = step.delegate.check_node(&node, SwimState::Alive) {
-            step.notify(Event::Rejected {
-                node: alive.node,
-                address,
-                reason: &error,
-            });
+            step.notify(Event::Rejected { node: alive.node, address, reason: &error });
             return;
         }
         // Another address may mean another node with the same name. Incarnations of different nodes
@@ -108,10 +104,7 @@ impl Swim {
     fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>, moved: bool) {
         let own = self.members.own();
         if moved {
-            step.notify(Event::Conflict {
-                known: &own.node,
-                other: alive.address,
-            });
+            step.notify(Event::Conflict { known: &own.node, other: alive.address });
             return;
         }
         // Peers are gossiping this node's own address under its name, so no other node has taken
@@ -222,11 +215,7 @@ impl Swim {
         }
         self.broadcast(slot, &Message::Dead(*accusation));
         self.members.set_incarnation(slot, accusation.incarnation);
-        let state = if is_leave {
-            SwimState::Left
-        } else {
-            SwimState::Dead
-        };
+        let state = if is_leave { SwimState::Left } else { SwimState::Dead };
         self.members.set_state(slot, state, step.now);
         // The layer above needs no event for this node's own leave, which it already tracks.
         if let Some(record) = self.members.get(slot).filter(|_| slot != LOCAL_SLOT) {
@@ -242,11 +231,8 @@ impl Swim {
             return;
         };
         let (name, own_name) = (record.node.name.clone(), self.own().name.clone());
-        let accusation = Accusation {
-            incarnation: record.incarnation,
-            node: &name,
-            from: &own_name,
-        };
+        let accusation =
+            Accusation { incarnation: record.incarnation, node: &name, from: &own_name };
         self.on_dead(step, &accusation);
     }
 

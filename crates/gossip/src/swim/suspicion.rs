@@ -33,11 +33,7 @@ impl SuspicionBounds {
         let scale = (count.log10().max(1.0) * 1_000.0).floor() / 1_000.0;
         let min = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
         let longest = min.saturating_mul(config.suspicion_max_multiplier.max(1));
-        Self {
-            confirmations,
-            min,
-            max: if confirmations == 0 { min } else { longest },
-        }
+        Self { confirmations, min, max: if confirmations == 0 { min } else { longest } }
     }
 
     /// Returns the timeout after `confirmed` confirmations.
@@ -66,11 +62,7 @@ pub(super) struct Suspicion {
 impl Suspicion {
     /// Starts a suspicion raised by `from`.
     pub(super) fn new(now: Time, from: Name, bounds: SuspicionBounds) -> Self {
-        Self {
-            started: now,
-            bounds,
-            accusers: vec![from],
-        }
+        Self { started: now, bounds, accusers: vec![from] }
     }
 
     /// Records a confirmation and returns whether it counts. It counts if `from` is a new accuser
@@ -137,10 +129,7 @@ mod tests {
     fn each_confirmation_shortens_the_wait() {
         let bounds = SuspicionBounds::new(&SwimConfig::lan(), 9);
         let waits: Vec<_> = (0..=3).map(|confirmed| bounds.timeout(confirmed)).collect();
-        assert_eq!(
-            waits,
-            [24_000, 11_381, 4_000, 4_000].map(Duration::from_millis)
-        );
+        assert_eq!(waits, [24_000, 11_381, 4_000, 4_000].map(Duration::from_millis));
     }
 
     #[test]

@@ -126,11 +126,7 @@ impl Server {
             implementation: tag_value(tags, "impl").to_owned(),
             max_command_kind: parse_optional(tags, "cmd")?,
             is_left_out,
-            status: if is_left_out {
-                MemberStatus::Failed
-            } else {
-                status
-            },
+            status: if is_left_out { MemberStatus::Failed } else { status },
         })
     }
 

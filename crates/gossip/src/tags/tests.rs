@@ -27,8 +27,7 @@ fn server() -> ServerTags {
 
 fn pairs(tags: &Tags) -> Vec<String> {
     let tags = tags.iter();
-    tags.map(|(name, value)| format!("{name}={value}"))
-        .collect()
+    tags.map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 fn member(name: &str, tags: Tags) -> Member {
@@ -152,10 +151,7 @@ fn largest_tags_fit_the_meta_limit() {
     // magic byte and the map header take another four bytes.
     let bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
-    let sum: usize = tags
-        .iter()
-        .map(|(name, value)| bytes(name) + bytes(value))
-        .sum();
+    let sum: usize = tags.iter().map(|(name, value)| bytes(name) + bytes(value)).sum();
     assert!(sum + 4 <= 512, "{sum}");
 }
 
@@ -184,17 +180,8 @@ fn consul_servers_parse_as_non_herald_servers() {
     for changes in [
         &[][..],
         &[("bootstrap", ""), ("expect", "3")],
-        &[
-            ("raft_vsn", ""),
-            ("wan_join_port", ""),
-            ("ft_fs", ""),
-            ("id", ""),
-        ],
-        &[
-            ("nonvoter", "1"),
-            ("use_tls", "1"),
-            ("sl_alpha", "10.0.0.1:8303"),
-        ],
+        &[("raft_vsn", ""), ("wan_join_port", ""), ("ft_fs", ""), ("id", "")],
+        &[("nonvoter", "1"), ("use_tls", "1"), ("sl_alpha", "10.0.0.1:8303")],
         &[("build", "2.0.0-rust:abc")],
         &[("grpc_port", "8502"), ("ft_si", "1"), ("read_replica", "1")],
     ] {
@@ -204,10 +191,7 @@ fn consul_servers_parse_as_non_herald_servers() {
     }
     let changes = [("nonvoter", "1"), ("use_tls", "1"), ("expect", "5")];
     let parsed = Server::from_member(&member("s1", consul_server_tags(&changes))).unwrap();
-    assert_eq!(
-        (parsed.read_replica, parsed.tls, parsed.expect),
-        (true, true, 5)
-    );
+    assert_eq!((parsed.read_replica, parsed.tls, parsed.expect), (true, true, 5));
 }
 
 #[test]
@@ -242,13 +226,7 @@ fn member_with_malformed_tags_is_not_a_server() {
 
 #[test]
 fn build_version_is_found_anywhere_in_the_text_and_ordered_numerically() {
-    let build = |major, minor, patch| {
-        Some(Build {
-            major,
-            minor,
-            patch,
-        })
-    };
+    let build = |major, minor, patch| Some(Build { major, minor, patch });
     for (text, expected) in [
         ("1.8.7:", build(1, 8, 7)),
         ("v1.10.0+ent", build(1, 10, 0)),
@@ -268,11 +246,8 @@ fn build_version_is_found_anywhere_in_the_text_and_ordered_numerically() {
 
 #[test]
 fn role_tag_is_parsed() {
-    let role = |role: &str| {
-        <&str>::from(Role::from_tags(
-            &[("role".to_owned(), role.to_owned())].into(),
-        ))
-    };
+    let role =
+        |role: &str| <&str>::from(Role::from_tags(&[("role".to_owned(), role.to_owned())].into()));
     assert_eq!(role("consul"), "server");
     assert_eq!(role("node"), "client");
     assert_eq!(role("web"), "unknown");

@@ -87,11 +87,7 @@ impl TlsMode {
             (Outgoing::Anonymous | Outgoing::Mutual, Incoming::Plain) => None,
             _ => return None,
         };
-        Some(TlsMismatch {
-            caller,
-            server,
-            caller_lacks,
-        })
+        Some(TlsMismatch { caller, server, caller_lacks })
     }
 }
 
@@ -158,16 +154,8 @@ mod tests {
                 "mutual/mutual",
                 Some("so c needs verify_outgoing, ca_file, cert_file and key_file"),
             ),
-            (
-                "anonymous",
-                "mutual/mutual",
-                Some("so c needs cert_file and key_file"),
-            ),
-            (
-                "mutual",
-                "plain/plain",
-                Some("so s needs cert_file and key_file"),
-            ),
+            ("anonymous", "mutual/mutual", Some("so c needs cert_file and key_file")),
+            ("mutual", "plain/plain", Some("so s needs cert_file and key_file")),
             // A server never calls itself.
             ("mutual", "plain/mutual", None),
         ] {
@@ -175,10 +163,7 @@ mod tests {
             let found = tls_mismatches([("c", &caller), ("s", &server)].into_iter());
             let found: Vec<_> = found.iter().map(ToString::to_string).collect();
             assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
-            assert!(
-                found.iter().all(|it| it.ends_with(expected.unwrap())),
-                "{found:?}"
-            );
+            assert!(found.iter().all(|it| it.ends_with(expected.unwrap())), "{found:?}");
         }
     }
 }

@@ -104,11 +104,7 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
         sender,
         is_ipv6: bound.is_ipv6(),
     };
-    Ok(Sockets {
-        address: SocketAddr::new(address.ip(), bound.port()),
-        datagrams,
-        listener,
-    })
+    Ok(Sockets { address: SocketAddr::new(address.ip(), bound.port()), datagrams, listener })
 }
 
 /// Creates an unbound, non-blocking socket for `endpoint`.

@@ -139,10 +139,7 @@ mod tests {
             (":7", Err("address :7: missing host")),
             ("", Err("address \"\": missing host")),
         ] {
-            assert_eq!(
-                split_host_port(target, 8301),
-                expected.map_err(str::to_owned)
-            );
+            assert_eq!(split_host_port(target, 8301), expected.map_err(str::to_owned));
         }
     }
 
@@ -152,10 +149,6 @@ mod tests {
         let found = resolve("localhost:7", 8301, limit).await.unwrap();
         assert!(found.iter().all(|address| address.port() == 7));
         let unknown = resolve("no-such-name.invalid", 8301, limit).await;
-        assert!(
-            unknown
-                .unwrap_err()
-                .starts_with("lookup no-such-name.invalid: ")
-        );
+        assert!(unknown.unwrap_err().starts_with("lookup no-such-name.invalid: "));
     }
 }

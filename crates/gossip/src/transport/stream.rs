@@ -49,11 +49,7 @@ pub(crate) struct StreamCodec {
 impl StreamCodec {
     /// Creates a codec that uses whichever keyring is current, if any.
     pub(crate) fn new(settings: WireSettings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
-        Self {
-            settings,
-            keyring,
-            buffered_bytes: Arc::default(),
-        }
+        Self { settings, keyring, buffered_bytes: Arc::default() }
     }
 
     /// Returns a codec for packets that has the same settings and keys.
@@ -68,10 +64,7 @@ impl StreamCodec {
     pub(crate) async fn read(&self, stream: &mut TcpStream) -> Result<StreamContent, StreamError> {
         let keyring = self.keyring.load_full();
         let mut assembler = Assembler::new(self.settings.clone(), keyring.as_ref());
-        let mut share = BudgetShare {
-            bytes: 0,
-            pool_total: Arc::clone(&self.buffered_bytes),
-        };
+        let mut share = BudgetShare { bytes: 0, pool_total: Arc::clone(&self.buffered_bytes) };
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             let read_bytes = stream.read(&mut buffer).await?;

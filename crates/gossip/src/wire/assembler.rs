@@ -100,11 +100,7 @@ enum EndScanner {
     Head { kind: u8, scanner: Scanner },
     /// The header has been read. It is followed by the nodes, then by the user state (serf's part
     /// of a push/pull, or a user message).
-    Body {
-        head_bytes: usize,
-        nodes: Scanner,
-        user_bytes: usize,
-    },
+    Body { head_bytes: usize, nodes: Scanner, user_bytes: usize },
 }
 
 impl Assembler {
@@ -274,9 +270,7 @@ fn stage_for_content(content: &[u8], allow_compression: bool) -> Result<Option<S
             scanner: Scanner::new(1, MAX_SMALL_MESSAGE_BYTES),
         }),
         _ => {
-            return Err(DropReason::Malformed(
-                "message type is not supported on streams",
-            ));
+            return Err(DropReason::Malformed("message type is not supported on streams"));
         }
     }))
 }
@@ -286,18 +280,14 @@ impl EndScanner {
     fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, MessageError> {
         let body = content.get(1..).unwrap_or_default();
         Ok(match self {
-            Self::Map(scanner) => scanner
-                .advance(body)?
-                .map(|bytes| Stage::Complete { bytes: 1 + bytes }),
+            Self::Map(scanner) => {
+                scanner.advance(body)?.map(|bytes| Stage::Complete { bytes: 1 + bytes })
+            }
             Self::Head { kind, scanner } => match scanner.advance(body)? {
                 Some(bytes) => Some(Stage::Message(Self::after_header(*kind, bytes, body)?)),
                 None => None,
             },
-            Self::Body {
-                head_bytes,
-                nodes,
-                user_bytes,
-            } => {
+            Self::Body { head_bytes, nodes, user_bytes } => {
                 let after_header = content.get(*head_bytes..).unwrap_or_default();
                 let nodes_length = nodes.advance(after_header)?;
                 // The user state is raw bytes, so its end is known only from the header.

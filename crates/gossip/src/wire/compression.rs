@@ -65,8 +65,7 @@ impl Compressor {
         let compressed_bytes = self.compress(payload, out.get_mut(start..)?)?;
         let length = u16::try_from(compressed_bytes).ok()?;
         out.truncate(start + compressed_bytes);
-        out.get_mut(length_at..start)?
-            .copy_from_slice(&length.to_be_bytes());
+        out.get_mut(length_at..start)?.copy_from_slice(&length.to_be_bytes());
         Some(())
     }
 
@@ -141,9 +140,7 @@ impl Decompressor {
             let result = self.0.decode_bytes(compressed, free);
             filled += result.consumed_out;
             compressed = compressed.get(result.consumed_in..).unwrap_or_default();
-            let status = result
-                .status
-                .map_err(|_| MessageError("invalid compressed data"))?;
+            let status = result.status.map_err(|_| MessageError("invalid compressed data"))?;
             if filled > max_bytes {
                 return Err(MessageError("compressed data inflates beyond the limit"));
             }
@@ -186,9 +183,7 @@ mod tests {
         assert_eq!(out[1], kind::COMPRESSED);
         let compressed = read_compressed(&out[2..]).unwrap();
         let mut buffer = Vec::new();
-        let bytes = Decompressor::new()
-            .decompress(compressed, &mut buffer, payload.len())
-            .unwrap();
+        let bytes = Decompressor::new().decompress(compressed, &mut buffer, payload.len()).unwrap();
         assert_eq!(&buffer[..bytes], payload);
         Some(out)
     }
@@ -225,10 +220,7 @@ mod tests {
             assert_eq!(bytes, Ok(10_000));
             let mut space = vec![0; space];
             let beyond = MessageError("compressed data inflates beyond the limit");
-            assert_eq!(
-                decompressor.decompress(compressed, &mut space, 9_999),
-                Err(beyond)
-            );
+            assert_eq!(decompressor.decompress(compressed, &mut space, 9_999), Err(beyond));
         }
     }
 

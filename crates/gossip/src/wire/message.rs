@@ -125,9 +125,7 @@ impl<'a> Message<'a> {
     /// # Errors
     /// The message is malformed or exceeds a limit.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = bytes
-            .split_first()
-            .ok_or(MessageError("message without a type"))?;
+        let (kind, body) = bytes.split_first().ok_or(MessageError("message without a type"))?;
         let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PING => Self::Ping(Ping::decode(reader)?),
@@ -188,11 +186,7 @@ impl<'a> Ping<'a> {
             // `..source` passes the remaining keys to `SourceFields::read`.
             ..source
         });
-        Ok(Self {
-            sequence,
-            node,
-            source: source.source()?,
-        })
+        Ok(Self { sequence, node, source: source.source()? })
     }
 
     /// Writes the body.
@@ -264,11 +258,7 @@ impl<'a> Accusation<'a> {
             b"Node" => node = name_or_empty(reader)?,
             b"From" => from = name_or_empty(reader)?,
         });
-        Ok(Self {
-            incarnation,
-            node: require_name(node)?,
-            from: require_name(from)?,
-        })
+        Ok(Self { incarnation, node: require_name(node)?, from: require_name(from)? })
     }
 
     fn encode(&self, writer: &mut Writer<'_>) {

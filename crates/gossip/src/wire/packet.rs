@@ -181,9 +181,8 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     let Some(content) = content.strip_prefix(&[kind::CHECKSUM]) else {
         return Ok(content);
     };
-    let (checksum, content) = content
-        .split_first_chunk()
-        .ok_or(DropReason::Malformed("checksum is truncated"))?;
+    let (checksum, content) =
+        content.split_first_chunk().ok_or(DropReason::Malformed("checksum is truncated"))?;
     if u32::from_be_bytes(*checksum) != crc32fast::hash(content) {
         return Err(DropReason::Checksum);
     }

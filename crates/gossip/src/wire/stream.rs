@@ -22,10 +22,7 @@ pub(super) struct Limits {
 }
 
 /// The limits of every stream that this node reads.
-pub(super) const LIMITS: Limits = Limits {
-    nodes: 1 << 20,
-    user_bytes: MAX_USER_BYTES,
-};
+pub(super) const LIMITS: Limits = Limits { nodes: 1 << 20, user_bytes: MAX_USER_BYTES };
 
 /// The highest valid value of a node's state. It means that the node has left.
 const MAX_STATE: u8 = 3;
@@ -93,9 +90,7 @@ impl<'a> StreamMessage<'a> {
     /// # Errors
     /// The message is malformed or exceeds a limit.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = bytes
-            .split_first()
-            .ok_or(MessageError("message without a type"))?;
+        let (kind, body) = bytes.split_first().ok_or(MessageError("message without a type"))?;
         let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PUSH_PULL => Self::PushPull(PushPull::decode(reader)?),
@@ -171,11 +166,7 @@ impl PushPullHeader {
         if user_bytes > limits.user_bytes {
             return Err(MessageError("length of the user state exceeds the limit"));
         }
-        Ok(Self {
-            nodes,
-            user_bytes,
-            join,
-        })
+        Ok(Self { nodes, user_bytes, join })
     }
 }
 
@@ -189,11 +180,7 @@ impl<'a> PushPull<'a> {
             // nodes, and one of them must not make the whole exchange fail.
             nodes.extend(PushPullNode::decode(&mut Reader::new(reader.raw()?)).ok());
         }
-        Ok(Self {
-            join: header.join,
-            nodes,
-            user_state: reader.take(header.user_bytes)?,
-        })
+        Ok(Self { join: header.join, nodes, user_state: reader.take(header.user_bytes)? })
     }
 
     fn encode(&self, writer: &mut Writer<'_>) {

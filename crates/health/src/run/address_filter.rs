@@ -18,10 +18,8 @@ pub(super) const ALLOW_KEY: &str = "check_allowed_networks";
 
 /// Link-local networks. They are blocked except for the host's own addresses, where a DNS cache may
 /// listen.
-const LINK_LOCAL: [Network; 2] = [
-    v4(Ipv4Addr::new(169, 254, 0, 0), 16),
-    v6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10),
-];
+const LINK_LOCAL: [Network; 2] =
+    [v4(Ipv4Addr::new(169, 254, 0, 0), 16), v6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10)];
 
 /// Networks of cloud metadata services. They are blocked even on the host's own interfaces, where
 /// some of these services listen.
@@ -150,15 +148,9 @@ mod tests {
         ] {
             assert!(!is_reachable(&filter, ip), "{ip}");
         }
-        for ip in [
-            "127.0.0.1",
-            "10.0.0.1",
-            "169.253.0.1",
-            "100.100.100.201",
-            "::1",
-            "fec0::1",
-            "fd00::1",
-        ] {
+        for ip in
+            ["127.0.0.1", "10.0.0.1", "169.253.0.1", "100.100.100.201", "::1", "fec0::1", "fd00::1"]
+        {
             assert!(is_reachable(&filter, ip), "{ip}");
         }
     }
@@ -172,11 +164,7 @@ mod tests {
         for ip in ["169.254.169.254", "169.254.170.23", "fd00:ec2::23"] {
             assert!(!is_allowed(ip, true), "{ip}");
         }
-        for (ip, local) in [
-            ("127.0.0.1", true),
-            ("::ffff:127.0.0.1", true),
-            ("192.0.2.1", false),
-        ] {
+        for (ip, local) in [("127.0.0.1", true), ("::ffff:127.0.0.1", true), ("192.0.2.1", false)] {
             assert_eq!(is_local_address(ip.parse().unwrap()), local, "{ip}");
         }
     }

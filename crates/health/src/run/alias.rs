@@ -85,34 +85,20 @@ mod tests {
     use super::*;
 
     fn check(name: &str, status: Status) -> AliasedCheck {
-        AliasedCheck {
-            name: name.into(),
-            status,
-            output: "out".into(),
-        }
+        AliasedCheck { name: name.into(), status, output: "out".into() }
     }
 
     #[test]
     fn worst_check_determines_status() {
         let (bad, warning) = (Status::Critical, Status::Warning);
-        let checks = [
-            check("a", Status::Passing),
-            check("b", warning),
-            check("c", bad),
-            check("d", bad),
-        ];
+        let checks =
+            [check("a", Status::Passing), check("b", warning), check("c", bad), check("d", bad)];
         let message = |checks: &[AliasedCheck]| {
             let report = worst_result(checks, 4_096);
             format!("{} {}", report.status, report.output)
         };
-        assert_eq!(
-            message(&checks),
-            "critical Aliased check \"c\" failing: out"
-        );
-        assert_eq!(
-            message(&checks[..2]),
-            "warning Aliased check \"b\" failing: out"
-        );
+        assert_eq!(message(&checks), "critical Aliased check \"c\" failing: out");
+        assert_eq!(message(&checks[..2]), "warning Aliased check \"b\" failing: out");
         assert_eq!(message(&checks[..1]), "passing All checks passing.");
         assert_eq!(message(&[]), "passing No checks found.");
     }
@@ -122,16 +108,10 @@ mod tests {
         // Feed the output back in, as a cycle of aliases would, often enough that it stops
         // changing.
         for _ in 0..1_000 {
-            let quoted = AliasedCheck {
-                output: output.clone(),
-                ..check("a", Status::Critical)
-            };
+            let quoted = AliasedCheck { output: output.clone(), ..check("a", Status::Critical) };
             output = worst_result(&[quoted], 4_096).output;
         }
-        let quoted = AliasedCheck {
-            output: output.clone(),
-            ..check("a", Status::Critical)
-        };
+        let quoted = AliasedCheck { output: output.clone(), ..check("a", Status::Critical) };
         assert_eq!(worst_result(&[quoted], 4_096).output, output);
         assert_eq!(output.len(), 4_096);
     }

@@ -138,10 +138,7 @@ mod tests {
     #[tokio::test]
     async fn unknown_name_reports_no_such_host() {
         let target = parse_target("no-such-host.invalid:80").unwrap();
-        let error = Dialer::default()
-            .resolve_allowed(&target)
-            .await
-            .unwrap_err();
+        let error = Dialer::default().resolve_allowed(&target).await.unwrap_err();
         assert_eq!(error, "dial tcp: lookup no-such-host.invalid: no such host");
     }
 
@@ -151,14 +148,8 @@ mod tests {
         // 169.254.169.254.
         for host in ["169.254.169.254", "2852039166"] {
             let target = parse_target(&format!("{host}:80")).unwrap();
-            let error = Dialer::default()
-                .resolve_allowed(&target)
-                .await
-                .unwrap_err();
-            assert!(
-                error.starts_with("dial tcp 169.254.169.254:80: "),
-                "{error}"
-            );
+            let error = Dialer::default().resolve_allowed(&target).await.unwrap_err();
+            assert!(error.starts_with("dial tcp 169.254.169.254:80: "), "{error}");
             assert!(error.contains("check_allowed_networks"), "{error}");
         }
     }

@@ -25,9 +25,7 @@ const MAX_ERROR_BYTES: usize = 1_024;
 
 pub(super) async fn run(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
     let execution = exec(run, container, args);
-    run.deadline
-        .within_or_else(execution, timeout_message)
-        .await
+    run.deadline.within_or_else(execution, timeout_message).await
 }
 
 async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {

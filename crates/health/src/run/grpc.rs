@@ -186,10 +186,7 @@ mod tests {
         // The five-byte prefix ends with the message length. The message is the field key 0x0a, the
         // length of the name, and the name.
         assert_eq!(&*encode_request("").unwrap(), [0, 0, 0, 0, 0]);
-        assert_eq!(
-            &*encode_request("web").unwrap(),
-            [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']
-        );
+        assert_eq!(&*encode_request("web").unwrap(), [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']);
         // The length 200 takes two bytes as a varint: 0xc8, 1.
         let long = encode_request(&"x".repeat(200)).unwrap();
         assert_eq!(long.get(..8), Some(&[0, 0, 0, 0, 203, 0x0a, 0xc8, 1][..]));

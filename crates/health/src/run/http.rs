@@ -31,15 +31,8 @@ const USER_AGENT_CHECK: HeaderValue = HeaderValue::from_static("Consul Health Ch
 const ACCEPT_TEXT: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 /// Connection and framing headers, which a check cannot set.
-const FRAMING_HEADERS: [HeaderName; 7] = [
-    CONNECTION,
-    CONTENT_LENGTH,
-    EXPECT,
-    TE,
-    TRAILER,
-    TRANSFER_ENCODING,
-    UPGRADE,
-];
+const FRAMING_HEADERS: [HeaderName; 7] =
+    [CONNECTION, CONTENT_LENGTH, EXPECT, TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
 
 /// One request of a check.
 struct CheckRequest {
@@ -71,11 +64,7 @@ pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
         let redirected = request.redirect(response.status(), &location);
         request = redirected.map_err(|why| {
             // A location can hold a secret too, such as the state of a login.
-            let shown = if may_quote {
-                redact_url(&location)
-            } else {
-                "…".to_owned()
-            };
+            let shown = if may_quote { redact_url(&location) } else { "…".to_owned() };
             format!("{label}: redirect to {shown:?} is not followed: {why}")
         })?;
         if may_quote {
@@ -99,9 +88,7 @@ async fn send(
     let target = request.target()?;
     let stream = run.runner.dialer.connect(&target, run.deadline).await?;
     let may_quote = run.may_quote(&target, &stream);
-    let stream = run
-        .start_tls(stream, &target, tls_options, on_timeout)
-        .await?;
+    let stream = run.start_tls(stream, &target, tls_options, on_timeout).await?;
     let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
     Ok((run.await_response(sent).await?, may_quote))
 }
@@ -237,12 +224,9 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
     }
     let host = &url[Position::BeforeHost..Position::AfterPort];
     let host = HeaderValue::from_str(host).map_err(|_| invalid("Host"))?;
-    for (name, value) in [
-        (HOST, host),
-        (USER_AGENT, USER_AGENT_CHECK),
-        (ACCEPT, ACCEPT_TEXT),
-        (CONNECTION, CLOSE),
-    ] {
+    for (name, value) in
+        [(HOST, host), (USER_AGENT, USER_AGENT_CHECK), (ACCEPT, ACCEPT_TEXT), (CONNECTION, CLOSE)]
+    {
         headers.entry(name).or_insert(value);
     }
     // An explicit `Authorization` header takes precedence over credentials in the URL.
@@ -318,13 +302,8 @@ mod tests {
     fn redirect_keeps_method_and_body_for_307_but_not_302_or_303() {
         for (status, method, body) in [(302, "GET", ""), (303, "GET", ""), (307, "POST", "body")] {
             let status = StatusCode::from_u16(status).unwrap();
-            let next = check_request("http://web/a")
-                .redirect(status, "/b")
-                .unwrap();
-            assert_eq!(
-                (next.method.as_str(), &*next.body),
-                (method, body.as_bytes())
-            );
+            let next = check_request("http://web/a").redirect(status, "/b").unwrap();
+            assert_eq!((next.method.as_str(), &*next.body), (method, body.as_bytes()));
         }
     }
 
@@ -382,12 +361,6 @@ mod tests {
         for url in ["file:///etc/passwd", "ftp://web/", "unix:/x"] {
             assert!(check_request(url).target().is_err(), "{url}");
         }
-        assert_eq!(
-            check_request("https://[::1]/")
-                .target()
-                .unwrap()
-                .to_string(),
-            "[::1]:443"
-        );
+        assert_eq!(check_request("https://[::1]/").target().unwrap().to_string(), "[::1]:443");
     }
 }

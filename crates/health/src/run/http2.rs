@@ -45,9 +45,7 @@ pub(super) async fn ping(
     let dial_error = |error| format!("Failed to dial to {target}: {error}");
     let endpoint = parse_target(target).map_err(dial_error)?;
     // The connection closes when its last sender is dropped, so keep `_sender` until the end.
-    let (_sender, mut connection) = open(run, &endpoint, tls_options)
-        .await
-        .map_err(dial_error)?;
+    let (_sender, mut connection) = open(run, &endpoint, tls_options).await.map_err(dial_error)?;
     let pinger = connection.ping_pong();
     let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
     let pong = drive(pinger.ping(h2::Ping::opaque()), connection);

@@ -89,10 +89,7 @@ impl Deadline {
     fn after(timeout: Duration) -> Self {
         // Cap the timeout at a day, so that the addition cannot overflow.
         let longest = Duration::from_secs(86_400);
-        Self {
-            at: clock::now() + timeout.min(longest),
-            timeout,
-        }
+        Self { at: clock::now() + timeout.min(longest), timeout }
     }
 
     /// Awaits `work`. Returns `None` if the deadline passes first.
@@ -134,8 +131,7 @@ impl RunContext<'_> {
         on_timeout: impl FnOnce(Duration) -> String,
     ) -> Result<Box<dyn IoStream>, String> {
         let stream = self.runner.dialer.connect(target, self.deadline).await?;
-        self.start_tls(stream, target, tls_options, on_timeout)
-            .await
+        self.start_tls(stream, target, tls_options, on_timeout).await
     }
 
     /// The second half of [`RunContext::connect`], for a `stream` that is connected to `target`.
@@ -274,45 +270,24 @@ impl CheckRunner {
         };
         match kind {
             CheckKind::Http(schedule, check) => http::run(run(schedule), check).await,
-            CheckKind::Tcp {
-                schedule,
-                target,
-                tls,
-                tls_skip_verify,
-                tls_server_name,
-            } => {
+            CheckKind::Tcp { schedule, target, tls, tls_skip_verify, tls_server_name } => {
                 let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
                 tcp::run(run(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::Udp(schedule, target) => udp::run(run(schedule), target).await,
-            CheckKind::Grpc {
-                schedule,
-                target,
-                tls,
-                tls_skip_verify,
-                tls_server_name,
-            } => {
+            CheckKind::Grpc { schedule, target, tls, tls_skip_verify, tls_server_name } => {
                 let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
                 grpc::run(run(schedule), target, tls.then_some(tls_options)).await
             }
-            CheckKind::H2Ping {
-                schedule,
-                target,
-                tls,
-                tls_skip_verify,
-                tls_server_name,
-            } => {
+            CheckKind::H2Ping { schedule, target, tls, tls_skip_verify, tls_server_name } => {
                 let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
                 http2::ping(run(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,
             CheckKind::OsService(schedule, name) => script::os_service(run(schedule), name).await,
-            CheckKind::Docker {
-                schedule,
-                container,
-                args,
-                ..
-            } => docker::run(run(schedule), container, args).await,
+            CheckKind::Docker { schedule, container, args, .. } => {
+                docker::run(run(schedule), container, args).await
+            }
             CheckKind::Alias { node, service } => {
                 alias::run(resolver, node, service, max_output_bytes).await
             }
@@ -326,8 +301,5 @@ fn passing(output: impl Into<Box<str>>) -> CheckResult {
 }
 
 fn report(status: Status, output: impl Into<Box<str>>) -> CheckResult {
-    CheckResult {
-        status,
-        output: output.into(),
-    }
+    CheckResult { status, output: output.into() }
 }

@@ -18,17 +18,8 @@ const MAX_SECRETS: usize = 256;
 /// The values of all other headers are taken to be secrets.
 const PUBLIC_HEADERS: [&str; 4] = ["accept", "content-type", "host", "user-agent"];
 /// An argument of a program is taken to be a secret if the word before it contains one of these.
-const SECRET_NAMES: [&str; 9] = [
-    "basic",
-    "bearer",
-    "auth",
-    "cookie",
-    "credential",
-    "key",
-    "pass",
-    "secret",
-    "token",
-];
+const SECRET_NAMES: [&str; 9] =
+    ["basic", "bearer", "auth", "cookie", "credential", "key", "pass", "secret", "token"];
 
 /// The options that take a password in common clients. With `-u` and `--user`, it follows a user name and a colon.
 const PASSWORD_OPTIONS: [&str; 4] = ["-u", "--user", "-a", "-p"];
@@ -97,10 +88,7 @@ impl Secrets {
         for (name, values) in &check.header {
             if !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
                 // The credential follows a scheme such as `Bearer`, or the name of a cookie.
-                for word in values
-                    .iter()
-                    .flat_map(|value| value.split([' ', ';', ',', '=']))
-                {
+                for word in values.iter().flat_map(|value| value.split([' ', ';', ',', '='])) {
                     secrets.add(word);
                 }
             }
@@ -176,20 +164,14 @@ impl Secrets {
             }
         }
         // The limit on the output may have cut through a secret. Of a response, the start is kept.
-        let parts = self
-            .0
-            .iter()
-            .filter_map(|secret| part_at_end(&text, secret));
+        let parts = self.0.iter().filter_map(|secret| part_at_end(&text, secret));
         if let Some(length) = parts.max() {
             text.replace_range(text.len() - length.., MASK);
         }
         // Of the output of a program, the end is kept.
         if let Some((_, kept)) = text.split_once(TRUNCATION_MARK) {
             let start = text.len() - kept.len();
-            let parts = self
-                .0
-                .iter()
-                .filter_map(|secret| part_at_start(kept, secret));
+            let parts = self.0.iter().filter_map(|secret| part_at_start(kept, secret));
             if let Some(length) = parts.max() {
                 text.replace_range(start..start + length, MASK);
             }
@@ -256,11 +238,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 fn part_at_end(text: &str, secret: &str) -> Option<usize> {
     (MIN_SECRET_BYTES..secret.len().min(text.len() + 1))
         .rev()
-        .find(|&length| {
-            secret
-                .get(..length)
-                .is_some_and(|start| text.ends_with(start))
-        })
+        .find(|&length| secret.get(..length).is_some_and(|start| text.ends_with(start)))
 }
 
 /// Returns the length of the longest end of `secret` with which `text` starts, unless that is short.
@@ -356,16 +334,10 @@ mod tests {
             ("http://web/a b", "http://web/a b"),
             ("http://user:secret@web/x", "http://xxxxx@web/x"),
             ("http://secret@web/x", "http://xxxxx@web/x"),
-            (
-                "http://web/x?key=secret&deep#secret",
-                "http://web/x?key=xxxxx&deep",
-            ),
+            ("http://web/x?key=secret&deep#secret", "http://web/x?key=xxxxx&deep"),
             ("http://web/x?a-long-secret", "http://web/x?xxxxx"),
             ("/next?state=secret", "/next?state=xxxxx"),
-            (
-                "http://user:sec?ret@[::1/x?key=secret",
-                "xxxxx@[::1/x?key=xxxxx",
-            ),
+            ("http://user:sec?ret@[::1/x?key=secret", "xxxxx@[::1/x?key=xxxxx"),
         ] {
             assert_eq!(redact_url(url), shown);
         }

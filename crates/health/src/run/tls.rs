@@ -50,11 +50,7 @@ pub(super) struct TlsOptions<'a> {
 
 impl<'a> TlsOptions<'a> {
     pub(super) fn new(skip_verify: bool, server_name: &'a str, protocol: Alpn) -> Self {
-        Self {
-            skip_verify,
-            server_name,
-            protocol,
-        }
+        Self { skip_verify, server_name, protocol }
     }
 }
 
@@ -158,8 +154,6 @@ impl CheckTls {
         if authorities.is_empty() {
             return Err("tls: no trusted CAs on this system".to_owned());
         }
-        Ok(Arc::clone(
-            self.authorities.get_or_init(|| Arc::new(authorities)),
-        ))
+        Ok(Arc::clone(self.authorities.get_or_init(|| Arc::new(authorities))))
     }
 }

@@ -84,10 +84,7 @@ pub struct CheckActions {
 impl CheckActions {
     /// Creates actions that only publish a result.
     fn publish(status: Status, output: Box<str>) -> Self {
-        Self {
-            report: Some(CheckResult { status, output }),
-            ..Self::default()
-        }
+        Self { report: Some(CheckResult { status, output }), ..Self::default() }
     }
 }
 
@@ -334,10 +331,7 @@ impl CheckMachine {
             "" => "TTL expired".into(),
             last => format!("TTL expired (last output before timeout follows): {last}").into(),
         };
-        Some(CheckResult {
-            status: Status::Critical,
-            output,
-        })
+        Some(CheckResult { status: Status::Critical, output })
     }
 
     fn set_status(&mut self, now: Instant, status: Status) {

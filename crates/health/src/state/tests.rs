@@ -13,10 +13,7 @@ const TTL_LIMITS: CheckLimits = CheckLimits {
 };
 
 fn report(status: Status, output: &str) -> CheckResult {
-    CheckResult {
-        status,
-        output: output.into(),
-    }
+    CheckResult { status, output: output.into() }
 }
 
 fn seconds(count: u64) -> Duration {
@@ -40,16 +37,10 @@ fn expired_ttl_turns_critical() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let actions = check.handle(start + seconds(10), CheckInput::Timer);
-    assert_eq!(
-        actions.report,
-        Some(report(Status::Critical, "TTL expired"))
-    );
+    assert_eq!(actions.report, Some(report(Status::Critical, "TTL expired")));
     // The next deadline is the deregistration: 30 s after the expiry at 10 s.
     assert_eq!(check.next_deadline(), Some(start + seconds(40)));
-    check.handle(
-        start + seconds(11),
-        CheckInput::Report(report(Status::Passing, "hi")),
-    );
+    check.handle(start + seconds(11), CheckInput::Report(report(Status::Passing, "hi")));
     let actions = check.handle(start + seconds(21), CheckInput::Timer);
     let text = "TTL expired (last output before timeout follows): hi";
     assert_eq!(actions.report, Some(report(Status::Critical, text)));
@@ -69,10 +60,7 @@ fn a_service_critical_for_too_long_is_removed() {
     assert!(!check.handle(start + seconds(34), CheckInput::Timer).reap);
     assert!(check.handle(start + seconds(35), CheckInput::Timer).reap);
     // Any status other than critical cancels the deregistration.
-    check.handle(
-        start + seconds(35),
-        CheckInput::Report(report(Status::Warning, "")),
-    );
+    check.handle(start + seconds(35), CheckInput::Report(report(Status::Warning, "")));
     assert!(!check.handle(start + seconds(44), CheckInput::Timer).reap);
 }
 
@@ -90,24 +78,14 @@ fn redefinition_preserves_time_in_critical() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Critical));
     let reap_after = Some(seconds(20));
-    check.redefine(
-        start + seconds(5),
-        CheckLimits {
-            ttl: None,
-            reap_after,
-            ..TTL_LIMITS
-        },
-    );
+    check.redefine(start + seconds(5), CheckLimits { ttl: None, reap_after, ..TTL_LIMITS });
     assert_eq!(check.next_deadline(), Some(start + seconds(20)));
 }
 
 #[test]
 fn service_is_not_reaped_before_its_check_has_a_result() {
     let start = clock::now();
-    let no_ttl = CheckLimits {
-        ttl: None,
-        ..TTL_LIMITS
-    };
+    let no_ttl = CheckLimits { ttl: None, ..TTL_LIMITS };
     assert_eq!(CheckMachine::new(start, no_ttl, None).next_deadline(), None);
     // A TTL check that never reports does turn critical at 10 s, and is reaped 30 s later.
     let mut check = CheckMachine::new(start, TTL_LIMITS, None);
@@ -117,11 +95,8 @@ fn service_is_not_reaped_before_its_check_has_a_result() {
 
 #[test]
 fn durations_that_overflow_set_no_deadline() {
-    let endless = CheckLimits {
-        ttl: Some(Duration::MAX),
-        reap_after: Some(Duration::MAX),
-        ..TTL_LIMITS
-    };
+    let endless =
+        CheckLimits { ttl: Some(Duration::MAX), reap_after: Some(Duration::MAX), ..TTL_LIMITS };
     let check = CheckMachine::new(clock::now(), endless, Some(Status::Critical));
     assert_eq!(check.next_deadline(), None);
 }
@@ -131,21 +106,13 @@ fn long_output_is_capped() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let long = report(Status::Passing, &"x".repeat(20));
-    let shown = check
-        .handle(start, CheckInput::Report(long))
-        .report
-        .unwrap();
-    assert_eq!(
-        *shown.output,
-        *"xxxxxxxxxxxxxxxx ... (captured 16 of 20 bytes)"
-    );
+    let shown = check.handle(start, CheckInput::Report(long)).report.unwrap();
+    assert_eq!(*shown.output, *"xxxxxxxxxxxxxxxx ... (captured 16 of 20 bytes)");
 }
 
 /// The limits of a check that runs every 10 s.
-const INTERVAL_LIMITS: CheckLimits = CheckLimits {
-    interval: Some(Duration::from_secs(10)),
-    ..CheckLimits::NONE
-};
+const INTERVAL_LIMITS: CheckLimits =
+    CheckLimits { interval: Some(Duration::from_secs(10)), ..CheckLimits::NONE };
 
 /// Simulates `end` seconds in which every run lasts `run_seconds`. Returns the second at which each
 /// run starts.
@@ -225,16 +192,8 @@ fn schedule_continues_after_an_abandoned_run() {
     let mut check = CheckMachine::new(start, INTERVAL_LIMITS, None);
     check.start_schedule(start, seconds(0));
     assert!(check.handle(start, CheckInput::Timer).run.is_some());
-    assert_eq!(
-        check.handle(start, CheckInput::Abandoned),
-        CheckActions::default()
-    );
-    assert!(
-        check
-            .handle(start + seconds(10), CheckInput::Timer)
-            .run
-            .is_some()
-    );
+    assert_eq!(check.handle(start, CheckInput::Abandoned), CheckActions::default());
+    assert!(check.handle(start + seconds(10), CheckInput::Timer).run.is_some());
 }
 
 #[test]
@@ -253,19 +212,13 @@ fn run_now_starts_immediately_or_after_run_in_flight() {
 
 #[test]
 fn without_thresholds_every_result_is_published() {
-    assert_eq!(
-        published(INTERVAL_LIMITS, Status::Critical, "+-!+--"),
-        "+-!+--"
-    );
+    assert_eq!(published(INTERVAL_LIMITS, Status::Critical, "+-!+--"), "+-!+--");
 }
 
 #[test]
 fn thresholds_count_consecutive_results() {
-    let limits = CheckLimits {
-        success_before_passing: 2,
-        failures_before_critical: 3,
-        ..INTERVAL_LIMITS
-    };
+    let limits =
+        CheckLimits { success_before_passing: 2, failures_before_critical: 3, ..INTERVAL_LIMITS };
     // Before the threshold is reached, a result is published only if it has the current status, so
     // that the output is updated.
     assert_eq!(published(limits, Status::Critical, "+-++"), ".-.+");
@@ -275,11 +228,8 @@ fn thresholds_count_consecutive_results() {
 
 #[test]
 fn a_check_may_warn_before_it_turns_critical() {
-    let limits = CheckLimits {
-        failures_before_warning: 2,
-        failures_before_critical: 4,
-        ..INTERVAL_LIMITS
-    };
+    let limits =
+        CheckLimits { failures_before_warning: 2, failures_before_critical: 4, ..INTERVAL_LIMITS };
     assert_eq!(published(limits, Status::Passing, "-----+"), ".!!--+");
 }
 
@@ -305,10 +255,7 @@ fn output_of_a_run_is_not_truncated_by_the_state_machine() {
     let start = clock::now();
     let mut check = CheckMachine::new(
         start,
-        CheckLimits {
-            interval: INTERVAL_LIMITS.interval,
-            ..TTL_LIMITS
-        },
+        CheckLimits { interval: INTERVAL_LIMITS.interval, ..TTL_LIMITS },
         None,
     );
     let long = report(Status::Passing, &"x".repeat(30));

@@ -26,9 +26,7 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
     // `cat` and `io::copy` would fail with `EAGAIN` on a non-blocking descriptor.
     let mut pipe = File::from(pipe.into_blocking_fd()?);
     let mut cat = Command::from(ProcessGroup::command(&["cat".to_owned()])?);
-    cat.stdin(pipe.try_clone()?)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
+    cat.stdin(pipe.try_clone()?).stdout(Stdio::null()).stderr(Stdio::null());
     // The runtime reaps a child whose handle is dropped.
     if Handle::try_current().is_ok() && cat.spawn().is_ok() {
         return Ok(());
@@ -36,7 +34,5 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
     // A container image may have no `cat`, so fall back to a thread. The thread runs until the last
     // writer exits, so it is detached and shutdown does not wait for it.
     let thread = std::thread::Builder::new().name("herald-drain".to_owned());
-    thread
-        .spawn(move || io::copy(&mut pipe, &mut io::sink()))
-        .map(drop)
+    thread.spawn(move || io::copy(&mut pipe, &mut io::sink())).map(drop)
 }

@@ -24,9 +24,7 @@ const SYSTEMD_VARS: [&str; 6] = [
     "WATCHDOG_USEC",
 ];
 /// The variables that every program gets, besides those for the locale and for herald.
-const BASIC_VARS: [&str; 8] = [
-    "HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "TZ", "USER",
-];
+const BASIC_VARS: [&str; 8] = ["HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "TZ", "USER"];
 
 /// Restrictions on a program whose output others can read, such as that of a check.
 #[derive(Clone, Debug, Default)]
@@ -67,9 +65,7 @@ impl FromStr for Account {
 pub(super) fn apply(command: &mut Command, restrictions: Option<&Restrictions>) {
     let is_passed_on =
         |(name, _): &(OsString, _)| is_inherited(&name.to_string_lossy(), restrictions);
-    command
-        .env_clear()
-        .envs(std::env::vars_os().filter(is_passed_on));
+    command.env_clear().envs(std::env::vars_os().filter(is_passed_on));
     if let Some(user) = restrictions.and_then(|it| it.user.as_ref()) {
         // Setting the user ID also drops root's supplementary groups. If the agent may not change
         // its user, the program does not start.

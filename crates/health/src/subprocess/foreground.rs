@@ -317,9 +317,6 @@ impl Drop for ForegroundProcess {
 fn spawn_watchdog(group: ProcessGroup) -> io::Result<Option<ChildStdin>> {
     let script = format!("read -r line || kill -s KILL -- -{}", group.0);
     let mut command = ProcessGroup::command(&["/bin/sh".to_owned(), "-c".to_owned(), script])?;
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     Ok(command.spawn()?.stdin)
 }

@@ -17,9 +17,8 @@ pub(super) struct ProcessGroup(pub(super) Pid);
 impl ProcessGroup {
     /// Builds a command that runs `args` as the leader of a new group.
     pub(super) fn command(args: &[String]) -> io::Result<Command> {
-        let (name, rest) = args
-            .split_first()
-            .ok_or_else(|| io::Error::other("no program specified"))?;
+        let (name, rest) =
+            args.split_first().ok_or_else(|| io::Error::other("no program specified"))?;
         let mut command = Command::new(name);
         command.args(rest).process_group(0);
         Ok(command)

@@ -121,13 +121,7 @@ impl Subprocess {
             .map_err(to_error)?;
         // Dropping `command` closes the agent's own copies of the pipe's write end.
         drop(command);
-        Ok(Self {
-            child,
-            pipe: Some(pipe),
-            sigchld,
-            is_open: true,
-            reads_after_exit: 0,
-        })
+        Ok(Self { child, pipe: Some(pipe), sigchld, is_open: true, reads_after_exit: 0 })
     }
 
     /// Writes `input` to stdin, and waits for the exit status and the last `max_bytes` bytes of

@@ -17,9 +17,8 @@ use rustix::process::{WaitOptions, wait};
 use tokio::signal::unix::{self, SignalKind};
 
 /// Signals that cannot be caught, or that report a fault of this process itself.
-const UNCAUGHT: [Signal; 9] = [
-    SIGKILL, SIGSTOP, SIGBUS, SIGFPE, SIGILL, SIGPIPE, SIGSEGV, SIGSYS, SIGTRAP,
-];
+const UNCAUGHT: [Signal; 9] =
+    [SIGKILL, SIGSTOP, SIGBUS, SIGFPE, SIGILL, SIGPIPE, SIGSEGV, SIGSYS, SIGTRAP];
 /// Signals that are caught even if this process was started with them set to be ignored.
 const ALWAYS_CAUGHT: [Signal; 3] = [SIGCHLD, SIGINT, SIGTERM];
 
@@ -92,10 +91,7 @@ impl Signals {
 
 /// Returns whether the default action of `signal` terminates a process.
 pub fn is_fatal(signal: Signal) -> bool {
-    !matches!(
-        signal,
-        SIGCHLD | SIGCONT | SIGTSTP | SIGTTIN | SIGTTOU | SIGURG | SIGWINCH
-    )
+    !matches!(signal, SIGCHLD | SIGCONT | SIGTSTP | SIGTTIN | SIGTTOU | SIGURG | SIGWINCH)
 }
 
 /// Returns whether a shell could resume this process after it is suspended. No shell can do so if

@@ -15,11 +15,7 @@ pub(crate) struct TailBuffer {
 
 impl TailBuffer {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self {
-            buffer: Vec::new(),
-            max_bytes,
-            total: 0,
-        }
+        Self { buffer: Vec::new(), max_bytes, total: 0 }
     }
 
     /// Appends output. The buffer holds at most twice `max_bytes`, plus the latest chunk.

@@ -31,11 +31,7 @@ impl TerminalLoan {
         let terminal = open().filter(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))?;
         let modes = tcgetattr(&terminal).ok()?;
         tcsetpgrp(&terminal, borrower.0).ok()?;
-        Some(Self {
-            terminal,
-            borrower,
-            modes,
-        })
+        Some(Self { terminal, borrower, modes })
     }
 
     /// Returns whether the loan still holds: the borrower is in the foreground, or the foreground

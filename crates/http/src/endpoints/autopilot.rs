@@ -21,11 +21,7 @@ use crate::routes::Routes;
 pub(crate) fn routes(routes: Routes) -> Routes {
     let both = get(configuration).put(set_configuration);
     routes
-        .methods(
-            "/v1/operator/autopilot/configuration",
-            both,
-            "OPTIONS,GET,PUT",
-        )
+        .methods("/v1/operator/autopilot/configuration", both, "OPTIONS,GET,PUT")
         .read("/v1/operator/autopilot/health", health)
         .read("/v1/operator/autopilot/state", state)
 }
@@ -37,12 +33,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 500: there is no leader.
 async fn configuration(call: Call) -> ApiResult<Json<AutopilotConfig>> {
-    Ok(Json(
-        call.app
-            .api
-            .on_leader(&call.context, GetAutopilot::default())
-            .await?,
-    ))
+    Ok(Json(call.app.api.on_leader(&call.context, GetAutopilot::default()).await?))
 }
 
 /// `PUT /v1/operator/autopilot/configuration?dc`: Changes the settings of autopilot.
@@ -60,15 +51,10 @@ async fn configuration(call: Call) -> ApiResult<Json<AutopilotConfig>> {
 async fn set_configuration(call: Call, RawBody(body): RawBody) -> ApiResult<Json<bool>> {
     let mut change: AutopilotChange = decode_body(&body).map_err(|error| {
         let reason = error.text().trim_start_matches("Request decode failed: ");
-        ApiError::bad_request(format!(
-            "Bad request: Error parsing autopilot config: {reason}"
-        ))
+        ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {reason}"))
     })?;
     change.modify_index = call.query.number("cas")?;
-    let request = SetAutopilot {
-        change,
-        is_conditional: call.query.has("cas"),
-    };
+    let request = SetAutopilot { change, is_conditional: call.query.has("cas") };
     Ok(Json(call.app.api.on_leader(&call.context, request).await?))
 }
 
@@ -79,16 +65,8 @@ async fn set_configuration(call: Call, RawBody(body): RawBody) -> ApiResult<Json
 /// # Errors
 /// 429: a server is unhealthy; the body is the same. 500: there is no leader.
 async fn health(call: Call) -> ApiResult<Response> {
-    let health = call
-        .app
-        .api
-        .on_leader(&call.context, GetHealth::default())
-        .await?;
-    let status = if health.is_healthy {
-        StatusCode::OK
-    } else {
-        StatusCode::TOO_MANY_REQUESTS
-    };
+    let health = call.app.api.on_leader(&call.context, GetHealth::default()).await?;
+    let status = if health.is_healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
     Ok((status, Json(health)).into_response())
 }
 
@@ -100,11 +78,7 @@ async fn health(call: Call) -> ApiResult<Response> {
 /// # Errors
 /// 500: there is no leader.
 async fn state(call: Call) -> ApiResult<Json<Value>> {
-    let health = call
-        .app
-        .api
-        .on_leader(&call.context, GetHealth::default())
-        .await?;
+    let health = call.app.api.on_leader(&call.context, GetHealth::default()).await?;
     let mut servers = Map::new();
     for server in &health.servers {
         let mut row = json!(server);
@@ -118,12 +92,7 @@ async fn state(call: Call) -> ApiResult<Json<Value>> {
             (json!("voter"), json!(false), json!({}));
         servers.insert(server.id.clone(), row);
     }
-    let voters: Vec<_> = health
-        .servers
-        .iter()
-        .filter(|it| it.is_voter)
-        .map(|it| &it.id)
-        .collect();
+    let voters: Vec<_> = health.servers.iter().filter(|it| it.is_voter).map(|it| &it.id).collect();
     Ok(Json(json!({
         "Healthy": health.is_healthy,
         "FailureTolerance": health.failure_tolerance,

@@ -55,8 +55,7 @@ async fn register(call: Call, body: ApiResult<RawBody>) -> ApiResult<Json<bool>>
     // `run_registration` decodes the body, so that it can also log requests that fail to decode.
     let register = |body| apply_registration(&call.app, call.context, body);
     let log = &call.app.rejection_log;
-    log.run_registration("registration of node", call.caller, body, register)
-        .await
+    log.run_registration("registration of node", call.caller, body, register).await
 }
 
 async fn apply_registration(
@@ -124,9 +123,7 @@ async fn remove(call: Call) -> ApiResult<Json<String>> {
         id: call.required_tail("instance ID")?.to_owned(),
     };
     let removed = call.app.api.write(&call.context, request).await;
-    Ok(Json(
-        removed.map_err(herald_api::MethodError::restore_invalid)?,
-    ))
+    Ok(Json(removed.map_err(herald_api::MethodError::restore_invalid)?))
 }
 
 /// Returns the node that has the entry to be removed, if its agent is alive.
@@ -134,11 +131,7 @@ async fn live_owner(call: &Call, deregistration: &Deregistration) -> Option<Node
     let name = deregistration.node();
     // The result only fills the `X-Herald-Owner` header, which is a hint, so a stale read is good
     // enough.
-    let context = RequestContext {
-        consistency: Consistency::Stale,
-
-        ..call.context.clone()
-    };
+    let context = RequestContext { consistency: Consistency::Stale, ..call.context.clone() };
     // If this read fails, the removal is still attempted and reports its own error.
     let subset = CatalogSubset::Node(name);
     let state = call.app.api.fetch_catalog(&context, subset).await.ok()?;
@@ -185,8 +178,7 @@ async fn service(get: Get) -> ApiResult<Response> {
 /// Answer: list of `ServiceNode`.
 async fn connect(get: Get) -> ApiResult<Response> {
     // Run the read anyway, so that the response has an index and blocking queries work.
-    get.serve_with::<ServiceNodes>(&get.service_request()?, |_| Ok(json::EMPTY_LIST.into()))
-        .await
+    get.serve_with::<ServiceNodes>(&get.service_request()?, |_| Ok(json::EMPTY_LIST.into())).await
 }
 
 /// `GET /v1/catalog/node/:node?filter`: Returns a node with its services, keyed by ID.
@@ -280,13 +272,7 @@ mod tests {
         let registration = parse_registration(body).unwrap();
         let service = registration.service.unwrap();
         assert_eq!(service.id.as_str(), "web");
-        assert_eq!(
-            service.weights,
-            Weights {
-                passing: 3,
-                warning: 0
-            }
-        );
+        assert_eq!(service.weights, Weights { passing: 3, warning: 0 });
         let check = registration.checks.first().unwrap();
         assert_eq!((check.id.as_str(), check.status), ("c", Status::Critical));
         assert_eq!(check.check_type, CheckType::Tcp);
@@ -301,10 +287,7 @@ mod tests {
             decoded.unwrap().1
         };
         let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
-        assert_eq!(
-            skipped(misspelt).as_deref(),
-            Some("Service.Prot (did you mean Port?)")
-        );
+        assert_eq!(skipped(misspelt).as_deref(), Some("Service.Prot (did you mean Port?)"));
         let consul_fields = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
             "Connect":{},"CreateIndex":7},"Checks":[{"Name":"c","ServiceTags":[],"Type":"http",
             "Definition":{"HTTP":"http://a/","Body":""}}]}"#;

@@ -44,8 +44,7 @@ async fn services(get: Get) -> ApiResult<Response> {
         options: get.datacenter_request()?.options,
         ..ServiceDumpRequest::default()
     };
-    get.serve_with::<ServiceDump>(&request, |rows| json::list(ServiceSummary::all(rows)))
-        .await
+    get.serve_with::<ServiceDump>(&request, |rows| json::list(ServiceSummary::all(rows))).await
 }
 
 /// `GET /v1/internal/ui/nodes?filter`: Lists all nodes with their services and checks.
@@ -78,10 +77,8 @@ async fn node(get: Get) -> ApiResult<Response> {
 async fn catalog_overview(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
     let request = DatacenterRequest::default();
-    get.serve_with::<NodeDump>(&request, |rows| {
-        json::to_vec(&CatalogSummary::from_nodes(rows))
-    })
-    .await
+    get.serve_with::<NodeDump>(&request, |rows| json::to_vec(&CatalogSummary::from_nodes(rows)))
+        .await
 }
 
 /// `GET /v1/internal/ui/overview`: Reports what is down, why and since when, and whether there is a
@@ -109,8 +106,7 @@ async fn overview(get: Get) -> ApiResult<Response> {
             // No token can exist yet, so only the default policy can allow this.
             let acl = &app.api.access().config;
             if acl.enabled && acl.default_policy == herald_acl::DefaultPolicy::Deny {
-                get.authorize(&[herald_acl::Resource::Operator.read("")])
-                    .await?;
+                get.authorize(&[herald_acl::Resource::Operator.read("")]).await?;
             }
             let overview = Overview::before_bootstrap(datacenter, &members());
             return respond(&overview, ReadMeta::NEVER_CONTACTED);
@@ -122,15 +118,12 @@ async fn overview(get: Get) -> ApiResult<Response> {
     // must not be held during the calls to other servers below. Encoding and decoding the row makes
     // an independent copy.
     let meta = result.meta;
-    let row = result.encode(&app.encode_limiter, |mut rows| {
-        encode(&rows.next().unwrap_or_default())
-    });
+    let row =
+        result.encode(&app.encode_limiter, |mut rows| encode(&rows.next().unwrap_or_default()));
     let row = row.await.map_err(ApiError::from_read)?;
     let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
     // Failover targets and voters are not part of the replicated state, so they are added here.
-    app.api
-        .resolve_failover_targets(context, &mut overview.failing_over)
-        .await;
+    app.api.resolve_failover_targets(context, &mut overview.failing_over).await;
     let members = members();
     let voters = app.api.voters(context, &members).await?;
     let failed_members = members.iter().filter(|member| {
@@ -138,10 +131,7 @@ async fn overview(get: Get) -> ApiResult<Response> {
         let tag = member.tags.get("dc");
         tag.is_some_and(|tag| tag == datacenter.as_str()) && member.status == MemberStatus::Failed
     });
-    respond(
-        &overview.with_voters(voters, failed_members.count() as u64),
-        meta,
-    )
+    respond(&overview.with_voters(voters, failed_members.count() as u64), meta)
 }
 
 /// `GET /v1/internal/ui/overview/services`: Lists each service with the number of its instances
@@ -152,11 +142,7 @@ async fn overview(get: Get) -> ApiResult<Response> {
 /// Answer: list of `ServiceHealth`.
 async fn service_health(get: Get) -> ApiResult<Response> {
     let meta = get.query.get("meta").unwrap_or_default().to_owned().into();
-    get.serve::<ListServices>(&ServicesRequest {
-        meta,
-        ..ServicesRequest::default()
-    })
-    .await
+    get.serve::<ListServices>(&ServicesRequest { meta, ..ServicesRequest::default() }).await
 }
 
 /// `GET /v1/internal/ui/overview/nodes`: Lists each node with the number of its instances that are

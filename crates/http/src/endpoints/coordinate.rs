@@ -45,8 +45,7 @@ async fn nodes(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
     let response = if has_segment(&get.query)? {
         // Run the read anyway, so that the response has an index and blocking queries work.
-        get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into()))
-            .await?
+        get.serve_with::<ListNodes>(&get.datacenter_request()?, |_| Ok(EMPTY_LIST.into())).await?
     } else {
         get.serve::<ListNodes>(&get.datacenter_request()?).await?
     };
@@ -168,27 +167,11 @@ mod tests {
             (r#"{"Node":"a"}"#, 400, "Coord"),
             (r#"{"Node":"a","Coord":null}"#, 400, "Coord"),
             (r#"{"Node":"a","Coord":{}}"#, 500, "incompatible coordinate"),
-            (
-                r#"{"Node":"a","Coord":{"Vec":[0,0]}}"#,
-                500,
-                "incompatible coordinate",
-            ),
-            (
-                r#"{"Node":"a","Coord":{"Vec":["0"]}}"#,
-                400,
-                "field Coord.Vec[0]: ",
-            ),
-            (
-                r#"{"Node":"a","Coord":{"Error":true}}"#,
-                400,
-                "field Coord.Error: ",
-            ),
+            (r#"{"Node":"a","Coord":{"Vec":[0,0]}}"#, 500, "incompatible coordinate"),
+            (r#"{"Node":"a","Coord":{"Vec":["0"]}}"#, 400, "field Coord.Vec[0]: "),
+            (r#"{"Node":"a","Coord":{"Error":true}}"#, 400, "field Coord.Error: "),
             (r#"{"Node":"a","Segment":"x","Coord":{}}"#, 400, "Segment"),
-            (
-                r#"{"Node":"a","Datacenter":"a.b"}"#,
-                400,
-                "No path to datacenter",
-            ),
+            (r#"{"Node":"a","Datacenter":"a.b"}"#, 400, "No path to datacenter"),
         ] {
             let (found, message) = parse_update(text).unwrap_err();
             assert_eq!(found, status, "{text}: {message}");

@@ -78,9 +78,8 @@ async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
         viewer.allows(Resource::Service.read(name.as_str()))
             && viewer.allows(Resource::Node.read_all())
     });
-    let reasons: BTreeMap<_, _> = visible
-        .map(|(name, reason)| (name.to_string(), reason.to_string()))
-        .collect();
+    let reasons: BTreeMap<_, _> =
+        visible.map(|(name, reason)| (name.to_string(), reason.to_string())).collect();
     Ok(Json(reasons).into_response())
 }
 
@@ -96,10 +95,7 @@ async fn guarded(LocalCall(call): LocalCall) -> ApiResult<Response> {
 async fn callers(call: Call) -> ApiResult<Response> {
     call.authorize_agent(Access::Read).await?;
     let service = call.query.get("service").unwrap_or_default().to_owned();
-    let list = List {
-        service,
-        is_missing: call.query.flag("missing")?,
-    };
+    let list = List { service, is_missing: call.query.flag("missing")? };
     if let Some(explainer) = &call.app.explainer {
         // This agent's own counts are then current. The periodic report logs a failure.
         drop(Box::pin(explainer.tap().report_callers()).await);

@@ -28,9 +28,7 @@ const EMPTY_LIST_INDEX: u64 = 1;
 
 /// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
-    routes
-        .write_prefix("/v1/event/fire/", fire)
-        .read("/v1/event/list", list)
+    routes.write_prefix("/v1/event/fire/", fire).read("/v1/event/list", list)
 }
 
 #[derive(Debug, Serialize)]
@@ -88,10 +86,7 @@ async fn fire(call: Call, RawBody(payload): RawBody) -> ApiResult<Response> {
         call.write(EventFire { name, payload }).await?;
     } else {
         let needed = [Resource::Event.write(&call.tail)];
-        call.app
-            .api
-            .authorize_change(&call.context, &needed)
-            .await?;
+        call.app.api.authorize_change(&call.context, &needed).await?;
         let fired = event.fire(&call.app.membership()?.lan).await;
         fired.map_err(|error| fire_error(&error))?;
     }
@@ -149,9 +144,8 @@ async fn list(call: Call) -> ApiResult<Response> {
             continue;
         }
         let rows = matching.into_iter().map(|event| EventResponse::new(event));
-        let needed = name_filter.map_or(Resource::Event.read_all(), |name| {
-            Resource::Event.read(name)
-        });
+        let needed =
+            name_filter.map_or(Resource::Event.read_all(), |name| Resource::Event.read(name));
         let mut response = visible_rows(rows.collect::<Vec<_>>(), &viewer, &[needed]);
         reply::set_index_header(response.headers_mut(), index);
         return Ok(response);

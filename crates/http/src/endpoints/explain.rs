@@ -40,8 +40,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// 400: the name, the type or the client is invalid. 404: DNS is disabled on this agent.
 async fn explain(call: Call) -> ApiResult<Response> {
     // An explanation may name any instance, node or similar name.
-    call.authorize(&[Resource::Service.read_all(), Resource::Node.read_all()])
-        .await?;
+    call.authorize(&[Resource::Service.read_all(), Resource::Node.read_all()]).await?;
     let (app, context, query) = (call.app, call.context, call.query);
     // The explanation is about this agent's own DNS server, so it cannot be forwarded.
     app.api.require_local(&context)?;
@@ -82,21 +81,14 @@ async fn add_skipped(
     context: RequestContext,
     explanation: &mut Explanation,
 ) -> Option<()> {
-    let request = ServiceRequest {
-        service_name: SKIPPED_SERVICE.into(),
-        ..ServiceRequest::default()
-    };
-    let context = RequestContext {
-        consistency: Consistency::Stale,
-        index: None,
-        ..context
-    };
+    let request =
+        ServiceRequest { service_name: SKIPPED_SERVICE.into(), ..ServiceRequest::default() };
+    let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
     let name = explanation.name.clone();
     let result = app.api.read::<ServiceNodes>(&context, &request).await;
     let notes = result.ok()?.encode(&app.encode_limiter, move |rows| {
         let is_label = |tag: &str| {
-            name.split('.')
-                .any(|it| it.trim_start_matches('_').eq_ignore_ascii_case(tag))
+            name.split('.').any(|it| it.trim_start_matches('_').eq_ignore_ascii_case(tag))
         };
         let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
         let checks = checks.filter(|it| it.service_tags.iter().flatten().any(|it| is_label(it)));
@@ -126,11 +118,7 @@ async fn add_check_times(
         ..ServiceRequest::default()
     };
     // Ignore the caller's `?index` and consistency: this read must neither block nor need a leader.
-    let context = RequestContext {
-        consistency: Consistency::Stale,
-        index: None,
-        ..context
-    };
+    let context = RequestContext { consistency: Consistency::Stale, index: None, ..context };
     let result = app.api.read::<ServiceNodes>(&context, &request).await;
     let times = result.ok()?.encode(&app.encode_limiter, |rows| {
         let checks = rows.flat_map(|row| row.checks.into_iter().flatten());

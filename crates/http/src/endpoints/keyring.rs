@@ -71,9 +71,7 @@ pub(crate) struct KeyBody {
 
 impl ApiBody for KeyBody {
     const DIALECT: Dialect = Dialect::StrictBody;
-    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
-        text: fields.get("Key"),
-    };
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self { text: fields.get("Key") };
 }
 
 impl KeyBody {
@@ -213,10 +211,7 @@ async fn query_keyring(
     operation: &KeyOperation,
     options: KeyQueryOptions,
 ) -> ApiResult<Vec<PoolKeys>> {
-    call.app
-        .api
-        .authorize_keyring(&call.context, operation)
-        .await?;
+    call.app.api.authorize_keyring(&call.context, operation).await?;
     // Only servers are members of the WAN pool.
     if !call.app.control.description().server {
         let text = "keyring operations must run against a server node";
@@ -251,9 +246,7 @@ mod tests {
 
     fn counts(pairs: &[(&str, usize)]) -> BTreeMap<String, usize> {
         let pairs = pairs.iter();
-        pairs
-            .map(|(key, count)| ((*key).to_owned(), *count))
-            .collect()
+        pairs.map(|(key, count)| ((*key).to_owned(), *count)).collect()
     }
 
     fn to_json(results: &[PoolKeys]) -> String {
@@ -331,9 +324,7 @@ mod tests {
     #[test]
     fn invalid_key_is_rejected_before_querying_members() {
         let check = |text: &str| {
-            let body = KeyBody {
-                text: text.to_owned(),
-            };
+            let body = KeyBody { text: text.to_owned() };
             body.validate().map_err(|error| error.text().to_owned())
         };
         // The valid key is the base64 encoding of 16 `b` bytes.
@@ -342,9 +333,6 @@ mod tests {
             check("AAAA"),
             Err("Bad request: key has 3 bytes, it must have 16, 24 or 32".to_owned())
         );
-        assert_eq!(
-            check("zz!"),
-            Err("Bad request: key is not base64 text".to_owned())
-        );
+        assert_eq!(check("zz!"), Err("Bad request: key is not base64 text".to_owned()));
     }
 }

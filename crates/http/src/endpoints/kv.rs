@@ -51,10 +51,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 async fn read(get: Get) -> ApiResult<Response> {
     let get = get.without_consistency_header();
     let (query, prefix) = (&get.query, get.tail.as_str());
-    let request = KeyRequest {
-        key: prefix.into(),
-        ..KeyRequest::default()
-    };
+    let request = KeyRequest { key: prefix.into(), ..KeyRequest::default() };
     if query.has("keys") {
         // Consul also accepts this misspelling.
         let separator = query.get("separator").or_else(|| query.get("seperator"));
@@ -65,17 +62,12 @@ async fn read(get: Get) -> ApiResult<Response> {
         });
         // Listing the root of an empty store returns `[]` rather than 404.
         let is_root = prefix.is_empty();
-        get.respond(result.await?, move |rows| {
-            list_response(rows, is_root, json::list)
-        })
-        .await
+        get.respond(result.await?, move |rows| list_response(rows, is_root, json::list)).await
     } else if query.has("recurse") {
         let result = get.read::<kv::List>(&request).await?;
         let app = Arc::clone(&get.app);
         get.respond(result, move |rows| {
-            list_response(rows, false, |rows| {
-                json::record_list(rows, &app.key_list_bytes)
-            })
+            list_response(rows, false, |rows| json::record_list(rows, &app.key_list_bytes))
         })
         .await
     } else {
@@ -85,9 +77,7 @@ async fn read(get: Get) -> ApiResult<Response> {
             if is_raw {
                 Ok(raw_response(rows))
             } else {
-                list_response(rows, false, |rows| {
-                    json::record_list(rows, &AtomicUsize::new(0))
-                })
+                list_response(rows, false, |rows| json::record_list(rows, &AtomicUsize::new(0)))
             }
         };
         get.respond(result, encode).await
@@ -111,10 +101,7 @@ fn list_response<I: Iterator>(
 
 fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
     // The value is untrusted, so a browser must not execute it.
-    let headers = [
-        (CONTENT_TYPE, "text/plain"),
-        (CONTENT_SECURITY_POLICY, "sandbox"),
-    ];
+    let headers = [(CONTENT_TYPE, "text/plain"), (CONTENT_SECURITY_POLICY, "sandbox")];
     match rows.next() {
         Some(row) => (headers, Body::from(row.value.0.into_owned())).into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
@@ -141,11 +128,7 @@ fn raw_response(mut rows: RowIter<'_, kv::Get>) -> Response {
 /// 500: the session of `acquire` does not exist, or there is no leader.
 async fn write(call: Call, RawBody(value): RawBody) -> ApiResult<Response> {
     let (query, key) = (&call.query, &call.tail);
-    let conditions = [
-        ("acquire", Verb::Lock),
-        ("cas", Verb::Cas),
-        ("release", Verb::Unlock),
-    ];
+    let conditions = [("acquire", Verb::Lock), ("cas", Verb::Cas), ("release", Verb::Unlock)];
     let verb = select_verb(query, &conditions)?.unwrap_or(Verb::Set);
     let session = query.get("acquire").or_else(|| query.get("release"));
     let entry = KeyRecord {

@@ -27,16 +27,8 @@ const MAX_SUGGESTED_SERVERS: usize = 3;
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/operator/raft/configuration", configuration)
-        .methods(
-            "/v1/operator/raft/peer",
-            delete(remove_peer),
-            "OPTIONS,DELETE",
-        )
-        .methods(
-            "/v1/operator/raft/transfer-leader",
-            post(transfer_leader),
-            "OPTIONS,POST",
-        )
+        .methods("/v1/operator/raft/peer", delete(remove_peer), "OPTIONS,DELETE")
+        .methods("/v1/operator/raft/transfer-leader", post(transfer_leader), "OPTIONS,POST")
         .read("/v1/operator/catalog/digest", digest)
         .read("/v1/operator/summary", summary)
         .read("/v1/operator/upgrade", upgrade)
@@ -76,19 +68,17 @@ async fn remove_peer(call: Call) -> ApiResult<()> {
     let (api, force) = (&call.app.api, call.query.flag("force")?);
     let parameter = |name| call.query.get_non_empty(name).map(str::to_owned);
     match (parameter("id"), parameter("address")) {
-        (Some(id), None) => Ok(api
-            .on_leader(&call.context, RemovePeerById { id, force })
-            .await?),
-        (None, Some(address)) => Ok(api
-            .on_leader(&call.context, RemovePeerByAddress { address, force })
-            .await?),
+        (Some(id), None) => Ok(api.on_leader(&call.context, RemovePeerById { id, force }).await?),
+        (None, Some(address)) => {
+            Ok(api.on_leader(&call.context, RemovePeerByAddress { address, force }).await?)
+        }
         (None, None) => Err(ApiError::bad_request(
             "Bad request: Must specify either ?id with the server's ID or ?address with \
              IP:port of peer to remove",
         )),
-        (Some(_), Some(_)) => Err(ApiError::bad_request(
-            "Bad request: Must specify only one of ?id or ?address",
-        )),
+        (Some(_), Some(_)) => {
+            Err(ApiError::bad_request("Bad request: Must specify only one of ?id or ?address"))
+        }
     }
 }
 
@@ -102,11 +92,7 @@ async fn remove_peer(call: Call) -> ApiResult<()> {
 /// 500: no such voter responds, or there is no leader.
 async fn transfer_leader(call: Call) -> ApiResult<Json<Value>> {
     let id = call.query.get("id").unwrap_or_default().to_owned();
-    let leader = call
-        .app
-        .api
-        .on_leader(&call.context, TransferLeader { id })
-        .await?;
+    let leader = call.app.api.on_leader(&call.context, TransferLeader { id }).await?;
     Ok(Json(json!({"Success": true, "Leader": leader})))
 }
 
@@ -127,12 +113,7 @@ async fn summary(call: Call) -> ApiResult<Json<Summary>> {
 /// # Errors
 /// 500: there is no leader.
 async fn upgrade(call: Call) -> ApiResult<Json<Upgrade>> {
-    Ok(Json(
-        call.app
-            .api
-            .on_leader(&call.context, GetUpgrade::default())
-            .await?,
-    ))
+    Ok(Json(call.app.api.on_leader(&call.context, GetUpgrade::default()).await?))
 }
 
 /// `PUT /v1/operator/upgrade/finalize?dc`: Switches the cluster to the data format of this release.
@@ -144,12 +125,7 @@ async fn upgrade(call: Call) -> ApiResult<Json<Upgrade>> {
 /// # Errors
 /// 400: a server has not been upgraded. 500: there is no leader.
 async fn finalize(call: Call) -> ApiResult<Json<Upgrade>> {
-    Ok(Json(
-        call.app
-            .api
-            .on_leader(&call.context, FinalizeUpgrade::default())
-            .await?,
-    ))
+    Ok(Json(call.app.api.on_leader(&call.context, FinalizeUpgrade::default()).await?))
 }
 
 /// `GET /v1/operator/usage?dc`: Counts the services, instances and nodes of a datacenter.
@@ -164,11 +140,7 @@ async fn usage(call: Call) -> ApiResult<Json<Value>> {
     let (api, mut context) = (&call.app.api, call.context.clone());
     let own = api.lookup::<GetUsage>(&context).await?;
     let has_leader = !api.lookup::<Leader>(&context).await?.is_empty();
-    let datacenter = context
-        .datacenter
-        .as_ref()
-        .unwrap_or(api.datacenter())
-        .to_string();
+    let datacenter = context.datacenter.as_ref().unwrap_or(api.datacenter()).to_string();
     let mut all = Map::from_iter([(datacenter, json!(own))]);
     if call.query.flag("global")? {
         for name in api.lookup::<ListDatacenters>(&context).await? {
@@ -176,9 +148,7 @@ async fn usage(call: Call) -> ApiResult<Json<Value>> {
             all.insert(name, json!(api.lookup::<GetUsage>(&context).await?));
         }
     }
-    Ok(Json(
-        json!({"Usage": all, "Index": own.index, "KnownLeader": has_leader}),
-    ))
+    Ok(Json(json!({"Usage": all, "Index": own.index, "KnownLeader": has_leader})))
 }
 
 /// `GET /v1/operator/catalog/digest`: Returns a checksum of this server's catalog.
@@ -206,9 +176,7 @@ async fn digest(call: Call) -> ApiResult<Response> {
     app.api.require_local(&context)?;
     if !app.control.description().server {
         // `members(false)` lists the LAN pool.
-        return Err(ApiError::internal(not_a_server_message(
-            &app.control.members(false),
-        )));
+        return Err(ApiError::internal(not_a_server_message(&app.control.members(false))));
     }
     let state = app.api.local_state(&context).await?;
     // Hashing the whole catalog is slow. So it runs on another thread, under the limit on how many
@@ -249,10 +217,7 @@ mod tests {
             protocol_version: "3".to_owned(),
             is_voter: true,
         };
-        let shape = RaftServers {
-            servers: vec![server],
-            index: 0,
-        };
+        let shape = RaftServers { servers: vec![server], index: 0 };
         let text = String::from_utf8(crate::json::to_vec(&shape).unwrap()).unwrap();
         assert_eq!(
             text,

@@ -67,10 +67,8 @@ async fn create(
 /// # Errors
 /// 404: no query has this ID.
 async fn show(get: Get) -> ApiResult<Response> {
-    let request = QueryIdRequest {
-        id: get.required_tail("query ID")?.into(),
-        ..QueryIdRequest::default()
-    };
+    let request =
+        QueryIdRequest { id: get.required_tail("query ID")?.into(), ..QueryIdRequest::default() };
     get.serve::<query::Get>(&request).await
 }
 
@@ -144,18 +142,14 @@ async fn execute(get: Get, headers: HeaderMap) -> ApiResult<Response> {
     // that encodes the result may run on another thread and cannot borrow `app`.
     let translates_wan = app.api.translates_wan_addresses();
     let local_dc = translates_wan.then(|| app.api.datacenter().clone());
-    let outcome = app.api.execute_query(
-        context,
-        &request,
-        &app.encode_limiter,
-        move |mut result, meta| {
+    let outcome =
+        app.api.execute_query(context, &request, &app.encode_limiter, move |mut result, meta| {
             // Only results from a remote datacenter get WAN addresses.
             if local_dc.is_some_and(|local_dc| result.datacenter != local_dc.as_str()) {
                 result.nodes.translate();
             }
             (with_meta(result, meta, consistency), meta)
-        },
-    );
+        });
     let (body, meta) = outcome.await.map_err(ApiError::from_read)?;
     Ok(get.with_read_headers(json::body_response(body?), meta))
 }
@@ -202,9 +196,7 @@ fn with_meta(
         #[serde(flatten)]
         meta: B,
     }
-    let meta = QueryMeta {
-        consistency_level: reply::consistency_name(consistency).into(),
-        ..meta.into()
-    };
+    let meta =
+        QueryMeta { consistency_level: reply::consistency_name(consistency).into(), ..meta.into() };
     json::to_vec(&BodyWithMeta { body, meta })
 }

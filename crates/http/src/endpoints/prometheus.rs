@@ -54,8 +54,7 @@ async fn targets(get: Get) -> ApiResult<Response> {
         options: selectors.options,
         ..ServiceDumpRequest::default()
     };
-    get.serve_with::<ServiceDump>(&request, |rows| json::list(rows.map(TargetGroup::new)))
-        .await
+    get.serve_with::<ServiceDump>(&request, |rows| json::list(rows.map(TargetGroup::new))).await
 }
 
 impl<'a> TargetGroup<'a> {
@@ -64,11 +63,7 @@ impl<'a> TargetGroup<'a> {
         let node = row.node.unwrap_or_default();
         let service = row.service.unwrap_or_default();
         // An instance without its own address is reached at its node's address.
-        let host = if service.address.is_empty() {
-            &node.address
-        } else {
-            &service.address
-        };
+        let host = if service.address.is_empty() { &node.address } else { &service.address };
         // An IPv6 address needs brackets before the port.
         let target = if host.contains(':') {
             format!("[{host}]:{}", service.port)
@@ -99,10 +94,7 @@ impl<'a> TargetGroup<'a> {
             let pairs = pairs.unwrap_or_default().0.into_iter();
             labels.extend(pairs.map(|(key, value)| (label(prefix, &key), value)));
         }
-        Self {
-            targets: vec![target.into()],
-            labels: Map(labels.into_iter().collect()),
-        }
+        Self { targets: vec![target.into()], labels: Map(labels.into_iter().collect()) }
     }
 }
 

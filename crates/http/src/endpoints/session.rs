@@ -63,10 +63,7 @@ impl ApiBody for SessionBody {
         let service_check = |field: &mut Field<'_>| {
             field.object(|fields| {
                 discard_common_fields(fields);
-                ServiceCheck {
-                    id: fields.get("ID"),
-                    ..ServiceCheck::default()
-                }
+                ServiceCheck { id: fields.get("ID"), ..ServiceCheck::default() }
             })
         };
         let name = fields.get("Name");
@@ -76,9 +73,7 @@ impl ApiBody for SessionBody {
             lock_delay: nanoseconds(delay.or(Some(DEFAULT_LOCK_DELAY))),
             behavior: fields.get("Behavior"),
             ttl: fields.get("TTL"),
-            node_checks: fields
-                .get::<Option<_>>("NodeChecks")
-                .or(Some(default_checks)),
+            node_checks: fields.get::<Option<_>>("NodeChecks").or(Some(default_checks)),
             service_checks: fields
                 .get_with("ServiceChecks", |all| all.list(service_check).map(Some)),
             checks,
@@ -89,10 +84,7 @@ impl ApiBody for SessionBody {
     };
 }
 
-#[expect(
-    clippy::option_option,
-    reason = "every field reader returns the outer Option"
-)]
+#[expect(clippy::option_option, reason = "every field reader returns the outer Option")]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     match &field.node.value {
         // As in Consul, a small number means seconds, because a lock-delay of less than a
@@ -159,14 +151,10 @@ async fn healthy_server(app: &SharedApp, context: &RequestContext) -> ApiResult<
         ..ServiceRequest::default()
     };
     // Clear the caller's `?index`, so that this read does not block.
-    let context = RequestContext {
-        index: None,
-        ..context.clone()
-    };
+    let context = RequestContext { index: None, ..context.clone() };
     let result = app.api.read::<ServiceNodes>(&context, &request).await?;
-    let node = result.encode(&app.encode_limiter, |mut rows| {
-        rows.find_map(|row| Some(row.node?.node.into()))
-    });
+    let node = result
+        .encode(&app.encode_limiter, |mut rows| rows.find_map(|row| Some(row.node?.node.into())));
     node.await?.ok_or_else(|| {
         ApiError::internal("the datacenter has no healthy server").with_retry_after()
     })
@@ -182,10 +170,8 @@ async fn healthy_server(app: &SharedApp, context: &RequestContext) -> ApiResult<
 /// # Errors
 /// 400: the ID is missing. 500: there is no leader.
 async fn destroy(call: Call) -> ApiResult<Json<bool>> {
-    let session = SessionRecord {
-        id: call.required_tail("session")?.into(),
-        ..SessionRecord::default()
-    };
+    let session =
+        SessionRecord { id: call.required_tail("session")?.into(), ..SessionRecord::default() };
     let verb = "destroy".into();
     let method = Apply::new(ApplyRequest { verb, session })?;
     call.write(method).await?;

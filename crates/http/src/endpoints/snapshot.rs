@@ -30,12 +30,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 429: the server is saving four snapshots already. 500: there is no leader.
 async fn save(call: Call) -> ApiResult<Response> {
-    let (meta, archive) = call
-        .app
-        .api
-        .save_snapshot(&call.context)
-        .await
-        .map_err(ApiError::from_read)?;
+    let (meta, archive) =
+        call.app.api.save_snapshot(&call.context).await.map_err(ApiError::from_read)?;
     let body = Body::from_stream(ReaderStream::with_capacity(archive, 64 << 10));
     let mut response = ([(CONTENT_TYPE, "application/x-gzip")], body).into_response();
     let consistency = Some(call.context.consistency);
@@ -55,9 +51,5 @@ async fn save(call: Call) -> ApiResult<Response> {
 /// no leader; nothing changed, unless the message says that the outcome is unknown.
 async fn restore(call: Call, body: Body) -> ApiResult<()> {
     let mut upload = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    Ok(call
-        .app
-        .api
-        .restore_snapshot(&call.context, &mut upload)
-        .await?)
+    Ok(call.app.api.restore_snapshot(&call.context, &mut upload).await?)
 }

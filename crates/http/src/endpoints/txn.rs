@@ -44,10 +44,7 @@ fn read_operations(call: &Call, bytes: &[u8]) -> Result<TxnBody, Problem> {
         node,
         replaces: None,
     }]);
-    let body = Node {
-        value,
-        ..Node::default()
-    };
+    let body = Node { value, ..Node::default() };
     let (operations, ignored) = read_body(body)?;
     let log = &call.app.rejection_log;
     log.log_ignored_field(call.uri.path(), call.caller, ignored);
@@ -78,10 +75,7 @@ async fn transact(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
         validate_size(&entry.key, &entry.value.0, app.api.limits())?;
     }
     let writes = operations.iter().any(TxnOperation::writes);
-    let mut request = TxnRequest {
-        operations,
-        ..TxnRequest::default()
-    };
+    let mut request = TxnRequest { operations, ..TxnRequest::default() };
     // A read-only transaction is also sent with `call.write`, so its consistency level has to be
     // set in the request's options.
     let reply = if writes {

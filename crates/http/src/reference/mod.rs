@@ -68,10 +68,7 @@ fn documented_operations_match_routes() {
     }
     let documented = Operation::all().into_iter().map(|operation| {
         let tail = operation.variable.map_or("", |_| "{tail}");
-        format!(
-            "{} {}{tail}{}",
-            operation.method, operation.prefix, operation.suffix
-        )
+        format!("{} {}{tail}{}", operation.method, operation.prefix, operation.suffix)
     });
     let documented: BTreeSet<_> = documented.collect();
     let mismatched = served.symmetric_difference(&documented).collect_vec();
@@ -118,14 +115,8 @@ fn http_reference_is_current() {
         [operation.method, path, operation.summary]
     });
     let parts = [
-        (
-            "operations",
-            table(["method", "path", "summary"], operations),
-        ),
-        (
-            "parameters",
-            table(["parameter", "meaning"], rows(PARAMETERS)),
-        ),
+        ("operations", table(["method", "path", "summary"], operations)),
+        ("parameters", table(["parameter", "meaning"], rows(PARAMETERS))),
         ("headers", table(["header", "meaning"], rows(READ_HEADERS))),
         ("limits", limits(&Config::default())),
     ];
@@ -136,11 +127,7 @@ fn http_reference_is_current() {
 fn limits(config: &Config) -> String {
     let (count, time) = (|count: usize| count.to_string(), duration::format);
     let rows = [
-        (
-            "request body size, in bytes",
-            count(config.max_body_bytes),
-            413,
-        ),
+        ("request body size, in bytes", count(config.max_body_bytes), 413),
         (
             "bytes of all request bodies in memory, beyond the first 16 KiB of each",
             count(config.max_total_body_bytes),
@@ -153,17 +140,9 @@ fn limits(config: &Config) -> String {
         ),
         ("header size, in bytes", count(config.max_header_bytes), 431),
         ("header fields", count(config.max_header_fields), 431),
-        (
-            "time for a header to arrive",
-            time(config.header_timeout),
-            408,
-        ),
+        ("time for a header to arrive", time(config.header_timeout), 408),
         ("time for a body to arrive", time(config.body_timeout), 408),
-        (
-            "connections per client address",
-            count(config.max_connections_per_client.remote),
-            429,
-        ),
+        ("connections per client address", count(config.max_connections_per_client.remote), 429),
         (
             "connections per loopback address",
             count(config.max_connections_per_client.loopback),
@@ -205,18 +184,9 @@ fn parameters(operation: &Operation) -> Vec<Json> {
         |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
     );
     let specific = items(operation).filter(|(name, _)| !is_header(name));
-    let read_parameters = READ_PARAMETERS
-        .into_iter()
-        .filter(|_| operation.reads_state);
-    let shared = operation
-        .shared
-        .iter()
-        .map(String::as_str)
-        .chain(read_parameters);
-    let is_json = operation
-        .response
-        .as_ref()
-        .is_some_and(|kind| kind != "text");
+    let read_parameters = READ_PARAMETERS.into_iter().filter(|_| operation.reads_state);
+    let shared = operation.shared.iter().map(String::as_str).chain(read_parameters);
+    let is_json = operation.response.as_ref().is_some_and(|kind| kind != "text");
     // Every JSON response supports `?pretty`.
     let shared = shared.chain(is_json.then_some("pretty")).map(|name| {
         let is_known = pairs(PARAMETERS).any(|(known, _)| known == name);

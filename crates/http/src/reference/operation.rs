@@ -59,9 +59,7 @@ impl Operation {
         let mut all = Vec::new();
         while lines.peek().is_some() {
             let comment = lines.peeking_take_while(|line| line.starts_with("//"));
-            let comment = comment
-                .map(|line| line.trim_start_matches('/').trim())
-                .join("\n");
+            let comment = comment.map(|line| line.trim_start_matches('/').trim()).join("\n");
             // The line after the comment shows whether the handler has a parameter of type `Get`.
             let signature = lines.next().unwrap_or_default();
             all.extend(Self::parse(&comment, signature));
@@ -100,9 +98,7 @@ impl Operation {
         // Insert a blank line before each list item, `Body:` and `Answer:`, so that each becomes a
         // paragraph.
         let starts = ["\n- ", "\nBody: ", "\nAnswer: "].iter();
-        let text = starts.fold(text.to_owned(), |text, it| {
-            text.replace(it, &format!("\n{it}"))
-        });
+        let text = starts.fold(text.to_owned(), |text, it| text.replace(it, &format!("\n{it}")));
         let paragraphs = text.split("\n\n").map(|it| it.split_whitespace().join(" "));
         let mut paragraphs = paragraphs.filter(|it| !it.is_empty());
         operation.summary = paragraphs.next()?;
@@ -121,13 +117,8 @@ impl Operation {
 
 /// Splits text such as `400: one reason. 404: another.` into pairs of status and description.
 fn statuses(text: &str) -> Vec<(String, String)> {
-    let is_status = |word: &str| {
-        word.strip_suffix(':')
-            .is_some_and(|it| it.parse::<u16>().is_ok())
-    };
+    let is_status = |word: &str| word.strip_suffix(':').is_some_and(|it| it.parse::<u16>().is_ok());
     let words = text.split_whitespace().collect_vec();
     let errors = words.chunk_by(|_, next| !is_status(next));
-    errors
-        .map(|words| (words[0].replace(':', ""), words[1..].join(" ")))
-        .collect()
+    errors.map(|words| (words[0].replace(':', ""), words[1..].join(" "))).collect()
 }

@@ -45,10 +45,7 @@ pub(super) fn named_schemas() -> NamedSchemas {
         ("RegisterRequest", body::<RegisterRequest<'_>>()),
         ("ServiceBody", body::<ServiceBody>()),
         ("SessionBody", body::<SessionBody>()),
-        (
-            "TxnOperationBody",
-            body::<TxnBody>()["properties"]["Ops"]["items"].clone(),
-        ),
+        ("TxnOperationBody", body::<TxnBody>()["properties"]["Ops"]["items"].clone()),
         ("UpdateBody", body::<UpdateBody>()),
     ]);
     acl::AuthMethod::schema(&mut named);
@@ -104,9 +101,7 @@ fn schema(kind: &str, named: &NamedSchemas) -> Json {
 
 /// Returns the schema of the request body `T`, inferred from the code that decodes it.
 fn body<T: ApiBody>() -> Json {
-    let mut schema = shape_schema(&Shape::infer(|it| {
-        document::read(it, T::DIALECT, T::READER)
-    }));
+    let mut schema = shape_schema(&Shape::infer(|it| document::read(it, T::DIALECT, T::READER)));
     schema["description"] = json!(match T::DIALECT {
         Dialect::StrictBody => "Field names are case-insensitive. Unknown fields are rejected.",
         _ => "Field names are case-insensitive. Unknown fields are ignored.",
@@ -121,9 +116,7 @@ fn shape_schema(shape: &Shape) -> Json {
         Shape::List(item) => list(&shape_schema(item)),
         Shape::Map(value) => map(&shape_schema(value)),
         Shape::Object(fields) => {
-            let fields = fields
-                .iter()
-                .map(|(name, shape)| (*name, shape_schema(shape)));
+            let fields = fields.iter().map(|(name, shape)| (*name, shape_schema(shape)));
             json!({"type": "object", "properties": fields.collect::<Json>()})
         }
         Shape::Scalar(kind) => match kind.as_str() {

@@ -173,9 +173,7 @@ fn reserve(
 ) -> Option<()> {
     let charged = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
     let bytes = u32::try_from(body_bytes.saturating_sub(budget.exempt_bytes + charged)).ok()?;
-    let added_permit = Arc::clone(&budget.permits)
-        .try_acquire_many_owned(bytes)
-        .ok()?;
+    let added_permit = Arc::clone(&budget.permits).try_acquire_many_owned(bytes).ok()?;
     match permit {
         Some(permit) => permit.merge(added_permit),
         None => *permit = Some(added_permit),

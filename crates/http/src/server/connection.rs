@@ -102,18 +102,12 @@ impl<B: HttpBody> RequestBody<B> {
         if body.is_end_stream() {
             phase.mark_received();
         }
-        Self {
-            body: Arc::new(Mutex::new(body)),
-            phase,
-        }
+        Self { body: Arc::new(Mutex::new(body)), phase }
     }
 
     /// Returns a second handle to the body, for discarding what a handler leaves unread.
     pub(crate) fn share(&self) -> Self {
-        Self {
-            body: Arc::clone(&self.body),
-            phase: Arc::clone(&self.phase),
-        }
+        Self { body: Arc::clone(&self.body), phase: Arc::clone(&self.phase) }
     }
 }
 
@@ -150,10 +144,7 @@ pub(crate) struct ResponseBody<G> {
 impl<G> ResponseBody<G> {
     /// Wraps `body` so that the guard is dropped with it.
     pub(crate) fn new(body: Body, guard: G) -> Self {
-        Self {
-            body,
-            _guard: guard,
-        }
+        Self { body, _guard: guard }
     }
 }
 
@@ -290,15 +281,10 @@ impl<S> TimeoutStream<S> {
         // Restart only when the phase changes, so that a trickling client cannot extend its time.
         let deadline = match self.read_deadline {
             Some((set_in, deadline)) if set_in == phase => deadline,
-            _ => {
-                self.read_deadline
-                    .insert((phase, clock::now() + duration))
-                    .1
-            }
+            _ => self.read_deadline.insert((phase, clock::now() + duration)).1,
         };
-        let timer = self
-            .read_timer
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        let timer =
+            self.read_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         if timer.deadline() > deadline {
             timer.as_mut().reset(deadline);
         }
@@ -436,19 +422,11 @@ mod tests {
 
     /// Returns the server's and the client's end of an in-memory connection with a 64-byte buffer,
     /// and the connection's phase.
-    fn connect() -> (
-        TimeoutStream<tokio::io::DuplexStream>,
-        tokio::io::DuplexStream,
-        Arc<Phase>,
-    ) {
+    fn connect() -> (TimeoutStream<tokio::io::DuplexStream>, tokio::io::DuplexStream, Arc<Phase>) {
         let (server, client) = duplex(64);
         let phase = Arc::new(Phase::new());
         let metrics = HttpMetrics::new(&Metrics::new());
-        (
-            TimeoutStream::new(server, Arc::clone(&phase), TIMEOUTS, metrics),
-            client,
-            phase,
-        )
+        (TimeoutStream::new(server, Arc::clone(&phase), TIMEOUTS, metrics), client, phase)
     }
 
     #[tokio::test(start_paused = true)]
@@ -501,10 +479,7 @@ mod tests {
         phase.mark_received();
         client.shutdown().await.unwrap();
         let early = tokio::time::timeout(Duration::from_secs(4), server.read(&mut byte)).await;
-        assert!(
-            early.is_err(),
-            "EOF is held back while a request is being served"
-        );
+        assert!(early.is_err(), "EOF is held back while a request is being served");
         server.write_all(b"answer").await.unwrap();
         drop(guard);
         assert_eq!(server.read(&mut byte).await.unwrap(), 0);
@@ -533,10 +508,7 @@ mod tests {
         read.unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 408 "), "{head}");
-        assert!(
-            head.ends_with(&format!("Content-Length: {}", body.len())),
-            "{text}"
-        );
+        assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{text}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -42,10 +42,7 @@ pub(crate) struct HostPolicy {
 impl HostPolicy {
     /// Allows this machine's own names and the names in `allowed`, which must be in lower case.
     pub(crate) fn new(allowed: Vec<String>) -> Self {
-        Self {
-            allowed,
-            local_names: LocalHostnames::default(),
-        }
+        Self { allowed, local_names: LocalHostnames::default() }
     }
 
     /// Validates the host and origin of `request`, which arrived on the address `local`. Any
@@ -96,10 +93,7 @@ impl HostPolicy {
     /// page. Clients other than browsers send no origin headers and always pass.
     fn validate_origin<B>(&self, request: &Request<B>, host: Option<&Authority>) -> ApiResult<()> {
         // A browser sends OPTIONS before a cross-site read that has a token.
-        if matches!(
-            *request.method(),
-            Method::GET | Method::HEAD | Method::OPTIONS
-        ) {
+        if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) {
             return Ok(());
         }
         let headers = request.headers();
@@ -255,10 +249,7 @@ mod tests {
         let evil = ("Origin", "http://evil.example");
         for fields in [
             &[("Sec-Fetch-Site", "cross-site")][..],
-            &[
-                ("Sec-Fetch-Site", "same-site"),
-                ("Origin", "http://10.0.0.1:8500"),
-            ],
+            &[("Sec-Fetch-Site", "same-site"), ("Origin", "http://10.0.0.1:8500")],
             &[evil],
             &[("Origin", "null")],
             &[("Origin", "http://10.0.0.1:3000")],
@@ -276,10 +267,7 @@ mod tests {
     fn same_origin_pages_and_non_browsers_may_write() {
         for fields in [
             &[][..],
-            &[
-                ("Sec-Fetch-Site", "same-origin"),
-                ("Origin", "https://proxy.example"),
-            ],
+            &[("Sec-Fetch-Site", "same-origin"), ("Origin", "https://proxy.example")],
             &[("Sec-Fetch-Site", "none")],
             &[("Origin", "http://10.0.0.1:8500")],
             &[("Origin", "https://consul.example.com")],
@@ -304,14 +292,8 @@ mod tests {
 
         #[test]
         fn absolute_target_overrides_host_header() {
-            assert_eq!(
-                status(LOOPBACK, "http://localhost/", &["evil.example"]),
-                200
-            );
-            assert_eq!(
-                status(LOOPBACK, "http://evil.example/", &["localhost"]),
-                403
-            );
+            assert_eq!(status(LOOPBACK, "http://localhost/", &["evil.example"]), 200);
+            assert_eq!(status(LOOPBACK, "http://evil.example/", &["localhost"]), 403);
         }
     }
 }

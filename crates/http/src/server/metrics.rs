@@ -12,9 +12,8 @@ use herald_base::clock;
 use herald_base::metrics::metrics;
 
 /// Upper bounds of the request duration buckets, in seconds.
-const DURATION_BUCKETS: [f64; 12] = [
-    0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 60.0,
-];
+const DURATION_BUCKETS: [f64; 12] =
+    [0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 60.0];
 
 /// A limit that a client ran into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
@@ -78,11 +77,7 @@ impl RequestTimer {
         Self {
             group: group_label(uri.path()),
             method: method_label(method),
-            waits: if may_block(uri.query().unwrap_or_default()) {
-                Waits::Yes
-            } else {
-                Waits::No
-            },
+            waits: if may_block(uri.query().unwrap_or_default()) { Waits::Yes } else { Waits::No },
             started_at: clock::now(),
         }
     }
@@ -111,11 +106,7 @@ impl HttpMetrics {
     /// Records a response and its latency.
     pub(crate) fn record_response(&self, request: RequestTimer, status: u16) {
         let (group, waits) = (request.group, request.waits);
-        let labels = RequestLabels {
-            group,
-            method: request.method,
-            status,
-        };
+        let labels = RequestLabels { group, method: request.method, status };
         self.requests.get_or_create(&labels).inc();
         let time = clock::now() - request.started_at;
         let labels = DurationLabels { group, waits };
@@ -159,10 +150,8 @@ fn may_block(query: &str) -> bool {
 
 /// Returns the endpoint group that `path` belongs to.
 fn group_label(path: &str) -> &'static str {
-    let (version, rest) = path
-        .strip_prefix('/')
-        .and_then(|path| path.split_once('/'))
-        .unwrap_or_default();
+    let (version, rest) =
+        path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
     let name = rest.split('/').next().unwrap_or_default();
     match (version, name) {
         ("v1", "agent") => "agent",

@@ -78,9 +78,7 @@ pub(crate) fn listen(
     for &address in addresses {
         let listen_error = |source| StartError::Listen { address, source };
         let listener = sockets.listen(address, addresses.iter().map(SocketAddr::ip));
-        let listener = listener
-            .and_then(TcpListener::from_std)
-            .map_err(listen_error)?;
+        let listener = listener.and_then(TcpListener::from_std).map_err(listen_error)?;
         // The bound port differs from that of `address` if that is 0.
         let port = listener.local_addr().map_err(listen_error)?.port();
         listeners.push((SocketAddr::new(address.ip(), port), listener));
@@ -117,10 +115,7 @@ pub(crate) fn serve(
         host_policy: HostPolicy::new(config.allowed_hosts.clone()),
         config,
     });
-    for (listeners, tls) in [
-        (listeners, None),
-        (tls_listeners, server.config.tls.clone()),
-    ] {
+    for (listeners, tls) in [(listeners, None), (tls_listeners, server.config.tls.clone())] {
         for (_, listener) in listeners {
             let (server, tls) = (Arc::clone(&server), tls.clone());
             tasks.spawn(async move { server.accept(&listener, tls.as_ref()).await });
@@ -177,10 +172,8 @@ impl Server {
                 self.reject(None, client.ip(), Limit::ClientConnections);
                 continue;
             };
-            let (server, guards) = (
-                Arc::clone(&self),
-                (GaugeGuard::new(&self.metrics.open_connections), permit),
-            );
+            let (server, guards) =
+                (Arc::clone(&self), (GaugeGuard::new(&self.metrics.open_connections), permit));
             self.tasks.spawn_draining(async move {
                 // No web page can reach the socket, so the `Host` header is not restricted as on loopback.
                 serve_http1(&server, stream, client, Ipv4Addr::UNSPECIFIED.into()).await;
@@ -269,20 +262,12 @@ impl Server {
         let Some(limiter) = &self.config.request_limiter else {
             return Ok(());
         };
-        let kind = if is_read {
-            RequestKind::Read
-        } else {
-            RequestKind::Write
-        };
+        let kind = if is_read { RequestKind::Read } else { RequestKind::Write };
         let checked = limiter.check(client, RequestPort::Http, kind, || false);
         checked.map_err(|exceeded| {
             let text = format!("rate limit exceeded: {exceeded}");
             let error = ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).with_retry_after();
-            if is_read {
-                error.with_index_headers()
-            } else {
-                error
-            }
+            if is_read { error.with_index_headers() } else { error }
         })
     }
 
@@ -335,9 +320,7 @@ async fn serve_http1(
             Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guard)))
         })
     });
-    let mut connection = server
-        .builder()
-        .serve_connection(TokioIo::new(timed_stream), service);
+    let mut connection = server.builder().serve_connection(TokioIo::new(timed_stream), service);
     // Poll the connection without letting hyper shut down the stream, so that the stream can be
     // taken back to send a 408 or to close it with `linger`.
     // Each poll locks the token, so a connection has one of its own.
@@ -403,10 +386,7 @@ async fn handle_request(
     // write normally is not, because the write has already been applied and must not appear to have
     // failed. A handler can opt in with an `OverBudget` extension.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
-        let reserved = server
-            .response_budget
-            .reserve(response, client.ip(), version)
-            .await;
+        let reserved = server.response_budget.reserve(response, client.ip(), version).await;
         response = reserved.unwrap_or_else(|error| {
             server.metrics.record_limit_hit(Limit::ResponseMemory);
             error.into_response()
@@ -480,9 +460,7 @@ mod tests {
         let free = SocketAddr::from(([127, 0, 0, 1], 0));
         let taken = listen(&[free], &InheritedSockets::default()).unwrap();
         let address = taken.first().unwrap().0;
-        let error = listen(&[address], &InheritedSockets::default())
-            .unwrap_err()
-            .to_string();
+        let error = listen(&[address], &InheritedSockets::default()).unwrap_err().to_string();
         assert!(error.contains(&address.to_string()), "{error}");
         assert!(error.contains("Address already in use"), "{error}");
     }

@@ -43,10 +43,8 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
 
 /// Returns 1 for `.`, 2 for `..` (in any encoding), and 0 for any other segment.
 fn dot_count(segment: &str) -> usize {
-    let is_encoded = |text: &str| {
-        text.get(..3)
-            .is_some_and(|head| head.eq_ignore_ascii_case("%2e"))
-    };
+    let is_encoded =
+        |text: &str| text.get(..3).is_some_and(|head| head.eq_ignore_ascii_case("%2e"));
     let mut rest = segment;
     let mut count = 0;
     while !rest.is_empty() {

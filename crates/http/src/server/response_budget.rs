@@ -48,10 +48,7 @@ impl ResponseBudget {
     /// Allows `max_bytes` in total, and half of that per client address.
     pub(crate) fn new(max_bytes: usize) -> Self {
         let max_client_bytes = max_bytes / 2;
-        Self {
-            quotas: QuotaPool::new(max_bytes, max_client_bytes),
-            max_client_bytes,
-        }
+        Self { quotas: QuotaPool::new(max_bytes, max_client_bytes), max_client_bytes }
     }
 
     /// Charges `response` to the budget until it is sent. A response that is larger than the quota
@@ -80,10 +77,7 @@ impl ResponseBudget {
         let charged = length.min(self.max_client_bytes);
         let quota = self.quotas.for_address(client);
         let shared = response.extensions().get::<SharedBytes>();
-        let reservation = shared
-            .cloned()
-            .unwrap_or_default()
-            .try_reserve(&quota, charged);
+        let reservation = shared.cloned().unwrap_or_default().try_reserve(&quota, charged);
         let reservation = reservation.ok_or_else(|| {
             let reason = "too many large responses are waiting to be read";
             if let Some(OverBudget(error)) = response.extensions().get::<OverBudget>() {
@@ -97,10 +91,7 @@ impl ResponseBudget {
         let (parts, body) = response.into_parts();
         let collected = body.collect().await;
         let collected = collected.map_err(|error| ApiError::internal(error.to_string()))?;
-        let reserved = ReservedBody {
-            bytes: collected.to_bytes(),
-            _reservation: reservation,
-        };
+        let reserved = ReservedBody { bytes: collected.to_bytes(), _reservation: reservation };
         let body = Body::from(Bytes::from_owner(reserved));
         Ok(Response::from_parts(parts, body))
     }

@@ -30,12 +30,9 @@ fn parse_mode(text: &str) -> Result<u32, String> {
 
 /// Listens at `path`, in place of a socket that a stopped agent has left behind.
 pub(crate) async fn listen(path: &Path, config: &Config) -> io::Result<UnixListener> {
-    let user = resolve(&config.user, |name| {
-        Ok(User::from_name(name)?.map(|it| it.uid.as_raw()))
-    })?;
-    let group = resolve(&config.group, |name| {
-        Ok(Group::from_name(name)?.map(|it| it.gid.as_raw()))
-    })?;
+    let user = resolve(&config.user, |name| Ok(User::from_name(name)?.map(|it| it.uid.as_raw())))?;
+    let group =
+        resolve(&config.group, |name| Ok(Group::from_name(name)?.map(|it| it.gid.as_raw())))?;
     let is_socket = fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
     // Any other file, or a socket that is in use, makes the bind fail.
     if is_socket

@@ -31,11 +31,7 @@ pub(super) struct UiDirectory {
 
 impl UiDirectory {
     pub(super) fn new(root: PathBuf, prefix: String) -> Self {
-        Self {
-            root,
-            prefix,
-            reads: Semaphore::new(MAX_READS),
-        }
+        Self { root, prefix, reads: Semaphore::new(MAX_READS) }
     }
 
     /// Responds with the file at `uri`.
@@ -46,11 +42,7 @@ impl UiDirectory {
         let encoded = uri.path().strip_prefix(self.prefix.as_str());
         let name = decode_percent(encoded.unwrap_or_default())?;
         let root = self.root.clone();
-        let _permit = self
-            .reads
-            .acquire()
-            .await
-            .map_err(|_| ApiError::stopping())?;
+        let _permit = self.reads.acquire().await.map_err(|_| ApiError::stopping())?;
         run_blocking(move || read(&root, &name)).await?
     }
 }

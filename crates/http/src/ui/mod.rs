@@ -80,14 +80,9 @@ pub(crate) fn routes(routes: Routes, enabled: bool, config: &Config) -> Routes {
         let serve = async move |uri: Uri| directory.serve(uri).await;
         return routes.read_prefix(path, serve);
     }
-    let console = Arc::new(Console {
-        config: config.clone(),
-        files: OnceLock::new(),
-    });
+    let console = Arc::new(Console { config: config.clone(), files: OnceLock::new() });
     let serve = async move |State(app), headers, uri| console.serve(&app, &headers, uri).await;
-    routes
-        .read(&format!("{path}plain"), plain::page)
-        .read_prefix(path, serve)
+    routes.read(&format!("{path}plain"), plain::page).read_prefix(path, serve)
 }
 
 struct Console {
@@ -134,9 +129,7 @@ impl Console {
         });
         let index = include_str!("files/index.html");
         let index = index.replace("SETTINGS", &escape_html(&settings.to_string()));
-        let files = FILES
-            .iter()
-            .map(|&(name, text)| Asset::new(name, text.into()));
+        let files = FILES.iter().map(|&(name, text)| Asset::new(name, text.into()));
         files.chain([Asset::new("", index.into())]).collect()
     }
 }
@@ -217,29 +210,20 @@ mod tests {
             ("dc1/intentions", None),
             ("missing.js", None),
         ] {
-            assert_eq!(
-                translate_consul_path(path, "dc1").as_deref(),
-                route,
-                "{path}"
-            );
+            assert_eq!(translate_consul_path(path, "dc1").as_deref(), route, "{path}");
         }
     }
 
     #[test]
     fn all_files_are_embedded_and_fit_80_kb_gzipped() {
-        let console = Console {
-            config: Config::default(),
-            files: OnceLock::new(),
-        };
+        let console = Console { config: Config::default(), files: OnceLock::new() };
         let files = console.load("dc1");
         let bytes: usize = files.iter().map(|file| file.gzipped.len()).sum();
         assert!(bytes <= 80_000, "{bytes} bytes");
         let count = |folder| {
             let path = format!("{}/src/ui/{folder}", env!("CARGO_MANIFEST_DIR"));
             let entries = std::fs::read_dir(path).unwrap();
-            entries
-                .filter(|it| it.as_ref().unwrap().path().is_file())
-                .count()
+            entries.filter(|it| it.as_ref().unwrap().path().is_file()).count()
         };
         assert_eq!(count("files") + count("files/pages"), files.len());
     }

@@ -130,14 +130,7 @@ impl Page {
                 escape_html(&tags),
             ]
         };
-        let headings = [
-            "Service",
-            "Instances",
-            "Passing",
-            "Warning",
-            "Critical",
-            "Tags",
-        ];
+        let headings = ["Service", "Instances", "Passing", "Warning", "Critical", "Tags"];
         table("Services", &headings, matching.map(row))
     }
 

@@ -23,15 +23,11 @@ fn service(kind: &str, annotations: &[(&str, &str)]) -> Service {
 /// Maps `service` in a cluster with the dual-stack node `k1`.
 fn map_service(service: &Service, slices: &[Value]) -> Instances {
     let mut objects = Objects::default();
-    let slices = slices.iter().enumerate().map(|(name, slice)| {
-        (
-            name.to_string(),
-            serde_json::from_value(slice.clone()).unwrap(),
-        )
-    });
-    objects
-        .slices
-        .insert(service.metadata.key(), slices.collect());
+    let slices = slices
+        .iter()
+        .enumerate()
+        .map(|(name, slice)| (name.to_string(), serde_json::from_value(slice.clone()).unwrap()));
+    objects.slices.insert(service.metadata.key(), slices.collect());
     let node = json!({
         "metadata": {"labels": {"topology.kubernetes.io/region": "eu"}},
         "status": {"addresses": [
@@ -39,10 +35,7 @@ fn map_service(service: &Service, slices: &[Value]) -> Instances {
             {"type": "InternalIP", "address": "fd00::1"},
         ]},
     });
-    objects.nodes.insert(
-        (String::new(), "k1".to_owned()),
-        serde_json::from_value(node).unwrap(),
-    );
+    objects.nodes.insert((String::new(), "k1".to_owned()), serde_json::from_value(node).unwrap());
     let settings = Settings::read(service, false, false);
     if !settings.is_synced {
         return Instances::new();
@@ -77,17 +70,10 @@ fn conditions_decide_the_status() {
         (json!(null), "passing"),
         (json!({"ready": false, "serving": false}), "critical"),
         (json!({"ready": true, "serving": false}), "warning"),
-        (
-            json!({"ready": true, "serving": true, "terminating": true}),
-            "critical",
-        ),
+        (json!({"ready": true, "serving": true, "terminating": true}), "critical"),
     ] {
         assert_eq!(
-            map(
-                "ClusterIP",
-                &[],
-                &[slice(8080, &[("10.1.0.1", conditions)])]
-            ),
+            map("ClusterIP", &[], &[slice(8080, &[("10.1.0.1", conditions)])]),
             [format!("10.1.0.1:8080 {status}")]
         );
     }
@@ -114,24 +100,13 @@ fn slices_are_merged_and_the_best_state_wins() {
     expect(
         "ClusterIP",
         &[],
-        &[
-            "10.1.0.1:8080 passing",
-            "10.1.0.2:8080 critical",
-            "10.1.0.3:9090 passing",
-        ],
+        &["10.1.0.1:8080 passing", "10.1.0.2:8080 critical", "10.1.0.3:9090 passing"],
     );
     for port in ["admin", "81", "9"] {
-        assert_eq!(
-            map("ClusterIP", &[("port", port)], &slices[1..]),
-            ["10.1.0.3:9 passing"]
-        );
+        assert_eq!(map("ClusterIP", &[("port", port)], &slices[1..]), ["10.1.0.3:9 passing"]);
     }
     expect("NodePort", &[], &["10.0.0.1:30080 passing"]);
-    expect(
-        "LoadBalancer",
-        &[],
-        &["192.0.2.1:80 passing", "lb.example:80 passing"],
-    );
+    expect("LoadBalancer", &[], &["192.0.2.1:80 passing", "lb.example:80 passing"]);
     expect("ExternalName", &[], &["db.example:80 passing"]);
     expect("ClusterIP", &[("sync", "false")], &[]);
 }
@@ -152,11 +127,7 @@ fn bad_annotation_is_named_and_ignored() {
         let service = service("ClusterIP", &[(key, value)]);
         let ignored = Settings::read(&service, false, false).ignored;
         assert_eq!(ignored.len(), 1, "{key}");
-        assert!(
-            ignored[0]
-                .to_string()
-                .starts_with(&format!("{PREFIX}{key} "))
-        );
+        assert!(ignored[0].to_string().starts_with(&format!("{PREFIX}{key} ")));
         assert_eq!(map_service(&service, &slices), expected, "{key}");
     }
 }
@@ -183,10 +154,7 @@ fn external_ips_replace_the_addresses_of_any_type() {
     for kind in ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"] {
         let mut service = service(kind, &[]);
         service.spec.external_ips = vec!["198.51.100.7".to_owned()];
-        assert_eq!(
-            describe(&map_service(&service, &slices)),
-            ["198.51.100.7:80 passing"]
-        );
+        assert_eq!(describe(&map_service(&service, &slices)), ["198.51.100.7:80 passing"]);
     }
 }
 
@@ -200,14 +168,9 @@ fn node_port_has_the_family_of_its_endpoints() {
 fn endpoint_has_its_zone_and_the_region_of_its_node() {
     let mut slices = [slice(8080, &[("10.1.0.1", json!({}))])];
     slices[0]["endpoints"][0]["zone"] = "eu-1a".into();
-    let expected = Locality {
-        region: "eu".to_owned(),
-        zone: "eu-1a".to_owned(),
-    };
+    let expected = Locality { region: "eu".to_owned(), zone: "eu-1a".to_owned() };
     for kind in ["ClusterIP", "NodePort"] {
-        let (_, instance) = map_service(&service(kind, &[]), &slices)
-            .pop_first()
-            .unwrap();
+        let (_, instance) = map_service(&service(kind, &[]), &slices).pop_first().unwrap();
         assert_eq!(instance.locality.as_ref(), Some(&expected));
     }
 }
@@ -216,20 +179,13 @@ fn endpoint_has_its_zone_and_the_region_of_its_node() {
 fn ports_of_the_service_are_named_with_the_default_first() {
     let slices = [slice(8080, &[("10.1.0.1", json!({}))])];
     let ports = |kind: &str, annotations: &[(&str, &str)]| -> Vec<String> {
-        let (_, instance) = map_service(&service(kind, annotations), &slices)
-            .pop_first()
-            .unwrap();
+        let (_, instance) = map_service(&service(kind, annotations), &slices).pop_first().unwrap();
         let ports = instance.ports.iter();
-        ports
-            .map(|named| format!("{} {} {}", named.name, named.port, named.is_default))
-            .collect()
+        ports.map(|named| format!("{} {} {}", named.name, named.port, named.is_default)).collect()
     };
     assert_eq!(ports("ClusterIP", &[]), ["http 8080 true", "admin 9 false"]);
     assert_eq!(ports("NodePort", &[]), ["http 30080 true"]);
-    assert_eq!(
-        ports("LoadBalancer", &[("port", "admin")]),
-        ["admin 81 true", "http 80 false"]
-    );
+    assert_eq!(ports("LoadBalancer", &[("port", "admin")]), ["admin 81 true", "http 80 false"]);
     assert_eq!(
         ports("LoadBalancer", &[("port", "0x63")]),
         ["default 99 true", "http 80 false", "admin 81 false"]

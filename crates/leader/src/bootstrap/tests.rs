@@ -11,11 +11,9 @@ fn final_decision(local: &LocalServer, members: &[Member], response: PeerState) 
     let mut responses = BTreeMap::new();
     loop {
         match decide(local, members, &Status::default(), &responses, false) {
-            Decision::Query(id, _) => assert_eq!(
-                responses.insert(id, response),
-                None,
-                "each peer is queried once"
-            ),
+            Decision::Query(id, _) => {
+                assert_eq!(responses.insert(id, response), None, "each peer is queried once");
+            }
             decision => return decision,
         }
     }
@@ -36,10 +34,7 @@ fn assert_waits_for(decision: &Decision, text: &str) {
 
 #[test]
 fn server_with_bootstrap_setting_starts_a_cluster_immediately() {
-    let local = LocalServer {
-        bootstrap: true,
-        ..local_server(2, 0)
-    };
+    let local = LocalServer { bootstrap: true, ..local_server(2, 0) };
     assert_eq!(
         decide(&local, &[], &Status::default(), &BTreeMap::new(), true),
         bootstrap_with(&[2])
@@ -48,24 +43,14 @@ fn server_with_bootstrap_setting_starts_a_cluster_immediately() {
 
 #[test]
 fn server_with_bootstrap_setting_first_looks_for_an_existing_cluster() {
-    let local = LocalServer {
-        bootstrap: true,
-        has_join_addresses: true,
-        ..local_server(1, 0)
-    };
+    let local = LocalServer { bootstrap: true, has_join_addresses: true, ..local_server(1, 0) };
     // `discovering` is true while other servers may still appear.
     let decide_with = |members: &[Member], response, discovering| {
         let responses = BTreeMap::from([(id(2), response)]);
         decide(&local, members, &Status::default(), &responses, discovering)
     };
-    assert_waits_for(
-        &decide_with(&[], PeerState::NoCluster, true),
-        "join addresses",
-    );
-    assert_eq!(
-        decide_with(&[], PeerState::NoCluster, false),
-        bootstrap_with(&[1])
-    );
+    assert_waits_for(&decide_with(&[], PeerState::NoCluster, true), "join addresses");
+    assert_eq!(decide_with(&[], PeerState::NoCluster, false), bootstrap_with(&[1]));
     let others = [server(1, 0), server(2, 0)];
     for discovering in [true, false] {
         assert_waits_for(
@@ -76,30 +61,20 @@ fn server_with_bootstrap_setting_first_looks_for_an_existing_cluster() {
             &decide_with(&others, PeerState::Unreachable, discovering),
             "to report whether",
         );
-        assert_eq!(
-            decide_with(&others, PeerState::NoCluster, discovering),
-            bootstrap_with(&[1])
-        );
+        assert_eq!(decide_with(&others, PeerState::NoCluster, discovering), bootstrap_with(&[1]));
     }
 }
 
 #[test]
 fn server_with_log_never_bootstraps() {
     let status = Status {
-        servers: vec![Server {
-            id: id(1),
-            peer: peer(1),
-            voter: true,
-        }],
+        servers: vec![Server { id: id(1), peer: peer(1), voter: true }],
         ..Status::default()
     };
     for local in [
         local_server(1, 1),
         local_server(1, 3),
-        LocalServer {
-            bootstrap: true,
-            ..local_server(1, 0)
-        },
+        LocalServer { bootstrap: true, ..local_server(1, 0) },
     ] {
         let members = [server(2, 3), server(3, 3)];
         assert_eq!(
@@ -218,24 +193,12 @@ async fn set_of_servers_must_settle_before_bootstrap() {
     let start = clock::now();
     let two = BTreeMap::from([(id(1), peer(1)), (id(2), peer(2))]);
     let three = two.clone().into_iter().chain([(id(3), peer(3))]).collect();
-    assert_eq!(
-        remaining_settle_time(&mut seen, &two, start),
-        Some(SETTLE_TIME)
-    );
+    assert_eq!(remaining_settle_time(&mut seen, &two, start), Some(SETTLE_TIME));
     let later = start + SETTLE_TIME / 2;
-    assert_eq!(
-        remaining_settle_time(&mut seen, &two, later),
-        Some(SETTLE_TIME / 2)
-    );
+    assert_eq!(remaining_settle_time(&mut seen, &two, later), Some(SETTLE_TIME / 2));
     // A new server restarts the settle time.
-    assert_eq!(
-        remaining_settle_time(&mut seen, &three, start + SETTLE_TIME),
-        Some(SETTLE_TIME)
-    );
-    assert_eq!(
-        remaining_settle_time(&mut seen, &three, start + SETTLE_TIME * 2),
-        None
-    );
+    assert_eq!(remaining_settle_time(&mut seen, &three, start + SETTLE_TIME), Some(SETTLE_TIME));
+    assert_eq!(remaining_settle_time(&mut seen, &three, start + SETTLE_TIME * 2), None);
     // A single server does not wait.
     let one = BTreeMap::from([(id(1), peer(1))]);
     assert_eq!(remaining_settle_time(&mut None, &one, start), None);

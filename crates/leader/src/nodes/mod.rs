@@ -68,11 +68,7 @@ enum RoundError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error("{rejected} of {total} operations were rejected, the last one because: {reason}")]
-    Rejected {
-        rejected: usize,
-        total: usize,
-        reason: StoreError,
-    },
+    Rejected { rejected: usize, total: usize, reason: StoreError },
 }
 
 /// The duty (a task that runs only on the leader) that keeps the catalog's nodes in line with the
@@ -125,12 +121,7 @@ impl Isolation {
 impl<M: MemberSource> Duty for Reconciler<M> {
     async fn lead(&mut self) {
         // An import needs an empty catalog. The reader keeps the sender alive, so this cannot fail.
-        drop(
-            self.reader
-                .subscribe_phase()
-                .wait_for(|it| *it != Phase::Importing)
-                .await,
-        );
+        drop(self.reader.subscribe_phase().wait_for(|it| *it != Phase::Importing).await);
         let mut changes = self.members.members_changed();
         // Do not reap (remove) the nodes of former members right away: this server may have just
         // started, and may not know all members yet.
@@ -255,11 +246,7 @@ impl<M: MemberSource> Reconciler<M> {
         if index != self.import.0 {
             self.import = (index, clock::now());
         }
-        if clock::now() < self.import.1 + self.config.interval {
-            Index::ZERO
-        } else {
-            index
-        }
+        if clock::now() < self.import.1 + self.config.interval { Index::ZERO } else { index }
     }
 
     /// Runs one round and proposes the differences. With `reap`, the nodes of former members are
@@ -290,9 +277,7 @@ impl<M: MemberSource> Reconciler<M> {
         let reap = reap && !self.isolation.is_active();
         let imported_at = self.settled_import();
         let is_imported = |name: &NodeName| {
-            state
-                .node(name)
-                .is_some_and(|it| it.node.id.is_some() && it.create_index < imported_at)
+            state.node(name).is_some_and(|it| it.node.id.is_some() && it.create_index < imported_at)
         };
         let was_member =
             |name: &NodeName| reap && (self.members.was_member(name.as_str()) || is_imported(name));
@@ -338,11 +323,7 @@ impl<M: MemberSource> Reconciler<M> {
             }
         }
         last_reason.map_or(Ok(()), |reason| {
-            Err(RoundError::Rejected {
-                rejected,
-                total: operations.len(),
-                reason,
-            })
+            Err(RoundError::Rejected { rejected, total: operations.len(), reason })
         })
     }
 
@@ -350,10 +331,7 @@ impl<M: MemberSource> Reconciler<M> {
     async fn write(&self, operations: &[Operation]) -> Result<Option<StoreError>, ProposeError> {
         let command = Command::new(rand::random(), operations.to_vec());
         // What this leader has observed must not be forwarded to a later leader.
-        let context = RequestContext {
-            leader_only: true,
-            ..RequestContext::own(None)
-        };
+        let context = RequestContext { leader_only: true, ..RequestContext::own(None) };
         Ok(match self.raft.propose(&context, command).await? {
             Outcome::Applied { .. } => None,
             Outcome::Refused(reason) => Some(reason),

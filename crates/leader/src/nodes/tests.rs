@@ -100,11 +100,7 @@ async fn start_leader(interval: Duration, pool: &FakePool) -> TestLeader {
     let proposer = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let (members, config) = (pool.clone(), config(interval));
     start(config, members, reader.clone(), &proposer, &tasks);
-    TestLeader {
-        reader,
-        raft: proposer,
-        tasks,
-    }
+    TestLeader { reader, raft: proposer, tasks }
 }
 
 impl TestLeader {
@@ -147,30 +143,20 @@ async fn catalog_follows_member_changes() {
     pool.set_members(std::slice::from_ref(&member));
     let passing = |leader: &TestLeader| leader.status("c1") == Some(Status::Passing);
     leader.eventually(passing).await;
-    let failed = Member {
-        status: MemberStatus::Failed,
-        ..member.clone()
-    };
+    let failed = Member { status: MemberStatus::Failed, ..member.clone() };
     pool.set_members(&[failed]);
     let critical = |leader: &TestLeader| leader.status("c1") == Some(Status::Critical);
     leader.eventually(critical).await;
-    let left = Member {
-        status: MemberStatus::Left,
-        ..member
-    };
+    let left = Member { status: MemberStatus::Left, ..member };
     pool.set_members(&[left]);
-    leader
-        .eventually(|leader| leader.node("c1").is_none())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_none()).await;
     leader.stop().await;
 }
 
 /// Returns copies of `members`, each with the status at the same position in `statuses`.
 fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
-    let change = |(member, status): (&Member, &MemberStatus)| Member {
-        status: *status,
-        ..member.clone()
-    };
+    let change =
+        |(member, status): (&Member, &MemberStatus)| Member { status: *status, ..member.clone() };
     members.iter().zip(statuses).map(change).collect()
 }
 
@@ -213,15 +199,11 @@ async fn new_leader_verifies_absences_that_were_gossiped_before_its_term() {
 async fn periodic_reconciliation_restores_a_deregistered_node() {
     let pool = FakePool::new(&[client("c1")]);
     let leader = start_leader(Duration::from_millis(20), &pool).await;
-    leader
-        .eventually(|leader| leader.node("c1").is_some())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_some()).await;
     let command = Command::new(0, vec![deregistration("c1")]);
     let context = RequestContext::default();
     leader.raft.propose(&context, command).await.unwrap();
-    leader
-        .eventually(|leader| leader.node("c1").is_some())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_some()).await;
     leader.stop().await;
 }
 
@@ -231,9 +213,7 @@ async fn large_pool_is_registered_in_several_commands() {
     let members: Vec<_> = names.map(|name| client(&name)).collect();
     let pool = FakePool::new(&members);
     let leader = start_leader(NEVER, &pool).await;
-    leader
-        .eventually(|leader| leader.reader.state().catalog.node_count() == 1_000)
-        .await;
+    leader.eventually(|leader| leader.reader.state().catalog.node_count() == 1_000).await;
     // The first command has Raft index 2.
     let commands = leader.reader.state().latest_index().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(MAX_OPERATIONS as u64));
@@ -244,9 +224,7 @@ async fn large_pool_is_registered_in_several_commands() {
 async fn unchanged_members_cause_no_writes() {
     let pool = FakePool::new(&[client("c1")]);
     let leader = start_leader(NEVER, &pool).await;
-    leader
-        .eventually(|leader| leader.node("c1").is_some())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_some()).await;
     let applied = leader.reader.state().latest_index();
     // Announce the same members again, then add `c2`. Once `c2` has a node, both notifications have
     // been handled, and only `c2` may have caused a write.
@@ -254,9 +232,7 @@ async fn unchanged_members_cause_no_writes() {
     pool.set_members(&members);
     let more: Vec<_> = members.iter().cloned().chain([client("c2")]).collect();
     pool.set_members(&more);
-    leader
-        .eventually(|leader| leader.node("c2").is_some())
-        .await;
+    leader.eventually(|leader| leader.node("c2").is_some()).await;
     assert_eq!(leader.reader.state().latest_index(), applied.next());
     leader.stop().await;
 }
@@ -265,12 +241,8 @@ async fn unchanged_members_cause_no_writes() {
 async fn rejection_for_one_node_does_not_block_others() {
     let pool = FakePool::new(&[]);
     let leader = start_leader(NEVER, &pool).await;
-    let reconciler = Reconciler::new(
-        config(NEVER),
-        pool,
-        leader.reader.clone(),
-        leader.raft.clone(),
-    );
+    let reconciler =
+        Reconciler::new(config(NEVER), pool, leader.reader.clone(), leader.raft.clone());
     // Registers a node, optionally with a check of the named service. The catalog rejects a check
     // of a service that does not exist.
     let node = |name: &str, check: Option<&str>| {
@@ -279,10 +251,7 @@ async fn rejection_for_one_node_does_not_block_others() {
             ..entries::serf_health_check(true)
         });
         Operation::Register(Box::new(catalog::Registration {
-            node: Node {
-                name: name.parse().unwrap(),
-                ..config(NEVER).node
-            },
+            node: Node { name: name.parse().unwrap(), ..config(NEVER).node },
             skip_node_update: true,
             service: None,
             checks: service_check.into_iter().collect(),
@@ -338,27 +307,19 @@ impl MemberSource for CountingPool {
 #[tokio::test]
 async fn unknown_nodes_are_reaped_only_after_grace_period() {
     let leader = start_leader(NEVER, &FakePool::new(&[client("c1")])).await;
-    leader
-        .eventually(|leader| leader.node("c1").is_some())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_some()).await;
     // A second reconciler sees an empty pool, so `c1` is unknown to it. It reaps (removes) such
     // nodes only after a grace period of one interval.
     let (members, config) = (FakePool::new(&[]), config(Duration::from_millis(20)));
     let (reader, proposer) = (leader.reader.clone(), leader.raft.clone());
-    let mut reconciler = Reconciler::new(
-        config.clone(),
-        members.clone(),
-        reader.clone(),
-        proposer.clone(),
-    );
+    let mut reconciler =
+        Reconciler::new(config.clone(), members.clone(), reader.clone(), proposer.clone());
     // `false` disables reaping, as during the grace period.
     reconciler.reconcile(false).await.unwrap();
     assert!(leader.node("c1").is_some());
     // A reconciler that runs in the background reaps `c1` once its interval of 20 ms has passed.
     start(config, members, reader, &proposer, &leader.tasks);
-    leader
-        .eventually(|leader| leader.node("c1").is_none())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_none()).await;
     leader.stop().await;
 }
 
@@ -370,10 +331,7 @@ async fn only_former_members_are_reaped() {
     let leader = start_leader(Duration::from_millis(20), &pool).await;
     let node = |name: &str| {
         Operation::Register(Box::new(catalog::Registration {
-            node: Node {
-                name: name.parse().unwrap(),
-                ..config(NEVER).node
-            },
+            node: Node { name: name.parse().unwrap(), ..config(NEVER).node },
             skip_node_update: false,
             service: None,
             checks: vec![entries::serf_health_check(true)],
@@ -382,9 +340,7 @@ async fn only_former_members_are_reaped() {
     let command = Command::new(0, vec![node("copied"), node("c1")]);
     let context = RequestContext::default();
     leader.raft.propose(&context, command).await.unwrap();
-    leader
-        .eventually(|leader| leader.node("c1").is_none())
-        .await;
+    leader.eventually(|leader| leader.node("c1").is_none()).await;
     assert!(leader.node("copied").is_some());
     leader.stop().await;
 }
@@ -406,10 +362,7 @@ fn invalid_name_is_logged_once_while_present() {
 fn batches_are_bounded_but_keep_operations_on_one_node_together() {
     let many = |name: &str, count: usize| vec![deregistration(name); count];
     let lengths = |operations: &[Operation]| -> Vec<usize> {
-        batches(operations)
-            .iter()
-            .map(|batch| batch.len())
-            .collect()
+        batches(operations).iter().map(|batch| batch.len()).collect()
     };
     assert_eq!(lengths(&[]), [0; 0]);
     assert_eq!(lengths(&many("a", 2)), [2]);
@@ -448,9 +401,7 @@ async fn restarting_member_fails_only_after_its_grace_period() {
     let mut members = ["late", "restarting", "crashed", "gone"].map(client);
     let pool = FakePool::new(&members);
     let leader = start_leader(NEVER, &pool).await;
-    leader
-        .eventually(|leader| leader.reader.catalog().node_count() == members.len())
-        .await;
+    leader.eventually(|leader| leader.reader.catalog().node_count() == members.len()).await;
     let now = clock::timestamp().0;
     let begin = |node: &str, until| {
         cluster::Operation::BeginRestart(Restart {
@@ -458,11 +409,8 @@ async fn restarting_member_fails_only_after_its_grace_period() {
             until: Timestamp(until),
         })
     };
-    let operations = [
-        begin("late", now + 300),
-        begin("restarting", now + 30_000),
-        begin("gone", now + 30_000),
-    ];
+    let operations =
+        [begin("late", now + 300), begin("restarting", now + 30_000), begin("gone", now + 30_000)];
     let context = RequestContext::default();
     let proposal = leader.raft.propose(&context, Command::new(1, operations));
     proposal.await.unwrap();
@@ -475,9 +423,7 @@ async fn restarting_member_fails_only_after_its_grace_period() {
     pool.set_members(&members);
 
     for name in ["crashed", "late"] {
-        leader
-            .eventually(|leader| leader.status(name) == Some(Status::Critical))
-            .await;
+        leader.eventually(|leader| leader.status(name) == Some(Status::Critical)).await;
     }
     assert!(clock::timestamp().0 >= now + 300);
     assert_eq!(leader.status("restarting"), Some(Status::Passing));

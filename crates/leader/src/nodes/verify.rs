@@ -56,9 +56,7 @@ impl Verifier {
         self.distrusted.retain(|name| names.contains(name.as_str()));
         self.pings.retain(|name, _| names.contains(name.as_str()));
         let missed_pings = |member: &Member| self.pings.get(&member.name).map_or(0, |ping| ping.1);
-        absent
-            .filter(|member| missed_pings(member) < self.misses_needed(member, catalog))
-            .collect()
+        absent.filter(|member| missed_pings(member) < self.misses_needed(member, catalog)).collect()
     }
 
     /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.

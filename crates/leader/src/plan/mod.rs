@@ -177,9 +177,7 @@ impl Planner<'_> {
     /// Removes the instances of the service `consul` that no leader has registered. They can come
     /// from a snapshot.
     fn plan_false_servers(&self, operations: &mut Vec<Operation>) {
-        let name = SERVERS_SERVICE
-            .parse()
-            .expect("the constant is a valid service name");
+        let name = SERVERS_SERVICE.parse().expect("the constant is a valid service name");
         let Some(service) = self.catalog.service(&name) else {
             return;
         };
@@ -288,9 +286,7 @@ impl Planner<'_> {
         // server's node, and gets no external one.
         if service(member).is_some() {
             let is_of_a_server = |entry: &NodeEntry| {
-                entry
-                    .instances()
-                    .any(|instance| entries::is_servers_service(&instance.service))
+                entry.instances().any(|instance| entries::is_servers_service(&instance.service))
             };
             return renamed.is_none_or(|entry| is_of_a_server(entry))
                 && by_name.is_none_or(|entry| {
@@ -329,12 +325,9 @@ impl Planner<'_> {
             return;
         }
         let desired_service = service(member);
-        let service_id = SERVERS_SERVICE
-            .parse()
-            .expect("the constant is a valid service ID");
-        let stored_service = entry
-            .instance(&service_id)
-            .map(|stored_service| &*stored_service.service);
+        let service_id = SERVERS_SERVICE.parse().expect("the constant is a valid service ID");
+        let stored_service =
+            entry.instance(&service_id).map(|stored_service| &*stored_service.service);
         // If the member is no longer a server, remove its `consul` service.
         if desired_service.is_none() && stored_service.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), service_id);
@@ -410,10 +403,7 @@ impl Planner<'_> {
         if *name == self.config.node.name {
             return self.config.node.clone();
         }
-        Node {
-            id,
-            ..Node::new(name.clone(), member.address.to_canonical().into())
-        }
+        Node { id, ..Node::new(name.clone(), member.address.to_canonical().into()) }
     }
 }
 

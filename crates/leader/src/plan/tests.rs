@@ -98,12 +98,7 @@ impl Leader {
             verifies_servers: false,
             has_acls: false,
         };
-        Self {
-            config,
-            writer,
-            reader,
-            last: Index(1),
-        }
+        Self { config, writer, reader, last: Index(1) }
     }
 
     /// Returns the plan for `members`. If `reap` is true, every node that is missing from `members`
@@ -135,10 +130,7 @@ impl Leader {
 
     fn names(&self) -> Vec<String> {
         let state = self.reader.catalog();
-        state
-            .nodes()
-            .map(|entry| entry.node.name.to_string())
-            .collect()
+        state.nodes().map(|entry| entry.node.name.to_string()).collect()
     }
 
     /// Returns the status and output of a node's `serfHealth`.
@@ -168,9 +160,7 @@ impl Leader {
     fn service_ids(&self, name: &str) -> Vec<String> {
         let entry = self.entry(name);
         let entry = entry.iter().flat_map(|entry| entry.instances());
-        entry
-            .map(|instance| instance.service.id.to_string())
-            .collect()
+        entry.map(|instance| instance.service.id.to_string()).collect()
     }
 }
 
@@ -187,10 +177,7 @@ fn alive_members_get_nodes_with_serf_health() {
     leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     assert_eq!(leader.names(), ["c1", "s1"]);
     let node = &leader.entry("c1").unwrap().node;
-    assert_eq!(
-        (node.id, &node.address),
-        (Some(id(2)), &Address::from_text("10.0.0.2"))
-    );
+    assert_eq!((node.id, &node.address), (Some(id(2)), &Address::from_text("10.0.0.2")));
     for name in ["s1", "c1"] {
         assert_eq!(leader.health(name), Some((Status::Passing, ALIVE.into())));
     }
@@ -259,10 +246,7 @@ fn node_fields_that_the_agent_registered_are_preserved() {
         service: None,
         checks: Vec::new(),
     })]);
-    leader.reconcile(&[
-        server("s1", 1),
-        with_status(client("c1", 2), MemberStatus::Failed),
-    ]);
+    leader.reconcile(&[server("s1", 1), with_status(client("c1", 2), MemberStatus::Failed)]);
     leader.reconcile(&members);
     assert_eq!(*leader.entry("c1").unwrap().node, registered);
 }
@@ -301,10 +285,7 @@ fn node_address_follows_member_until_agent_registers() {
 fn failed_member_gets_new_address_on_return() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("c1", 2)]);
-    leader.reconcile(&[
-        server("s1", 1),
-        with_status(client("c1", 2), MemberStatus::Failed),
-    ]);
+    leader.reconcile(&[server("s1", 1), with_status(client("c1", 2), MemberStatus::Failed)]);
     let mut back = client("c1", 2);
     back.address = "2001:db8::7".parse().unwrap();
     leader.reconcile(&[server("s1", 1), back]);
@@ -354,12 +335,9 @@ fn the_leader_never_loses_its_own_node() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1)]);
     let as_consul = consul_server("s1", 1);
-    for status in [
-        MemberStatus::None,
-        MemberStatus::Leaving,
-        MemberStatus::Left,
-        MemberStatus::Failed,
-    ] {
+    for status in
+        [MemberStatus::None, MemberStatus::Leaving, MemberStatus::Left, MemberStatus::Failed]
+    {
         leader.reconcile(&[with_status(server("s1", 1), status)]);
         leader.reconcile(&[with_status(as_consul.clone(), status)]);
     }
@@ -430,10 +408,7 @@ fn rebuilt_machine_takes_over_its_name_immediately() {
         leader.reconcile(&[leader_member.clone(), with_status(old, status)]);
         leader.reconcile(&[leader_member, client("c1", 3)]);
         let node = &leader.entry("c1").unwrap().node;
-        assert_eq!(
-            (node.id, &node.address),
-            (Some(id(3)), &Address::from_text("10.0.0.3"))
-        );
+        assert_eq!((node.id, &node.address), (Some(id(3)), &Address::from_text("10.0.0.3")));
         assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
         // The old services stay until the new agent registers its own.
         assert_eq!(leader.service_ids("c1"), ["web"]);
@@ -524,10 +499,7 @@ fn leader_node_is_unaffected_by_a_member_whose_name_differs_only_in_case() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1)]);
     leader.reconcile(&[client("S1", 2), server("s1", 1)]);
-    leader.reconcile(&[
-        server("s1", 1),
-        with_status(client("S1", 2), MemberStatus::Left),
-    ]);
+    leader.reconcile(&[server("s1", 1), with_status(client("S1", 2), MemberStatus::Left)]);
     assert_eq!(*leader.entry("s1").unwrap().node, leader.config.node);
     assert_eq!(leader.service_ids("s1"), ["consul"]);
 }

@@ -80,12 +80,7 @@ pub fn start_reachability(
     };
     spawn_reporter(closed.resubscribe(), Duration::ZERO);
     spawn_reporter(closed, SECOND_REPORT_DELAY);
-    let tracker = ReachabilityTracker {
-        config,
-        pool,
-        reader,
-        raft,
-    };
+    let tracker = ReachabilityTracker { config, pool, reader, raft };
     // Every server writes its verdicts. Only the leader also reviews the marked nodes.
     tasks.spawn(tracker.clone().write_verdicts(verdicts));
     tracker.clone().start(&tracker.raft, tasks);
@@ -222,19 +217,14 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         let operations: Vec<_> = marks.iter().cloned().map(operation).collect();
         // Write nothing while any server runs a release that is too old for this operation, because
         // a server halts at a command that it cannot decode. `is_omitted_for` is true in that case.
-        let newest = newest_kind(
-            &self.config.datacenter,
-            &self.raft.status(),
-            &self.pool.members(),
-        );
+        let newest =
+            newest_kind(&self.config.datacenter, &self.raft.status(), &self.pool.members());
         if operations.iter().any(|it| it.is_omitted_for(newest)) {
             return Ok(());
         }
         let command = Command::new(rand::random(), operations);
-        let context = RequestContext {
-            deadline: Some(WRITE_DEADLINE),
-            ..RequestContext::own(None)
-        };
+        let context =
+            RequestContext { deadline: Some(WRITE_DEADLINE), ..RequestContext::own(None) };
         self.raft.propose(&context, command).await?;
         let state = self.reader.state();
         for (node, unreachable) in marks {

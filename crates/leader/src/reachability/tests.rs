@@ -41,10 +41,7 @@ fn hold_down_grows_with_repeated_flaps() {
     for wait in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
         flap(&mut damping, &node, at);
         let hold_down_end = at + second * wait;
-        assert!(
-            !damping.hold_down_elapsed(&node, hold_down_end - second / 10),
-            "{wait}"
-        );
+        assert!(!damping.hold_down_elapsed(&node, hold_down_end - second / 10), "{wait}");
         assert!(damping.hold_down_elapsed(&node, hold_down_end), "{wait}");
         assert!(damping.hold_down_elapsed(&name("n2"), at));
         at = hold_down_end;
@@ -93,9 +90,7 @@ impl ProbingPool for ScriptedPool {
             self.probes.send_modify(|probes| *probes += 1);
             if self.answers.load(Ordering::Relaxed) {
                 let reachable = true;
-                self.verdicts
-                    .send(Reachability { node, reachable })
-                    .unwrap();
+                self.verdicts.send(Reachability { node, reachable }).unwrap();
             }
         }
     }
@@ -136,9 +131,7 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
     // The `cmd` tag advertises the newest kind of Raft command that a server supports.
     let with_cmd_tag = |member| with_tag(member, "cmd", "6");
     let pool = ScriptedPool {
-        members: [local_member, server(2, 0), server(3, 0)]
-            .map(with_cmd_tag)
-            .into(),
+        members: [local_member, server(2, 0), server(3, 0)].map(with_cmd_tag).into(),
         answers: Arc::default(),
         probes: watch::Sender::new(0),
         verdicts: broadcast::Sender::new(8),
@@ -164,8 +157,6 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), cleared)
-        .await
-        .unwrap();
+    tokio::time::timeout(Duration::from_secs(20), cleared).await.unwrap();
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }

@@ -90,11 +90,8 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
             rejections.log(plan.rejected, now);
             if let Some((change, reason)) = plan.change {
                 let committed = apply_change(raft, change, &reason).await;
-                backoff = if committed {
-                    MIN_CHANGE_INTERVAL
-                } else {
-                    (backoff * 2).min(MAX_BACKOFF)
-                };
+                backoff =
+                    if committed { MIN_CHANGE_INTERVAL } else { (backoff * 2).min(MAX_BACKOFF) };
                 tokio::time::sleep(backoff).await;
                 // Plan again from the new membership, so that only one change is in flight.
                 continue;
@@ -105,11 +102,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
                 tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
                 continue;
             }
-            let interval = if plan.recheck_soon {
-                FAST_POLL_INTERVAL
-            } else {
-                POLL_INTERVAL
-            };
+            let interval = if plan.recheck_soon { FAST_POLL_INTERVAL } else { POLL_INTERVAL };
             // Always wait the minimum, so that a burst of gossip is handled in one round.
             tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
             tokio::select! {
@@ -131,8 +124,7 @@ struct RejectionLog {
 impl RejectionLog {
     /// Logs the rejections that are new, and returns how many were logged.
     fn log(&mut self, rejected: Vec<String>, now: Instant) -> usize {
-        self.last_logged
-            .retain(|_, logged_at| now < *logged_at + REPEAT_INTERVAL);
+        self.last_logged.retain(|_, logged_at| now < *logged_at + REPEAT_INTERVAL);
         let logged_before = self.last_logged.len();
         for text in rejected {
             if self.last_logged.contains_key(&text) {

@@ -100,9 +100,7 @@ impl ProbeCache {
     /// Returns the results that have not expired.
     pub(super) fn fresh_results(&self, now: Instant) -> ProbeResults {
         let fresh = self.0.iter().filter(|(_, probe)| now < probe.expires_at);
-        fresh
-            .map(|(endpoint, probe)| (*endpoint, probe.result.clone()))
-            .collect()
+        fresh.map(|(endpoint, probe)| (*endpoint, probe.result.clone())).collect()
     }
 
     /// Probes a bounded number of these endpoints, those with the fewest failures first.
@@ -122,8 +120,7 @@ impl ProbeCache {
         let answers = join_all(endpoints.into_iter().map(probe)).await;
         let now = clock::now();
         // Retain expired entries for a while, since their failure count drives the backoff.
-        self.0
-            .retain(|_, probe| now < probe.expires_at + PROBE_BACKOFF[1]);
+        self.0.retain(|_, probe| now < probe.expires_at + PROBE_BACKOFF[1]);
         for (endpoint, answer) in answers {
             self.record(endpoint, answer, now);
         }
@@ -211,17 +208,11 @@ mod tests {
             probes.record(endpoint, None, now);
             let until = probes.0[&endpoint].expires_at;
             let silence = ProbeResult::NoResponse(failures);
-            assert_eq!(
-                probes.fresh_results(now),
-                ProbeResults::from([(endpoint, silence)])
-            );
+            assert_eq!(probes.fresh_results(now), ProbeResults::from([(endpoint, silence)]));
             assert_eq!(probes.fresh_results(until), ProbeResults::new());
             backoffs.push((until - now).as_millis());
             tokio::time::advance(until - now).await;
         }
-        assert_eq!(
-            backoffs,
-            [500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000]
-        );
+        assert_eq!(backoffs, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000]);
     }
 }

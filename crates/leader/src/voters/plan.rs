@@ -287,18 +287,11 @@ impl Planner<'_> {
             return None;
         }
         // Prefer servers whose machine was replaced, then those silent the longest.
-        dead.sort_by_key(|server| {
-            (
-                !self.is_replaced(server),
-                Reverse(self.silent_for(server.id)),
-            )
-        });
+        dead.sort_by_key(|server| (!self.is_replaced(server), Reverse(self.silent_for(server.id))));
         dead.truncate(removals_needed);
         let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
-        let (verb, remaining) = (
-            if removals_needed == 1 { "is" } else { "are" },
-            voter_count - removals_needed,
-        );
+        let (verb, remaining) =
+            (if removals_needed == 1 { "is" } else { "are" }, voter_count - removals_needed);
         let text = format!(
             "{names} {verb} dead and removed: {remaining} voters remain, of which {} must be alive",
             remaining / 2 + 1
@@ -310,11 +303,7 @@ impl Planner<'_> {
     /// Returns a dead server's name for log messages. An alive server may now have the same name.
     fn display_name(&self, server: &Server) -> String {
         let name = &server.peer.name;
-        if self.is_replaced(server) {
-            format!("the former {name}")
-        } else {
-            name.clone()
-        }
+        if self.is_replaced(server) { format!("the former {name}") } else { name.clone() }
     }
 
     /// Returns whether another machine has the server's name.
@@ -429,11 +418,7 @@ impl Planner<'_> {
             return None;
         }
         let names = stable.iter().map(|server| &*server.peer.name).join(" and ");
-        let verb = if promotions_needed == 1 {
-            "has"
-        } else {
-            "have"
-        };
+        let verb = if promotions_needed == 1 { "has" } else { "have" };
         let text = format!("{names} {verb} caught up: promoted to voter");
         let ids = stable.iter().map(|server| server.id);
         Some((MembershipChange::Promote(ids.collect()), text))

@@ -303,10 +303,7 @@ impl Core {
         let standalone_checks: BTreeSet<CheckId> = plan.checks.keys().cloned().collect();
         let files = FileEntries {
             services: services.collect(),
-            nested_checks: defined_ids
-                .difference(&standalone_checks)
-                .cloned()
-                .collect(),
+            nested_checks: defined_ids.difference(&standalone_checks).cloned().collect(),
             standalone_checks,
         };
         // Replace `self.files` before removing or adding anything, because check types and journal
@@ -325,11 +322,7 @@ impl Core {
                 drop(self.deregister_service(now, id));
             }
         }
-        for id in old_files
-            .nested_checks
-            .iter()
-            .chain(&old_files.standalone_checks)
-        {
+        for id in old_files.nested_checks.iter().chain(&old_files.standalone_checks) {
             if !defined_ids.contains(id) {
                 // An error means that it was already removed, with its service or over HTTP.
                 drop(self.deregister_check(now, id));
@@ -419,8 +412,5 @@ impl Core {
 }
 
 fn with_location<T>(location: &str, result: Result<T, RegisterError>) -> Result<T, FilesError> {
-    result.map_err(|reason| FilesError::Rejected {
-        location: location.into(),
-        reason,
-    })
+    result.map_err(|reason| FilesError::Rejected { location: location.into(), reason })
 }

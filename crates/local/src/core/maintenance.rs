@@ -156,8 +156,7 @@ impl Core {
             // disk must be rewritten.
             self.unsaved.mark_check(id);
         }
-        self.timers
-            .set(&Timer::DrainHold(id.clone()), now.checked_add(hold));
+        self.timers.set(&Timer::DrainHold(id.clone()), now.checked_add(hold));
     }
 }
 

@@ -338,10 +338,7 @@ impl Core {
             let (what, id) = ("service id", service.id.to_string());
             Err(RegisterError::Reserved { what, id })
         } else if service.name.is_servers() {
-            Err(RegisterError::Reserved {
-                what: "service name",
-                id: service.name.to_string(),
-            })
+            Err(RegisterError::Reserved { what: "service name", id: service.name.to_string() })
         } else {
             Ok(())
         }
@@ -472,8 +469,7 @@ impl Core {
             self.mark_check_dirty(id.clone());
         } else if !self.is_output_deferred(id) {
             // Never reset a running timer, or an output that keeps changing would never be synced.
-            self.timers
-                .set(&Timer::Output(id.clone()), now.checked_add(delay));
+            self.timers.set(&Timer::Output(id.clone()), now.checked_add(delay));
         }
     }
 

@@ -79,16 +79,11 @@ impl Core {
         let Some(local) = self.state.check(id) else {
             return;
         };
-        let class = if local.definition.kind.spawns_process() {
-            RunClass::Heavy
-        } else {
-            RunClass::Light
-        };
+        let class =
+            if local.definition.kind.spawns_process() { RunClass::Heavy } else { RunClass::Light };
         // If the queue is full, report the run as abandoned, so that the check's state machine
         // schedules the next one.
-        if !self
-            .run_queue
-            .push(id, local.service_name.as_ref(), class, due)
+        if !self.run_queue.push(id, local.service_name.as_ref(), class, due)
             && let Some(machine) = self.machines.get_mut(id)
         {
             machine.handle(now, CheckInput::Abandoned);

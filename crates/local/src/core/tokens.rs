@@ -69,9 +69,7 @@ impl Core {
         if let Some(author) = current
             && tokens.services.len() < self.limits.max_services
         {
-            tokens
-                .services
-                .insert(id.clone(), EntryToken::Own(author.clone()));
+            tokens.services.insert(id.clone(), EntryToken::Own(author.clone()));
         }
     }
 
@@ -81,9 +79,7 @@ impl Core {
         if let Some(author) = current
             && tokens.checks.len() < self.limits.max_checks
         {
-            tokens
-                .checks
-                .insert(id.clone(), EntryToken::Own(author.clone()));
+            tokens.checks.insert(id.clone(), EntryToken::Own(author.clone()));
         }
     }
 
@@ -120,9 +116,7 @@ impl Core {
         removed
             .services
             .retain(|id, _| !work.services.contains(id) || pending.services.contains(id));
-        removed
-            .checks
-            .retain(|id, _| !work.checks.contains(id) || pending.checks.contains(id));
+        removed.checks.retain(|id, _| !work.checks.contains(id) || pending.checks.contains(id));
     }
 
     /// Sets the token of a service. Returns whether it has changed.
@@ -193,9 +187,5 @@ impl EntryToken {
 }
 
 fn agent_token(is_from_file: bool) -> EntryToken {
-    EntryToken::Agent(if is_from_file {
-        TokenKind::Registration
-    } else {
-        TokenKind::Default
-    })
+    EntryToken::Agent(if is_from_file { TokenKind::Registration } else { TokenKind::Default })
 }

@@ -124,10 +124,7 @@ impl Event {
     /// [`ReceiveError`].
     pub(super) fn decode(time: LamportTime, payload: &[u8]) -> Result<Self, ReceiveError> {
         let mut id = "";
-        let mut event = Self {
-            time,
-            ..Self::default()
-        };
+        let mut event = Self { time, ..Self::default() };
         let mut reader = Reader::new(payload);
         for _ in 0..reader.map()? {
             match reader.string()? {
@@ -173,18 +170,10 @@ impl Event {
         let id = self.id.to_string();
         // The string fields are split into those before and after `p`, the only binary field, so
         // that the keys are written in Consul's order.
-        let before_payload = [
-            ("ID", id.as_str()),
-            ("n", &self.name),
-            ("nf", &self.node_filter),
-        ];
+        let before_payload = [("ID", id.as_str()), ("n", &self.name), ("nf", &self.node_filter)];
         let after_payload = [("sf", &*self.service_filter), ("tf", &*self.tag_filter)];
         let is_present = |(_, text): &&(&str, &str)| !text.is_empty();
-        let string_count = before_payload
-            .iter()
-            .chain(&after_payload)
-            .filter(is_present)
-            .count();
+        let string_count = before_payload.iter().chain(&after_payload).filter(is_present).count();
         let mut writer = Writer::new(&mut out);
         // The extra entry is `v`, which is always written.
         writer.map(string_count + usize::from(!self.payload.is_empty()) + 1);
@@ -264,15 +253,10 @@ mod tests {
         );
         let too_long = "user event exceeds configured limit of 512 bytes before encoding";
         assert_eq!(error_message("a", &[0; 600], ["", "", ""]), too_long);
-        assert_eq!(
-            error_message("a", b"", [&"[".repeat(600), "", ""]),
-            too_long
-        );
-        for (filters, which) in [
-            (["[", "", ""], "node"),
-            (["", "[", ""], "service"),
-            (["", "a", "["], "tag"),
-        ] {
+        assert_eq!(error_message("a", b"", [&"[".repeat(600), "", ""]), too_long);
+        for (filters, which) in
+            [(["[", "", ""], "node"), (["", "[", ""], "service"), (["", "a", "["], "tag")]
+        {
             let expected = format!("Invalid {which} filter: error parsing regexp: ");
             let text = error_message("a", b"", filters);
             assert!(text.starts_with(&expected), "{text}");
@@ -299,12 +283,7 @@ mod tests {
         for end in 0..whole.len() {
             assert!(Event::decode(1, &whole[..end]).is_err(), "{end} bytes");
         }
-        for id in [
-            "",
-            "x",
-            "e036def22710317b03cee525727c5be1",
-            "urn:uuid:e036def2",
-        ] {
+        for id in ["", "x", "e036def22710317b03cee525727c5be1", "urn:uuid:e036def2"] {
             let mut out = Vec::new();
             let mut writer = Writer::new(&mut out);
             writer.map(1);
@@ -320,9 +299,7 @@ mod tests {
         writer.map(3);
         writer.key("zz").array(1);
         writer.nil();
-        writer
-            .key("ID")
-            .string("e036def2-2710-317b-03ce-e525727c5be1");
+        writer.key("ID").string("e036def2-2710-317b-03ce-e525727c5be1");
         writer.key("n").string("deploy");
         assert_eq!(Event::decode(1, &out).unwrap().name, "deploy");
     }

@@ -89,10 +89,7 @@ mod tests {
 
     #[test]
     fn filters_select_matching_agents() {
-        let services = [
-            service("web", "w1", &["v1", "blue"]),
-            service("db", "d-1", &[]),
-        ];
+        let services = [service("web", "w1", &["v1", "blue"]), service("db", "d-1", &[])];
         // The node, service and tag filters, and whether they match node `n1` with these services.
         for (filters, expected) in [
             (["", "", ""], true),
@@ -113,11 +110,7 @@ mod tests {
             let [node, service, tag] = filters;
             let filters = Filters::new(node, service, tag).unwrap();
             let services = services.iter();
-            assert_eq!(
-                filters.matches_agent("n1", services),
-                expected,
-                "{node} {service} {tag}"
-            );
+            assert_eq!(filters.matches_agent("n1", services), expected, "{node} {service} {tag}");
         }
     }
 

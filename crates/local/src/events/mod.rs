@@ -114,12 +114,7 @@ fn accept(user_event: &UserEvent, local: &Local) -> Option<Event> {
 fn decode(user_event: &UserEvent) -> Option<(Event, Filters)> {
     let name = user_event.name.strip_prefix(EVENT_PREFIX)?;
     Event::decode(user_event.time, &user_event.payload)
-        .and_then(|event| {
-            event
-                .filters()
-                .map(|filters| (event, filters))
-                .map_err(Into::into)
-        })
+        .and_then(|event| event.filters().map(|filters| (event, filters)).map_err(Into::into))
         // This is logged only at debug level, since any member of the pool can send invalid events.
         .inspect_err(|error| tracing::debug!(name, "ignoring an invalid event: {error}"))
         .ok()
@@ -161,9 +156,8 @@ mod tests {
             recent = push_bounded(&recent, event);
         }
         let names: Vec<&str> = recent.iter().map(|event| event.name.as_str()).collect();
-        let expected: Vec<String> = (3..MAX_RECENT_EVENTS + 3)
-            .map(|number| number.to_string())
-            .collect();
+        let expected: Vec<String> =
+            (3..MAX_RECENT_EVENTS + 3).map(|number| number.to_string()).collect();
         assert_eq!(names, expected);
     }
 }

@@ -28,14 +28,8 @@ pub(super) fn discard_results(content: &JournalContent) -> Vec<Record> {
         if check.kind == CheckKind::Maintenance {
             continue;
         }
-        let report = CheckResult {
-            status: Status::Critical,
-            output: REBOOTED.into(),
-        };
-        let health = SavedHealth {
-            report,
-            until: None,
-        };
+        let report = CheckResult { status: Status::Critical, output: REBOOTED.into() };
+        let health = SavedHealth { report, until: None };
         records.push(Record::State(id.clone(), health));
     }
     records

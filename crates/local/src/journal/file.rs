@@ -227,10 +227,7 @@ fn quarantine(path: &Path, damaged: &[(usize, Vec<u8>, LineError)]) -> Result<()
 }
 
 fn encode(kind: JournalKind, lines: &[Vec<Record>]) -> Vec<u8> {
-    let header = Header {
-        herald: kind.name.to_owned(),
-        version: VERSION,
-    };
+    let header = Header { herald: kind.name.to_owned(), version: VERSION };
     let mut text = serde_json::to_vec(&header).expect("a string and a number always serialize");
     text.push(b'\n');
     for line in lines {

@@ -143,27 +143,9 @@ fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
             out.optional("tls_skip_verify", &http.tls_skip_verify);
             out.optional("tls_server_name", &http.tls_server_name);
         }
-        CheckKind::Tcp {
-            target,
-            tls,
-            tls_skip_verify,
-            tls_server_name,
-            ..
-        }
-        | CheckKind::H2Ping {
-            target,
-            tls,
-            tls_skip_verify,
-            tls_server_name,
-            ..
-        }
-        | CheckKind::Grpc {
-            target,
-            tls,
-            tls_skip_verify,
-            tls_server_name,
-            ..
-        } => {
+        CheckKind::Tcp { target, tls, tls_skip_verify, tls_server_name, .. }
+        | CheckKind::H2Ping { target, tls, tls_skip_verify, tls_server_name, .. }
+        | CheckKind::Grpc { target, tls, tls_skip_verify, tls_server_name, .. } => {
             out.optional("tls", tls);
             out.optional("tls_skip_verify", tls_skip_verify);
             out.optional("tls_server_name", tls_server_name);
@@ -173,12 +155,7 @@ fn write_kind(check_kind: &CheckKind, out: &mut ObjectWriter<'_>) {
             out.required(type_name, target);
         }
         CheckKind::Script(_, args) => out.required("args", args),
-        CheckKind::Docker {
-            container,
-            shell,
-            args,
-            ..
-        } => {
+        CheckKind::Docker { container, shell, args, .. } => {
             out.optional("args", args);
             out.required("container", container);
             out.optional("shell", shell);

@@ -31,14 +31,8 @@ pub use boot::boot_id;
 use file::{Journal, JournalKind};
 pub(super) use record::{Record, SavedHealth};
 
-const REGISTRATIONS: JournalKind = JournalKind {
-    name: "registrations",
-    durable: true,
-};
-const CHECKS: JournalKind = JournalKind {
-    name: "checks",
-    durable: false,
-};
+const REGISTRATIONS: JournalKind = JournalKind { name: "registrations", durable: true };
+const CHECKS: JournalKind = JournalKind { name: "checks", durable: false };
 
 /// An I/O error on a journal file.
 #[derive(Debug, thiserror::Error)]
@@ -55,11 +49,7 @@ pub struct FileError {
 
 impl FileError {
     fn new(what: &'static str, path: &Path, source: io::Error) -> Self {
-        Self {
-            what,
-            path: path.to_owned(),
-            source,
-        }
+        Self { what, path: path.to_owned(), source }
     }
 }
 
@@ -190,12 +180,7 @@ impl JournalFiles {
             stored_ids.apply(&record);
             content.apply(record);
         }
-        let mut files = Self {
-            registrations,
-            checks,
-            stored_ids,
-            _lock: lock,
-        };
+        let mut files = Self { registrations, checks, stored_ids, _lock: lock };
         // A full disk must not keep the agent from starting. The next start discards them again.
         if let Err(error) = files.enter_boot(&directory.join("boot"), &mut content) {
             tracing::warn!("the results of checks will not survive the next restart: {error}");
@@ -300,10 +285,7 @@ impl Storage {
             return;
         };
         for check in entry.checks().map(|stored| &stored.check) {
-            let report = CheckResult {
-                status: check.status,
-                output: check.output.clone(),
-            };
+            let report = CheckResult { status: check.status, output: check.output.clone() };
             let health = SavedHealth {
                 report,
                 // The restore shortens this to one TTL from now.
@@ -335,13 +317,7 @@ impl Registrations {
         let lines: Vec<_> = self.records().map(|record| vec![record]).collect();
         files.registrations.append(&lines)?;
         let results = self.results.into_iter().map(|(id, report, until)| {
-            vec![Record::State(
-                id,
-                SavedHealth {
-                    report,
-                    until: Some(until),
-                },
-            )]
+            vec![Record::State(id, SavedHealth { report, until: Some(until) })]
         });
         Ok(files.checks.append(&results.collect::<Vec<_>>())?)
     }
@@ -351,10 +327,8 @@ impl Registrations {
         let services = self.services.iter().map(|definition| {
             Record::Service(definition.service.clone().into(), definition.token.clone())
         });
-        let checks = self
-            .checks
-            .iter()
-            .map(|(id, check)| Record::Check(id.clone(), check.clone().into()));
+        let checks =
+            self.checks.iter().map(|(id, check)| Record::Check(id.clone(), check.clone().into()));
         services.chain(checks)
     }
 }
@@ -364,9 +338,7 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
     let file = File::create(&path).map_err(|source| FileError::new("write", &path, source))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(OpenError::InUse {
-            path: directory.to_owned(),
-        }),
+        Err(TryLockError::WouldBlock) => Err(OpenError::InUse { path: directory.to_owned() }),
         Err(TryLockError::Error(source)) => Err(FileError::new("open", &path, source).into()),
     }
 }

@@ -58,9 +58,7 @@ fn with_three_services() -> DataDir {
     assert!(content.services.is_empty());
     for id in ["a", "b", "c"] {
         // `Vec::new` stands in for the snapshot function, which only a compaction would call.
-        files
-            .append_registrations(vec![vec![web(id)]], Vec::new)
-            .unwrap();
+        files.append_registrations(vec![vec![web(id)]], Vec::new).unwrap();
     }
     data_dir
 }
@@ -73,28 +71,15 @@ fn persisted_records_are_read_back() {
     let definition = Record::Check(check.clone(), Arc::new(ttl("", 10)));
     let lines = vec![vec![web("a"), definition], vec![web("b")]];
     files.append_registrations(lines, Vec::new).unwrap();
-    let report = CheckResult {
-        status: Status::Warning,
-        output: "so\nso".into(),
-    };
-    let health = SavedHealth {
-        report,
-        until: None,
-    };
-    files
-        .append_states(vec![Record::State(check.clone(), health.clone())], Vec::new)
-        .unwrap();
+    let report = CheckResult { status: Status::Warning, output: "so\nso".into() };
+    let health = SavedHealth { report, until: None };
+    files.append_states(vec![Record::State(check.clone(), health.clone())], Vec::new).unwrap();
     let removal = Record::RemoveService("b".parse().unwrap());
-    files
-        .append_registrations(vec![vec![removal]], Vec::new)
-        .unwrap();
+    files.append_registrations(vec![vec![removal]], Vec::new).unwrap();
     drop(files);
     let (_files, content) = data_dir.open();
     assert_eq!(content.services.len(), 1);
-    assert_eq!(
-        *content.services[&"a".parse().unwrap()].0,
-        service("web", "a")
-    );
+    assert_eq!(*content.services[&"a".parse().unwrap()].0, service("web", "a"));
     assert_eq!(content.checks[&check].kind.ttl().unwrap().as_secs(), 10);
     assert_eq!(content.states[&check], health);
 }
@@ -106,9 +91,7 @@ fn truncated_last_line_is_dropped_and_appends_continue() {
         data_dir.edit_registrations(|bytes| bytes.truncate(bytes.len() - cut));
         assert_eq!(data_dir.services(), ["a", "b"]);
         let (mut files, _) = data_dir.open();
-        files
-            .append_registrations(vec![vec![web("d")]], Vec::new)
-            .unwrap();
+        files.append_registrations(vec![vec![web("d")]], Vec::new).unwrap();
         drop(files);
         assert_eq!(data_dir.services(), ["a", "b", "d"]);
         assert!(!data_dir.0.join("local/registrations.damaged").exists());
@@ -157,10 +140,7 @@ fn later_version_is_rejected_and_left_unchanged() {
     data_dir.edit_registrations(|bytes| *bytes = text.into());
     let error = JournalFiles::open(&data_dir.0).unwrap_err().to_string();
     let path = data_dir.registrations();
-    let expected = format!(
-        "{} has version 2, but this build supports only 1",
-        path.display()
-    );
+    let expected = format!("{} has version 2, but this build supports only 1", path.display());
     assert!(error.starts_with(&expected), "{error}");
     assert_eq!(fs::read_to_string(path).unwrap(), text);
 }
@@ -192,19 +172,14 @@ fn compaction_keeps_files_small() {
     let check: CheckId = "c".parse().unwrap();
     let state = |number: usize| {
         let output = format!("{number} {}", "x".repeat(4_000)).into();
-        let report = CheckResult {
-            status: Status::Passing,
-            output,
-        };
+        let report = CheckResult { status: Status::Passing, output };
         let until = None;
         Record::State(check.clone(), SavedHealth { report, until })
     };
     // Write about 8 MB in total. The file must stay below 2 MiB.
     for number in 0..2_000 {
         let all_records = || vec![state(number - 1)];
-        files
-            .append_states(vec![state(number)], all_records)
-            .unwrap();
+        files.append_states(vec![state(number)], all_records).unwrap();
     }
     let path = data_dir.0.join("local/checks");
     let bytes = fs::metadata(path).unwrap().len();
@@ -233,9 +208,7 @@ fn removal_of_unknown_id_writes_nothing() {
 /// Returns a file that can be written and truncated, but on which `fsync` fails. It is the procfs
 /// file that holds this thread's name.
 fn unsyncable_file() -> File {
-    let file = fs::OpenOptions::new()
-        .append(true)
-        .open("/proc/thread-self/comm");
+    let file = fs::OpenOptions::new().append(true).open("/proc/thread-self/comm");
     let file = file.unwrap();
     assert!(file.set_len(0).is_ok() && file.sync_data().is_err());
     file
@@ -247,14 +220,10 @@ fn failed_sync_rejects_write_and_forces_rewrite() {
     let (mut files, _) = data_dir.open();
     let all_records = || ["a", "b", "c"].map(web).to_vec();
     files.registrations.file = unsyncable_file();
-    files
-        .append_registrations(vec![vec![web("d")]], all_records)
-        .unwrap_err();
+    files.append_registrations(vec![vec![web("d")]], all_records).unwrap_err();
     // Part of the failed write may have reached the file anyway.
     data_dir.edit_registrations(|bytes| bytes.extend_from_slice(b"{\"half"));
-    files
-        .append_registrations(vec![vec![web("e")]], all_records)
-        .unwrap();
+    files.append_registrations(vec![vec![web("e")]], all_records).unwrap();
     drop(files);
     assert_eq!(data_dir.services(), ["a", "b", "c", "e"]);
 }
@@ -265,24 +234,18 @@ fn appends_fail_until_rewrite_succeeds() {
     let (mut files, _) = data_dir.open();
     let all_records = || ["a", "b", "c"].map(web).to_vec();
     files.registrations.file = unsyncable_file();
-    files
-        .append_registrations(vec![vec![web("d")]], all_records)
-        .unwrap_err();
+    files.append_registrations(vec![vec![web("d")]], all_records).unwrap_err();
     let before = fs::read(data_dir.registrations()).unwrap();
     // Make the rewrite fail by creating a directory at the path of its temporary file.
     let temporary = data_dir.registrations().with_extension("new");
     fs::create_dir(&temporary).unwrap();
     for _ in 0..3 {
-        let error = files
-            .append_registrations(vec![vec![web("e")]], all_records)
-            .unwrap_err();
+        let error = files.append_registrations(vec![vec![web("e")]], all_records).unwrap_err();
         assert!(error.to_string().contains("unknown state"), "{error}");
     }
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
     fs::remove_dir(temporary).unwrap();
-    files
-        .append_registrations(vec![vec![web("f")]], all_records)
-        .unwrap();
+    files.append_registrations(vec![vec![web("f")]], all_records).unwrap();
     drop(files);
     assert_eq!(data_dir.services(), ["a", "b", "c", "f"]);
 }
@@ -293,21 +256,14 @@ fn results_survive_a_restart_but_not_a_reboot() {
     let registered: CheckId = "registered".parse().unwrap();
     let from_file: CheckId = "from-file".parse().unwrap();
     let passing = |id: &CheckId| {
-        let report = CheckResult {
-            status: Status::Passing,
-            output: "".into(),
-        };
+        let report = CheckResult { status: Status::Passing, output: "".into() };
         let until = None;
         Record::State(id.clone(), SavedHealth { report, until })
     };
     let (mut files, _) = data_dir.open();
     let check = Record::Check(registered.clone(), Arc::new(ttl("registered", 10)));
-    files
-        .append_registrations(vec![vec![check]], Vec::new)
-        .unwrap();
-    files
-        .append_states(vec![passing(&registered), passing(&from_file)], Vec::new)
-        .unwrap();
+    files.append_registrations(vec![vec![check]], Vec::new).unwrap();
+    files.append_states(vec![passing(&registered), passing(&from_file)], Vec::new).unwrap();
     drop(files);
     let statuses = || {
         let (_files, content) = data_dir.open();

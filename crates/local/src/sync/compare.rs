@@ -170,10 +170,7 @@ mod tests {
     fn with_port(number: u8) -> Service {
         let mut fields = b"\x81\xa5Ports\x91\x82\xa4Name\xa1x\xa4Port".to_vec();
         fields.push(number);
-        Service {
-            passthrough: PassthroughFields::new(fields),
-            ..service("web", "web")
-        }
+        Service { passthrough: PassthroughFields::new(fields), ..service("web", "web") }
     }
 
     #[test]
@@ -183,11 +180,7 @@ mod tests {
         assert!(!is_same_service(&stored, &with_port(1), Servers::Herald));
         stored.port += 1;
         assert!(!is_same_service(&stored, &with_port(1), Servers::Consul));
-        assert!(!is_same_service(
-            &with_port(2),
-            &with_port(1),
-            Servers::Consul
-        ));
+        assert!(!is_same_service(&with_port(2), &with_port(1), Servers::Consul));
     }
 
     #[test]
@@ -199,10 +192,7 @@ mod tests {
             tagged_addresses: [].into(),
             meta: Meta::default(),
             locality: zone.map(|zone| {
-                let locality = Locality {
-                    region: "eu".into(),
-                    zone: zone.into(),
-                };
+                let locality = Locality { region: "eu".into(), zone: zone.into() };
                 locality.into()
             }),
         };

@@ -151,10 +151,7 @@ impl Syncer {
                     continue;
                 }
             }
-            match self
-                .sync_round(full_sync_at, &mut deferred, &mut refusals)
-                .await
-            {
+            match self.sync_round(full_sync_at, &mut deferred, &mut refusals).await {
                 Ok(did_full_sync) => {
                     has_synced = true;
                     log_capacity_event(deferred.finish_round(&self.config));
@@ -209,12 +206,7 @@ impl Syncer {
         let round_start = self.shared.next_registration_number();
         let round = self.collect_work(is_full_sync).await?;
         let sent = self.send_entries(&round, is_full_sync, deferred).await;
-        let Round {
-            work,
-            tokens,
-            generation,
-            ..
-        } = round;
+        let Round { work, tokens, generation, .. } = round;
         match sent {
             Ok(sent) => {
                 match sent.refused {
@@ -364,15 +356,10 @@ impl Syncer {
                 }
                 sent.refused_entries.add(operation);
                 if let Some(entry) = plan::describe(operation, is_full_sync) {
-                    let mut entries = sent
-                        .refused
-                        .map_or_else(Vec::new, |refused| refused.entries);
+                    let mut entries = sent.refused.map_or_else(Vec::new, |refused| refused.entries);
                     entries.push(entry);
-                    sent.refused = Some(Refused {
-                        entries,
-                        error: rejection,
-                        token: first_token(operation),
-                    });
+                    sent.refused =
+                        Some(Refused { entries, error: rejection, token: first_token(operation) });
                 }
             }
         }
@@ -405,8 +392,7 @@ impl Syncer {
         if self.shared.new_registrations.lock().contains_key(id) {
             // A deregistration makes the catalog forget the removal.
             let forget = Deregistration::Service(registration.node.name.clone(), id.clone());
-            self.write_alone(&Operation::Deregister(forget), tokens)
-                .await?;
+            self.write_alone(&Operation::Deregister(forget), tokens).await?;
             if self.write_alone(operation, tokens).await?.is_some() {
                 self.keep_as_new(operation);
             }

@@ -38,19 +38,16 @@ pub(super) fn operations(
                 let owner = check.service_id.clone();
                 checks_by_service.entry(owner).or_default().push(check);
             }
-            None => check_removals.push(Operation::Deregister(Deregistration::Check(
-                node.name.clone(),
-                id.clone(),
-            ))),
+            None => check_removals
+                .push(Operation::Deregister(Deregistration::Check(node.name.clone(), id.clone()))),
         }
     }
     let mut service_operations = Vec::with_capacity(pending.services.len());
     for id in &pending.services {
         service_operations.push(match state.service(id) {
             Some(service) => {
-                let service_checks = checks_by_service
-                    .remove(&Some(id.clone()))
-                    .unwrap_or_default();
+                let service_checks =
+                    checks_by_service.remove(&Some(id.clone())).unwrap_or_default();
                 register(node, true, Some(Service::clone(service)), service_checks)
             }
             None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),

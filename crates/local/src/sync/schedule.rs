@@ -97,11 +97,7 @@ mod tests {
         let (minute, second) = (Duration::from_secs(60), Duration::from_secs(1));
         // 300 nodes scale the interval by 3, and jitter adds up to 100%.
         let times: Vec<_> = (0..100).map(|_| full_sync_delay(minute, 300)).collect();
-        assert!(
-            times
-                .iter()
-                .all(|time| (3 * minute..=6 * minute).contains(time))
-        );
+        assert!(times.iter().all(|time| (3 * minute..=6 * minute).contains(time)));
         let (first, last) = (times.iter().min().unwrap(), times.iter().max().unwrap());
         assert!(last.abs_diff(*first) > 10 * second, "{first:?} to {last:?}");
         assert!(server_join_delay() <= 2 * second);

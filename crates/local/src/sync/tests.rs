@@ -52,13 +52,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         verifies_servers: false,
         has_acls: false,
     };
-    leader::start(
-        reconciler_config,
-        members(&node),
-        reader.clone(),
-        &proposer,
-        &tasks,
-    );
+    leader::start(reconciler_config, members(&node), reader.clone(), &proposer, &tasks);
     let config = Config {
         node: node.clone(),
         server: true,
@@ -72,14 +66,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> TestAgent {
         data_dir: None,
     };
     let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
-    let agent = TestAgent {
-        local,
-        api,
-        reader,
-        node,
-        tasks,
-        raft_tasks,
-    };
+    let agent = TestAgent { local, api, reader, node, tasks, raft_tasks };
     // Register a service named `first`; the call returns once the first full sync is done. Then
     // wait until the leader has registered the gossip member, which adds `serfHealth`.
     agent.register("first", &[]).await;
@@ -123,10 +110,7 @@ impl TestAgent {
             checks: checks.to_vec(),
             token: None,
         };
-        self.local
-            .register_service(definition, false)
-            .await
-            .unwrap();
+        self.local.register_service(definition, false).await.unwrap();
     }
 
     async fn apply(&self, operation: Operation) {
@@ -135,14 +119,8 @@ impl TestAgent {
     }
 
     async fn report(&self, id: &str, status: Status, output: &str) {
-        let report = CheckResult {
-            status,
-            output: output.into(),
-        };
-        self.local
-            .update_ttl(&id.parse().unwrap(), report)
-            .await
-            .unwrap();
+        let report = CheckResult { status, output: output.into() };
+        self.local.update_ttl(&id.parse().unwrap(), report).await.unwrap();
     }
 
     fn instance(&self, id: &str) -> Option<Arc<Instance>> {
@@ -172,9 +150,7 @@ async fn eventually(mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(timeout, wait)
-        .await
-        .expect("timed out waiting for the condition");
+    tokio::time::timeout(timeout, wait).await.expect("timed out waiting for the condition");
 }
 
 fn node(name: &str) -> Node {
@@ -238,10 +214,7 @@ async fn registration_is_immediately_in_catalog_and_dns() {
 async fn node_is_registered_with_the_consul_service() {
     let agent = start(NEVER, Vec::new()).await;
     let state = agent.reader.state();
-    assert_eq!(
-        *state.catalog.node(&agent.node.name).unwrap().node,
-        agent.node
-    );
+    assert_eq!(*state.catalog.node(&agent.node.name).unwrap().node, agent.node);
     assert_eq!(agent.instance("consul").unwrap().service.port, 8300);
     let health = &agent.check("serfHealth").unwrap().check;
     assert_eq!(&*health.output, "Agent alive and reachable");
@@ -269,10 +242,7 @@ async fn entries_lost_by_the_catalog_are_restored() {
     eventually(|| agent.check("service:web").is_some() && agent.check("serfHealth").is_some())
         .await;
     let state = agent.reader.state();
-    assert_eq!(
-        *state.catalog.node(&agent.node.name).unwrap().node,
-        agent.node
-    );
+    assert_eq!(*state.catalog.node(&agent.node.name).unwrap().node, agent.node);
     assert!(agent.instance("web").is_some());
 }
 
@@ -339,16 +309,9 @@ async fn overridden_tags_are_adopted() {
     let agent = start(SOON, Vec::new()).await;
     let mut overridable = service("web", "web");
     overridable.enable_tag_override = true;
-    let definition = ServiceDefinition {
-        service: overridable.clone(),
-        checks: Vec::new(),
-        token: None,
-    };
-    agent
-        .local
-        .register_service(definition, false)
-        .await
-        .unwrap();
+    let definition =
+        ServiceDefinition { service: overridable.clone(), checks: Vec::new(), token: None };
+    agent.local.register_service(definition, false).await.unwrap();
     overridable.tags = ["blue".into()].into();
     agent
         .apply(Operation::Register(Box::new(Registration {
@@ -371,10 +334,8 @@ async fn rejected_entry_does_not_block_others() {
     // Both changes are made before the sync task runs, so they share a batch. The full catalog
     // rejects the new service, which comes first.
     let id = "first".parse().unwrap();
-    let ((), removed) = tokio::join!(
-        agent.register("added", &[]),
-        agent.local.deregister_service(&id)
-    );
+    let ((), removed) =
+        tokio::join!(agent.register("added", &[]), agent.local.deregister_service(&id));
     removed.unwrap();
     assert!(agent.instance("added").is_none());
     assert!(agent.instance("first").is_none());
@@ -405,12 +366,7 @@ async fn full_catalog_defers_new_entries_but_not_removals() {
     assert!(agent.instance("first").is_none() && agent.instance("web").is_none());
     // Zero removes the limit.
     agent.api.capacity().catalog.set_max_bytes(0);
-    eventually(|| {
-        agent
-            .instance("web")
-            .is_some_and(|web| web.checks.len() == 1)
-    })
-    .await;
+    eventually(|| agent.instance("web").is_some_and(|web| web.checks.len() == 1)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -434,14 +390,8 @@ async fn full_catalog_is_logged_once_and_retried_with_backoff() {
         assert_eq!(deferred.take().len(), 4);
     }
     assert!(delays[0] <= config.min_backoff * 2 && delays[9] >= config.max_backoff);
-    assert_eq!(
-        deferred.finish_round(&config),
-        Some(CapacityEvent::Recovered)
-    );
-    assert_eq!(
-        (deferred.finish_round(&config), deferred.retry_at()),
-        (None, None)
-    );
+    assert_eq!(deferred.finish_round(&config), Some(CapacityEvent::Recovered));
+    assert_eq!((deferred.finish_round(&config), deferred.retry_at()), (None, None));
 }
 
 #[tokio::test(start_paused = true)]
@@ -474,10 +424,7 @@ async fn registration_succeeds_while_catalog_is_unavailable() {
     // succeeded anyway.
     assert_eq!(started_at.elapsed(), Duration::from_millis(250));
     let check = "service:web".parse().unwrap();
-    let passing = CheckResult {
-        status: Status::Passing,
-        output: "hi".into(),
-    };
+    let passing = CheckResult { status: Status::Passing, output: "hi".into() };
     local.update_ttl(&check, passing).await.unwrap();
     let local_status = || {
         let state = local.state();
@@ -515,9 +462,7 @@ async fn client_agent_without_servers_keeps_its_services() {
     let failures = || {
         let text = metrics.to_openmetrics();
         let line = text.lines().find_map(|line| {
-            line.strip_prefix("herald_local_sync_failures_total ")?
-                .parse::<u32>()
-                .ok()
+            line.strip_prefix("herald_local_sync_failures_total ")?.parse::<u32>().ok()
         });
         line.unwrap()
     };
@@ -536,19 +481,12 @@ async fn sync_is_retried_soon_after_a_server_joins() {
         node: node("c1"),
         server: false,
         limits: Limits::default(),
-        sync: SyncConfig {
-            min_backoff: NEVER,
-            max_backoff: NEVER,
-            ..SyncConfig::default()
-        },
+        sync: SyncConfig { min_backoff: NEVER, max_backoff: NEVER, ..SyncConfig::default() },
         data_dir: None,
     };
     let local = local::start(config, api, &metrics, &tasks).unwrap();
-    let has_failed_twice = || {
-        metrics
-            .to_openmetrics()
-            .contains("herald_local_sync_failures_total 2")
-    };
+    let has_failed_twice =
+        || metrics.to_openmetrics().contains("herald_local_sync_failures_total 2");
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!has_failed_twice());
     local.servers_changed();
@@ -562,10 +500,7 @@ fn only_permanent_errors_count_as_rejections() {
     // An error must not count as a permission error merely because it quotes a node named
     // "Permission denied".
     let missing = MethodError::Rejected(
-        catalog::CatalogError::MissingService {
-            node: "Permission denied".into(),
-        }
-        .into(),
+        catalog::CatalogError::MissingService { node: "Permission denied".into() }.into(),
     );
     assert!(missing.is_rejection() && !missing.is_denied());
     assert!(!MethodError::NoPathToDatacenter.is_rejection());
@@ -596,8 +531,7 @@ fn service_and_its_checks_form_one_registration() {
         checks: vec![ttl("", 10), ttl("", 10)],
         token: None,
     };
-    core.register_service(clock::now(), definition, false)
-        .unwrap();
+    core.register_service(clock::now(), definition, false).unwrap();
     let pending = core.pending().take();
     let operations = plan::operations(&node("n1"), core.state(), &pending);
     let [Operation::Register(registration)] = &operations[..] else {
@@ -610,22 +544,16 @@ fn service_and_its_checks_form_one_registration() {
 #[test]
 fn checks_are_removed_after_their_service_is_changed_or_removed() {
     let mut core = crate::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
-    let definition = |id, checks| ServiceDefinition {
-        service: service("web", id),
-        checks,
-        token: None,
-    };
+    let definition =
+        |id, checks| ServiceDefinition { service: service("web", id), checks, token: None };
     for id in ["changed", "gone"] {
-        core.register_service(clock::now(), definition(id, vec![ttl("", 10)]), false)
-            .unwrap();
+        core.register_service(clock::now(), definition(id, vec![ttl("", 10)]), false).unwrap();
     }
     core.pending().take();
 
     // `true` replaces the checks, which removes the existing one.
-    core.register_service(clock::now(), definition("changed", Vec::new()), true)
-        .unwrap();
-    core.deregister_service(clock::now(), &"gone".parse().unwrap())
-        .unwrap();
+    core.register_service(clock::now(), definition("changed", Vec::new()), true).unwrap();
+    core.deregister_service(clock::now(), &"gone".parse().unwrap()).unwrap();
 
     let pending = core.pending().take();
     let operations = plan::operations(&node("n1"), core.state(), &pending);

@@ -11,10 +11,7 @@ use crate::core::{EntryToken, SyncTokens};
 
 /// Returns the tokens to try for an operation, in order. There is at least one.
 pub(super) fn candidates<'a>(operation: &Operation, tokens: &'a SyncTokens) -> Vec<&'a EntryToken> {
-    let SyncTokens {
-        registered,
-        authors,
-    } = tokens;
+    let SyncTokens { registered, authors } = tokens;
     let agent = Some(&EntryToken::Agent(TokenKind::Agent));
     let candidates = match operation {
         Operation::Register(registration) => {
@@ -24,12 +21,8 @@ pub(super) fn candidates<'a>(operation: &Operation, tokens: &'a SyncTokens) -> V
                 return vec![own.unwrap_or(&EntryToken::Agent(TokenKind::Default))];
             }
             let checks = &registration.checks;
-            let author = checks
-                .iter()
-                .find_map(|check| authors.checks.get(&check.id));
-            let own = checks
-                .first()
-                .and_then(|check| registered.checks.get(&check.id));
+            let author = checks.iter().find_map(|check| authors.checks.get(&check.id));
+            let own = checks.first().and_then(|check| registered.checks.get(&check.id));
             [author, own, agent]
         }
         Operation::Deregister(Deregistration::Service(_, id)) => {
@@ -55,20 +48,14 @@ mod tests {
             services: [("web".parse().unwrap(), own(secret))].into(),
             ..EntryTokens::default()
         };
-        let tokens = SyncTokens {
-            registered: of_web("service"),
-            authors: of_web("caller"),
-        };
+        let tokens = SyncTokens { registered: of_web("service"), authors: of_web("caller") };
         let removal = |id: &str| {
             let target = Deregistration::Service("n1".parse().unwrap(), id.parse().unwrap());
             Operation::Deregister(target)
         };
         let agent = EntryToken::Agent(TokenKind::Agent);
 
-        assert_eq!(
-            candidates(&removal("web"), &tokens),
-            [&own("caller"), &agent, &own("service")]
-        );
+        assert_eq!(candidates(&removal("web"), &tokens), [&own("caller"), &agent, &own("service")]);
         assert_eq!(candidates(&removal("other"), &tokens), [&agent]);
     }
 }

@@ -114,10 +114,7 @@ impl NewRoot {
     pub fn create() -> Result<Self, PkiError> {
         let key = generate_key()?;
         let certificate = ca_params(None, Some(ROOT_LIFETIME)).self_signed(&key)?;
-        Ok(Self {
-            certificate: certificate.pem(),
-            key: key_pem(&key)?,
-        })
+        Ok(Self { certificate: certificate.pem(), key: key_pem(&key)? })
     }
 }
 
@@ -154,9 +151,7 @@ impl Signer {
             })
         };
         let candidates = intermediates.iter().map(String::as_str);
-        std::iter::once(root)
-            .chain(candidates)
-            .find_map(load_candidate)
+        std::iter::once(root).chain(candidates).find_map(load_candidate)
     }
 
     /// Returns the authority key identifier of the certificates that this signs. Consul's agents
@@ -177,17 +172,11 @@ impl Signer {
         let mut params = common_params(&common_name, Some(AUTO_ENCRYPT_LIFETIME));
         params.subject_alt_names =
             alternative_names(&spiffe_id, &request.dns_names, &request.addresses)?;
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ClientAuth,
-            ExtendedKeyUsagePurpose::ServerAuth,
-        ];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
         let certificate = self.authority.sign(&params, &request.key)?;
-        Ok(Issued {
-            chain: certificate.pem() + &self.intermediates,
-            spiffe_id,
-            omitted_names,
-        })
+        Ok(Issued { chain: certificate.pem() + &self.intermediates, spiffe_id, omitted_names })
     }
 }
 

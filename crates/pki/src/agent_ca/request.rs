@@ -81,21 +81,14 @@ impl SigningRequest {
         let [uri] = uris[..] else {
             return Err(RequestError::Identity);
         };
-        Ok(Self {
-            node: parse_node(uri).ok_or(RequestError::Identity)?,
-            key,
-            dns_names,
-            addresses,
-        })
+        Ok(Self { node: parse_node(uri).ok_or(RequestError::Identity)?, key, dns_names, addresses })
     }
 
     /// Removes the DNS names that could pass as a server's, and returns them. Consul's agents accept
     /// a server whose certificate is from this CA, so only its name keeps a client from posing as
     /// one. `domain` is the cluster's DNS domain, such as `consul.`.
     pub(super) fn remove_reserved_names(&mut self, domain: &str) -> Vec<String> {
-        let removed = self
-            .dns_names
-            .extract_if(.., |name| is_reserved(name, domain));
+        let removed = self.dns_names.extract_if(.., |name| is_reserved(name, domain));
         removed.collect()
     }
 }

@@ -5,11 +5,8 @@ use x509_parser::extensions::GeneralName;
 
 use super::*;
 
-const REALM: Realm<'static> = Realm {
-    trust_domain: "trust.consul",
-    datacenter: "dc1",
-    dns_domain: "consul.",
-};
+const REALM: Realm<'static> =
+    Realm { trust_domain: "trust.consul", datacenter: "dc1", dns_domain: "consul." };
 
 #[test]
 fn certificate_has_the_requested_names_but_none_of_a_server() {

@@ -41,9 +41,7 @@ impl Callers {
     /// Returns whether the server cannot call this one.
     pub(crate) fn is_blocked(&self, id: ServerId) -> bool {
         let silent = self.0.lock();
-        silent
-            .get(&id)
-            .is_some_and(|intervals| *intervals >= MAX_SILENT_INTERVALS)
+        silent.get(&id).is_some_and(|intervals| *intervals >= MAX_SILENT_INTERVALS)
     }
 }
 

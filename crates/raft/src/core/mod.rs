@@ -149,9 +149,7 @@ impl Core {
         let raft = self.openraft.clone();
         let mut collect = Box::pin(async move {
             let _reservation = reservation;
-            let Ok(mut responses) = raft
-                .client_write_many(commands, WriteOption::default())
-                .await
+            let Ok(mut responses) = raft.client_write_many(commands, WriteOption::default()).await
             else {
                 return vec![Err(SubmitError::Stopped); count];
             };

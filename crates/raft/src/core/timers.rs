@@ -90,9 +90,7 @@ mod tests {
     #[test]
     fn timers_are_valid_and_grow_above_multiplier_five() {
         for multiplier in 1..=10 {
-            let config = config(multiplier, CompactionConfig::default())
-                .validate()
-                .unwrap();
+            let config = config(multiplier, CompactionConfig::default()).validate().unwrap();
             let timers = Timers::new(multiplier);
             let factor = u32::from(multiplier.max(5));
             assert_eq!(timers.heartbeat * 5, Duration::from_millis(100) * factor);

@@ -42,15 +42,8 @@ enum State {
 impl VoteGuard {
     /// Creates the guard of a server whose log is, or is not, known to be complete.
     pub(crate) fn new(is_complete: bool) -> Self {
-        let state = if is_complete {
-            State::Complete
-        } else {
-            State::New
-        };
-        Self {
-            incarnation: Incarnation(rand::random()),
-            state: Mutex::new(state),
-        }
+        let state = if is_complete { State::Complete } else { State::New };
+        Self { incarnation: Incarnation(rand::random()), state: Mutex::new(state) }
     }
 
     /// Returns whether no entries are missing.
@@ -102,10 +95,7 @@ impl VoteGuard {
         if *state == State::Complete || admission.incarnation != self.incarnation {
             return false;
         }
-        *state = State::Admitted {
-            leader: admission.leader,
-            entry: Index(admission.entry),
-        };
+        *state = State::Admitted { leader: admission.leader, entry: Index(admission.entry) };
         true
     }
 
@@ -143,12 +133,7 @@ mod tests {
 
     /// Returns an admission by the leader of term 2, confirmed by the entry 7.
     fn admission(incarnation: Incarnation) -> Admission {
-        Admission {
-            incarnation,
-            leader: leader_of(2),
-            entry: 7,
-            recovery_proofs: Vec::new(),
-        }
+        Admission { incarnation, leader: leader_of(2), entry: 7, recovery_proofs: Vec::new() }
     }
 
     #[test]
@@ -169,10 +154,7 @@ mod tests {
         let incarnation = guard.check_leader(&leader_of(2), true).unwrap_err();
         assert!(guard.admit(&admission(incarnation)));
         for other in [1, 3] {
-            assert_eq!(
-                guard.check_leader(&leader_of(other), true),
-                Err(incarnation)
-            );
+            assert_eq!(guard.check_leader(&leader_of(other), true), Err(incarnation));
             assert!(!guard.has_caught_up(&leader_of(other), Index(9)));
         }
         assert_eq!(guard.check_leader(&leader_of(2), true), Ok(()));

@@ -70,10 +70,7 @@ impl Disk {
         // The commit file is only a hint, so use it only as far as the log confirms it.
         let confirmed = hint.and_then(|hint| verify_commit(hint, id_at_hint, window.last));
         window.metadata.committed = window.metadata.committed.max(confirmed);
-        let files = OpenFiles {
-            segments: Arc::new(segments),
-            _lock: lock,
-        };
+        let files = OpenFiles { segments: Arc::new(segments), _lock: lock };
         let disk = Self {
             directory,
             open: Mutex::new(Some(files)),

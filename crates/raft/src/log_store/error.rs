@@ -43,10 +43,7 @@ pub enum OpenError {
         found: u64,
     },
     /// The file is corrupt.
-    #[error(
-        "the log {path} is damaged: {reason}; {}",
-        remedy(raft_directory(path))
-    )]
+    #[error("the log {path} is damaged: {reason}; {}", remedy(raft_directory(path)))]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -75,10 +72,7 @@ pub(crate) fn remedy(directory: &Path) -> String {
 }
 
 pub(super) fn corrupt_error(path: &Path, reason: &str) -> OpenError {
-    OpenError::Corrupt {
-        path: path.to_owned(),
-        reason: reason.to_owned(),
-    }
+    OpenError::Corrupt { path: path.to_owned(), reason: reason.to_owned() }
 }
 
 /// Wraps an OS error on the log at `path`.

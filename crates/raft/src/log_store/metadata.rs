@@ -79,11 +79,7 @@ impl LogMetadata {
             Some(MetadataUpdate::RecoveryProofs(self.recovery_proofs.clone())),
             Some(MetadataUpdate::LeftOut(self.is_left_out)),
         ];
-        updates
-            .into_iter()
-            .flatten()
-            .map(LogChange::Metadata)
-            .collect()
+        updates.into_iter().flatten().map(LogChange::Metadata).collect()
     }
 }
 

@@ -127,10 +127,7 @@ impl LogStore {
             });
         }
         let handle = Arc::new(Handle(shared));
-        Ok(Self {
-            handle,
-            lease: Arc::default(),
-        })
+        Ok(Self { handle, lease: Arc::default() })
     }
 
     /// Returns a function that separates the entries so far from later ones, so that purging them
@@ -187,8 +184,7 @@ impl LogStore {
 
     /// Returns the proofs of the latest recoveries that have led to this cluster.
     pub(super) fn recovery_proofs(&self) -> Vec<RecoveryProof> {
-        self.shared()
-            .with_window(|log| log.metadata.recovery_proofs.clone())
+        self.shared().with_window(|log| log.metadata.recovery_proofs.clone())
     }
 
     /// Persists those proofs, returning once they are durable.
@@ -233,8 +229,7 @@ impl LogStore {
     pub(super) fn leader(&self) -> Option<ServerId> {
         let vote = self.shared().with_window(|log| log.metadata.vote);
         // A committed vote is one that a majority granted, so its candidate is the leader.
-        vote.filter(|vote| vote.committed)
-            .map(|vote| vote.leader_id.node_id)
+        vote.filter(|vote| vote.committed).map(|vote| vote.leader_id.node_id)
     }
 
     /// Returns the id of this server's cluster.
@@ -416,9 +411,8 @@ impl RaftLogStorage<Types> for LogStore {
     async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
         // This does not wait for the disk: changes are written in order, so the truncation is
         // durable before any later change is acknowledged.
-        self.shared().modify(Waiter::Nobody, |log| {
-            Some(LogChange::Truncate(log.truncate(position)))
-        })
+        self.shared()
+            .modify(Waiter::Nobody, |log| Some(LogChange::Truncate(log.truncate(position))))
     }
 
     async fn purge(&mut self, position: LogId) -> io::Result<()> {

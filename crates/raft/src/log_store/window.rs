@@ -112,9 +112,7 @@ impl Window {
             return from;
         }
         // If no entry remains, the log ends at the last purged one.
-        self.last = position
-            .filter(|_| from > self.first)
-            .or(self.metadata.purged);
+        self.last = position.filter(|_| from > self.first).or(self.metadata.purged);
         while self.next > from {
             self.next -= 1;
             // The removed range may extend past the cached entries.

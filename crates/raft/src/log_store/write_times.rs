@@ -37,10 +37,7 @@ impl WriteTimes {
         if self.recent.len() == RECENT_WRITES {
             self.recent.pop_front();
         }
-        self.recent.push_back(FinishedWrite {
-            ended_at: now,
-            duration: now - start,
-        });
+        self.recent.push_back(FinishedWrite { ended_at: now, duration: now - start });
     }
 
     pub(super) fn is_writing(&self) -> bool {
@@ -49,9 +46,7 @@ impl WriteTimes {
 
     /// Returns how long a write takes, if the disk is slow.
     pub(super) fn slow_write(&self, now: Instant) -> Option<Duration> {
-        let in_flight = self
-            .in_flight_since
-            .map(|start| now.saturating_duration_since(start));
+        let in_flight = self.in_flight_since.map(|start| now.saturating_duration_since(start));
         if in_flight >= Some(STALLED_WRITE) {
             return in_flight;
         }

@@ -239,8 +239,7 @@ impl Shared {
             window.metadata.set(update.clone());
             Some(LogChange::Metadata(update))
         })?;
-        done.await
-            .unwrap_or_else(|_| Err(closed_error("it is closed")))
+        done.await.unwrap_or_else(|_| Err(closed_error("it is closed")))
     }
 
     /// Records the commit index in memory and in the commit file. A later transaction writes it to
@@ -406,10 +405,7 @@ impl Shared {
             }
             let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
             let wake_at = deadlines.into_iter().flatten().min();
-            self.wait(
-                &mut state,
-                wake_at.map(|at| at.saturating_duration_since(now)),
-            );
+            self.wait(&mut state, wake_at.map(|at| at.saturating_duration_since(now)));
         }
     }
 
@@ -477,9 +473,7 @@ impl Shared {
 
 impl State {
     fn ensure_open(&self) -> io::Result<()> {
-        self.close_reason
-            .as_deref()
-            .map_or(Ok(()), |reason| Err(closed_error(reason)))
+        self.close_reason.as_deref().map_or(Ok(()), |reason| Err(closed_error(reason)))
     }
 
     /// Returns whether the log should close once the queue is written.

@@ -290,14 +290,9 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         // A held request is superseded. openraft matches responses by log ID, so it needs none.
         let due_at = self.held.take().map(|(_, at)| at);
         if request.entries.is_empty()
-            && self
-                .sent
-                .is_some_and(|(last, _)| last == request.prev_log_id)
+            && self.sent.is_some_and(|(last, _)| last == request.prev_log_id)
         {
-            self.held = Some((
-                request,
-                due_at.unwrap_or_else(|| clock::now() + COMMIT_DELAY),
-            ));
+            self.held = Some((request, due_at.unwrap_or_else(|| clock::now() + COMMIT_DELAY)));
         } else {
             self.parts.extend(split::split(request));
         }
@@ -322,11 +317,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         let sent = link.send(&Request::Append(request)).await;
         let (bytes, response) = sent.map_err(network_error)?;
         self.bytes += bytes;
-        self.in_flight.push_back(SentAppend {
-            range,
-            bytes,
-            response,
-        });
+        self.in_flight.push_back(SentAppend { range, bytes, response });
         Ok(())
     }
 

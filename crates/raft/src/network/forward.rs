@@ -32,10 +32,7 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(dialler: &Arc<Dialler>) -> Self {
-        Self {
-            dialler: Arc::clone(dialler),
-            leader: Arc::default(),
-        }
+        Self { dialler: Arc::clone(dialler), leader: Arc::default() }
     }
 
     /// Returns the connection to the leader for this purpose, replacing it if the leader has changed.
@@ -60,8 +57,7 @@ impl Forwarder {
         let link = target.link().await;
         if link.is_err() {
             // A firewall may block only new connections. Check-ins on an old one would hide that.
-            self.leader_target(leader, address, Purpose::Heartbeats)
-                .disconnect();
+            self.leader_target(leader, address, Purpose::Heartbeats).disconnect();
         }
         link
     }

@@ -138,9 +138,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let message = "too many buffered bytes from peers outside the cluster";
         let quota_exceeded = || io::Error::new(io::ErrorKind::QuotaExceeded, message);
         // Fail rather than wait, so that non-members cannot block each other while holding memory.
-        let extra = quota
-            .try_reserve(missing_units)
-            .ok_or_else(quota_exceeded)?;
+        let extra = quota.try_reserve(missing_units).ok_or_else(quota_exceeded)?;
         match &mut self.reservation {
             Some(reserved) => reserved.merge(extra),
             None => self.reservation = Some(extra),
@@ -281,14 +279,8 @@ mod tests {
             let (ours, mut theirs) = tokio::io::duplex(1 << 20);
             let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);
             reader.quota = Some(quotas.for_address(address(last)));
-            theirs
-                .write_all(&(1_u32 << 20).to_be_bytes())
-                .await
-                .unwrap();
-            theirs
-                .write_all(&vec![0; chunks * QUOTA_UNIT])
-                .await
-                .unwrap();
+            theirs.write_all(&(1_u32 << 20).to_be_bytes()).await.unwrap();
+            theirs.write_all(&vec![0; chunks * QUOTA_UNIT]).await.unwrap();
             let pause = tokio::time::sleep(Duration::from_millis(1));
             let rejected = tokio::select! {
                 biased;

@@ -74,28 +74,19 @@ mod tests {
     #[test]
     fn proof_is_bound_to_challenge_cluster_server_and_info() {
         let server_info = |name: &str, last, leaving| ServerInfo {
-            peer: Peer {
-                name: name.to_owned(),
-                address: ([10, 0, 0, last], 8300).into(),
-            },
+            peer: Peer { name: name.to_owned(), address: ([10, 0, 0, last], 8300).into() },
             leaving,
         };
-        let (challenge, id, info) = (
-            Challenge::random(),
-            ServerId(3),
-            server_info("s3", 3, false),
-        );
+        let (challenge, id, info) = (Challenge::random(), ServerId(3), server_info("s3", 3, false));
         // 77 is the cluster id.
         let proof = challenge.sign(77, id, &info).unwrap();
         assert!(challenge.verify(&proof, 77, id, &info));
         assert!(!Challenge::random().verify(&proof, 77, id, &info));
         assert!(!challenge.verify(&proof, 78, id, &info));
         assert!(!challenge.verify(&proof, 77, ServerId(4), &info));
-        for other in [
-            server_info("s4", 3, false),
-            server_info("s3", 4, false),
-            server_info("s3", 3, true),
-        ] {
+        for other in
+            [server_info("s4", 3, false), server_info("s3", 4, false), server_info("s3", 3, true)]
+        {
             assert!(!challenge.verify(&proof, 77, id, &other), "{other:?}");
         }
     }

@@ -160,11 +160,7 @@ impl Link {
         // Reserve a slot first, so that no await separates registering the call from queuing it.
         let slot = self.outgoing.reserve().await.map_err(|_| closed())?;
         let (sender, receiver) = oneshot::channel();
-        let pending = PendingCall {
-            response: sender,
-            term: body.term(),
-            _permit: permit,
-        };
+        let pending = PendingCall { response: sender, term: body.term(), _permit: permit };
         // `None` means that the connection has closed. A call registered after that would wait
         // forever.
         match &mut *self.shared.pending.lock() {

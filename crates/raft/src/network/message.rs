@@ -117,10 +117,7 @@ pub(super) enum Request {
     /// Entries, or a heartbeat.
     Append(#[serde(deserialize_with = "bounded::append")] AppendRequest),
     /// A vote or pre-vote request.
-    Vote {
-        request: VoteRequest,
-        pre_vote: bool,
-    },
+    Vote { request: VoteRequest, pre_vote: bool },
     /// A leadership transfer.
     Transfer(TransferRequest),
     /// Starts a snapshot transfer.
@@ -128,12 +125,7 @@ pub(super) enum Request {
     /// The next chunk of the snapshot.
     SnapshotChunk(ByteString),
     /// Completes the snapshot transfer.
-    SnapshotEnd {
-        vote: Vote,
-        meta: SnapshotMeta,
-        bytes: u64,
-        checksum: u32,
-    },
+    SnapshotEnd { vote: Vote, meta: SnapshotMeta, bytes: u64, checksum: u32 },
     /// Commands forwarded by a follower.
     Propose(#[serde(deserialize_with = "bounded::commands")] Vec<Proposal>),
     /// Asks the leader for the Raft index up to which the log must be applied before a read is
@@ -242,9 +234,7 @@ enum WireConsistency {
 /// # Errors
 /// The message is too large.
 pub(super) fn encode_into<T: Serialize>(out: &mut Vec<u8>, message: &T) -> io::Result<()> {
-    frame::append_frame(out, |out| {
-        postcard::to_extend(message, out).map_err(io::Error::other)
-    })
+    frame::append_frame(out, |out| postcard::to_extend(message, out).map_err(io::Error::other))
 }
 
 /// Decodes a message.

@@ -118,8 +118,7 @@ impl Network {
     fn heartbeat_target(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
         // Drop only the connections that no `Client` holds, such as those to removed servers.
         if self.heartbeat_targets.len() >= MAX_CACHED_TARGETS {
-            self.heartbeat_targets
-                .retain(|_, target| Arc::strong_count(target) > 1);
+            self.heartbeat_targets.retain(|_, target| Arc::strong_count(target) > 1);
         }
         let dialler = &self.dialler;
         let new_target = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);

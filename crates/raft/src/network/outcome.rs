@@ -20,10 +20,7 @@ pub(crate) struct AppendRange {
 
 impl AppendRange {
     pub(crate) fn of(request: &AppendRequest) -> Self {
-        Self {
-            previous: request.prev_log_id,
-            last: request.last_log_id(),
-        }
+        Self { previous: request.prev_log_id, last: request.last_log_id() }
     }
 
     /// Returns what the `response` of server `from` means for this request.
@@ -37,9 +34,7 @@ impl AppendRange {
             AppendResponse::Success => Ok(Ok(self.last)),
             AppendResponse::Conflict => match self.previous {
                 Some(log_id) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
-                None => Err(network_error(
-                    "a conflict for a request without a previous entry",
-                )),
+                None => Err(network_error("a conflict for a request without a previous entry")),
             },
             AppendResponse::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
             AppendResponse::NotAdmitted(incarnation) => {

@@ -48,12 +48,7 @@ impl SnapshotReceiver {
             let result = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
                 Request::SnapshotChunk(bytes) => append_chunk(&mut partial, bytes).await,
-                Request::SnapshotEnd {
-                    vote,
-                    meta,
-                    bytes,
-                    checksum,
-                } => {
+                Request::SnapshotEnd { vote, meta, bytes, checksum } => {
                     let expected = (bytes, checksum);
                     self.finish(partial.take(), vote, meta, expected).await
                 }

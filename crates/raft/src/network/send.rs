@@ -61,12 +61,7 @@ pub(super) async fn send_snapshot(
     for pending_ack in in_flight {
         wait_for_ack(pending_ack).await?;
     }
-    let end = Request::SnapshotEnd {
-        vote,
-        meta: snapshot.meta,
-        bytes,
-        checksum,
-    };
+    let end = Request::SnapshotEnd { vote, meta: snapshot.meta, bytes, checksum };
     let timed_out = "timed out waiting for the snapshot to be installed";
     match await_response(link.call(&end), INSTALL_TIMEOUT, timed_out).await? {
         Response::SnapshotEnd(response) => Ok(response),

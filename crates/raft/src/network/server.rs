@@ -159,11 +159,7 @@ impl Server {
         };
         let info = self.service.server_info();
         let sign = |cluster| challenge.sign(cluster, self.id, &info);
-        Ok(Welcome::Identity {
-            proof: cluster.map(sign).transpose()?,
-            info,
-            initialized,
-        })
+        Ok(Welcome::Identity { proof: cluster.map(sign).transpose()?, info, initialized })
     }
 
     async fn serve_requests(
@@ -204,11 +200,7 @@ impl Server {
         // Membership is checked by address, not by the claimed id, so that a peer outside the
         // cluster cannot use up the members' permits.
         let is_member = self.service.is_member(address);
-        let limiter = if is_member {
-            &self.members
-        } else {
-            &self.non_members
-        };
+        let limiter = if is_member { &self.members } else { &self.non_members };
         let too_many = |_| {
             let text = format!("too many connections from {address}");
             Rejection(RejectReason::Crowded, text)

@@ -94,11 +94,9 @@ impl Dialler {
         let purpose = Purpose::Identity(challenge);
         let handshaken = self.handshake(address, Some(id), purpose).await?;
         let (info, initialized, proof) = match handshaken.welcome {
-            Handshake::Supported(Welcome::Identity {
-                info,
-                initialized,
-                proof,
-            }) => (info, initialized, proof),
+            Handshake::Supported(Welcome::Identity { info, initialized, proof }) => {
+                (info, initialized, proof)
+            }
             other => {
                 let rejected = check_welcome(&other, &handshaken.hello).err();
                 let text = rejected.unwrap_or_else(|| "the response has no identity".to_owned());
@@ -155,12 +153,7 @@ impl Dialler {
             return Err(dial_error(address, text));
         };
         let welcome = response.map_err(|error| dial_error(address, error))?;
-        Ok(HandshakenConnection {
-            reader,
-            writer,
-            hello,
-            welcome,
-        })
+        Ok(HandshakenConnection { reader, writer, hello, welcome })
     }
 }
 
@@ -168,21 +161,19 @@ impl Dialler {
 /// failed.
 fn check_welcome(handshake_response: &Handshake<Welcome>, hello: &Hello) -> Result<bool, String> {
     match handshake_response {
-        Handshake::OtherVersion(version) => Err(format!(
-            "that server uses Raft protocol version {version}, this one {VERSION}"
-        )),
+        Handshake::OtherVersion(version) => {
+            Err(format!("that server uses Raft protocol version {version}, this one {VERSION}"))
+        }
         Handshake::Supported(Welcome::Rejected(reason)) => Err(format!("rejected: {reason}")),
-        Handshake::Supported(Welcome::Accepted {
-            id,
-            cluster,
-            initialized,
-        }) => match (hello.to, hello.cluster, cluster) {
-            (Some(to), _, _) if to != *id => Err(format!("that is server {id}, not {to}")),
-            (_, Some(ours), Some(theirs)) if ours != *theirs => Err(format!(
-                "that server is in cluster {theirs:032x}, this one in {ours:032x}"
-            )),
-            _ => Ok(*initialized),
-        },
+        Handshake::Supported(Welcome::Accepted { id, cluster, initialized }) => {
+            match (hello.to, hello.cluster, cluster) {
+                (Some(to), _, _) if to != *id => Err(format!("that is server {id}, not {to}")),
+                (_, Some(ours), Some(theirs)) if ours != *theirs => {
+                    Err(format!("that server is in cluster {theirs:032x}, this one in {ours:032x}"))
+                }
+                _ => Ok(*initialized),
+            }
+        }
         Handshake::Supported(Welcome::Identity { .. }) => {
             Err("the server sent an identity that was not requested".to_owned())
         }

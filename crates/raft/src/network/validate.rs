@@ -51,10 +51,7 @@ pub(super) fn validate_request(
 ) -> io::Result<()> {
     // The validator is built lazily, since reading the log position takes a lock that not every
     // request needs.
-    let validator = || Validator {
-        id: from,
-        local: service.log_position(),
-    };
+    let validator = || Validator { id: from, local: service.log_position() };
     match (purpose, request) {
         (Purpose::Log | Purpose::Heartbeats, Request::Append(request)) => {
             validator().check_append(request)

@@ -94,19 +94,11 @@ fn confirm_alone(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
     if !(metrics.state.is_leader() && is_pair && applicants.contains_key(&other)) {
         return None;
     }
-    Some(Confirmation {
-        leader: metrics.vote,
-        entry: metrics.last_log_index?,
-    })
+    Some(Confirmation { leader: metrics.vote, entry: metrics.last_log_index? })
 }
 
 async fn admit(core: &Core, id: ServerId, admission: Admission) {
-    let membership = core
-        .openraft
-        .metrics()
-        .borrow_watched()
-        .membership_config
-        .clone();
+    let membership = core.openraft.metrics().borrow_watched().membership_config.clone();
     // The server may have been removed meanwhile.
     let Some(peer) = membership.get_node(&id) else {
         return;

@@ -44,12 +44,7 @@ async fn run(core: Core) {
 
 /// Returns the servers that respond to this server as their leader, and know its address.
 fn expected_callers(core: &Core) -> BTreeSet<ServerId> {
-    let membership_id = *core
-        .openraft
-        .metrics()
-        .borrow_watched()
-        .membership_config
-        .log_id();
+    let membership_id = *core.openraft.metrics().borrow_watched().membership_config.log_id();
     let membership_index = membership_id.map(|id| Index(id.index));
     let contacts = core.contacts().into_iter();
     contacts

@@ -45,8 +45,7 @@ impl PeerService for Node {
         if let Err(incarnation) = self.core.vote_guard.check_leader(&leader, has_committed) {
             return Ok(AppendResponse::NotAdmitted(incarnation));
         }
-        self.validate_entries(&request)
-            .inspect_err(|error| self.report_rejection(error))?;
+        self.validate_entries(&request).inspect_err(|error| self.report_rejection(error))?;
         let has_entries = !request.entries.is_empty();
         let response = self.core.openraft.append_entries(request).await;
         let response = AppendResponse::from(response.map_err(node_failure)?);
@@ -59,9 +58,7 @@ impl PeerService for Node {
             *self.core.last_heard.lock() = Some(clock::now());
         }
         if response == AppendResponse::Success && !self.core.vote_guard.is_complete() {
-            self.check_caught_up(&leader, last)
-                .await
-                .map_err(node_failure)?;
+            self.check_caught_up(&leader, last).await.map_err(node_failure)?;
         }
         Ok(response)
     }
@@ -123,10 +120,7 @@ impl PeerService for Node {
     ) -> Result<SnapshotResponse, NodeFailure> {
         let valid = self.validate_snapshot(&vote, &meta, &image).await;
         valid.inspect_err(|_| SnapshotStore::discard(&image))?;
-        let snapshot = SnapshotWithMeta {
-            meta,
-            snapshot: image.clone(),
-        };
+        let snapshot = SnapshotWithMeta { meta, snapshot: image.clone() };
         let raft = &self.core.openraft;
         let installed = raft.install_full_snapshot(vote, snapshot).await;
         // `validate_snapshot` cached the decoded state, and the image may be a temporary file. Free
@@ -143,9 +137,7 @@ impl PeerService for Node {
     }
 
     fn report_rejection(&self, error: &dyn Error) {
-        self.core
-            .problems
-            .report(Problem::CannotFollow(error.to_string()));
+        self.core.problems.report(Problem::CannotFollow(error.to_string()));
     }
 
     async fn transfer_leadership(
@@ -179,10 +171,7 @@ impl PeerService for Node {
         let results = self.inbox.submit(commands).await;
         // The follower responds to its callers only once it has applied their commands.
         self.core.lease.await_commit(*self.core.applied.borrow());
-        results
-            .into_iter()
-            .map(|result| result.map_err(to_propose_error))
-            .collect()
+        results.into_iter().map(|result| result.map_err(to_propose_error)).collect()
     }
 
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshnessError> {
@@ -208,10 +197,7 @@ impl PeerService for Node {
     }
 
     fn server_info(&self) -> ServerInfo {
-        ServerInfo {
-            peer: self.peer.clone(),
-            leaving: self.core.leaving.load(Relaxed),
-        }
+        ServerInfo { peer: self.peer.clone(), leaving: self.core.leaving.load(Relaxed) }
     }
 
     fn log_position(&self) -> LogPosition {

@@ -176,12 +176,8 @@ impl Core {
             ids.iter().all(|id| replication.get(id) != Some(&None))
         };
         let wait = self.openraft.wait(Some(CHANGE_TIMEOUT));
-        let admitted = wait
-            .metrics(are_admitted, "the learners are admitted")
-            .await;
-        admitted
-            .map(drop)
-            .map_err(|_| change_failed("a learner has not acknowledged any entry"))
+        let admitted = wait.metrics(are_admitted, "the learners are admitted").await;
+        admitted.map(drop).map_err(|_| change_failed("a learner has not acknowledged any entry"))
     }
 
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
@@ -210,9 +206,7 @@ impl Core {
     /// Turns voters into learners, and gives those that respond a moment to learn of it. A server
     /// never receives the entry that removes it, and one that is leaving waits to lose its vote.
     async fn demote(&self, ids: &BTreeSet<ServerId>) -> Result<(), ChangeError> {
-        let entry = self
-            .commit_change(ChangeMembers::RemoveVoters(ids.clone()))
-            .await?;
+        let entry = self.commit_change(ChangeMembers::RemoveVoters(ids.clone())).await?;
         let mut responding = self.contacts();
         responding.retain(|id, contact| ids.contains(id) && contact.responsive);
         let have_entry = |metrics: &RaftMetrics<Types>| {
@@ -220,10 +214,7 @@ impl Core {
             matched.all(|(id, last)| !responding.contains_key(id) || *last >= Some(entry))
         };
         let wait = self.openraft.wait(Some(self.timers.max_silence));
-        drop(
-            wait.metrics(have_entry, "the former voters have the entry")
-                .await,
-        );
+        drop(wait.metrics(have_entry, "the former voters have the entry").await);
         Ok(())
     }
 

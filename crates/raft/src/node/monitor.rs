@@ -112,9 +112,7 @@ impl Monitor {
         let work = self.core.activity.current();
         let stuck = self.find_stuck(work);
         let is_restoring = self.restoring.lasts(work == Work::Restoring);
-        let is_refusing = self
-            .not_admitted
-            .lasts(self.core.vote_guard.awaits_admission());
+        let is_refusing = self.not_admitted.lasts(self.core.vote_guard.awaits_admission());
         // This comes before anything is logged, since writing the log may be what is stuck.
         let is_silent = self.raft_silent.0 >= STALE_CHECKS;
         self.set_stale(is_silent || stuck.is_some());
@@ -133,14 +131,8 @@ impl Monitor {
         let blocked_for = is_blocked.then(|| self.interval * self.raft_silent.0);
         let slow_write = self.log.slow_write().max(blocked_for);
         update(ProblemKind::SlowDisk, slow_write.map(Problem::SlowDisk));
-        update(
-            ProblemKind::Restoring,
-            is_restoring.then_some(Problem::Restoring),
-        );
-        update(
-            ProblemKind::NotAdmitted,
-            is_refusing.then_some(Problem::NotAdmitted),
-        );
+        update(ProblemKind::Restoring, is_restoring.then_some(Problem::Restoring));
+        update(ProblemKind::NotAdmitted, is_refusing.then_some(Problem::NotAdmitted));
     }
 
     /// Returns what is stuck, if anything is.
@@ -155,8 +147,7 @@ impl Monitor {
         let is_waiting = work == Work::Restoring || self.log.is_waiting_for_disk();
         let has_reason = is_in_disk_wait || is_waiting;
         // While only openraft waits, the thread still publishes how old the last contact is.
-        self.raft_silent
-            .record(!has_pulsed && (is_in_disk_wait || !is_waiting));
+        self.raft_silent.record(!has_pulsed && (is_in_disk_wait || !is_waiting));
 
         let is_writer_stuck = self.writer_stalled.lasts(is_same_batch && !is_in_disk_wait);
         let is_raft_stuck = self.raft_stalled.lasts(!has_pulsed && !has_reason);
@@ -181,24 +172,17 @@ impl Monitor {
         core.stuck_since.send_replace(is_stale.then_some(since));
         // A stuck Raft thread publishes no status. It does again as soon as it recovers.
         if is_stale {
-            core.status
-                .send_modify(|status| Arc::make_mut(status).mark_stuck(since));
+            core.status.send_modify(|status| Arc::make_mut(status).mark_stuck(since));
         }
     }
 
     /// With a stuck `Writer`, a leader still sends heartbeats, but completes no write.
     fn hand_over(&mut self) {
         let core = &self.core;
-        let is_handing_over = self
-            .handover
-            .as_ref()
-            .is_some_and(|task| !task.is_finished());
+        let is_handing_over = self.handover.as_ref().is_some_and(|task| !task.is_finished());
         if core.openraft.is_leader() && !is_handing_over {
             let core = core.clone();
-            self.handover = Some(
-                self.runtime
-                    .spawn(async move { core.hand_over(None).await }),
-            );
+            self.handover = Some(self.runtime.spawn(async move { core.hand_over(None).await }));
         }
     }
 }

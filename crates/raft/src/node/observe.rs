@@ -76,13 +76,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
 async fn step_down_while_disk_full(core: Core) {
     let mut log_status = core.log_status.clone();
     // The loop ends when the log drops its sender.
-    while {
-        log_status
-            .wait_for(|status| *status == LogStatus::DiskFull)
-            .await
-    }
-    .is_ok()
-    {
+    while { log_status.wait_for(|status| *status == LogStatus::DiskFull).await }.is_ok() {
         core.try_handover().await;
         // The transfer may have failed, or this server may be elected again, so keep checking.
         tokio::time::sleep(core.timers.max_silence).await;
@@ -94,15 +88,12 @@ async fn step_down_while_disk_full(core: Core) {
 async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl Fn()) {
     let raft = &core.openraft;
     loop {
-        let (total, checked) = (
-            progress.applied_bytes().total_if_large(),
-            progress.compaction_check.notified(),
-        );
+        let (total, checked) =
+            (progress.applied_bytes().total_if_large(), progress.compaction_check.notified());
         if let Some(total) = total {
             let has_waited = tokio::time::timeout(IDLE_TIME, checked).await.is_err();
-            let idle_index = has_waited
-                .then(|| progress.applied_bytes().take_idle_index(total))
-                .flatten();
+            let idle_index =
+                has_waited.then(|| progress.applied_bytes().take_idle_index(total)).flatten();
             if let Some(index) = idle_index {
                 // Otherwise one small write after the snapshot would keep the whole last segment.
                 end_segment();
@@ -132,10 +123,8 @@ async fn purge_all(core: &Core, index: Index) {
     // After any failure, the usual compaction purges these entries later.
     drop(raft.trigger().snapshot().await);
     let wait = raft.wait(Some(SNAPSHOT_WAIT));
-    let metrics = wait.metrics(
-        |it| it.snapshot.as_ref().is_some_and(|it| it.index() >= index.0),
-        "snapshot",
-    );
+    let metrics =
+        wait.metrics(|it| it.snapshot.as_ref().is_some_and(|it| it.index() >= index.0), "snapshot");
     if let Some(snapshot) = metrics.await.ok().and_then(|it| it.snapshot) {
         drop(raft.trigger().purge_log(snapshot.index()).await);
     }
@@ -156,13 +145,9 @@ fn register_gauges(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
     let help = "Index of the last applied entry";
     register_gauge("raft_applied_index", help, |status| status.applied.0);
     let help = "1 while this server is the leader, else 0";
-    register_gauge("raft_is_leader", help, |status| {
-        u64::from(status.is_leader())
-    });
+    register_gauge("raft_is_leader", help, |status| u64::from(status.is_leader()));
     let help = "1 if Raft has stopped on this server, which then serves only reads, else 0";
-    register_gauge("raft_stopped", help, |status| {
-        u64::from(status.role == Role::Stopped)
-    });
+    register_gauge("raft_stopped", help, |status| u64::from(status.role == Role::Stopped));
 }
 
 struct Observer {
@@ -217,9 +202,7 @@ impl Observer {
             return;
         };
         if cause != Fatal::Stopped {
-            self.core
-                .problems
-                .report(Problem::Stopped(cause.to_string()));
+            self.core.problems.report(Problem::Stopped(cause.to_string()));
         }
     }
 
@@ -233,10 +216,7 @@ impl Observer {
                 .observe(clock::now().saturating_duration_since(heard).as_secs_f64());
         }
         let role = (metrics.state, status.term);
-        match (
-            std::mem::replace(&mut self.role, role) != role,
-            metrics.state,
-        ) {
+        match (std::mem::replace(&mut self.role, role) != role, metrics.state) {
             (true, ServerState::Candidate) => drop(self.started.inc()),
             (true, ServerState::Leader) => drop(self.won.inc()),
             _ => {}
@@ -274,11 +254,7 @@ impl Observer {
                 let leader = leader.filter(|_| heard_within(self.core.timers.max_silence));
                 // Before bootstrap, openraft calls every server a learner.
                 let is_learner = state == ServerState::Learner && !servers.is_empty();
-                let role = if is_learner {
-                    Role::Learner
-                } else {
-                    Role::Follower
-                };
+                let role = if is_learner { Role::Learner } else { Role::Follower };
                 (role, leader.filter(|leader| *leader != self.core.id))
             }
         };

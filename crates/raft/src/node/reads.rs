@@ -46,10 +46,7 @@ impl ReadQueues {
             drop(handle.spawn(run_rounds(core.clone(), consistency, waiting)));
             queue
         };
-        Self {
-            leased: start(Consistency::Default),
-            confirmed: start(Consistency::Consistent),
-        }
+        Self { leased: start(Consistency::Default), confirmed: start(Consistency::Consistent) }
     }
 }
 
@@ -126,9 +123,7 @@ impl Core {
             return Ok(index);
         }
         let now = Clocks::now();
-        let renewal = self
-            .lease
-            .begin_renewal(now, self.quorum_acked_at(now.monotonic));
+        let renewal = self.lease.begin_renewal(now, self.quorum_acked_at(now.monotonic));
         // openraft's own lease can last too long, so it is only asked within ours.
         let policy = if consistency == Consistency::Consistent || !renewal.is_within_lease() {
             ReadPolicy::ReadIndex

@@ -130,12 +130,7 @@ async fn open(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
-    let Storage {
-        config,
-        mut log,
-        snapshots,
-        loaded,
-    } = storage;
+    let Storage { config, mut log, snapshots, loaded } = storage;
     // Publish the stored cluster id before openraft dials any server, or its handshakes would be
     // rejected.
     cluster.send_replace(log.cluster_id());
@@ -145,16 +140,12 @@ async fn open(
     let progress = ApplyProgress::new(metrics, problems.clone());
     let machine = StateMachine::start(writer, position, snapshots.clone(), progress.clone(), tasks);
     let machine = machine.map_err(StartError::Thread)?;
-    let signals = Signals {
-        lease: log.lease(),
-        ..Signals::default()
-    };
+    let signals = Signals { lease: log.lease(), ..Signals::default() };
     let raft_config = timers::config(config.multiplier, config.compaction);
     let network = network.with_signals(signals.clone());
     let raft = start_openraft(config.id, raft_config, network, &log, machine).await?;
     // A server that may be missing entries must not stand for election.
-    raft.runtime_config()
-        .elect(log.is_complete() && !log.is_left_out());
+    raft.runtime_config().elect(log.is_complete() && !log.is_left_out());
     let core = Core {
         id: config.id,
         openraft: raft,

@@ -44,12 +44,7 @@ impl Storage {
         if state.last_purged_log_id > snapshot_end {
             return Err(StartError::Log(gap_message(&config)));
         }
-        Ok(Self {
-            config,
-            log,
-            snapshots,
-            loaded,
-        })
+        Ok(Self { config, log, snapshots, loaded })
     }
 }
 
@@ -102,10 +97,7 @@ async fn restore_first_entry(log: &mut LogStore, id: ServerId) -> io::Result<()>
     if !(has_led && has_one_entry) {
         return Ok(());
     }
-    let blank = Entry {
-        log_id: LogId::new(leader, 1),
-        payload: EntryPayload::Blank,
-    };
+    let blank = Entry { log_id: LogId::new(leader, 1), payload: EntryPayload::Blank };
     log.append_durably(blank).await
 }
 

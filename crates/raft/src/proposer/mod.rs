@@ -45,9 +45,8 @@ const RESERVED_BACKLOG_BYTES: usize = 4 * MAX_COMMAND_BYTES;
 const RESERVED_QUEUE_LENGTH: usize = 256;
 
 /// The error for a command that does not fit in the backlog.
-pub(super) const BACKLOG_FULL: ProposeError = ProposeError::Backlog {
-    max_bytes: MAX_BACKLOG_BYTES,
-};
+pub(super) const BACKLOG_FULL: ProposeError =
+    ProposeError::Backlog { max_bytes: MAX_BACKLOG_BYTES };
 
 /// Limits of the proposal queue.
 #[derive(Clone, Debug, SmartDefault)]
@@ -109,9 +108,7 @@ struct Caller {
 
 impl Caller {
     fn is_cancelled(&self) -> bool {
-        self.responder
-            .as_ref()
-            .is_none_or(oneshot::Sender::is_closed)
+        self.responder.as_ref().is_none_or(oneshot::Sender::is_closed)
     }
 
     fn respond(mut self, result: Result<Outcome, SubmitError>) {
@@ -124,11 +121,7 @@ impl Caller {
 
 impl Drop for Caller {
     fn drop(&mut self) {
-        let error = if self.sent {
-            SubmitError::Unknown
-        } else {
-            SubmitError::Stopped
-        };
+        let error = if self.sent { SubmitError::Unknown } else { SubmitError::Stopped };
         if let Some(responder) = self.responder.take() {
             drop(responder.send(Err(error)));
         }
@@ -163,11 +156,7 @@ impl ForwardInbox {
         let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
             return vec![Err(SubmitError::Backlog); count];
         };
-        let forwarded = ForwardedBatch {
-            commands,
-            reservation,
-            responder,
-        };
+        let forwarded = ForwardedBatch { commands, reservation, responder };
         if self.queue.send(forwarded).await.is_err() {
             return vec![Err(SubmitError::Stopped); count];
         }
@@ -204,11 +193,7 @@ pub(super) fn start(
         core,
         metrics: ProposerMetrics::new(metrics),
     };
-    let inbox = ForwardInbox {
-        queue: inbox_queue,
-        backlog,
-        in_flight: TaskTracker::new(),
-    };
+    let inbox = ForwardInbox { queue: inbox_queue, backlog, in_flight: TaskTracker::new() };
     (proposer, inbox)
 }
 
@@ -301,17 +286,10 @@ impl Proposer {
             return Err(self.queue_full());
         }
         let (responder, outcome) = oneshot::channel();
-        let caller = Caller {
-            responder: Some(responder),
-            sent: false,
-            leader_only: context.leader_only,
-        };
+        let caller =
+            Caller { responder: Some(responder), sent: false, leader_only: context.leader_only };
         // Reject rather than wait, so that overload reaches the caller as an error.
-        let queued = self.queue.try_send(QueuedCommand {
-            command,
-            reservation,
-            caller,
-        });
+        let queued = self.queue.try_send(QueuedCommand { command, reservation, caller });
         queued.map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => self.queue_full(),
             mpsc::error::TrySendError::Closed(_) => ProposeError::NoLeader,
@@ -324,9 +302,7 @@ impl Proposer {
 
     fn queue_full(&self) -> ProposeError {
         self.metrics.rejected.inc();
-        ProposeError::Busy {
-            limit: self.max_queue_length,
-        }
+        ProposeError::Busy { limit: self.max_queue_length }
     }
 
     fn backlog_full(&self) -> ProposeError {
@@ -347,10 +323,7 @@ impl Proposer {
 pub(super) fn validate_size(command: &Bytes) -> Result<(), ProposeError> {
     match command.len() {
         ..=MAX_COMMAND_BYTES => Ok(()),
-        bytes => Err(ProposeError::TooLarge {
-            bytes,
-            limit: MAX_COMMAND_BYTES,
-        }),
+        bytes => Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES }),
     }
 }
 

@@ -11,12 +11,7 @@ use crate::{self as raft, Config, Raft};
 
 /// Returns a command that deregisters a node that does not exist.
 fn command() -> Command {
-    Command::new(
-        0,
-        vec![Operation::Deregister(Deregistration::Node(
-            "gone".parse().unwrap(),
-        ))],
-    )
+    Command::new(0, vec![Operation::Deregister(Deregistration::Node("gone".parse().unwrap()))])
 }
 
 async fn start_raft(tasks: &Tasks) -> (Raft, Reader) {
@@ -94,14 +89,10 @@ async fn full_queue_rejects_and_slow_queue_times_out() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
     let (proposer, _queued) = stalled_proposer(&raft, 1);
-    let context = RequestContext {
-        deadline: Some(Duration::from_secs(3)),
-        ..RequestContext::default()
-    };
-    let (waiting, rejected) = tokio::join!(
-        proposer.propose(&context, command()),
-        proposer.propose(&context, command())
-    );
+    let context =
+        RequestContext { deadline: Some(Duration::from_secs(3)), ..RequestContext::default() };
+    let (waiting, rejected) =
+        tokio::join!(proposer.propose(&context, command()), proposer.propose(&context, command()));
     let limit = Duration::from_secs(3);
     assert_eq!(waiting, Err(ProposeError::Deadline { limit }));
     assert_eq!(rejected, Err(ProposeError::Busy { limit: 1 }));
@@ -121,10 +112,7 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
         let outcome = proposer.propose(&context, command()).await;
         !matches!(outcome, Err(ProposeError::Backlog { .. }))
     };
-    assert_eq!(
-        [is_queued().await, is_queued().await, is_queued().await],
-        [true, true, false]
-    );
+    assert_eq!([is_queued().await, is_queued().await, is_queued().await], [true, true, false]);
     // Taking a command off the queue frees its share of the backlog.
     drop(queued.recv().await);
     assert!(is_queued().await);
@@ -142,9 +130,7 @@ async fn own_command_is_queued_while_callers_fill_the_queue_and_the_backlog() {
     let second = proposer.propose(&caller, command()).await;
     assert_eq!(second, Err(BACKLOG_FULL));
 
-    let own = proposer
-        .propose(&RequestContext::own(None), command())
-        .await;
+    let own = proposer.propose(&RequestContext::own(None), command()).await;
 
     // Nothing drains the queue, so a command that gets into it times out.
     assert!(matches!(own, Err(ProposeError::Deadline { .. })), "{own:?}");

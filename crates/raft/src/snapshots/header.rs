@@ -116,10 +116,7 @@ pub(crate) mod tests {
     /// Returns the metadata of a snapshot at `index` in term 3, with a joint membership and a
     /// learner.
     pub(crate) fn meta(index: u64) -> SnapshotMeta {
-        let leader = CommittedLeaderIdOf::<Types> {
-            term: 3,
-            node_id: ServerId(7),
-        };
+        let leader = CommittedLeaderIdOf::<Types> { term: 3, node_id: ServerId(7) };
         let peer = |name: &str, port: u16| Peer {
             name: name.to_owned(),
             address: ([127, 0, 0, 1], port).into(),
@@ -129,10 +126,8 @@ pub(crate) mod tests {
             (ServerId(8), peer("two", 2)),
             (ServerId(u128::MAX), peer("three", 3)),
         ]);
-        let configs = vec![
-            BTreeSet::from([ServerId(7), ServerId(8)]),
-            BTreeSet::from([ServerId(7)]),
-        ];
+        let configs =
+            vec![BTreeSet::from([ServerId(7), ServerId(8)]), BTreeSet::from([ServerId(7)])];
         SnapshotMeta {
             last_log_id: Some(LogId::new(leader, index)),
             last_membership: StoredMembership::new(

@@ -150,10 +150,7 @@ impl TempFile {
         let mut options = File::options();
         // The snapshot holds the same data as the log, so only the owner may read it.
         options.write(true).create(true).truncate(true).mode(0o600);
-        Ok(Self {
-            file: options.open(&path)?,
-            path: Some(path),
-        })
+        Ok(Self { file: options.open(&path)?, path: Some(path) })
     }
 }
 
@@ -195,12 +192,7 @@ impl PartialSnapshot {
     /// Creates an in-memory snapshot with no size limit.
     #[cfg(test)]
     pub(super) fn in_memory() -> Self {
-        Self {
-            sink: Sink::Memory(Vec::new()),
-            written: 0,
-            max_bytes: u64::MAX,
-            slot: None,
-        }
+        Self { sink: Sink::Memory(Vec::new()), written: 0, max_bytes: u64::MAX, slot: None }
     }
 
     /// Syncs the snapshot and returns it as complete. It keeps its temporary name until
@@ -224,9 +216,9 @@ impl PartialSnapshot {
 
     fn ensure_not_preempted(&self) -> io::Result<()> {
         match &self.slot {
-            Some(slot) if slot.preempted.load(Ordering::Relaxed) => Err(io::Error::other(
-                "a snapshot from the leader has preempted this one",
-            )),
+            Some(slot) if slot.preempted.load(Ordering::Relaxed) => {
+                Err(io::Error::other("a snapshot from the leader has preempted this one"))
+            }
             _ => Ok(()),
         }
     }

@@ -349,15 +349,10 @@ async fn retry<T: Send + 'static>(
             }
         };
         progress.metrics.snapshot_failures.inc();
-        progress
-            .problems
-            .report(Problem::SnapshotFailed(error.to_string()));
+        progress.problems.report(Problem::SnapshotFailed(error.to_string()));
         tokio::time::sleep(delay).await;
-        let max_delay = if is_disk_full(&error) {
-            MAX_DISK_FULL_RETRY_DELAY
-        } else {
-            MAX_RETRY_DELAY
-        };
+        let max_delay =
+            if is_disk_full(&error) { MAX_DISK_FULL_RETRY_DELAY } else { MAX_RETRY_DELAY };
         delay = max_delay.min(delay * 2);
     }
 }

@@ -78,10 +78,7 @@ impl ApplyThread {
     /// An entry cannot be applied; nothing of the batch is published.
     pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
         // Two hand-offs between threads cost several times as much as a small write.
-        let sizes = batch
-            .iter()
-            .filter_map(|it| it.command.as_ref())
-            .map(Bytes::len);
+        let sizes = batch.iter().filter_map(|it| it.command.as_ref()).map(Bytes::len);
         if batch.len() <= MAX_INLINE_ENTRIES && sizes.sum::<usize>() <= MAX_INLINE_BYTES {
             let commands = decode_all(&batch)?;
             if commands.iter().all(|(_, command)| command.is_quick()) {
@@ -97,8 +94,7 @@ impl ApplyThread {
     /// The state is not newer than the current one.
     pub(super) async fn install(&self, index: Index, state: State) -> io::Result<()> {
         let state = Box::new(state);
-        self.call(|reply| Work::Install(index, state, reply))
-            .await?
+        self.call(|reply| Work::Install(index, state, reply)).await?
     }
 
     /// Returns the applied state, or `None` if the thread has exited.
@@ -115,12 +111,8 @@ impl ApplyThread {
 
 /// Decodes the commands of a batch. This comes first, so that a bad entry leaves nothing applied.
 fn decode_all(batch: &[CommittedEntry]) -> io::Result<Vec<(Index, Command)>> {
-    let commands = batch
-        .iter()
-        .filter_map(|it| Some((it.index, it.command.as_ref()?)));
-    commands
-        .map(|(index, bytes)| Ok((index, decode(index, bytes)?)))
-        .collect()
+    let commands = batch.iter().filter_map(|it| Some((it.index, it.command.as_ref()?)));
+    commands.map(|(index, bytes)| Ok((index, decode(index, bytes)?))).collect()
 }
 
 #[derive(Debug)]

@@ -15,10 +15,7 @@ impl Cluster {
         let is_complete = |server: &TestServer| {
             !server.status().log_incomplete && server.reader.applied() >= index
         };
-        eventually("all logs are complete", async || {
-            self.servers.iter().all(is_complete)
-        })
-        .await;
+        eventually("all logs are complete", async || self.servers.iter().all(is_complete)).await;
     }
 }
 

@@ -28,16 +28,9 @@ pub(super) fn large_command(bytes: usize) -> Command {
         definition: None,
         passthrough: None,
     };
-    let registration = Registration {
-        node,
-        skip_node_update: false,
-        service: None,
-        checks: vec![check],
-    };
-    Command::new(
-        rand::random(),
-        vec![Operation::Register(Box::new(registration))],
-    )
+    let registration =
+        Registration { node, skip_node_update: false, service: None, checks: vec![check] };
+    Command::new(rand::random(), vec![Operation::Register(Box::new(registration))])
 }
 
 #[tokio::test]
@@ -52,10 +45,7 @@ async fn a_few_large_entries_trigger_compaction() {
     while raft.metrics().borrow_watched().purged.is_none() {
         assert!(written < 100, "nothing is purged");
         let outcome = leader.raft.propose(&context, large_command(3 << 20)).await;
-        assert!(
-            matches!(outcome, Ok(Outcome::Applied { .. })),
-            "{outcome:?}"
-        );
+        assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");
         written += 1;
     }
     assert!(

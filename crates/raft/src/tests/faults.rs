@@ -16,15 +16,10 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     let old_leader = cluster.leader().await.id();
     let before = cluster.leader().await.write().await;
     cluster.network.isolate(old_leader);
-    let (others, isolated): (Vec<_>, Vec<_>) = cluster
-        .servers
-        .iter()
-        .partition(|server| server.id() != old_leader);
+    let (others, isolated): (Vec<_>, Vec<_>) =
+        cluster.servers.iter().partition(|server| server.id() != old_leader);
     let isolated = isolated[0];
-    eventually("the isolated leader steps down", async || {
-        !isolated.status().is_leader()
-    })
-    .await;
+    eventually("the isolated leader steps down", async || !isolated.status().is_leader()).await;
     eventually("another server becomes the leader", async || {
         others.iter().any(|server| server.status().is_leader())
     })
@@ -41,20 +36,12 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     assert_eq!(confirmed, Err(FreshnessError::NoLeader));
     assert_eq!(written, Err(ProposeError::NoLeader));
     // The isolated server still serves stale reads.
-    let stale = isolated
-        .raft
-        .wait_until_fresh(Consistency::Stale)
-        .await
-        .unwrap();
+    let stale = isolated.raft.wait_until_fresh(Consistency::Stale).await.unwrap();
     assert!((before..index).contains(&stale));
     assert_eq!(isolated.status().leader, None);
     cluster.network.heal();
     cluster.converge().await;
-    let isolated = cluster
-        .servers
-        .iter()
-        .find(|server| server.id() == old_leader)
-        .unwrap();
+    let isolated = cluster.servers.iter().find(|server| server.id() == old_leader).unwrap();
     assert!(isolated.write().await > index);
     cluster.stop().await;
 }
@@ -83,19 +70,12 @@ async fn follower_cut_off_from_the_leader_does_not_disrupt_it() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
-    let cut_off = cluster
-        .servers
-        .iter()
-        .find(|server| server.id() != leader)
-        .unwrap();
+    let cut_off = cluster.servers.iter().find(|server| server.id() != leader).unwrap();
     cluster.network.cut(leader, cut_off.id());
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
     assert_eq!(cut_off.status().leader, None);
     let current_leader = cluster.leader().await;
-    assert_eq!(
-        (current_leader.id(), current_leader.status().term),
-        (leader, term)
-    );
+    assert_eq!((current_leader.id(), current_leader.status().term), (leader, term));
     current_leader.write().await;
     cluster.network.heal();
     cluster.converge().await;
@@ -113,11 +93,7 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
             cluster.network.cut(server.id(), old);
         }
     }
-    let others: Vec<_> = cluster
-        .servers
-        .iter()
-        .filter(|server| server.id() != old)
-        .collect();
+    let others: Vec<_> = cluster.servers.iter().filter(|server| server.id() != old).collect();
     eventually("another server becomes the leader", async || {
         others.iter().any(|server| server.status().is_leader())
     })
@@ -137,11 +113,7 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
 async fn follower_that_lacks_purged_entries_gets_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
-    let lagging = cluster
-        .servers
-        .iter()
-        .position(|server| server.id() != leader)
-        .unwrap();
+    let lagging = cluster.servers.iter().position(|server| server.id() != leader).unwrap();
     let id = cluster.servers[lagging].id();
     cluster.network.isolate(id);
     let leader = cluster.leader().await;
@@ -154,10 +126,7 @@ async fn follower_that_lacks_purged_entries_gets_a_snapshot() {
     openraft.trigger().snapshot().await.unwrap();
     let waiter = openraft.wait(Some(TIMEOUT));
     waiter
-        .metrics(
-            |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
-            "snapshot",
-        )
+        .metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= position), "snapshot")
         .await
         .unwrap();
     openraft.trigger().purge_log(position).await.unwrap();
@@ -218,9 +187,7 @@ async fn leader_that_takes_no_calls_hands_over() {
     cluster.network.block_calls(other, leader);
 
     let handed_over = tokio::time::timeout(Duration::from_secs(10), cluster.successor_of(leader));
-    handed_over
-        .await
-        .expect("the leader hands over within 10 s");
+    handed_over.await.expect("the leader hands over within 10 s");
     cluster.server(one).write().await;
     cluster.server(other).write().await;
     cluster.stop().await;
@@ -236,10 +203,7 @@ async fn one_follower_that_cannot_call_the_leader_is_reported() {
     cluster.network.block_calls(blocked, leader);
 
     let problem = Problem::CannotBeCalled(cluster.server(blocked).config.peer.name.clone());
-    eventually("the leader reports it", async || {
-        raft.problems().contains(&problem)
-    })
-    .await;
+    eventually("the leader reports it", async || raft.problems().contains(&problem)).await;
     let contacts = raft.contacts();
     assert!(contacts[&blocked].cannot_call && !contacts[&other].cannot_call);
     cluster.network.heal();
@@ -290,15 +254,8 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
     }
     let successor = cluster.successor_of(deposed).await;
     let snapshot_end = successor.write().await;
-    for server in cluster
-        .servers
-        .iter()
-        .filter(|server| server.id() != deposed)
-    {
-        eventually("the entry is applied", async || {
-            server.reader.applied() >= snapshot_end
-        })
-        .await;
+    for server in cluster.servers.iter().filter(|server| server.id() != deposed) {
+        eventually("the entry is applied", async || server.reader.applied() >= snapshot_end).await;
         compact(server).await;
     }
     assert!(old.status().last_log > snapshot_end);
@@ -306,10 +263,7 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
     cluster.network.heal();
 
     let index = successor.write().await;
-    eventually("the deposed leader follows", async || {
-        old.reader.applied() >= index
-    })
-    .await;
+    eventually("the deposed leader follows", async || old.reader.applied() >= index).await;
     assert_eq!(cluster.network.snapshots(), 1);
     cluster.stop().await;
 }
@@ -331,25 +285,14 @@ async fn follower_reports_the_backlog_of_the_leader_as_such() {
     let writer = leader.block_writer().await;
     let context = RequestContext::default();
     let large = || super::compaction::large_command(3 << 20);
-    let mut pending: FuturesUnordered<_> = (0..22)
-        .map(|_| leader.raft.propose(&context, large()))
-        .collect();
+    let mut pending: FuturesUnordered<_> =
+        (0..22).map(|_| leader.raft.propose(&context, large())).collect();
     let first = pending.next().await.unwrap();
-    assert!(
-        matches!(first, Err(ProposeError::Backlog { .. })),
-        "{first:?}"
-    );
+    assert!(matches!(first, Err(ProposeError::Backlog { .. })), "{first:?}");
 
-    let forwarded = cluster
-        .server(follower)
-        .raft
-        .propose(&context, large())
-        .await;
+    let forwarded = cluster.server(follower).raft.propose(&context, large()).await;
 
-    assert!(
-        matches!(forwarded, Err(ProposeError::Backlog { .. })),
-        "{forwarded:?}"
-    );
+    assert!(matches!(forwarded, Err(ProposeError::Backlog { .. })), "{forwarded:?}");
     drop((pending, writer));
     cluster.stop().await;
 }

@@ -150,10 +150,7 @@ async fn run_schedule(seed: u64) -> OperationCounts {
     let size = if random.random_bool(0.5) { 3 } else { 5 };
     let configs = (1..=size).map(|number| Config {
         hold_timeout: HOLD_TIMEOUT,
-        queue_limits: QueueLimits {
-            deadline: DEADLINE,
-            ..QueueLimits::default()
-        },
+        queue_limits: QueueLimits { deadline: DEADLINE, ..QueueLimits::default() },
         ..config(number, None)
     });
     let cluster = Cluster::from_configs(configs.collect()).await;
@@ -169,13 +166,7 @@ async fn run_schedule(seed: u64) -> OperationCounts {
             tokio::time::sleep(delay).await;
             execute(server, key, operation).await
         };
-        client(
-            number,
-            &keys[number % KEYS],
-            random,
-            || running.get(),
-            run_operation,
-        )
+        client(number, &keys[number % KEYS], random, || running.get(), run_operation)
     });
     let clients = join_all(clients.collect::<Vec<_>>());
     let faults = async {

@@ -20,17 +20,10 @@ async fn leader_transfers_leadership() {
     let old = cluster.leader().await.id();
     let earlier_index = cluster.leader().await.write().await;
     assert!(cluster.leader().await.raft.step_down().await);
-    let old = cluster
-        .servers
-        .iter()
-        .find(|server| server.id() == old)
-        .unwrap();
+    let old = cluster.servers.iter().find(|server| server.id() == old).unwrap();
     assert!(!old.status().is_leader());
     assert!(old.write().await > earlier_index);
-    assert!(
-        old.raft.step_down().await,
-        "a follower has nothing to step down from"
-    );
+    assert!(old.raft.step_down().await, "a follower has nothing to step down from");
     cluster.stop().await;
 }
 
@@ -84,10 +77,7 @@ async fn server_is_added_promoted_updated_and_removed() {
     let second = TestServer::start(config(2, None), &network).await.unwrap();
     let (id, peer) = (second.id(), second.config.peer.clone());
     // Only the leader can change the membership.
-    let rejected = second
-        .raft
-        .change_membership(MembershipChange::Promote([id].into()))
-        .await;
+    let rejected = second.raft.change_membership(MembershipChange::Promote([id].into())).await;
     assert_eq!(rejected, Err(ChangeError::NotLeader));
     let leader = cluster.leader().await;
     let change = |change| leader.raft.change_membership(change);
@@ -95,51 +85,29 @@ async fn server_is_added_promoted_updated_and_removed() {
     // A server must be added as a learner before it can be promoted.
     let unknown = change(MembershipChange::Promote([id].into())).await;
     assert!(matches!(unknown, Err(ChangeError::Failed(_))));
-    change(MembershipChange::AddLearner(id, peer.clone()))
-        .await
-        .unwrap();
-    eventually("the learner catches up", async || {
-        second.reader.applied() >= index
-    })
-    .await;
+    change(MembershipChange::AddLearner(id, peer.clone())).await.unwrap();
+    eventually("the learner catches up", async || second.reader.applied() >= index).await;
     eventually("the server knows that it is a learner", async || {
         second.status().role == Role::Learner
     })
     .await;
-    eventually("the leader sees its match index", async || {
-        matched(leader, id) >= Some(index)
-    })
-    .await;
-    change(MembershipChange::Promote([id].into()))
-        .await
-        .unwrap();
-    eventually("the learner becomes a voter", async || {
-        second.status().role == Role::Follower
-    })
-    .await;
-    let moved = Peer {
-        name: "moved".to_owned(),
-        address: ([127, 0, 0, 2], 8300).into(),
-    };
-    change(MembershipChange::Update(id, moved.clone()))
-        .await
-        .unwrap();
+    eventually("the leader sees its match index", async || matched(leader, id) >= Some(index))
+        .await;
+    change(MembershipChange::Promote([id].into())).await.unwrap();
+    eventually("the learner becomes a voter", async || second.status().role == Role::Follower)
+        .await;
+    let moved = Peer { name: "moved".to_owned(), address: ([127, 0, 0, 2], 8300).into() };
+    change(MembershipChange::Update(id, moved.clone())).await.unwrap();
     let knows_new_address = |server: &TestServer| {
         let status = server.status();
-        status
-            .servers
-            .iter()
-            .any(|server| server.peer == moved && server.voter)
+        status.servers.iter().any(|server| server.peer == moved && server.voter)
     };
     eventually("both know the new address", async || {
         knows_new_address(leader) && knows_new_address(&second)
     })
     .await;
     change(MembershipChange::Remove([id].into())).await.unwrap();
-    eventually("the server is removed", async || {
-        leader.status().servers.len() == 1
-    })
-    .await;
+    eventually("the server is removed", async || leader.status().servers.len() == 1).await;
     leader.write().await;
     // The last voter cannot be removed.
     let remove_leader = MembershipChange::Remove([leader.id()].into());
@@ -155,10 +123,8 @@ async fn cluster_can_be_bootstrapped_only_once() {
     cluster.leader().await.write().await;
     cluster.converge().await;
     for server in &cluster.servers {
-        eventually("the server knows all members", async || {
-            server.status().servers.len() == 3
-        })
-        .await;
+        eventually("the server knows all members", async || server.status().servers.len() == 3)
+            .await;
         assert!(server.status().is_initialized());
         let servers = BTreeMap::from([(server.id(), server.config.peer.clone())]);
         let bootstrapped = server.raft.bootstrap(servers).await;
@@ -176,9 +142,8 @@ async fn cluster_size_is_limited() {
         let learner = MembershipChange::AddLearner(ServerId(number), peer.clone());
         assert_eq!(leader.raft.change_membership(learner).await, Ok(()));
     }
-    let rejected = leader
-        .raft
-        .change_membership(MembershipChange::AddLearner(ServerId(65), peer.clone()));
+    let rejected =
+        leader.raft.change_membership(MembershipChange::AddLearner(ServerId(65), peer.clone()));
     let text = rejected.await.unwrap_err().to_string();
     assert_eq!(text, "a cluster has at most 64 servers");
     // An existing member can still be added again.
@@ -195,23 +160,14 @@ async fn server_that_was_never_reached_has_no_match_index() {
     let (id, peer) = (second.id(), second.config.peer.clone());
     network.isolate(id);
     let leader = cluster.leader().await;
-    let added = leader
-        .raft
-        .change_membership(MembershipChange::AddLearner(id, peer))
-        .await;
+    let added = leader.raft.change_membership(MembershipChange::AddLearner(id, peer)).await;
     assert_eq!(added, Ok(()));
     let index = leader.write().await;
     assert_eq!(matched(leader, id), None);
     network.heal();
-    eventually("the learner catches up", async || {
-        matched(leader, id) >= Some(index)
-    })
-    .await;
+    eventually("the learner catches up", async || matched(leader, id) >= Some(index)).await;
     // The learner applies the entry only after it learns that the entry is committed.
-    eventually("the learner applies the entry", async || {
-        second.reader.applied() >= index
-    })
-    .await;
+    eventually("the learner applies the entry", async || second.reader.applied() >= index).await;
     cluster.stop().await;
 }
 
@@ -252,30 +208,15 @@ async fn interrupted_change_can_be_completed() {
         let status = server.status();
         !status.joint_consensus && status.servers.iter().filter(|server| server.voter).count() == 3
     };
-    let rejected = second
-        .raft
-        .change_membership(MembershipChange::LeaveJoint)
-        .await;
+    let rejected = second.raft.change_membership(MembershipChange::LeaveJoint).await;
     assert_eq!(rejected, Err(ChangeError::NotLeader));
-    assert_eq!(
-        leader
-            .raft
-            .change_membership(MembershipChange::LeaveJoint)
-            .await,
-        Ok(())
-    );
+    assert_eq!(leader.raft.change_membership(MembershipChange::LeaveJoint).await, Ok(()));
     eventually("joint consensus ends with three voters", async || {
         has_three_voters(leader) && has_three_voters(&second)
     })
     .await;
     // With no change in progress, `LeaveJoint` has no effect.
-    assert_eq!(
-        leader
-            .raft
-            .change_membership(MembershipChange::LeaveJoint)
-            .await,
-        Ok(())
-    );
+    assert_eq!(leader.raft.change_membership(MembershipChange::LeaveJoint).await, Ok(()));
     assert!(has_three_voters(leader) && leader.write().await > index);
     second.stop().await;
     third.stop().await;

@@ -35,9 +35,7 @@ impl TempDir {
 
     /// Returns the configurations of `count` servers, each with its own subdirectory for data.
     fn configs(&self, count: u128) -> Vec<Config> {
-        (1..=count)
-            .map(|number| config(number, Some(self.0.join(number.to_string()))))
-            .collect()
+        (1..=count).map(|number| config(number, Some(self.0.join(number.to_string())))).collect()
     }
 }
 
@@ -65,9 +63,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
 fn command(node: &str) -> Command {
     Command::new(
         rand::random(),
-        vec![Operation::Deregister(Deregistration::Node(
-            node.parse().unwrap(),
-        ))],
+        vec![Operation::Deregister(Deregistration::Node(node.parse().unwrap()))],
     )
 }
 
@@ -102,13 +98,7 @@ impl TestServer {
         let raft = crate::node::start(storage, writer, transport, &metrics, &tasks);
         let raft = raft.await?;
         network.connect(&raft.node);
-        Ok(Self {
-            raft,
-            reader,
-            tasks,
-            config,
-            metrics,
-        })
+        Ok(Self { raft, reader, tasks, config, metrics })
     }
 
     fn id(&self) -> ServerId {
@@ -163,10 +153,7 @@ async fn compact(server: &TestServer) {
     openraft.trigger().snapshot().await.unwrap();
     let waiter = openraft.wait(Some(TIMEOUT));
     waiter
-        .metrics(
-            |metrics| metrics.snapshot.is_some_and(|id| id.index >= position),
-            "snapshot",
-        )
+        .metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= position), "snapshot")
         .await
         .unwrap();
     openraft.trigger().purge_log(position).await.unwrap();
@@ -196,10 +183,7 @@ fn config(number: u128, directory: Option<PathBuf>) -> Config {
     Config {
         source: None,
         id: ServerId(number),
-        peer: Peer {
-            name: format!("s{number}"),
-            address: ([127, 0, 0, 1], 8300).into(),
-        },
+        peer: Peer { name: format!("s{number}"), address: ([127, 0, 0, 1], 8300).into() },
         directory,
         multiplier: 1,
         compaction: CompactionConfig::default(),
@@ -220,9 +204,7 @@ impl Cluster {
     async fn from_configs(configs: Vec<Config>) -> Self {
         let mut cluster = Self::without_bootstrap(configs).await;
         let servers = cluster.servers.iter().map(|server| &server.config);
-        let servers = servers
-            .map(|config| (config.id, config.peer.clone()))
-            .collect();
+        let servers = servers.map(|config| (config.id, config.peer.clone())).collect();
         let first = cluster.servers.first().unwrap();
         first.raft.bootstrap(servers).await.unwrap();
         cluster.leader().await;
@@ -307,10 +289,7 @@ async fn any_server_accepts_writes_and_reads() {
     let leader = cluster.leader().await.id();
     let mut last = Index(0);
     for server in &cluster.servers {
-        eventually("all know the leader", async || {
-            server.status().leader == Some(leader)
-        })
-        .await;
+        eventually("all know the leader", async || server.status().leader == Some(leader)).await;
         let index = server.write().await;
         assert!(index > last);
         last = index;
@@ -325,12 +304,7 @@ async fn any_server_accepts_writes_and_reads() {
     }
     cluster.converge().await;
     let term = cluster.servers[0].status().term;
-    assert!(
-        cluster
-            .servers
-            .iter()
-            .all(|server| server.status().term == term)
-    );
+    assert!(cluster.servers.iter().all(|server| server.status().term == term));
     cluster.stop().await;
 }
 

@@ -27,10 +27,7 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let mut first = StoppedServer::open(&data_dir("1")).await.unwrap();
     assert_eq!((first.id(), first.servers().len()), (ServerId(1), 3));
     assert!(first.last_term_and_index().1 >= index.0);
-    assert_eq!(
-        first.force_new_cluster(None).await.unwrap(),
-        configs[0].peer
-    );
+    assert_eq!(first.force_new_cluster(None).await.unwrap(), configs[0].peer);
     first.close().await;
     let second = StoppedServer::open(&data_dir("2")).await.unwrap();
     let aside = second.move_aside().unwrap();
@@ -39,10 +36,8 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
 
     let [first, second, third] = configs.try_into().unwrap();
     let first = TestServer::start(first, &network).await.unwrap();
-    eventually("the recovered server becomes the leader", async || {
-        first.status().is_leader()
-    })
-    .await;
+    eventually("the recovered server becomes the leader", async || first.status().is_leader())
+        .await;
     assert_eq!(first.status().servers.len(), 1);
     assert!(first.write().await > index);
     let second = TestServer::start(second, &network).await.unwrap();
@@ -56,10 +51,7 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     // It stands down on the proof that every server of the new cluster has, and on no other.
     let proofs = second.raft.recovery_proofs();
     assert_eq!(proofs, first.raft.recovery_proofs());
-    third
-        .raft
-        .stand_down_if_replaced(RecoveryProof::replacing(7))
-        .await;
+    third.raft.stand_down_if_replaced(RecoveryProof::replacing(7)).await;
     assert!(!third.raft.is_left_out());
     for server in [&first, &third] {
         server.raft.stand_down_if_replaced(proofs[0]).await;
@@ -69,13 +61,8 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
         server.stop().await;
     }
 
-    let third = TestServer::start(third.stop().await, &network)
-        .await
-        .unwrap();
-    eventually("the server stands down again", async || {
-        third.status().role == Role::Stopped
-    })
-    .await;
+    let third = TestServer::start(third.stop().await, &network).await.unwrap();
+    eventually("the server stands down again", async || third.status().role == Role::Stopped).await;
     assert_eq!(third.raft.problems(), [Problem::LeftOut]);
     assert!(third.reader.applied() >= index);
 
@@ -137,15 +124,9 @@ async fn cluster_starts_again_without_an_entry_that_no_server_can_apply() {
     let mut stopped = StoppedServer::open(&data_dir).await.unwrap();
     for index in [0, 1_000] {
         let refused = stopped.force_new_cluster(Some(index)).await;
-        assert!(
-            matches!(refused, Err(RecoverError::NotDiscardable { .. })),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(RecoverError::NotDiscardable { .. })), "{refused:?}");
     }
-    stopped
-        .force_new_cluster(Some(unusable_index))
-        .await
-        .unwrap();
+    stopped.force_new_cluster(Some(unusable_index)).await.unwrap();
     stopped.close().await;
 
     let mut cluster = Cluster::without_bootstrap(vec![config]).await;

@@ -45,14 +45,7 @@ async fn lone_restarted_server_serves_stale_reads() {
     configs[0].hold_timeout = Duration::from_millis(200);
     let cluster = Cluster::without_bootstrap(configs).await;
     let server = &cluster.servers[0];
-    assert!(
-        server
-            .raft
-            .wait_until_fresh(Consistency::Stale)
-            .await
-            .unwrap()
-            >= last_index
-    );
+    assert!(server.raft.wait_until_fresh(Consistency::Stale).await.unwrap() >= last_index);
     assert!(server.reader.applied() >= last_index);
     assert_eq!(server.propose().await, Err(ProposeError::NoLeader));
     let fresh = server.raft.wait_until_fresh(Consistency::Default).await;
@@ -129,24 +122,14 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     let mut configs = cluster.stop().await;
     let wiped_config = configs.iter().find(|config| config.id == wiped).unwrap();
     std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
-    let position = configs
-        .iter()
-        .position(|config| config.id == leader)
-        .unwrap();
+    let position = configs.iter().position(|config| config.id == leader).unwrap();
     let up_to_date = configs.remove(position);
     let mut cluster = Cluster::without_bootstrap(configs).await;
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(
-        cluster
-            .servers
-            .iter()
-            .all(|server| !server.status().is_leader())
-    );
+    assert!(cluster.servers.iter().all(|server| !server.status().is_leader()));
     // With the up-to-date server, there is a majority again.
-    let started = TestServer::start(up_to_date, &cluster.network)
-        .await
-        .unwrap();
+    let started = TestServer::start(up_to_date, &cluster.network).await.unwrap();
     cluster.servers.push(started);
     let new_leader = cluster.leader().await;
     assert_eq!(new_leader.id(), leader);
@@ -176,12 +159,7 @@ async fn partial_log_request(config: &Config) -> AppendEntriesRequest<Types> {
     log.close();
     drop(log);
     assert!(tasks.stop(TIMEOUT).await);
-    AppendEntriesRequest {
-        vote,
-        prev_log_id: None,
-        entries,
-        leader_commit: last_log_id,
-    }
+    AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: last_log_id }
 }
 
 /// Like the previous test, but the server that lost its log gets part of it back and then restarts.
@@ -233,19 +211,14 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     let mut servers = cluster.servers.iter();
     assert!(servers.all(|server| !server.status().is_leader()));
-    let started = TestServer::start(up_to_date, &cluster.network)
-        .await
-        .unwrap();
+    let started = TestServer::start(up_to_date, &cluster.network).await.unwrap();
     cluster.servers.push(started);
     let new_leader = cluster.leader().await;
     assert_eq!(new_leader.id(), leader);
     assert!(new_leader.write().await > last_index);
     cluster.converge().await;
     let restored = &cluster.servers[1];
-    eventually("the server has the complete log", async || {
-        !restored.status().log_incomplete
-    })
-    .await;
+    eventually("the server has the complete log", async || !restored.status().log_incomplete).await;
     let restored = cluster.stop_server(restored.id()).await;
     cluster.network.isolate(restored.id);
     cluster.start_server(restored).await;
@@ -265,21 +238,14 @@ async fn leader_resends_entries_to_a_follower_that_lost_its_log() {
     cluster.converge().await;
     let leader = cluster.leader().await.id();
     let mut positions = 0..cluster.servers.len();
-    let position = positions
-        .find(|position| cluster.servers[*position].id() != leader)
-        .unwrap();
+    let position = positions.find(|position| cluster.servers[*position].id() != leader).unwrap();
     let config = cluster.servers.remove(position).stop().await;
     std::fs::remove_dir_all(config.directory.as_ref().unwrap()).unwrap();
     let started = TestServer::start(config, &cluster.network).await.unwrap();
     cluster.servers.push(started);
     let last_index = cluster.leader().await.write().await;
     cluster.converge().await;
-    assert!(
-        cluster
-            .servers
-            .iter()
-            .all(|server| server.reader.applied() >= last_index)
-    );
+    assert!(cluster.servers.iter().all(|server| server.reader.applied() >= last_index));
     cluster.stop().await;
 }
 
@@ -290,20 +256,12 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
     let last_index = server.write().await;
     let openraft = &server.raft.node.core.openraft;
     let has_metric = |text: &str| server.metrics.to_prometheus().contains(text);
-    assert!(
-        has_metric("raft_stopped 0"),
-        "{}",
-        server.metrics.to_prometheus()
-    );
+    assert!(has_metric("raft_stopped 0"), "{}", server.metrics.to_prometheus());
     // Write to openraft directly, to get bytes into the log that do not decode as a command.
     let unreadable = Proposal(bytes::Bytes::from_static(b"of a newer release"));
     assert!(openraft.client_write(unreadable).await.is_err());
     eventually("Raft stops", async || server.status().role == Role::Stopped).await;
-    assert!(
-        has_metric("raft_stopped 1"),
-        "{}",
-        server.metrics.to_prometheus()
-    );
+    assert!(has_metric("raft_stopped 1"), "{}", server.metrics.to_prometheus());
     eventually("the cause is reported", async || {
         matches!(server.raft.problems()[..], [Problem::Stopped(_)])
     })

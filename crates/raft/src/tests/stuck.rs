@@ -9,10 +9,7 @@ use super::*;
 const MONITOR_INTERVAL: Duration = Duration::from_millis(200);
 
 async fn start_watched(count: u128) -> Cluster {
-    let watched = |number| Config {
-        monitor_interval: MONITOR_INTERVAL,
-        ..config(number, None)
-    };
+    let watched = |number| Config { monitor_interval: MONITOR_INTERVAL, ..config(number, None) };
     let mut cluster = Cluster::from_configs((1..=count).map(watched).collect()).await;
     cluster.leader().await.write().await;
     cluster
@@ -40,42 +37,28 @@ async fn stuck_raft_thread_fails_requests_until_it_recovers() {
     wait_until_reported(server, "the Raft thread").await;
     let read = server.raft.wait_until_fresh(Consistency::Default).await;
     assert_eq!(read, Err(FreshnessError::NoLeader));
-    let applied = server
-        .raft
-        .wait_until_fresh(Consistency::Stale)
-        .await
-        .unwrap();
+    let applied = server.raft.wait_until_fresh(Consistency::Stale).await.unwrap();
 
     drop(blocker);
     eventually("the server recovers", async || {
         server.raft.problems().is_empty() && server.status().is_leader()
     })
     .await;
-    assert_eq!(
-        server.write().await,
-        applied.next(),
-        "the failed write is not applied"
-    );
+    assert_eq!(server.write().await, applied.next(), "the failed write is not applied");
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn answers_are_stale_before_a_silent_raft_thread_counts_as_stuck() {
     // The longer interval leaves seconds between the two.
-    let config = Config {
-        monitor_interval: 3 * MONITOR_INTERVAL,
-        ..config(1, None)
-    };
+    let config = Config { monitor_interval: 3 * MONITOR_INTERVAL, ..config(1, None) };
     let mut cluster = Cluster::from_configs(vec![config]).await;
     let server = cluster.leader().await;
     let (blocker, block) = Blocker::new();
 
     server.raft.node.runtime.spawn(async { block() });
 
-    eventually("the answers are stale", async || {
-        server.status().leader_lost
-    })
-    .await;
+    eventually("the answers are stale", async || server.status().leader_lost).await;
     assert!(!server.raft.is_stuck());
     drop(blocker);
     eventually("the server recovers", async || server.status().is_leader()).await;
@@ -92,10 +75,7 @@ async fn leader_with_a_stuck_writer_hands_over() {
     let context = RequestContext::default();
     let written = server.raft.propose(&context, large_command(1 << 20)).await;
 
-    assert!(
-        matches!(written, Err(ProposeError::Deadline { .. })),
-        "{written:?}"
-    );
+    assert!(matches!(written, Err(ProposeError::Deadline { .. })), "{written:?}");
     wait_until_reported(server, "the thread that applies writes").await;
     cluster.successor_of(leader).await;
     cluster.server(follower).write().await;

@@ -91,13 +91,7 @@ impl MemoryBudget {
 impl<S: AsyncRead + Unpin> ValueReader<S> {
     /// Creates a reader for `stream`.
     pub(super) fn new(stream: S, budget: MemoryBudget) -> Self {
-        Self {
-            stream,
-            buffer: Vec::new(),
-            scanner: None,
-            budget,
-            reservation: None,
-        }
+        Self { stream, buffer: Vec::new(), scanner: None, budget, reservation: None }
     }
 
     /// Reads the next value, up to the given size limit. Returns `None` if the stream ends between
@@ -112,9 +106,7 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         loop {
             // Scan for the end of one value. The scanner lives in `self`, so that a cancelled read
             // resumes without rescanning.
-            let scanner = self
-                .scanner
-                .get_or_insert_with(|| Scanner::new(1, max_bytes));
+            let scanner = self.scanner.get_or_insert_with(|| Scanner::new(1, max_bytes));
             if let Some(value_len) = scanner.advance(&self.buffer)? {
                 self.scanner = None;
                 // Bytes past the end of the value belong to the next one.
@@ -220,11 +212,7 @@ impl RequestHeader {
             b"Seq" => sequence = reader.unsigned()?,
             b"ServiceMethod" => method = read_string_lossy(&mut reader)?,
         });
-        Ok(Self {
-            method,
-            sequence,
-            is_own_query,
-        })
+        Ok(Self { method, sequence, is_own_query })
     }
 
     /// Appends the encoded header to `out`.
@@ -252,11 +240,7 @@ impl ResponseHeader {
             b"Seq" => sequence = reader.unsigned()?,
             b"ServiceMethod" => method = read_string_lossy(&mut reader)?,
         });
-        Ok(Self {
-            error,
-            method,
-            sequence,
-        })
+        Ok(Self { error, method, sequence })
     }
 
     /// Appends the encoded header to `out`.

@@ -31,11 +31,7 @@ impl Tree {
             Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => Self::Bytes(reader.bytes()?.into()),
             Some(0x90..=0x9f | 0xdc | 0xdd) => {
                 let count = reader.array()?;
-                Self::Array(
-                    (0..count)
-                        .map(|_| Self::read(reader))
-                        .collect::<Result<_, _>>()?,
-                )
+                Self::Array((0..count).map(|_| Self::read(reader)).collect::<Result<_, _>>()?)
             }
             Some(0x80..=0x8f | 0xde | 0xdf) => {
                 let count = reader.map()?;
@@ -90,10 +86,7 @@ fn recorded_calls() -> Vec<RecordedCall> {
         }
         let entries: Vec<Json> =
             serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-        for entry in entries
-            .iter()
-            .filter(|it| it["method"] != "SNAPSHOT(first byte 05)")
-        {
+        for entry in entries.iter().filter(|it| it["method"] != "SNAPSHOT(first byte 05)") {
             calls.push(RecordedCall {
                 request: decode_hex(&entry["request_hex"]),
                 response: decode_hex(&entry["response_hex"]),
@@ -200,17 +193,10 @@ async fn reading_a_value_byte_by_byte_is_cancel_safe() {
 #[tokio::test]
 async fn oversized_announced_length_is_rejected_immediately() {
     // The headers of a string, a map and an array, each with a length of 2^32 - 1.
-    for hostile in [
-        b"\xdb\xff\xff\xff\xff",
-        b"\xdf\xff\xff\xff\xff",
-        b"\xdd\xff\xff\xff\xff",
-    ] {
+    for hostile in [b"\xdb\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdd\xff\xff\xff\xff"] {
         let mut incoming = value_reader(hostile);
         let result = incoming.next_value(1_024).await;
-        assert!(matches!(
-            result,
-            Err(FrameError::Value(ReadError::Limit { .. }))
-        ));
+        assert!(matches!(result, Err(FrameError::Value(ReadError::Limit { .. }))));
         assert!(incoming.buffer.capacity() < 1_024);
     }
 }
@@ -226,9 +212,7 @@ async fn eof_inside_a_value_is_an_error() {
 
 #[tokio::test]
 async fn values_decode_the_same_for_any_chunk_size() {
-    let call = recorded_calls()
-        .into_iter()
-        .max_by_key(|it| it.response.len());
+    let call = recorded_calls().into_iter().max_by_key(|it| it.response.len());
     let bytes = call.unwrap().response;
     for chunk_size in [1, 2, 3, 7, 100, 4_095, 4_097] {
         let (mut writer, reader) = tokio::io::duplex(chunk_size);
@@ -278,16 +262,10 @@ async fn large_value_waits_for_memory_but_small_value_does_not() {
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
     let mut first = ValueReader::new(&long[..20_000], budget.clone());
     // The first reader gets no more data, and keeps its reservation.
-    assert!(matches!(
-        first.next_value(1 << 20).await,
-        Err(FrameError::Io(_))
-    ));
+    assert!(matches!(first.next_value(1 << 20).await, Err(FrameError::Io(_))));
     let mut second = ValueReader::new(&long[..], budget.clone());
     let started = herald_base::clock::now();
-    assert!(matches!(
-        second.next_value(1 << 20).await,
-        Err(FrameError::Memory)
-    ));
+    assert!(matches!(second.next_value(1 << 20).await, Err(FrameError::Memory)));
     assert_eq!(started.elapsed(), MEMORY_TIMEOUT);
     // A first read needs no budget, so small values still get through.
     let mut small = ValueReader::new(&long[..5], budget.clone());
@@ -324,10 +302,7 @@ fn headers_tolerate_missing_and_unknown_keys() {
     let header = RequestHeader::read(b"\x82\xa1x\x92\x01\x02\xa3Seq\x07").unwrap();
     assert_eq!((header.method.as_str(), header.sequence), ("", 7));
     // Nil decodes as an empty header.
-    assert_eq!(
-        ResponseHeader::read(b"\xc0").unwrap(),
-        ResponseHeader::default()
-    );
+    assert_eq!(ResponseHeader::read(b"\xc0").unwrap(), ResponseHeader::default());
     // An array is not a header.
     assert!(RequestHeader::read(b"\x93\x01\x02\x03").is_err());
 }

@@ -259,11 +259,7 @@ async fn accept_loop(socket: TcpListener, server: Arc<Server>, limits: Arc<Limit
 /// Serves a connection in its own task, or closes it if its address has too many.
 fn admit(connection: TcpStream, peer: SocketAddr, server: &Arc<Server>, limits: &Arc<Limits>) {
     let Some(admission) = limits.admit(peer.ip()) else {
-        server
-            .metrics
-            .rejected
-            .with([RejectReason::ClientConnections.into()])
-            .inc();
+        server.metrics.rejected.with([RejectReason::ClientConnections.into()]).inc();
         let reason = "the per-address limit is reached (limits.rpc_max_conns_per_client, lower if \
                       ulimit -n is low); agents there cannot reach this server";
         server.warn_rejected(peer, reason);

@@ -56,11 +56,7 @@ impl CallLimits {
             CallClass::Blocking => config.max_blocking_queries,
             CallClass::OwnBlocking => MAX_OWN_BLOCKING_QUERIES,
         };
-        Self {
-            class,
-            max_calls,
-            servers: Mutex::default(),
-        }
+        Self { class, max_calls, servers: Mutex::default() }
     }
 
     /// Returns a permit for a call to `server`.
@@ -78,9 +74,7 @@ impl CallLimits {
             // This fails only if the semaphore is closed, which it never is.
             permits.acquire_owned().await.ok()
         };
-        permit.ok_or(CallError::TooManyQueries {
-            limit: self.max_calls,
-        })
+        permit.ok_or(CallError::TooManyQueries { limit: self.max_calls })
     }
 
     fn for_server(&self, server: SocketAddr) -> Arc<Semaphore> {

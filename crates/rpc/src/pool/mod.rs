@@ -206,9 +206,7 @@ impl Pool {
         // The call is counted here rather than in `Inner::call`, so that the liveness pings of the
         // module `probe` are not counted.
         inner.metrics.calls.inc();
-        let outcome = inner
-            .call(server, &self.limits, method, body, deadline)
-            .await;
+        let outcome = inner.call(server, &self.limits, method, body, deadline).await;
         outcome.inspect_err(|error| {
             inner.metrics.failures.with([error.into()]).inc();
         })
@@ -220,9 +218,7 @@ impl Pool {
     /// [`CallError::Connect`].
     pub async fn dial_snapshot(&self, server: SocketAddr) -> Result<SnapshotClient, CallError> {
         let connection = self.inner.connect(server, protocol::SNAPSHOT).await;
-        connection
-            .map(SnapshotClient)
-            .map_err(|source| CallError::Connect { server, source })
+        connection.map(SnapshotClient).map_err(|source| CallError::Connect { server, source })
     }
 
     /// Calls `Status.Ping` on `server`.
@@ -306,11 +302,7 @@ impl Inner {
             _ => Err(dial::timeout_error(server.address)),
         };
         let (mux, stream) = opened.map_err(|error| server.connect_error(error))?;
-        Ok(Checkout {
-            mux,
-            stream,
-            _permit: permit,
-        })
+        Ok(Checkout { mux, stream, _permit: permit })
     }
 
     async fn open_stream(
@@ -386,10 +378,7 @@ impl Inner {
     async fn dial(&self, server: SocketAddr) -> io::Result<Opener> {
         let connection = self.connect(server, protocol::MUX).await?;
         // Accept no inbound streams: only the client opens them.
-        let settings = Settings {
-            max_streams: 0,
-            ..self.config.mux.clone()
-        };
+        let settings = Settings { max_streams: 0, ..self.config.mux.clone() };
         Ok(Opener::start(connection, settings, &self.tasks))
     }
 
@@ -421,10 +410,7 @@ impl Inner {
 
 impl ServerState {
     fn connect_error(&self, source: io::Error) -> CallError {
-        CallError::Connect {
-            server: self.address,
-            source,
-        }
+        CallError::Connect { server: self.address, source }
     }
 
     fn is_connected(&self) -> bool {

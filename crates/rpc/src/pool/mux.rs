@@ -64,11 +64,7 @@ impl Mux {
         Self {
             opener,
             sequence: AtomicU64::new(0),
-            state: Mutex::new(State {
-                idle: Vec::new(),
-                in_flight: 0,
-                idle_since: clock::now(),
-            }),
+            state: Mutex::new(State { idle: Vec::new(), in_flight: 0, idle_since: clock::now() }),
             opening: Arc::new(Semaphore::new(MAX_OPENING_STREAMS)),
             own_opening: Arc::new(Semaphore::new(MAX_OPENING_STREAMS)),
             _gauge: gauge,
@@ -90,16 +86,9 @@ impl Mux {
         budget: &MemoryBudget,
     ) -> io::Result<CallStream> {
         if let Some(reader) = self.take_idle_stream() {
-            return Ok(CallStream {
-                reader,
-                opening_permit: None,
-            });
+            return Ok(CallStream { reader, opening_permit: None });
         }
-        let opening = if class.is_own() {
-            &self.own_opening
-        } else {
-            &self.opening
-        };
+        let opening = if class.is_own() { &self.own_opening } else { &self.opening };
         let permit = Arc::clone(opening).acquire_owned().await;
         Ok(CallStream {
             opening_permit: Some(permit.map_err(io::Error::other)?),

@@ -28,17 +28,11 @@ struct TestPool {
 impl TestPool {
     fn new(config: PoolConfig) -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
-        Self {
-            pool: Pool::new(config, &metrics, &tasks),
-            metrics,
-            tasks,
-        }
+        Self { pool: Pool::new(config, &metrics, &tasks), metrics, tasks }
     }
 
     async fn call(&self, server: SocketAddr, method: &str) -> CallOutcome {
-        self.pool
-            .call(server, method, EMPTY_REQUEST, far_deadline())
-            .await
+        self.pool.call(server, method, EMPTY_REQUEST, far_deadline()).await
     }
 
     /// Makes `count` concurrent calls.
@@ -47,8 +41,7 @@ impl TestPool {
         for _ in 0..count {
             let pool = self.pool.clone();
             calls.spawn(async move {
-                pool.call(server, "Test.Echo", EMPTY_REQUEST, far_deadline())
-                    .await
+                pool.call(server, "Test.Echo", EMPTY_REQUEST, far_deadline()).await
             });
         }
         calls.join_all().await
@@ -64,10 +57,7 @@ impl TestPool {
     fn park(&self, server: SocketAddr) {
         let pool = self.pool.clone();
         self.tasks.spawn(async move {
-            drop(
-                pool.call(server, "Test.Park", EMPTY_REQUEST, far_deadline())
-                    .await,
-            );
+            drop(pool.call(server, "Test.Park", EMPTY_REQUEST, far_deadline()).await);
         });
     }
 }
@@ -75,10 +65,7 @@ impl TestPool {
 /// Asserts that the paused clock is at `point`, allowing for timer rounding.
 fn assert_clock_at(point: Instant) {
     let over = clock::now().checked_duration_since(point);
-    assert!(
-        over.is_some_and(|it| it < Duration::from_millis(50)),
-        "{over:?}"
-    );
+    assert!(over.is_some_and(|it| it < Duration::from_millis(50)), "{over:?}");
 }
 
 fn small_config() -> PoolConfig {
@@ -97,10 +84,7 @@ async fn silent_server() -> (TcpListener, SocketAddr, TestPool) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tls = Tls::load(&TlsConfig::default(), "server.dc1.consul").unwrap();
-    let config = PoolConfig {
-        tls: Some(tls),
-        ..PoolConfig::default()
-    };
+    let config = PoolConfig { tls: Some(tls), ..PoolConfig::default() };
     (listener, address, TestPool::new(config))
 }
 
@@ -118,9 +102,7 @@ async fn separate_limits_share_a_connection_without_blocking_each_other() {
 
     // The parked calls hold all permits of their own pool, so another call through it times out.
     let soon = clock::now() + Duration::from_millis(50);
-    let call = client
-        .pool
-        .call(server.address, "Test.Echo", EMPTY_REQUEST, soon);
+    let call = client.pool.call(server.address, "Test.Echo", EMPTY_REQUEST, soon);
     let error = call.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error:?}");
     assert_eq!(server.stats().connections, 1);
@@ -134,16 +116,11 @@ async fn blocking_query_beyond_the_limit_fails_instead_of_waiting() {
     for _ in 0..300 {
         client.park(server.address);
     }
-    server
-        .wait_for(|stats| stats.count("Test.Park") == 300)
-        .await;
+    server.wait_for(|stats| stats.count("Test.Park") == 300).await;
 
     let error = client.call(server.address, "Test.Echo").await.unwrap_err();
 
-    assert!(
-        matches!(error, CallError::TooManyQueries { limit: 300 }),
-        "{error:?}"
-    );
+    assert!(matches!(error, CallError::TooManyQueries { limit: 300 }), "{error:?}");
     client.pool = client.pool.for_class(CallClass::OwnBlocking);
     client.call(server.address, "Test.Echo").await.unwrap();
 }
@@ -167,10 +144,7 @@ async fn own_call_passes_the_streams_that_wait_for_the_server_to_accept_others()
 
     let own = client.pool.for_class(CallClass::OwnShort);
     client.tasks.spawn(async move {
-        drop(
-            own.call(address, "Test.Echo", EMPTY_REQUEST, far_deadline())
-                .await,
-        );
+        drop(own.call(address, "Test.Echo", EMPTY_REQUEST, far_deadline()).await);
     });
 
     while count(&received, "Test.Echo") == 0 {
@@ -184,10 +158,7 @@ async fn connections_use_the_configured_source_address() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = listener.local_addr().unwrap();
     let source = IpAddr::from([127, 0, 0, 77]);
-    let client = TestPool::new(PoolConfig {
-        source: Some(source),
-        ..PoolConfig::default()
-    });
+    let client = TestPool::new(PoolConfig { source: Some(source), ..PoolConfig::default() });
     client.park(server);
     let accepted = tokio::time::timeout(TIMEOUT, listener.accept()).await;
     let (_, peer) = accepted.unwrap().unwrap();
@@ -205,9 +176,7 @@ async fn sequential_calls_reuse_one_stream() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     for number in 0..20_u8 {
         let body = [number];
-        let outcome = client
-            .pool
-            .call(server.address, "Test.Echo", &body, far_deadline());
+        let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline());
         assert_eq!(outcome.await.unwrap(), body);
     }
     let stats = server.stats();
@@ -222,9 +191,7 @@ async fn large_response_arrives_intact() {
     // A msgpack string of 2 MiB.
     let mut body = vec![0xdb, 0, 0x20, 0, 0];
     body.resize(body.len() + (2 << 20), b'x');
-    let outcome = client
-        .pool
-        .call(server.address, "Test.Echo", &body, far_deadline());
+    let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline());
     assert!(outcome.await.unwrap() == body);
     // The response's memory is released even though the stream is retained.
     assert_eq!(server.stats().streams, 1);
@@ -233,17 +200,12 @@ async fn large_response_arrives_intact() {
 
 #[tokio::test]
 async fn oversized_response_breaks_the_stream() {
-    let config = PoolConfig {
-        max_response_bytes: 1_000,
-        ..small_config()
-    };
+    let config = PoolConfig { max_response_bytes: 1_000, ..small_config() };
     let (server, client) = (TestServer::start().await, TestPool::new(config));
     // A msgpack string of 4 KiB.
     let mut body = vec![0xda, 0x10, 0];
     body.resize(body.len() + 0x1000, b'x');
-    let outcome = client
-        .pool
-        .call(server.address, "Test.Echo", &body, far_deadline());
+    let outcome = client.pool.call(server.address, "Test.Echo", &body, far_deadline());
     let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
     server.wait_for(|stats| stats.reset == 1).await;
@@ -289,14 +251,9 @@ async fn timed_out_call_resets_its_stream() {
     pause();
     let limit = Duration::from_secs(5);
     let deadline = clock::now() + limit;
-    let outcome = client
-        .pool
-        .call(server.address, "Test.Park", EMPTY_REQUEST, deadline);
+    let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, deadline);
     let error = outcome.await.unwrap_err();
-    assert!(
-        matches!(error, CallError::Deadline(it) if it == limit),
-        "{error}"
-    );
+    assert!(matches!(error, CallError::Deadline(it) if it == limit), "{error}");
     assert_clock_at(deadline);
     resume();
     server.wait_for(|stats| stats.reset == 1).await;
@@ -339,9 +296,7 @@ async fn callers_share_a_dial_and_its_failure() {
 async fn timeout_while_dialling_is_a_connect_error() {
     let (_listener, address, client) = silent_server().await;
     let deadline = clock::now() + Duration::from_secs(3);
-    let outcome = client
-        .pool
-        .call(address, "Test.Echo", EMPTY_REQUEST, deadline);
+    let outcome = client.pool.call(address, "Test.Echo", EMPTY_REQUEST, deadline);
     let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     assert_clock_at(deadline);
@@ -351,9 +306,7 @@ async fn timeout_while_dialling_is_a_connect_error() {
 async fn nothing_is_sent_after_the_deadline() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     client.call(server.address, "Test.Echo").await.unwrap();
-    let outcome = client
-        .pool
-        .call(server.address, "Test.Park", EMPTY_REQUEST, clock::now());
+    let outcome = client.pool.call(server.address, "Test.Park", EMPTY_REQUEST, clock::now());
     let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     client.call(server.address, "Test.Echo").await.unwrap();
@@ -369,9 +322,7 @@ async fn callers_share_one_new_connection() {
     }
     assert_eq!(server.stats().connections, 1);
     // By default, the pool keeps at most 32 idle streams. The others were closed or reset.
-    server
-        .wait_for(|stats| stats.streams - stats.finished - stats.reset <= 32)
-        .await;
+    server.wait_for(|stats| stats.streams - stats.finished - stats.reset <= 32).await;
 }
 
 #[tokio::test]
@@ -386,9 +337,7 @@ async fn calls_over_the_limit_wait_for_a_permit() {
     }
     pause();
     let deadline = clock::now() + Duration::from_secs(3);
-    let outcome = client
-        .pool
-        .call(server.address, "Test.Echo", EMPTY_REQUEST, deadline);
+    let outcome = client.pool.call(server.address, "Test.Echo", EMPTY_REQUEST, deadline);
     let error = outcome.await.unwrap_err();
     assert!(matches!(error, CallError::Connect { .. }), "{error}");
     assert_clock_at(deadline);
@@ -405,10 +354,7 @@ async fn calls_over_the_limit_wait_for_a_permit() {
     // Stopping the tasks ends the parked calls, which frees both permits. It stops the mux too, so
     // the next call fails instead of waiting.
     client.tasks.stopping().cancel();
-    tokio::time::timeout(TIMEOUT, next)
-        .await
-        .unwrap()
-        .unwrap_err();
+    tokio::time::timeout(TIMEOUT, next).await.unwrap().unwrap_err();
 }
 
 #[tokio::test]
@@ -533,9 +479,7 @@ async fn stream_with_an_extra_response_is_not_reused() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     let first = client.call(server.address, "Test.Twice").await;
     assert_eq!(first.unwrap(), EMPTY_REQUEST);
-    let outcome = client
-        .pool
-        .call(server.address, "Test.Echo", &[7], far_deadline());
+    let outcome = client.pool.call(server.address, "Test.Echo", &[7], far_deadline());
     assert_eq!(outcome.await.unwrap(), [7]);
     assert_eq!(server.stats().streams, 2);
 }
@@ -549,11 +493,7 @@ async fn pools_of_one_agent_share_metrics() {
         outcome.await.unwrap();
     }
     let text = metrics.to_openmetrics();
-    assert_eq!(
-        text.matches("herald_rpc_client_calls_total 2").count(),
-        1,
-        "{text}"
-    );
+    assert_eq!(text.matches("herald_rpc_client_calls_total 2").count(), 1, "{text}");
 }
 
 #[tokio::test]
@@ -561,16 +501,9 @@ async fn unused_servers_are_forgotten() {
     let (server, client) = (TestServer::start().await, TestPool::new(small_config()));
     client.call(server.address, "Test.Echo").await.unwrap();
     for _ in 0..10 {
-        client
-            .call(unused_address().await, "Test.Echo")
-            .await
-            .unwrap_err();
+        client.call(unused_address().await, "Test.Echo").await.unwrap_err();
     }
     let mut known: Vec<_> = client.pool.inner.servers.lock().keys().copied().collect();
     known.retain(|it| *it != server.address);
-    assert_eq!(
-        known.len(),
-        1,
-        "only the last unused server should remain: {known:?}"
-    );
+    assert_eq!(known.len(), 1, "only the last unused server should remain: {known:?}");
 }

@@ -64,9 +64,7 @@ impl Rotation {
     /// Updates the servers from gossip. New ones are inserted at random positions and missing ones
     /// are removed.
     pub fn set(&self, servers: &[SocketAddr]) {
-        let Order {
-            current, preferred, ..
-        } = &mut *self.lock();
+        let Order { current, preferred, .. } = &mut *self.lock();
         current.retain(|server| servers.contains(server));
         preferred.retain(|server| servers.contains(server));
         for server in servers {
@@ -196,12 +194,7 @@ pub struct Caller {
 impl Caller {
     /// Creates a caller that uses `pool`.
     pub fn new(pool: Pool, rotation: Arc<Rotation>, policy: RotatePolicy) -> Self {
-        Self {
-            pool,
-            rotation,
-            policy,
-            is_blocking: false,
-        }
+        Self { pool, rotation, policy, is_blocking: false }
     }
 
     /// Returns a caller for blocking queries that must not miss a change. It shares this caller's
@@ -211,10 +204,7 @@ impl Caller {
     /// starts when a server first reports that it has no leader, not when the call starts.
     #[must_use]
     pub fn blocking(&self) -> Self {
-        Self {
-            is_blocking: true,
-            ..self.clone()
-        }
+        Self { is_blocking: true, ..self.clone() }
     }
 
     /// Spawns a task that restores the preferred order every two to three minutes, and rotates past
@@ -251,8 +241,7 @@ impl Caller {
         body: &[u8],
         deadline: Instant,
     ) -> Result<Vec<u8>, CallerError> {
-        self.call_with(method, || Cow::Borrowed(body), deadline)
-            .await
+        self.call_with(method, || Cow::Borrowed(body), deadline).await
     }
 
     /// Like [`Caller::call`], but builds the request again for each attempt, since a blocking query

@@ -38,22 +38,13 @@ impl TestCaller {
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
         let rotation = Arc::new(rotation(servers));
         // Replace the random order with the order of `servers`.
-        *rotation.lock() = Order {
-            first_changed: false,
-            current: servers.to_vec(),
-            preferred: servers.to_vec(),
-        };
-        Self {
-            caller: Caller::new(pool, rotation, RotatePolicy::ExceptRejections),
-            metrics,
-            tasks,
-        }
+        *rotation.lock() =
+            Order { first_changed: false, current: servers.to_vec(), preferred: servers.to_vec() };
+        Self { caller: Caller::new(pool, rotation, RotatePolicy::ExceptRejections), metrics, tasks }
     }
 
     async fn call(&self, method: &str) -> Result<Vec<u8>, CallerError> {
-        self.caller
-            .call(method, EMPTY_REQUEST, far_deadline())
-            .await
+        self.caller.call(method, EMPTY_REQUEST, far_deadline()).await
     }
 
     fn order(&self) -> Vec<SocketAddr> {
@@ -113,27 +104,14 @@ fn only_a_server_that_reaches_no_leader_is_left_after_its_error() {
     for (message, rotates) in [
         ("No cluster leader", true),
         ("rpc error making call: No cluster leader", true),
-        (
-            "rpc error getting client: failed to get conn: refused",
-            true,
-        ),
+        ("rpc error getting client: failed to get conn: refused", true),
         ("RPC rate limit exceeded: details", false),
         ("ACL not found", false),
-        (
-            "Permission denied: lacks 'key:read' on \"No cluster leader\"",
-            false,
-        ),
+        ("Permission denied: lacks 'key:read' on \"No cluster leader\"", false),
     ] {
         let error = CallError::Remote(message.to_owned());
-        assert_eq!(
-            RotatePolicy::ExceptRejections.rotates_on(&error),
-            rotates,
-            "{message}"
-        );
-        assert!(
-            !RotatePolicy::ConnectionErrors.rotates_on(&error),
-            "{message}"
-        );
+        assert_eq!(RotatePolicy::ExceptRejections.rotates_on(&error), rotates, "{message}");
+        assert!(!RotatePolicy::ConnectionErrors.rotates_on(&error), "{message}");
     }
 }
 
@@ -154,15 +132,9 @@ fn retry_delay_never_passes_the_deadline_for_finding_a_leader() {
     let start = clock::now();
     let wait_deadline = start + LEADER_WAIT;
     assert_eq!(retry_delay(start, wait_deadline, 0.0), Some(Duration::ZERO));
-    assert_eq!(
-        retry_delay(start, wait_deadline, 1.0),
-        Some(Duration::from_micros(437_500))
-    );
+    assert_eq!(retry_delay(start, wait_deadline, 1.0), Some(Duration::from_micros(437_500)));
     let late = start + Duration::from_millis(6_900);
-    assert_eq!(
-        retry_delay(late, wait_deadline, 0.1),
-        Some(Duration::from_micros(43_750))
-    );
+    assert_eq!(retry_delay(late, wait_deadline, 0.1), Some(Duration::from_micros(43_750)));
     assert_eq!(retry_delay(late, wait_deadline, 0.9), None);
     assert_eq!(retry_delay(wait_deadline, wait_deadline, 0.0), None);
 }
@@ -209,15 +181,9 @@ async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
     for is_blocking in [false, true] {
         let server = TestServer::start().await;
         let base = TestCaller::new(&[server.address]);
-        let caller = Caller {
-            is_blocking,
-            ..base.caller.clone()
-        };
-        let mut call = Box::pin(caller.call(
-            "Test.Elects",
-            EMPTY_REQUEST,
-            clock::now() + 10 * LEADER_WAIT,
-        ));
+        let caller = Caller { is_blocking, ..base.caller.clone() };
+        let mut call =
+            Box::pin(caller.call("Test.Elects", EMPTY_REQUEST, clock::now() + 10 * LEADER_WAIT));
         // Start the call, then let the 7 s wait for a leader elapse before it gets its first
         // response.
         assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
@@ -246,10 +212,7 @@ async fn relayed_call_does_not_wait_for_a_leader_again() {
     let server = TestServer::start().await;
     let base = TestCaller::new(&[server.address]);
     // `ConnectionErrors` is the policy for calls that the server forwards to another server.
-    let relay = Caller {
-        policy: RotatePolicy::ConnectionErrors,
-        ..base.caller.clone()
-    };
+    let relay = Caller { policy: RotatePolicy::ConnectionErrors, ..base.caller.clone() };
     let call = relay.call("Test.NoLeader", EMPTY_REQUEST, far_deadline());
     call.await.unwrap_err();
     assert_eq!(server.stats().count("Test.NoLeader"), 1);
@@ -262,48 +225,31 @@ async fn no_leader_error_is_returned_before_the_deadline() {
     let deadline = clock::now() + Duration::from_secs(2);
     let outcome = client.caller.call("Test.NoLeader", EMPTY_REQUEST, deadline);
     let error = outcome.await.unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "rpc error making call: No cluster leader"
-    );
+    assert_eq!(error.to_string(), "rpc error making call: No cluster leader");
     assert!(clock::now() < deadline);
     // The two servers are tried alternately, several times each: the mean delay between attempts is
     // only 219 ms.
     let (first, second) = (first.stats().calls.len(), second.stats().calls.len());
-    assert!(
-        first >= 2 && first.abs_diff(second) <= 1,
-        "{first} {second}"
-    );
+    assert!(first >= 2 && first.abs_diff(second) <= 1, "{first} {second}");
 }
 
 #[tokio::test]
 async fn unreachable_servers_are_skipped() {
     let server = TestServer::start().await;
-    let client = TestCaller::new(&[
-        unused_address().await,
-        unused_address().await,
-        server.address,
-    ]);
+    let client = TestCaller::new(&[unused_address().await, unused_address().await, server.address]);
     client.call("Test.Echo").await.unwrap();
     assert_eq!(client.order()[0], server.address);
 }
 
 #[tokio::test]
 async fn unreachable_servers_are_tried_once_each() {
-    let servers = [
-        unused_address().await,
-        unused_address().await,
-        unused_address().await,
-    ];
+    let servers = [unused_address().await, unused_address().await, unused_address().await];
     let client = TestCaller::new(&servers);
     let error = client.call("Test.Echo").await.unwrap_err();
     let names_last_server = matches!(&error, CallerError::Call(CallError::Connect { server, .. }) if *server == servers[2]);
     assert!(names_last_server, "{error}");
     let text = client.metrics.to_openmetrics();
-    assert!(
-        text.contains("herald_rpc_client_dials_failed_total 3"),
-        "{text}"
-    );
+    assert!(text.contains("herald_rpc_client_dials_failed_total 3"), "{text}");
     assert_eq!(client.order(), servers);
 }
 
@@ -313,26 +259,14 @@ async fn possibly_executed_call_is_not_retried() {
     let client = TestCaller::new(&[first.address, second.address]);
     // `Test.Cut` makes the server close the connection after it has received the call.
     let error = client.call("Test.Cut").await.unwrap_err();
-    assert!(
-        matches!(error, CallerError::Call(CallError::Broken(_))),
-        "{error}"
-    );
-    assert_eq!(
-        (first.stats().calls.len(), second.stats().calls.len()),
-        (1, 0)
-    );
+    assert!(matches!(error, CallerError::Call(CallError::Broken(_))), "{error}");
+    assert_eq!((first.stats().calls.len(), second.stats().calls.len()), (1, 0));
     // A timeout is not retried either. The second server never responds to `Test.Park`.
     let deadline = clock::now() + Duration::from_millis(300);
     let outcome = client.caller.call("Test.Park", EMPTY_REQUEST, deadline);
     let error = outcome.await.unwrap_err();
-    assert!(
-        matches!(error, CallerError::Call(CallError::Deadline(_))),
-        "{error}"
-    );
-    assert_eq!(
-        (first.stats().calls.len(), second.stats().calls.len()),
-        (1, 1)
-    );
+    assert!(matches!(error, CallerError::Call(CallError::Deadline(_))), "{error}");
+    assert_eq!((first.stats().calls.len(), second.stats().calls.len()), (1, 1));
     assert_eq!(client.order(), [first.address, second.address]);
 }
 
@@ -361,9 +295,7 @@ async fn preferred_server_is_retried_after_two_to_three_minutes() {
     tokio::time::resume();
     // The rebalancer finds that the preferred server does not respond, so the live server becomes
     // first again.
-    server
-        .wait_for(|stats| stats.count("Status.Ping") == 1)
-        .await;
+    server.wait_for(|stats| stats.count("Status.Ping") == 1).await;
     assert_eq!(client.order()[0], server.address);
 }
 
@@ -377,10 +309,7 @@ fn change_of_first_server_is_reported_once() {
     assert!(!rotation.take_first_changed());
     rotation.set(&servers);
     rotation.mark_failed(rotation.first().unwrap());
-    assert_eq!(
-        [rotation.take_first_changed(), rotation.take_first_changed()],
-        [true, false]
-    );
+    assert_eq!([rotation.take_first_changed(), rotation.take_first_changed()], [true, false]);
     rotation.restore();
     assert!(rotation.take_first_changed());
 }

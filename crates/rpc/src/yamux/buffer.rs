@@ -29,10 +29,7 @@ pub(super) struct ByteQueue {
 impl ByteQueue {
     /// Creates an empty queue that adds its length to the given counter.
     pub(super) fn new(counter: ByteCounter) -> Self {
-        Self {
-            queue: VecDeque::new(),
-            counter,
-        }
+        Self { queue: VecDeque::new(), counter }
     }
 
     /// Returns the number of queued bytes.

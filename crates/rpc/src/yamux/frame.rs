@@ -61,12 +61,7 @@ pub(super) struct Header {
 
 impl Header {
     pub(super) fn new(kind: Kind, flags: Flags, stream: u32, length: u32) -> Self {
-        Self {
-            kind,
-            flags,
-            stream,
-            length,
-        }
+        Self { kind, flags, stream, length }
     }
 
     /// Reads a header.
@@ -116,10 +111,7 @@ mod tests {
     #[test]
     fn syn_frame_is_decoded() {
         let header = Header::read([0, 1, 0, 1, 0, 0, 0, 3, 0, 0, 0, 0]).unwrap();
-        assert_eq!(
-            (header.kind, header.stream, header.length),
-            (Kind::WindowUpdate, 3, 0)
-        );
+        assert_eq!((header.kind, header.stream, header.length), (Kind::WindowUpdate, 3, 0));
         assert!(header.flags.has(Flags::SYN) && !header.flags.has(Flags::ACK));
     }
 

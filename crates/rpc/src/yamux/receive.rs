@@ -24,10 +24,7 @@ pub(super) struct FrameParser {
 impl FrameParser {
     /// Creates a parser at the start of a frame.
     pub(super) fn new() -> Self {
-        Self {
-            header: [0; HEADER_BYTES],
-            position: Position::Header(0),
-        }
+        Self { header: [0; HEADER_BYTES], position: Position::Header(0) }
     }
 
     /// Parses the received bytes and applies them to `state`. Adds newly opened streams to

@@ -51,8 +51,7 @@ impl Stream {
         &self,
         operation: impl FnOnce(&mut StreamState, bool) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        self.shared
-            .with(|state| state.with_stream(self.id, operation))
+        self.shared.with(|state| state.with_stream(self.id, operation))
     }
 }
 

@@ -484,8 +484,7 @@ impl StreamState {
         };
         Header::new(Kind::Data, flags, stream, length).write(out);
         self.send_window = self.send_window.saturating_sub(length);
-        self.unsent
-            .take(payload_len, |part| out.extend_from_slice(part));
+        self.unsent.take(payload_len, |part| out.extend_from_slice(part));
         wakes.wake(&mut self.writer);
     }
 

@@ -24,10 +24,7 @@ fn racing_writes_cannot_share_a_name_or_revive_an_object() {
     let acl = &mut Acl::default();
     let policy = |id, name, mode| put(Kind::Policy, [id, name, ""], mode);
     apply(acl, policy("1", "a", Mode::Create)).unwrap();
-    for taken in [
-        policy("1", "b", Mode::Create),
-        policy("2", "a", Mode::Create),
-    ] {
+    for taken in [policy("1", "b", Mode::Create), policy("2", "a", Mode::Create)] {
         assert_eq!(apply(acl, taken), Err(AclError::Taken(Kind::Policy)));
     }
     apply(acl, Operation::Delete(Kind::Policy, "1".into())).unwrap();

@@ -36,12 +36,7 @@ impl Catalog {
         published: &Self,
         changes: &mut Changes,
     ) -> Result<(), ApplyError> {
-        let edit = &mut Editor {
-            state: self,
-            published,
-            changes,
-            index,
-        };
+        let edit = &mut Editor { state: self, published, changes, index };
         match operation {
             Operation::Register(registration) => register(edit, *registration),
             Operation::Deregister(target) => deregister(edit, &target),
@@ -192,9 +187,7 @@ fn validate_services(
     if all_exist {
         return Ok(());
     }
-    Err(CatalogError::MissingService {
-        node: registration.node.name.to_string(),
-    })
+    Err(CatalogError::MissingService { node: registration.node.name.to_string() })
 }
 
 fn deregister(edit: &mut Editor<'_>, target: &Deregistration) -> Result<(), ApplyError> {

@@ -71,10 +71,7 @@ impl Fragment {
     /// Creates an empty fragment, optionally translating the addresses of nodes and instances to
     /// their WAN addresses.
     pub fn with_wan_translation(translate_wan: bool) -> Self {
-        Self {
-            translate_wan,
-            ..Self::default()
-        }
+        Self { translate_wan, ..Self::default() }
     }
 
     /// Adds a node. If several rows describe the same node, the newest wins.
@@ -87,10 +84,7 @@ impl Fragment {
             node.translate_to_wan();
         }
         let row = self.nodes.entry(node.name.clone()).or_default();
-        let stored_index = row
-            .node
-            .as_ref()
-            .map(|(_, stored_index)| stored_index.modify);
+        let stored_index = row.node.as_ref().map(|(_, stored_index)| stored_index.modify);
         if stored_index.is_none_or(|stored_index| stored_index <= indexes.modify) {
             row.node = Some((node, indexes));
         }

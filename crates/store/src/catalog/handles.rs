@@ -56,10 +56,6 @@ impl Writer {
 impl State {
     /// Creates a state that contains only `catalog`, at the index `applied`.
     pub fn from_catalog(catalog: Catalog, applied: Index) -> Self {
-        Self {
-            applied,
-            catalog: Arc::new(catalog),
-            ..Self::default()
-        }
+        Self { applied, catalog: Arc::new(catalog), ..Self::default() }
     }
 }

@@ -114,9 +114,7 @@ impl DnsIndex {
     ) -> bool {
         with_reversed_suffix(lowercase, |reversed_suffix| {
             let state = self.state.load();
-            let names = state
-                .dotted_nodes
-                .range(Box::<[u8]>::from(reversed_suffix)..);
+            let names = state.dotted_nodes.range(Box::<[u8]>::from(reversed_suffix)..);
             names
                 .take_while(|reversed| reversed.starts_with(reversed_suffix))
                 .take(MAX_SUFFIX_SCAN)
@@ -150,25 +148,14 @@ impl DnsIndex {
     /// that it has cached.
     pub fn locality_of(&self, ip: IpAddr) -> Option<Arc<Locality>> {
         let state = self.state.load();
-        let in_service = |name| {
-            state
-                .service(name)?
-                .slot
-                .load()
-                .as_ref()?
-                .locality_of(ip)
-                .cloned()
-        };
+        let in_service = |name| state.service(name)?.slot.load().as_ref()?.locality_of(ip).cloned();
         match &state.owner_of(ip)? {
             AddressOwner::Service(name) => in_service(name),
             AddressOwner::Node(name) => {
                 // The limit keeps a node with many services from delaying a worker.
                 let node = state.node(name)?;
-                let of_instance = || {
-                    node.instances()
-                        .take(16)
-                        .find_map(|it| in_service(&it.service.name))
-                };
+                let of_instance =
+                    || node.instances().take(16).find_map(|it| in_service(&it.service.name));
                 node.view.locality.clone().or_else(of_instance)
             }
         }
@@ -176,11 +163,7 @@ impl DnsIndex {
 
     /// Returns the current views of all services.
     pub fn service_views(&self) -> Vec<Arc<ServiceView>> {
-        self.state
-            .load()
-            .services()
-            .filter_map(|it| it.slot.load().clone())
-            .collect()
+        self.state.load().services().filter_map(|it| it.slot.load().clone()).collect()
     }
 
     /// Returns whether the owner of an address was looked up since the last call. Always returns
@@ -193,10 +176,7 @@ impl DnsIndex {
 
     /// Creates the name index of a client agent, which holds only part of the catalog.
     pub(super) fn partial() -> Self {
-        Self {
-            owners: Some(ArcSwap::default()),
-            ..Self::default()
-        }
+        Self { owners: Some(ArcSwap::default()), ..Self::default() }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -210,11 +190,7 @@ impl DnsIndex {
         let mut new_owners = Owners::clone(&owners.load());
         match owner {
             // Keep the existing entry, so that its `used` flag survives.
-            Some(owner)
-                if new_owners
-                    .get(&ip)
-                    .is_some_and(|cached| cached.owner == owner) =>
-            {
+            Some(owner) if new_owners.get(&ip).is_some_and(|cached| cached.owner == owner) => {
                 return;
             }
             Some(owner) => {

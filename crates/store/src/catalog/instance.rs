@@ -92,11 +92,8 @@ pub(super) struct CheckSummary {
 
 impl CheckSummary {
     /// The summary of checks that are all passing.
-    pub(super) const PASSING: Self = Self {
-        worst: Status::Passing,
-        maintenance: false,
-        agent_failed: false,
-    };
+    pub(super) const PASSING: Self =
+        Self { worst: Status::Passing, maintenance: false, agent_failed: false };
 
     /// Combines the statuses of `checks`.
     pub(super) fn from_checks<'a>(checks: impl IntoIterator<Item = &'a Arc<CheckEntry>>) -> Self {
@@ -122,9 +119,7 @@ impl CheckSummary {
 
 /// Returns whether one of `checks` is critical.
 pub(super) fn any_critical(checks: &[Arc<CheckEntry>]) -> bool {
-    checks
-        .iter()
-        .any(|entry| entry.check.status == Status::Critical)
+    checks.iter().any(|entry| entry.check.status == Status::Critical)
 }
 
 /// Returns whether two services are equal, comparing names and IDs case-sensitively.

@@ -45,13 +45,8 @@ impl Operation {
     const CHECK_OWNERSHIP: u16 = 5;
     const SET_UNREACHABLE: u16 = 6;
     /// The kinds of all catalog operations.
-    pub(crate) const KINDS: [u16; 5] = [
-        1,
-        2,
-        Self::REGISTER_WITH_PASSTHROUGH,
-        Self::CHECK_OWNERSHIP,
-        Self::SET_UNREACHABLE,
-    ];
+    pub(crate) const KINDS: [u16; 5] =
+        [1, 2, Self::REGISTER_WITH_PASSTHROUGH, Self::CHECK_OWNERSHIP, Self::SET_UNREACHABLE];
 
     /// Returns whether the whole operation must be omitted for servers that only know kinds up to
     /// `max_kind`.

@@ -49,10 +49,8 @@ impl DnsIndex {
             services.extend(update);
         }
         match copies.filter(|_| !changed_names.is_empty()) {
-            Some(copies) => copies.invalidate(
-                Some(&changed_names),
-                Box::new(|| self.commit(nodes, services, new)),
-            ),
+            Some(copies) => copies
+                .invalidate(Some(&changed_names), Box::new(|| self.commit(nodes, services, new))),
             None => self.commit(nodes, services, new),
         }
         Ok(())
@@ -67,11 +65,7 @@ impl DnsIndex {
         let nodes_by_name: HashMap<_, _> = nodes_by_name.collect();
         let services: Vec<_> = catalog.services().collect();
         let services = parallel::map(&services, |entry| {
-            link_service(
-                entry,
-                |name| nodes_by_name.get(name).copied(),
-                self.is_complete(),
-            )
+            link_service(entry, |name| nodes_by_name.get(name).copied(), self.is_complete())
         });
         self.commit(nodes, services, catalog);
     }
@@ -158,11 +152,7 @@ fn service_update(
     let slot = Arc::clone(&entry.slot);
     // An empty slot belongs to a service that has not been published yet.
     let Some(current) = slot.load().as_ref().map(Arc::clone) else {
-        return Ok(Some(link_service(
-            entry,
-            |name| new.nodes.get(name),
-            is_complete,
-        )));
+        return Ok(Some(link_service(entry, |name| new.nodes.get(name), is_complete)));
     };
     let view = if should_rebuild(entry, instance_keys.len()) {
         Some(entry.build_view(|name| new.nodes.get(name), is_complete))
@@ -177,12 +167,10 @@ fn service_update(
             [old, new].map(|it| member(it, name, key).map(|(node, it)| node.member(it))),
         );
     }
-    Ok(view
-        .or_else(|| is_rerouted.then(|| ServiceView::clone(&current)))
-        .map(|mut view| {
-            view.routing = routing;
-            Update::Store(slot, Arc::new(view))
-        }))
+    Ok(view.or_else(|| is_rerouted.then(|| ServiceView::clone(&current))).map(|mut view| {
+        view.routing = routing;
+        Update::Store(slot, Arc::new(view))
+    }))
 }
 
 /// Returns whether so many instances changed that rebuilding the view is cheaper than patching it.

@@ -57,11 +57,7 @@ impl<T> Sequence<T> {
 
     /// Iterates over the elements in order. Does not allocate.
     pub fn iter(&self) -> Iter<'_, T> {
-        Iter {
-            sequence: self,
-            next: 0,
-            leaf: [].iter(),
-        }
+        Iter { sequence: self, next: 0, leaf: [].iter() }
     }
 
     /// Returns the leaf that holds `position` and the offset within it. If out of range, the offset
@@ -150,9 +146,7 @@ impl<T: Clone> Node<T> {
                 let last = children.len() - 1;
                 // Compare with `<` rather than `<=`: a position on a boundary then appends to the
                 // earlier child, so that inserting at the very end works.
-                let child_index = children
-                    .partition_point(|child| child.end < position)
-                    .min(last);
+                let child_index = children.partition_point(|child| child.end < position).min(last);
                 let position = position - child_start(children, child_index);
                 let new_children = children[child_index].node.insert(position, element);
                 branches(splice(children, child_index..child_index + 1, new_children))

@@ -84,10 +84,7 @@ impl ServiceView {
         tags: &[Box<[u8]>],
         policy: RoutePolicy,
     ) -> Arc<Routes> {
-        let subset = tags
-            .first()
-            .and_then(|tag| self.tagged(tag))
-            .unwrap_or(&self.all);
+        let subset = tags.first().and_then(|tag| self.tagged(tag)).unwrap_or(&self.all);
         let routes = Arc::new(Routes::new(subset, &self.routing, tags, policy));
         if let Some(guard) = &routes.guard {
             self.routing.log_guard(&self.name, guard.reason);
@@ -103,23 +100,15 @@ impl ServiceView {
             return None;
         }
         let key = RouteKey::subset(&self.all);
-        let routes = self
-            .routes(key, &policy)
-            .unwrap_or_else(|| self.build_routes(key, &[], policy));
-        routes
-            .guard
-            .as_ref()
-            .map(|it| it.reason)
-            .or_else(|| self.routes.guard(&policy))
+        let routes =
+            self.routes(key, &policy).unwrap_or_else(|| self.build_routes(key, &[], policy));
+        routes.guard.as_ref().map(|it| it.reason).or_else(|| self.routes.guard(&policy))
     }
 
     /// Returns the locality of an instance that has the address `ip`.
     pub fn locality_of(&self, ip: IpAddr) -> Option<&Arc<Locality>> {
         let mut excluded = self.routing.excluded.values().map(|it| &it.view);
-        let view = self
-            .all
-            .with_address(ip)
-            .or_else(|| excluded.find(|it| it.has_address(ip)));
+        let view = self.all.with_address(ip).or_else(|| excluded.find(|it| it.has_address(ip)));
         view?.locality.as_ref()
     }
 
@@ -147,10 +136,7 @@ impl ServiceView {
         let port_view = Arc::new(self.filter_map(|view| {
             let key = (view.node.name.clone(), view.id.clone());
             let port = self.routing.ports.number(&key, lowercase)?;
-            Some(Arc::new(InstanceView {
-                port,
-                ..InstanceView::clone(view)
-            }))
+            Some(Arc::new(InstanceView { port, ..InstanceView::clone(view) }))
         }));
         self.port_views.insert(lowercase, &port_view);
         port_view

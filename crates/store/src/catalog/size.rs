@@ -53,9 +53,8 @@ pub(super) fn of_node(node: &Node) -> u64 {
     let tagged = tagged.map(|(label, address)| PAIR + len(label) + of_address(address));
     let string_bytes = len(node.name.as_str()) + of_address(&node.address) + of_meta(&node.meta);
     let locality = node.locality.as_deref();
-    let locality_bytes = locality.map_or(0, |locality| {
-        PAIR + len(&locality.region) + len(&locality.zone)
-    });
+    let locality_bytes =
+        locality.map_or(0, |locality| PAIR + len(&locality.region) + len(&locality.zone));
     // DNS stores names, metadata and the locality a second time.
     NODE + 2 * (string_bytes + locality_bytes) + tagged.sum::<u64>()
 }

@@ -98,15 +98,8 @@ pub struct NodeEntry {
 impl NodeEntry {
     /// Returns one of this node's instances as routing needs it.
     pub(super) fn member<'a>(&'a self, instance: &'a Instance) -> Member<'a> {
-        let summary = self
-            .check_summary
-            .combine(CheckSummary::from_checks(&instance.checks));
-        Member {
-            instance,
-            node: &self.view,
-            is_unreachable: self.unreachable,
-            summary,
-        }
+        let summary = self.check_summary.combine(CheckSummary::from_checks(&instance.checks));
+        Member { instance, node: &self.view, is_unreachable: self.unreachable, summary }
     }
 
     /// Estimates the bytes of the node itself, or of one service or check on it. The
@@ -121,9 +114,9 @@ impl NodeEntry {
             Deregistration::Node(_) => size::of_node(&self.node),
             Deregistration::Service(_, id) => self.instance(id).map_or(0, with_tags),
             // A read of a check also returns the tags of its service, so count those too.
-            Deregistration::Check(_, id) => self.check(id).map_or(0, |it| {
-                size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)
-            }),
+            Deregistration::Check(_, id) => self
+                .check(id)
+                .map_or(0, |it| size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)),
         }
     }
 
@@ -256,9 +249,7 @@ impl ServiceEntry {
             .instances()
             .filter_map(|instance| Some((&*instance.service.tags, eligibility_of(instance)?)));
         let mut view = ServiceView::build(&self.name, self.len(), members);
-        let members = self
-            .instances()
-            .filter_map(|it| Some(node(&it.node)?.member(it)));
+        let members = self.instances().filter_map(|it| Some(node(&it.node)?.member(it)));
         view.routing = Routing::new(&self.name, members, has_history);
         view
     }
@@ -378,9 +369,7 @@ impl Catalog {
             let has_status = move |entry: &&Arc<CheckEntry>| {
                 status.is_none_or(|status| entry.check.status == status)
             };
-            node.checks()
-                .filter(has_status)
-                .map(move |entry| (node, entry, node.owner_of(entry)))
+            node.checks().filter(has_status).map(move |entry| (node, entry, node.owner_of(entry)))
         })
     }
 
@@ -444,8 +433,7 @@ impl Catalog {
             Index::ZERO => self.indexes.services,
             extinction => extinction,
         };
-        self.service(name)
-            .map_or(if_missing, |service| index(service))
+        self.service(name).map_or(if_missing, |service| index(service))
     }
 }
 

@@ -83,10 +83,7 @@ impl Subset {
     /// Iterates over the eligible instances, including those on unreachable nodes.
     pub fn views(&self) -> impl Iterator<Item = &Arc<InstanceView>> {
         let groups = [Some(&self.reachable), self.unreachable.as_deref()];
-        groups
-            .into_iter()
-            .flatten()
-            .flat_map(|it| it.instances.iter())
+        groups.into_iter().flatten().flat_map(|it| it.instances.iter())
     }
 
     /// Finds an instance on a reachable node by the address that it is sorted by.
@@ -94,15 +91,12 @@ impl Subset {
         let group = &self.reachable;
         let sorts_before =
             |it: &InstanceView| it.v4.map(IpAddr::V4).or(it.v6.map(IpAddr::V6)) < Some(ip);
-        let ranges = [Family::V4, Family::Both, Family::V6]
-            .into_iter()
-            .cartesian_product([false, true]);
+        let ranges =
+            [Family::V4, Family::Both, Family::V6].into_iter().cartesian_product([false, true]);
         let positions = ranges.map(|(family, warning)| {
             group.partition_point(group.range(family, warning), sorts_before)
         });
-        positions
-            .filter_map(|it| group.instances.get(it))
-            .find(|it| it.has_address(ip))
+        positions.filter_map(|it| group.instances.get(it)).find(|it| it.has_address(ip))
     }
 
     /// Returns the number of instances that are excluded from answers.
@@ -137,10 +131,7 @@ impl Subset {
 
     /// Builds a subset that answers with all `views`, even those on unreachable nodes. It must not be changed.
     pub(super) fn ungrouped(views: Vec<Arc<InstanceView>>) -> Self {
-        Self {
-            reachable: Eligible::build(views),
-            ..Self::default()
-        }
+        Self { reachable: Eligible::build(views), ..Self::default() }
     }
 
     /// Adds a member.
@@ -177,11 +168,7 @@ impl Subset {
     }
 
     fn group_of(&mut self, view: &InstanceView) -> Option<&mut Eligible> {
-        if view.unreachable {
-            self.unreachable.as_deref_mut()
-        } else {
-            Some(&mut self.reachable)
-        }
+        if view.unreachable { self.unreachable.as_deref_mut() } else { Some(&mut self.reachable) }
     }
 
     fn count_of(&mut self, exclusion: Exclusion) -> &mut usize {
@@ -220,11 +207,7 @@ impl Eligible {
         let single_stack_count = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
         // Dual-stack instances are not compared with single-stack ones, so assume that they
         // collide.
-        let cross_family = if single_stack_count > 0 {
-            dual_stack_count
-        } else {
-            0
-        };
+        let cross_family = if single_stack_count > 0 { dual_stack_count } else { 0 };
         let repeats: usize = self.repeats.iter().sum();
         // `repeats` compares dual-stack instances by IPv4 address. The middle term adds their
         // repeated IPv6 addresses.
@@ -281,11 +264,7 @@ impl Eligible {
         let candidate = self.instances.get(position);
         let is_equal = candidate.is_some_and(|other| other.compare(view).is_eq());
         let is_found = range.contains(&position) && is_equal;
-        if is_found {
-            Ok(position)
-        } else {
-            Err(position)
-        }
+        if is_found { Ok(position) } else { Err(position) }
     }
 
     /// Returns whether a member of the same family has the address of `view`, which sorts at
@@ -335,9 +314,7 @@ impl Eligible {
             range.filter_map(|position| self.instances.get(position))
         };
         in_range(false)
-            .merge_by(in_range(true), |left, right| {
-                left.compare_record(right).is_le()
-            })
+            .merge_by(in_range(true), |left, right| left.compare_record(right).is_le())
             .tuple_windows()
             .filter(|(last, next)| last.compare_record(next).is_eq())
             .count()

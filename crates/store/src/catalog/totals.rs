@@ -62,9 +62,5 @@ impl Totals {
 }
 
 fn adjust(total: &mut u64, size: u64, added: bool) {
-    *total = if added {
-        total.saturating_add(size)
-    } else {
-        total.saturating_sub(size)
-    };
+    *total = if added { total.saturating_add(size) } else { total.saturating_sub(size) };
 }

@@ -28,10 +28,7 @@ pub(crate) enum Transition {
 
 impl<T> Versions<T> {
     pub(super) fn new(before: Option<&Arc<T>>, after: Option<&Arc<T>>) -> Self {
-        Self {
-            before: before.cloned(),
-            after: after.cloned(),
-        }
+        Self { before: before.cloned(), after: after.cloned() }
     }
 
     /// Returns the version after the change, or the one before it for a removal.

@@ -314,34 +314,22 @@ pub(super) fn instance_view(
             Target::Host(encoded.ok_or(Exclusion::Unencodable)?)
         }
         // An SRV target must not be an alias (RFC 2782), so point directly at the node's host name.
-        (None, None) => node
-            .alias()
-            .map_or(Target::Node, |host| Target::Host(host.into())),
+        (None, None) => node.alias().map_or(Target::Node, |host| Target::Host(host.into())),
     };
     // Only a service without an address inherits the node's; one with a host name does not.
     let inherits_address = service.address.is_none();
     let view = InstanceView {
         id: service.id.clone(),
         tags: Arc::clone(&service.tags),
-        v4: service_addresses
-            .v4
-            .or(node.v4.filter(|_| inherits_address)),
-        v6: service_addresses
-            .v6
-            .or(node.v6.filter(|_| inherits_address)),
+        v4: service_addresses.v4.or(node.v4.filter(|_| inherits_address)),
+        v6: service_addresses.v6.or(node.v6.filter(|_| inherits_address)),
         target,
         port: service.port,
-        weight: if warning {
-            service.weights.warning
-        } else {
-            service.weights.passing
-        },
+        weight: if warning { service.weights.warning } else { service.weights.passing },
         warning,
         unreachable,
         node: Arc::clone(node),
-        locality: own_locality(service)
-            .map(Arc::new)
-            .or_else(|| node.locality.clone()),
+        locality: own_locality(service).map(Arc::new).or_else(|| node.locality.clone()),
     };
     // Exclude only this instance, so that one bad name does not fail the whole answer.
     let without_labels = view.target == Target::Node && node.labels.is_none();

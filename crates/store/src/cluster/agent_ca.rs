@@ -42,10 +42,7 @@ impl AgentCa {
         for root in roots {
             let is_same = |known: &AgentRoot| known.certificate == root.certificate;
             let Some(position) = self.roots.iter().position(is_same) else {
-                self.roots.push(AgentRoot {
-                    key: String::new(),
-                    ..root.clone()
-                });
+                self.roots.push(AgentRoot { key: String::new(), ..root.clone() });
                 continue;
             };
             if root.trusted_until.is_none() {

@@ -144,11 +144,7 @@ impl Cluster {
 
     /// Returns the format that a cluster needs to import this state, which was converted from Consul's.
     pub fn format_for_import(&self) -> u16 {
-        if self.agent_ca().is_some() {
-            KIND_AGENT_CA
-        } else {
-            KIND_IMPORT
-        }
+        if self.agent_ca().is_some() { KIND_AGENT_CA } else { KIND_IMPORT }
     }
 
     /// Returns what to watch to see a change of the format.
@@ -163,9 +159,7 @@ impl Cluster {
 
     /// Returns the stored settings of autopilot, or else `configured`.
     pub fn autopilot_or(&self, configured: &Autopilot) -> Autopilot {
-        self.autopilot()
-            .map_or(configured, |row| &row.value.0)
-            .clone()
+        self.autopilot().map_or(configured, |row| &row.value.0).clone()
     }
 
     /// Returns whether chunks of a snapshot are stored.
@@ -259,16 +253,12 @@ impl Cluster {
             self.staged = Table::default();
         }
         // The fixed width makes the rows sort by number.
-        self.staged
-            .put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
+        self.staged.put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
     }
 
     fn keep_out(&mut self, node: &NodeName, removed: (Service, u128), ctx: &mut ApplyContext<'_>) {
         if self.removed.count() >= MAX_REMOVED {
-            let oldest = self
-                .removed
-                .list("")
-                .min_by_key(|(_, row)| row.modify_index);
+            let oldest = self.removed.list("").min_by_key(|(_, row)| row.modify_index);
             if let Some(name) = oldest.map(|(name, _)| name.to_owned()) {
                 self.removed.remove(&name, ctx);
             }
@@ -289,17 +279,14 @@ pub(super) fn apply(
     published: &State,
     changes: &mut Changes,
 ) -> Result<(), ApplyError<StoreError>> {
-    let ctx = &mut ApplyContext {
-        index: state.latest_index(),
-        changed: &mut changes.names,
-    };
+    let ctx = &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
     let cluster = &mut state.cluster;
     match operation {
         // The leader raises the format only if all servers can read it, so this server was
         // downgraded afterwards. The following entries would be unreadable too.
         Operation::SetFormat(format) if format.kind > LATEST_KIND => {
             return Err(
-                InvariantViolation("the cluster's format needs a later release of herald").into(),
+                InvariantViolation("the cluster's format needs a later release of herald").into()
             );
         }
         Operation::SetFormat(format) if format.kind <= cluster.format_kind() => {}
@@ -314,15 +301,9 @@ pub(super) fn apply(
         }
         Operation::Remove(node, id) => {
             // Nothing brings back an instance of a node that never had an agent.
-            let entry = state
-                .catalog
-                .node(&node)
-                .filter(|it| restore::has_agent(it));
+            let entry = state.catalog.node(&node).filter(|it| restore::has_agent(it));
             let service = entry.and_then(|it| {
-                Some((
-                    Service::clone(&it.instance(&id)?.service),
-                    it.node.id?.as_u128(),
-                ))
+                Some((Service::clone(&it.instance(&id)?.service), it.node.id?.as_u128()))
             });
             // A second removal must not lift the first, as a plain deregistration would.
             let service =
@@ -331,10 +312,8 @@ pub(super) fn apply(
                 catalog::Operation::Deregister(Deregistration::Service(node.clone(), id));
             state.apply(deregister.into(), published, changes)?;
             if let Some(service) = service {
-                let ctx = &mut ApplyContext {
-                    index: state.latest_index(),
-                    changed: &mut changes.names,
-                };
+                let ctx =
+                    &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
                 state.cluster.keep_out(&node, service, ctx);
             }
         }

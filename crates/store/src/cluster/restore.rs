@@ -69,17 +69,12 @@ pub(super) fn restored(
     let mut state = snapshot::read(&mut Chunks(chunks)).map_err(|it| reject(it.to_string()))?;
 
     // Raft's index cannot jump ahead to the snapshot's, so query indexes get an offset instead.
-    let index = current
-        .latest_index()
-        .max(Index(state.latest_index().0.saturating_add(1)));
+    let index = current.latest_index().max(Index(state.latest_index().0.saturating_add(1)));
     if index.0 > u64::MAX / 4 {
         return Err(reject(format!("its index {index} is impossibly high")));
     }
     let mut scratch = Changes::default();
-    let ctx = &mut ApplyContext {
-        index,
-        changed: &mut scratch.names,
-    };
+    let ctx = &mut ApplyContext { index, changed: &mut scratch.names };
     state.applied = current.applied;
     state.cluster = Cluster {
         format: current.cluster.format.clone(),
@@ -88,10 +83,7 @@ pub(super) fn restored(
         ..Cluster::default()
     };
     state.cluster.adopt_agent_ca(&current.cluster, ctx);
-    state
-        .cluster
-        .restored
-        .put("", index.0 - current.applied.0, ctx);
+    state.cluster.restored.put("", index.0 - current.applied.0, ctx);
     if source == Source::Consul {
         state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
     }
@@ -105,11 +97,7 @@ pub(super) fn restored(
     state.zone.resume_after(&current.zone, ctx);
     state.acl.mark_restored(ctx);
     // The policies come from the metadata of instances, so they follow those that are adopted.
-    let adopted = current
-        .catalog
-        .nodes()
-        .filter(|it| has_agent(it))
-        .flat_map(|it| it.instances());
+    let adopted = current.catalog.nodes().filter(|it| has_agent(it)).flat_map(|it| it.instances());
     for name in adopted.map(|it| it.service.name.as_str().to_ascii_lowercase()) {
         if let Some(row) = current.failovers.get(&name) {
             state.failovers.put(&name, row.value.clone(), ctx);
@@ -177,9 +165,8 @@ fn adopt_agents(
     for entry in agents() {
         // What an agent has not been able to register is not absent, so remove nothing.
         let has_synced = knows_tokens && entry.node.is_registered_by_agent();
-        let old = saved
-            .node(&entry.node.name)
-            .filter(|saved| is_same_machine(&saved.node, &entry.node));
+        let old =
+            saved.node(&entry.node.name).filter(|saved| is_same_machine(&saved.node, &entry.node));
         match old {
             Some(old) if has_synced => adopt_node(&entry.node, entry, Some(old), &mut operations),
             // The leader's bare node lacks the metadata and the tagged addresses.
@@ -213,39 +200,21 @@ fn adopt_node(
     };
     operations.push(register(None, Vec::new()));
     let old_instances = old.into_iter().flat_map(NodeEntry::instances);
-    for id in old_instances
-        .map(|it| &it.service.id)
-        .filter(|id| new.instance(id).is_none())
-    {
-        operations.push(Operation::Deregister(Deregistration::Service(
-            name.clone(),
-            id.clone(),
-        )));
+    for id in old_instances.map(|it| &it.service.id).filter(|id| new.instance(id).is_none()) {
+        operations.push(Operation::Deregister(Deregistration::Service(name.clone(), id.clone())));
     }
     let old_checks = old.into_iter().flat_map(NodeEntry::checks);
-    for id in old_checks
-        .map(|it| &it.check.id)
-        .filter(|id| new.check(id).is_none())
-    {
-        operations.push(Operation::Deregister(Deregistration::Check(
-            name.clone(),
-            id.clone(),
-        )));
+    for id in old_checks.map(|it| &it.check.id).filter(|id| new.check(id).is_none()) {
+        operations.push(Operation::Deregister(Deregistration::Check(name.clone(), id.clone())));
     }
     for instance in new.instances() {
         let saved = old.and_then(|it| it.instance(&instance.service.id));
         if !saved.is_some_and(|it| it.is_same(instance)) {
             let checks = instance.checks.iter().map(|it| it.check.clone());
-            operations.push(register(
-                Some(Service::clone(&instance.service)),
-                checks.collect(),
-            ));
+            operations.push(register(Some(Service::clone(&instance.service)), checks.collect()));
         }
     }
-    operations.push(register(
-        None,
-        new.node_checks().map(|it| it.check.clone()).collect(),
-    ));
+    operations.push(register(None, new.node_checks().map(|it| it.check.clone()).collect()));
     operations.push(Operation::SetUnreachable(name.clone(), new.unreachable));
 }
 

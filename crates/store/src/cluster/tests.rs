@@ -55,8 +55,7 @@ impl Store {
     fn restore(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         let mut count = 0;
         for chunk in bytes.chunks(17) {
-            self.apply(Operation::Stage(7, count, chunk.into()))
-                .unwrap();
+            self.apply(Operation::Stage(7, count, chunk.into())).unwrap();
             count += 1;
         }
         self.apply(Operation::Restore(7, count))
@@ -78,11 +77,7 @@ impl Store {
     fn key_index(&self, key: &str) -> Index {
         let state = self.1.state();
         let index = state.index_of(&kv::Entries::name_scope(key).into());
-        assert_eq!(
-            state.kv.entries.get(key).unwrap().modify_index,
-            index,
-            "{key}"
-        );
+        assert_eq!(state.kv.entries.get(key).unwrap().modify_index, index, "{key}");
         index
     }
 
@@ -90,21 +85,12 @@ impl Store {
     fn instances(&self) -> Vec<String> {
         let catalog = self.1.catalog();
         for name in ["db", "new", "old", "web"] {
-            let is_in_dns = self
-                .1
-                .dns()
-                .service(name.as_bytes())
-                .is_some_and(|it| it.load().is_some());
-            assert_eq!(
-                is_in_dns,
-                catalog.service(&name.parse().unwrap()).is_some(),
-                "{name}"
-            );
+            let is_in_dns =
+                self.1.dns().service(name.as_bytes()).is_some_and(|it| it.load().is_some());
+            assert_eq!(is_in_dns, catalog.service(&name.parse().unwrap()).is_some(), "{name}");
         }
         let instances = catalog.nodes().flat_map(|it| it.instances());
-        instances
-            .map(|it| format!("{}/{}", it.node, it.service.id))
-            .collect()
+        instances.map(|it| format!("{}/{}", it.node, it.service.id)).collect()
     }
 
     fn index(&self, service: &str) -> Index {
@@ -142,30 +128,21 @@ fn restore_replaces_external_nodes_and_keeps_those_of_agents() {
     ] {
         old.register(node, service, 80).unwrap();
     }
-    for (node, service) in [
-        (("later", 0), "web"),
-        (("kept", 1), "new"),
-        (("rebuilt", 5), "new"),
-        (("z", 4), "new"),
-    ] {
+    for (node, service) in
+        [(("later", 0), "web"), (("kept", 1), "new"), (("rebuilt", 5), "new"), (("z", 4), "new")]
+    {
         new.register(node, service, 80).unwrap();
     }
     new.restore(&old.save()).unwrap();
-    assert_eq!(
-        new.instances(),
-        ["external/db", "kept/new", "rebuilt/new", "z/new"]
-    );
+    assert_eq!(new.instances(), ["external/db", "kept/new", "rebuilt/new", "z/new"]);
     assert!(!new.1.state().cluster.is_staging());
 }
 
 #[test]
 fn restore_keeps_the_instances_of_agents_whose_local_tokens_are_unknown() {
     let put_token = |store: &mut Store, id: &str| {
-        let token = acl::Object {
-            id: id.into(),
-            is_local: id == "local",
-            ..acl::Object::default()
-        };
+        let token =
+            acl::Object { id: id.into(), is_local: id == "local", ..acl::Object::default() };
         let operation = acl::Operation::Put(acl::Kind::Token, token, acl::Mode::Create);
         store.apply(operation).unwrap();
     };
@@ -232,10 +209,7 @@ fn indexes_rise_even_if_the_snapshot_is_ahead_of_the_log() {
         old.register(("a", 0), "db", port).unwrap();
     }
     new.restore(&old.save()).unwrap();
-    assert_eq!(
-        (new.index("db"), new.index("unknown")),
-        (Index(1_001), Index(1_001))
-    );
+    assert_eq!((new.index("db"), new.index("unknown")), (Index(1_001), Index(1_001)));
     let catalog = new.1.catalog();
     let instance = catalog.nodes().flat_map(|it| it.instances()).next();
     assert_eq!(instance.unwrap().modify_index, Index(1_000));
@@ -243,10 +217,7 @@ fn indexes_rise_even_if_the_snapshot_is_ahead_of_the_log() {
     assert_eq!(new.index("db"), Index(1_002));
     // The offset survives a restart, and the restore of an older snapshot.
     let read = snapshot::read(&mut &*new.save()).unwrap();
-    assert_eq!(
-        (read.latest_index(), read.digest()),
-        (Index(1_002), new.1.state().digest())
-    );
+    assert_eq!((read.latest_index(), read.digest()), (Index(1_002), new.1.state().digest()));
     new.restore(&Store::new().save()).unwrap();
     assert!(new.index("db") > Index(1_002));
 }
@@ -265,10 +236,7 @@ fn restore_gives_a_new_index_to_exactly_the_keys_that_it_changes() {
 
     store.restore(&saved).unwrap();
 
-    assert_eq!(
-        ["same", "redone"].map(|key| store.key_index(key)),
-        unchanged
-    );
+    assert_eq!(["same", "redone"].map(|key| store.key_index(key)), unchanged);
     assert_eq!(store.key_index("undone"), store.1.state().latest_index());
     let mut empty = Store::new();
     empty.restore(&saved).unwrap();
@@ -282,32 +250,21 @@ fn takeover_keeps_the_indexes_of_keys() {
     consul.put("second", "");
     let mut store = Store::new();
 
-    store
-        .apply(Operation::Stage(7, 0, consul.save().into()))
-        .unwrap();
+    store.apply(Operation::Stage(7, 0, consul.save().into())).unwrap();
     store.apply(Operation::Import(7, 1, true)).unwrap();
 
-    assert_eq!(
-        ["first", "second"].map(|key| store.key_index(key)),
-        [Index(1), Index(2)]
-    );
+    assert_eq!(["first", "second"].map(|key| store.key_index(key)), [Index(1), Index(2)]);
 }
 
 #[test]
 fn restore_wakes_every_watcher_and_raises_the_serial() {
     let mut store = Store::new();
-    let zone = Version {
-        serial: Serial(10),
-        settings: Arc::default(),
-    };
+    let zone = Version { serial: Serial(10), settings: Arc::default() };
     store.apply(crate::Operation::Zone(zone)).unwrap();
     let saved = store.save();
     store.register(("a", 0), "db", 80).unwrap();
-    let scopes = [
-        health_of("db"),
-        health_of("unknown"),
-        crate::Table::<16, ()>::prefix_scope("x").into(),
-    ];
+    let scopes =
+        [health_of("db"), health_of("unknown"), crate::Table::<16, ()>::prefix_scope("x").into()];
     let mut watchers = scopes.map(|it| store.1.watch(&it));
     store.restore(&saved).unwrap();
     for watcher in &mut watchers {
@@ -331,19 +288,13 @@ fn damaged_or_incomplete_upload_changes_nothing() {
         let error = store.apply(Operation::Restore(upload, count)).unwrap_err();
         assert!(error.to_string().ends_with("was interrupted"), "{error}");
     }
-    assert_eq!(
-        (store.instances(), store.index("db")),
-        (vec!["a/db".to_owned()], Index(1))
-    );
+    assert_eq!((store.instances(), store.index("db")), (vec!["a/db".to_owned()], Index(1)));
 }
 
 #[test]
 fn removed_instance_returns_only_changed_or_after_a_deregistration() {
     let mut store = Store::new();
-    let (node, id) = (
-        "a".parse::<NodeName>().unwrap(),
-        "db".parse::<ServiceId>().unwrap(),
-    );
+    let (node, id) = ("a".parse::<NodeName>().unwrap(), "db".parse::<ServiceId>().unwrap());
     let remove = Operation::Remove(node.clone(), id.clone());
     let rejected = Err(ClusterError::Removed("db".to_owned()).into());
     store.register(("a", 1), "db", 80).unwrap();
@@ -355,11 +306,7 @@ fn removed_instance_returns_only_changed_or_after_a_deregistration() {
     store.register(("a", 1), "db", 81).unwrap();
     store.register(("a", 1), "db", 80).unwrap();
     store.apply(remove).unwrap();
-    store
-        .apply(catalog::Operation::Deregister(Deregistration::Service(
-            node, id,
-        )))
-        .unwrap();
+    store.apply(catalog::Operation::Deregister(Deregistration::Service(node, id))).unwrap();
     store.register(("a", 1), "db", 80).unwrap();
 }
 
@@ -367,12 +314,8 @@ fn removed_instance_returns_only_changed_or_after_a_deregistration() {
 fn removal_does_not_concern_a_rebuilt_machine() {
     let (mut store, node) = (Store::new(), "a".parse::<NodeName>().unwrap());
     store.register(("a", 1), "db", 80).unwrap();
-    store
-        .apply(Operation::Remove(node.clone(), "db".parse().unwrap()))
-        .unwrap();
-    store
-        .apply(catalog::Operation::Deregister(Deregistration::Node(node)))
-        .unwrap();
+    store.apply(Operation::Remove(node.clone(), "db".parse().unwrap())).unwrap();
+    store.apply(catalog::Operation::Deregister(Deregistration::Node(node))).unwrap();
     store.register(("a", 1), "db", 80).unwrap_err();
     store.register(("a", 2), "db", 80).unwrap();
 }
@@ -380,12 +323,7 @@ fn removal_does_not_concern_a_rebuilt_machine() {
 #[test]
 fn format_only_rises_and_a_newer_one_stops_the_server() {
     let mut store = Store::new();
-    let format = |kind| {
-        Operation::SetFormat(Format {
-            kind,
-            release: "1".into(),
-        })
-    };
+    let format = |kind| Operation::SetFormat(Format { kind, release: "1".into() });
     assert_eq!(store.1.state().cluster.format_kind(), BASE_FORMAT);
     store.apply(format(KIND)).unwrap();
     store.apply(format(BASE_FORMAT)).unwrap();
@@ -401,10 +339,8 @@ fn node_is_not_marked_unreachable_until_its_latest_restart_has_ended() {
     let mut store = Store::new();
     store.register(("Agent", 1), "web", 80).unwrap();
     let backup = store.save();
-    let restart = |until| Restart {
-        node: "agent".parse().unwrap(),
-        until: herald_types::Timestamp(until),
-    };
+    let restart =
+        |until| Restart { node: "agent".parse().unwrap(), until: herald_types::Timestamp(until) };
     let can_be_marked = |store: &mut Store| {
         let mark = catalog::Operation::SetUnreachable("Agent".parse().unwrap(), true);
         store.apply(mark).unwrap();
@@ -427,19 +363,13 @@ fn node_is_not_marked_unreachable_until_its_latest_restart_has_ended() {
 }
 
 fn agent_root(certificate: &str, key: &str) -> AgentRoot {
-    AgentRoot {
-        certificate: certificate.to_owned(),
-        key: key.to_owned(),
-        ..AgentRoot::default()
-    }
+    AgentRoot { certificate: certificate.to_owned(), key: key.to_owned(), ..AgentRoot::default() }
 }
 
 /// Returns the operation that creates a CA with one root, whose key is `secret`.
 fn create_agent_ca(name: &str) -> Operation {
-    let authority = AgentCa {
-        trust_domain: name.to_owned(),
-        roots: vec![agent_root(name, "secret")],
-    };
+    let authority =
+        AgentCa { trust_domain: name.to_owned(), roots: vec![agent_root(name, "secret")] };
     Operation::SetAgentCa(Box::new(authority), Index::ZERO)
 }
 
@@ -471,8 +401,7 @@ fn import_into_a_cluster_without_an_agent_ca_takes_the_key() {
     consul.apply(create_agent_ca("consul")).unwrap();
     let mut new = Store::new();
 
-    new.apply(Operation::Stage(7, 0, consul.save().into()))
-        .unwrap();
+    new.apply(Operation::Stage(7, 0, consul.save().into())).unwrap();
     new.apply(Operation::Import(7, 1, false)).unwrap();
 
     assert_eq!(agent_roots(&new), [agent_root("consul", "secret")]);
@@ -495,14 +424,10 @@ fn backup_has_the_roots_of_the_agent_ca_but_no_key() {
 
 #[test]
 fn root_that_has_signed_elsewhere_is_trusted_again() {
-    let expired = AgentRoot {
-        trusted_until: Some(herald_types::Timestamp(1)),
-        ..agent_root("consul", "")
-    };
-    let mut authority = AgentCa {
-        roots: vec![agent_root("running", "secret"), expired],
-        ..AgentCa::default()
-    };
+    let expired =
+        AgentRoot { trusted_until: Some(herald_types::Timestamp(1)), ..agent_root("consul", "") };
+    let mut authority =
+        AgentCa { roots: vec![agent_root("running", "secret"), expired], ..AgentCa::default() };
 
     authority.keep_trusting(&[agent_root("consul", "secret")]);
 

@@ -37,11 +37,7 @@ fn apply(writer: &mut Writer, operation: AnyOperation) {
 /// Returns `service=datacenters` for each service that has failover enabled.
 fn enabled_failovers(writer: &Writer) -> Vec<String> {
     let state = writer.state();
-    state
-        .failovers
-        .enabled()
-        .map(|(name, it)| format!("{name}={it}"))
-        .collect()
+    state.failovers.enabled().map(|(name, it)| format!("{name}={it}")).collect()
 }
 
 #[test]
@@ -67,10 +63,7 @@ fn latest_value_wins_and_outlives_the_instances() {
     }
     // The change history records only timestamped commands, so this shows that adding the failover
     // operation does not prevent the timestamp.
-    assert!(
-        writer.state().history.count() > 0,
-        "these commands are timestamped"
-    );
+    assert!(writer.state().history.count() > 0, "these commands are timestamped");
     let mut bytes = Vec::new();
     snapshot::write(&writer.state(), &mut bytes).unwrap();
     let read = snapshot::read(&mut &bytes[..]).unwrap();
@@ -82,17 +75,8 @@ fn older_server_gets_only_the_registration() {
     let plain = Command::new(0, [register("a", "web", Some("dc2"))]);
     // `KIND` is the number of the failover operation. `downgrade_to(n)` adapts a command to servers
     // that know only the operations numbered up to `n`.
-    assert_eq!(
-        with_policies(plain.clone()).downgrade_to(KIND - 1).unwrap(),
-        plain
-    );
-    assert_eq!(
-        with_policies(plain)
-            .downgrade_to(LATEST_KIND)
-            .unwrap()
-            .kind(),
-        KIND
-    );
+    assert_eq!(with_policies(plain.clone()).downgrade_to(KIND - 1).unwrap(), plain);
+    assert_eq!(with_policies(plain).downgrade_to(LATEST_KIND).unwrap().kind(), KIND);
 }
 
 #[test]
@@ -102,10 +86,7 @@ fn full_table_evicts_services_without_instances_first() {
     // These registrations share one instance ID, so each leaves the previous service without
     // instances.
     for number in 0..MAX_ROWS {
-        apply(
-            &mut writer,
-            register("x", &format!("s{number}"), Some("dc2")),
-        );
+        apply(&mut writer, register("x", &format!("s{number}"), Some("dc2")));
     }
     let state = writer.state();
     assert_eq!(state.failovers.count(), MAX_ROWS);

@@ -168,10 +168,7 @@ impl Entry {
             status => status.as_str(),
         };
         self.check = Some(check.id.clone());
-        let (from, to) = (
-            before.map_or("", check_state),
-            after.map_or("", check_state),
-        );
+        let (from, to) = (before.map_or("", check_state), after.map_or("", check_state));
         Some(self.with_states(from, to, after.map_or("", Check::reason)))
     }
 

@@ -46,11 +46,7 @@ pub struct History {
 impl History {
     /// Returns what a blocking query must watch to see any change of the history.
     pub fn scope() -> NameScope {
-        NameScope {
-            table: KIND_TIME,
-            name: Bytes::new(),
-            is_prefix: false,
-        }
+        NameScope { table: KIND_TIME, name: Bytes::new(), is_prefix: false }
     }
 
     /// Iterates over the entries, newest first.

@@ -19,11 +19,7 @@ struct TestStore {
 impl TestStore {
     fn new() -> Self {
         let (writer, reader) = open_server();
-        Self {
-            writer,
-            reader,
-            seen: 0,
-        }
+        Self { writer, reader, seen: 0 }
     }
 
     /// Applies a command whose timestamp is its index times 1,000.
@@ -38,10 +34,7 @@ impl TestStore {
     fn new_entries(&mut self, operation: Operation) -> Vec<String> {
         self.apply([operation]);
         let state = self.reader.state();
-        let new = state
-            .history
-            .newest_first()
-            .take_while(|it| it.id > self.seen);
+        let new = state.history.newest_first().take_while(|it| it.id > self.seen);
         let mut lines: Vec<_> = new.map(line).collect();
         lines.reverse();
         self.seen += lines.len() as u64;
@@ -61,16 +54,8 @@ fn line(entry: &Entry) -> String {
     let instance = entry.instance.as_ref();
     let instance = instance.map(|(name, id)| format!("/{name}/{id}"));
     let (kind, instance) = (<&str>::from(entry.kind), instance.unwrap_or_default());
-    let Entry {
-        node,
-        from,
-        to,
-        output,
-        ..
-    } = entry;
-    format!("{kind} {node}{instance} {from}>{to} {output}")
-        .trim_end()
-        .to_owned()
+    let Entry { node, from, to, output, .. } = entry;
+    format!("{kind} {node}{instance} {from}>{to} {output}").trim_end().to_owned()
 }
 
 fn name<N: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> N {
@@ -93,10 +78,8 @@ fn check(id: &str, service: Option<&str>, status: Status, output: &str) -> Check
 
 /// Builds a registration on node `n`. `service` is the name and port of an instance with ID `w`.
 fn put(service: Option<(&str, u16)>, checks: impl Into<Vec<Check>>) -> Operation {
-    let service = service.map(|(service, port)| Service {
-        port,
-        ..Service::new(name("w"), name(service))
-    });
+    let service =
+        service.map(|(service, port)| Service { port, ..Service::new(name("w"), name(service)) });
     Operation::Catalog(catalog::Operation::from(Registration {
         node: Node::new(name("n"), Address::from_text("10.0.0.1")),
         skip_node_update: false,
@@ -117,14 +100,8 @@ fn remove(entry: Deregistration) -> Operation {
 #[test]
 fn instance_lifecycle_is_recorded_without_no_ops() {
     let mut log = TestStore::new();
-    let first = put(
-        Some(("web", 80)),
-        [check("c", Some("w"), Status::Critical, "")],
-    );
-    let registered = [
-        "registration n >10.0.0.1",
-        "registration n/web/w >10.0.0.1:80",
-    ];
+    let first = put(Some(("web", 80)), [check("c", Some("w"), Status::Critical, "")]);
+    let registered = ["registration n >10.0.0.1", "registration n/web/w >10.0.0.1:80"];
     assert_eq!(log.new_entries(first.clone()), registered);
     // `[""; 0]` is an empty list of entries.
     assert_eq!(log.new_entries(first), [""; 0]);
@@ -132,29 +109,20 @@ fn instance_lifecycle_is_recorded_without_no_ops() {
         log.new_entries(report(Status::Passing, "fine\n")),
         ["status n/web/w critical>passing fine"]
     );
-    assert_eq!(
-        log.new_entries(report(Status::Passing, "still fine")),
-        [""; 0]
-    );
+    assert_eq!(log.new_entries(report(Status::Passing, "still fine")), [""; 0]);
     // The status last changed with the third command. New output alone does not count.
     assert_eq!(log.since("c"), 3_000);
 
     let id = "_service_maintenance:w";
     let maintenance = put(None, [check(id, Some("w"), Status::Critical, "")]);
     // A maintenance check is recorded with its notes instead of its output.
-    assert_eq!(
-        log.new_entries(maintenance),
-        ["status n/web/w >maintenance notes"]
-    );
+    assert_eq!(log.new_entries(maintenance), ["status n/web/w >maintenance notes"]);
     let end = remove(Deregistration::Check(name("n"), name(id)));
     assert_eq!(log.new_entries(end), ["status n/web/w maintenance>"]);
 
     let moved = "registration n/web/w 10.0.0.1:80>10.0.0.1:81";
     assert_eq!(log.new_entries(put(Some(("web", 81)), [])), [moved]);
-    let renamed = [
-        "deregistration n/web/w 10.0.0.1:81>",
-        "registration n/api/w >10.0.0.1:81",
-    ];
+    let renamed = ["deregistration n/web/w 10.0.0.1:81>", "registration n/api/w >10.0.0.1:81"];
     assert_eq!(log.new_entries(put(Some(("api", 81)), [])), renamed);
 }
 
@@ -173,10 +141,7 @@ fn member_lifecycle_is_recorded() {
         // Clearing the unreachable mark of a failed node is not recorded.
         (set_unreachable(false), &[]),
         (
-            put(
-                None,
-                [check("_node_maintenance", None, Status::Critical, "")],
-            ),
+            put(None, [check("_node_maintenance", None, Status::Critical, "")]),
             &["status n >maintenance notes"],
         ),
         (
@@ -187,15 +152,9 @@ fn member_lifecycle_is_recorded() {
                 "deregistration n 10.0.0.1>",
             ],
         ),
-        (
-            Operation::RecordLeader(name("a"), 1),
-            &["leadership a >a term 1"],
-        ),
+        (Operation::RecordLeader(name("a"), 1), &["leadership a >a term 1"]),
         (Operation::RecordLeader(name("a"), 1), &[]),
-        (
-            Operation::RecordLeader(name("b"), 2),
-            &["leadership b a>b term 2"],
-        ),
+        (Operation::RecordLeader(name("b"), 2), &["leadership b a>b term 2"]),
     ] {
         assert_eq!(log.new_entries(operation), expected);
     }
@@ -238,44 +197,22 @@ fn commands_that_history_does_not_record_get_no_timestamp() {
 #[test]
 fn history_is_bounded_and_survives_a_snapshot() {
     let mut log = TestStore::new();
-    log.apply([
-        Operation::RecordLeader(name("a"), 1),
-        put(Some(("web", 80)), []),
-    ]);
+    log.apply([Operation::RecordLeader(name("a"), 1), put(Some(("web", 80)), [])]);
     let output = "é".repeat(2_000);
     let statuses = [Status::Warning, Status::Critical].into_iter().cycle();
-    log.apply(
-        statuses
-            .take(MAX_ENTRIES)
-            .map(|status| report(status, &output)),
-    );
+    log.apply(statuses.take(MAX_ENTRIES).map(|status| report(status, &output)));
     let state = log.reader.state();
     let ids: Vec<_> = state.history.newest_first().map(|entry| entry.id).collect();
     // The first command added three entries, which have been evicted.
     assert!(ids.into_iter().eq((4..=10_003).rev()));
     // The output is truncated to 256 bytes.
-    assert!(
-        state
-            .history
-            .newest_first()
-            .all(|it| it.output.len() == 256)
-    );
+    assert!(state.history.newest_first().all(|it| it.output.len() == 256));
 
     let mut bytes = Vec::new();
     snapshot::write(&state, &mut bytes).unwrap();
     let mut other = TestStore::new();
-    other
-        .writer
-        .install(snapshot::read(&mut &*bytes).unwrap())
-        .unwrap();
-    assert!(
-        other
-            .reader
-            .state()
-            .history
-            .newest_first()
-            .eq(state.history.newest_first())
-    );
+    other.writer.install(snapshot::read(&mut &*bytes).unwrap()).unwrap();
+    assert!(other.reader.state().history.newest_first().eq(state.history.newest_first()));
     assert_eq!(other.since("c"), 2_000);
     // The entry about the previous leader was evicted, but the history still knows that leader's
     // name.

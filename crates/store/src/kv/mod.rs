@@ -176,10 +176,7 @@ impl KvStore {
             let key = &name[id.len()..];
             let retained = self.entries.get(key);
             let retained = retained.filter(|_| session.behavior == Behavior::Release);
-            let released = retained.map(|row| Entry {
-                session: None,
-                ..row.value.clone()
-            });
+            let released = retained.map(|row| Entry { session: None, ..row.value.clone() });
             self.replace(key, released, ctx);
             // The delay gives the former holder time to notice that it has lost the lock. It
             // applies to deleted keys too.

@@ -59,9 +59,7 @@ impl TestStore {
 
     fn restored(bytes: &[u8]) -> Self {
         let (mut writer, reader) = open_server();
-        writer
-            .install(snapshot::read(&mut &*bytes).unwrap())
-            .unwrap();
+        writer.install(snapshot::read(&mut &*bytes).unwrap()).unwrap();
         Self { writer, reader }
     }
 }
@@ -158,17 +156,9 @@ fn lock_transitions_match_consul() {
         let step = format!("{verb:?} by {session}");
         assert_eq!(store.accepts(kv_op(verb, "k", session)), accepted, "{step}");
         let row = store.entry("k");
-        assert_eq!(
-            row.as_ref().map(|it| it.modify_index) != before,
-            advances,
-            "{step}"
-        );
+        assert_eq!(row.as_ref().map(|it| it.modify_index) != before, advances, "{step}");
         let found = row.map(|row| (row.value.session, row.value.lock_index));
-        assert_eq!(
-            found,
-            after.map(|(holder, count)| (holder.map(id), count)),
-            "{step}"
-        );
+        assert_eq!(found, after.map(|(holder, count)| (holder.map(id), count)), "{step}");
     }
 }
 
@@ -183,36 +173,19 @@ fn sessions_are_invalidated_with_their_check_or_node() {
     let remove = catalog::Operation::Deregister;
     for (cause, invalidates) in [
         (node(Status::Warning).into(), false),
-        (
-            catalog::Operation::SetUnreachable(name.parse().unwrap(), true),
-            false,
-        ),
+        (catalog::Operation::SetUnreachable(name.parse().unwrap(), true), false),
         (node(Status::Critical).into(), true),
         (renamed.into(), true),
         (remove(Deregistration::Node(name.parse().unwrap())), true),
-        (
-            remove(Deregistration::Check(
-                name.parse().unwrap(),
-                check.parse().unwrap(),
-            )),
-            true,
-        ),
+        (remove(Deregistration::Check(name.parse().unwrap(), check.parse().unwrap())), true),
     ] {
         let mut store = store_with_locks();
         assert!(store.accepts(assign_node_id.clone()) && store.accepts(cause.clone()));
         let state = store.reader.state();
-        let counts = [
-            state.sessions.count(),
-            state.kv.lock_count(),
-            state.kv.entries.count(),
-        ];
+        let counts = [state.sessions.count(), state.kv.lock_count(), state.kv.entries.count()];
         // Invalidation releases all three locks. Session 2 also deletes its key, which leaves two
         // keys.
-        assert_eq!(
-            counts,
-            if invalidates { [0, 0, 2] } else { [3; 3] },
-            "{cause:?}"
-        );
+        assert_eq!(counts, if invalidates { [0, 0, 2] } else { [3; 3] }, "{cause:?}");
         assert_eq!(state.sessions.bytes() == 0, invalidates);
         assert_eq!(store.accepts(create(4)), !invalidates);
     }
@@ -233,27 +206,15 @@ fn snapshot_preserves_locks_and_lock_delays() {
     assert_eq!(store.snapshot(), std::fs::read(file).unwrap());
 
     let mut restored = TestStore::restored(&store.snapshot());
-    assert_eq!(
-        format!("{:?}", restored.reader.state()),
-        format!("{:?}", store.reader.state())
-    );
+    assert_eq!(format!("{:?}", restored.reader.state()), format!("{:?}", store.reader.state()));
     assert!(!restored.accepts(kv_op(Verb::Lock, "1", 2)));
     // The lock-delay survives both the deletion of the key and a command that expires an older
     // lock-delay on the same key.
     restored.apply(kv_op(Verb::Delete, "3", 0));
-    restored.apply(store::Operation::ExpireLockDelays(vec![(
-        "3".into(),
-        Index(1),
-    )]));
+    restored.apply(store::Operation::ExpireLockDelays(vec![("3".into(), Index(1))]));
     let error = KvError::Delayed("3".into()).into();
-    assert_eq!(
-        restored.apply(kv_op(Verb::Lock, "3", 2)),
-        Outcome::Refused(error)
-    );
-    restored.apply(store::Operation::ExpireLockDelays(vec![(
-        "3".into(),
-        delay_start,
-    )]));
+    assert_eq!(restored.apply(kv_op(Verb::Lock, "3", 2)), Outcome::Refused(error));
+    restored.apply(store::Operation::ExpireLockDelays(vec![("3".into(), delay_start)]));
     assert!(restored.accepts(kv_op(Verb::Lock, "3", 2)));
     // Failing the check invalidates the restored sessions: session 2 deletes key `3`, and session 1
     // releases key `1`.
@@ -269,10 +230,7 @@ fn command_encoding_is_stable() {
         index: Index(7),
         registration: Some(node(Status::Warning)),
     };
-    let steps = vec![
-        Step::Key(kv_op(Verb::CheckSession, "k", 1)),
-        Step::Catalog(step.into()),
-    ];
+    let steps = vec![Step::Key(kv_op(Verb::CheckSession, "k", 1)), Step::Catalog(step.into())];
     let command = Command::new(
         7,
         [
@@ -300,10 +258,7 @@ fn failed_transaction_rolls_back_catalog_and_sessions() {
         registration: None,
     };
     // Deleting the node invalidates session 2, which deletes key `2`, so the second step fails.
-    let steps = vec![
-        Step::Catalog(remove.into()),
-        Step::Key(kv_op(Verb::Get, "2", 0)),
-    ];
+    let steps = vec![Step::Catalog(remove.into()), Step::Key(kv_op(Verb::Get, "2", 0))];
     let error = txn::TxnFailures(vec![(1, r#"key "2" doesn't exist"#.to_owned())]);
     let outcome = store.apply(store::Operation::Transaction(steps));
     assert_eq!(outcome, Outcome::Refused(error.into()));
@@ -378,10 +333,7 @@ impl Model {
         };
         if old.is_none_or(|old| (old.0, old.1, old.2) != (session_number, holder, lock_index)) {
             let indexes = [old.map_or(now, |it| it.3[0]), now];
-            self.keys.insert(
-                key.to_owned(),
-                (session_number, holder, lock_index, indexes),
-            );
+            self.keys.insert(key.to_owned(), (session_number, holder, lock_index, indexes));
         }
         require(true)
     }
@@ -457,22 +409,16 @@ impl Model {
 fn values_of(found: StepResult) -> Vec<u8> {
     match found {
         StepResult::Key(_, row) => row.value.value.to_vec(),
-        StepResult::Tree(prefix, all) => all
-            .list(&prefix)
-            .map(|(_, row)| row.value.value[0])
-            .collect(),
+        StepResult::Tree(prefix, all) => {
+            all.list(&prefix).map(|(_, row)| row.value.value[0]).collect()
+        }
         StepResult::Catalog(..) => Vec::new(),
     }
 }
 
 fn any_action() -> impl Strategy<Value = Action> {
     let verb = prop_oneof![2 => prop::sample::select(Verb::VARIANTS), 1 => Just(Verb::Lock)];
-    let step = (
-        verb,
-        prop::sample::select(&KEYS[..]),
-        1..=3_u8,
-        prop::bool::weighted(0.8),
-    );
+    let step = (verb, prop::sample::select(&KEYS[..]), 1..=3_u8, prop::bool::weighted(0.8));
     prop_oneof![
         12 => vec(step, 0..4).prop_map(Action::Steps),
         4 => (1..=3_u8).prop_map(Action::Create),

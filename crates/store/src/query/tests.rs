@@ -23,10 +23,7 @@ fn query(id: &str, name: &str) -> Query {
 }
 
 fn template(id: &str, prefix: &str) -> Query {
-    Query {
-        is_template: true,
-        ..query(id, prefix)
-    }
+    Query { is_template: true, ..query(id, prefix) }
 }
 
 /// Returns an operation that creates `query`, with a limit of five queries in total.
@@ -37,10 +34,7 @@ fn create(query: Query) -> Operation {
 /// Applies an operation and returns its error message, or an empty string.
 fn apply(writer: &mut Writer, operation: impl Into<store::Operation>) -> String {
     let index = Index(writer.applied().0 + 1);
-    match &writer
-        .apply(vec![(index, Command::new(0, [operation]))])
-        .unwrap()[0]
-    {
+    match &writer.apply(vec![(index, Command::new(0, [operation]))]).unwrap()[0] {
         Outcome::Applied { .. } => String::new(),
         Outcome::Refused(error) => error.to_string(),
     }
@@ -49,12 +43,9 @@ fn apply(writer: &mut Writer, operation: impl Into<store::Operation>) -> String 
 /// Returns a store with three templates (IDs 1 to 3) and one plain query (ID 4).
 fn store_with_queries() -> Writer {
     let (mut writer, _) = open_server();
-    for query in [
-        template("1", ""),
-        template("2", "Geo-"),
-        template("3", "geo-eu-"),
-        query("4", "geo-db"),
-    ] {
+    for query in
+        [template("1", ""), template("2", "Geo-"), template("3", "geo-eu-"), query("4", "geo-db")]
+    {
         assert_eq!(apply(&mut writer, create(query)), "");
     }
     writer
@@ -62,10 +53,7 @@ fn store_with_queries() -> Writer {
 
 /// Returns the ID of the query that `name` resolves to, or an empty string.
 fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
-    state
-        .queries
-        .find_by_name(name)
-        .map_or("", |row| &row.value.0.id)
+    state.queries.find_by_name(name).map_or("", |row| &row.value.0.id)
 }
 
 #[test]
@@ -81,10 +69,7 @@ fn exact_name_wins_over_longest_template_prefix() {
         // One byte longer than `MAX_NAME_BYTES`.
         &"a".repeat(513),
     ];
-    assert_eq!(
-        names.map(|name| id_of(&state, name)),
-        ["4", "2", "3", "2", "1", "1", ""]
-    );
+    assert_eq!(names.map(|name| id_of(&state, name)), ["4", "2", "3", "2", "1", "1", ""]);
 }
 
 #[test]
@@ -92,27 +77,12 @@ fn rejected_operation_changes_nothing() {
     let mut writer = store_with_queries();
     let before = format!("{:?}", writer.state().queries);
     for (operation, text) in [
-        (
-            create(query("5", "GEO-DB")),
-            "name 'GEO-DB' aliases an existing query name",
-        ),
-        (
-            Operation::Update(query("4", "geo-")),
-            "aliases an existing query name",
-        ),
-        (
-            create(query("5", "3")),
-            "name '3' aliases an existing query ID",
-        ),
+        (create(query("5", "GEO-DB")), "name 'GEO-DB' aliases an existing query name"),
+        (Operation::Update(query("4", "geo-")), "aliases an existing query name"),
+        (create(query("5", "3")), "name '3' aliases an existing query ID"),
         (create(template("5", "")), "an empty name already exists"),
-        (
-            Operation::Create(query("5", "a"), 4),
-            "there are 4 prepared queries",
-        ),
-        (
-            Operation::Update(query("5", "a")),
-            "non-existent prepared query: '5'",
-        ),
+        (Operation::Create(query("5", "a"), 4), "there are 4 prepared queries"),
+        (Operation::Update(query("5", "a")), "non-existent prepared query: '5'"),
         (Operation::Delete("geo-db".into()), "non-existent"),
     ] {
         let error = apply(&mut writer, operation);
@@ -139,14 +109,8 @@ fn update_frees_old_name_and_advances_index_only_on_change() {
 #[test]
 fn query_requires_its_session_and_is_deleted_with_it() {
     let (mut writer, id) = (store_with_queries(), SessionId::random());
-    let bound = Query {
-        session: Some(id),
-        ..query("5", "mine")
-    };
-    assert_eq!(
-        apply(&mut writer, create(bound.clone())),
-        format!("invalid session \"{id}\"")
-    );
+    let bound = Query { session: Some(id), ..query("5", "mine") };
+    assert_eq!(apply(&mut writer, create(bound.clone())), format!("invalid session \"{id}\""));
     let node = Node::new("n1".parse().unwrap(), Address::from_text("10.0.0.1"));
     let session = Session {
         id,
@@ -161,12 +125,8 @@ fn query_requires_its_session_and_is_deleted_with_it() {
         has_empty_node_checks: false,
         has_empty_service_checks: false,
     };
-    let registration = Registration {
-        node,
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    };
+    let registration =
+        Registration { node, skip_node_update: false, service: None, checks: Vec::new() };
     apply(&mut writer, catalog::Operation::from(registration));
     apply(&mut writer, session::Operation::Create(session.into()));
     assert_eq!(apply(&mut writer, create(bound)), "");
@@ -184,10 +144,7 @@ fn queries_survive_a_snapshot() {
     let (state, mut bytes) = (writer.state(), Vec::new());
     snapshot::write(&state, &mut bytes).unwrap();
     let read = snapshot::read(&mut &bytes[..]).unwrap();
-    assert_eq!(
-        format!("{:?}", read.queries),
-        format!("{:?}", state.queries)
-    );
+    assert_eq!(format!("{:?}", read.queries), format!("{:?}", state.queries));
     assert_eq!(id_of(&read, "geo-eu-db"), "2");
 }
 
@@ -197,14 +154,8 @@ fn operation_encoding_is_stable() {
     // follows as its length, ID, definition, name and template flag; trailing fields with default
     // values are omitted. A creation ends with `Some(5)`, the maximum number of queries.
     for (operation, expected) in [
-        (
-            create(template("1", "a")),
-            &[20, 10, 7, 1, b'1', 1, 0x80, 1, b'a', 1, 1, 5][..],
-        ),
-        (
-            Operation::Update(query("1", "")),
-            &[20, 5, 4, 1, b'1', 1, 0x80],
-        ),
+        (create(template("1", "a")), &[20, 10, 7, 1, b'1', 1, 0x80, 1, b'a', 1, 1, 5][..]),
+        (Operation::Update(query("1", "")), &[20, 5, 4, 1, b'1', 1, 0x80]),
         (Operation::Delete("1".into()), &[21, 2, 1, b'1']),
     ] {
         let command = Command::new(0, [operation]);

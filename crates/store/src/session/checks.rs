@@ -84,11 +84,7 @@ fn with_implied_status(check: &Check, names: &BTreeSet<&str>) -> Option<Check> {
     if check.status == status {
         return None;
     }
-    Some(Check {
-        status,
-        output: output.into(),
-        ..check.clone()
-    })
+    Some(Check { status, output: output.into(), ..check.clone() })
 }
 
 /// Returns `Definition.SessionName`. That is a passthrough field, so that it takes no memory in other

@@ -152,10 +152,7 @@ impl Sessions {
     /// Returns what a blocking query must watch to see changes of one session, or of all sessions
     /// if `id` is `None`.
     pub fn scope_of(id: Option<SessionId>) -> NameScope {
-        id.map_or_else(
-            || ById::prefix_scope(""),
-            |id| ById::name_scope(&id.to_string()),
-        )
+        id.map_or_else(|| ById::prefix_scope(""), |id| ById::name_scope(&id.to_string()))
     }
 
     /// Returns what a blocking query must watch to see changes of a node's sessions.
@@ -264,9 +261,7 @@ fn dependency_prefix(node: &NodeName, check: &str) -> String {
 // gives each variant its number, and `record!` lists the fields in order. A `required` field is
 // always written, and a `field` may be omitted if it has its default value. Each string is the
 // error text for data from a later release.
-stored_as!(SessionId, u128, |id| id.0.as_u128(), |bits| Self(
-    Uuid::from_u128(bits)
-));
+stored_as!(SessionId, u128, |id| id.0.as_u128(), |bits| Self(Uuid::from_u128(bits)));
 numbered!(Behavior, "behavior of a session": 0 = Release, 1 = Delete);
 
 record!(Session, "bytes after the last field of a session" {

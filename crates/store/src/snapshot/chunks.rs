@@ -42,11 +42,7 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     pub(super) fn start(out: &'a mut W) -> io::Result<Self> {
         out.write_all(&MAGIC)?;
         out.write_all(&FORMAT.to_le_bytes())?;
-        Ok(Self {
-            out,
-            section: 0,
-            pending: Encoder::default(),
-        })
+        Ok(Self { out, section: 0, pending: Encoder::default() })
     }
 
     /// Adds an entry, whose fields `fill` writes.
@@ -114,11 +110,7 @@ pub(super) struct ChunkReader<'a, R> {
 
 impl<'a, R: Read> ChunkReader<'a, R> {
     pub(super) fn start(input: &'a mut R) -> Result<Self, SnapshotError> {
-        let mut reader = Self {
-            input,
-            chunk_offset: 0,
-            bytes_read: 0,
-        };
+        let mut reader = Self { input, chunk_offset: 0, bytes_read: 0 };
         match reader.array::<{ MAGIC.len() }>() {
             Ok(MAGIC) => {}
             // A file of another type may be shorter than the magic number.
@@ -182,9 +174,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         let mut bytes = Vec::with_capacity(N);
         self.read_into(N, &mut bytes)?;
         let bytes = bytes.try_into();
-        bytes.map_err(|_| SnapshotError::Truncated {
-            bytes: self.bytes_read,
-        })
+        bytes.map_err(|_| SnapshotError::Truncated { bytes: self.bytes_read })
     }
 
     /// Appends `count` bytes to the buffer, which grows with the bytes received and not with the
@@ -206,10 +196,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
     pub(super) fn chunk_error(&self, cause: StoredError) -> SnapshotError {
         match cause {
             StoredError::Newer { what, number } => SnapshotError::Newer { what, number },
-            cause => SnapshotError::Damaged {
-                at: self.chunk_offset,
-                cause,
-            },
+            cause => SnapshotError::Damaged { at: self.chunk_offset, cause },
         }
     }
 }

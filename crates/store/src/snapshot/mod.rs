@@ -65,17 +65,13 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
     let threaded_result = thread::scope(|scope| {
         let decoder_thread = thread::Builder::new()
             .name("herald-decode".to_owned())
-            .spawn_scoped(scope, move || {
-                decode(from, |batch| sender.send(batch).is_ok())
-            })
+            .spawn_scoped(scope, move || decode(from, |batch| sender.send(batch).is_ok()))
             .ok()?;
         let mut builder = StateBuilder::default();
         let built = queue.iter().try_for_each(|batch| builder.add(batch));
         // Dropping the queue stops the decoder after an error.
         drop(queue);
-        let decoded = decoder_thread
-            .join()
-            .unwrap_or_else(|panic| resume_unwind(panic));
+        let decoded = decoder_thread.join().unwrap_or_else(|panic| resume_unwind(panic));
         // An error of the builder takes precedence, because it makes the decoder stop early.
         let decoded = built.map_err(SnapshotError::from).and(decoded);
         Some(decoded.and_then(|generic| builder.finish(generic)))

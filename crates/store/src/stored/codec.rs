@@ -103,9 +103,7 @@ pub struct Encoder {
 impl Encoder {
     /// Creates a buffer with room for this many bytes.
     pub fn with_capacity(bytes: usize) -> Self {
-        Self {
-            bytes: Vec::with_capacity(bytes),
-        }
+        Self { bytes: Vec::with_capacity(bytes) }
     }
 
     /// Returns the encoded bytes.
@@ -132,10 +130,7 @@ impl Encoder {
     /// Writes a record, whose fields `fill` writes.
     pub(crate) fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
         let start = self.bytes.len();
-        let mut record = Record {
-            out: self,
-            end: start,
-        };
+        let mut record = Record { out: self, end: start };
         fill(&mut record);
         let end = record.end;
         // Drop trailing default fields, then insert the length, which is only known now.

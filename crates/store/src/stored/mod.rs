@@ -137,10 +137,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
     while !from.is_empty() {
         operations.push(Operation::decode(&mut from)?);
     }
-    let command = Command {
-        request,
-        operations,
-    };
+    let command = Command { request, operations };
     if command.kind() != kind {
         let what = "the frame's kind does not match its operations";
         return Err(StoredError::Malformed { what, at: 2 });

@@ -154,9 +154,7 @@ pub(super) fn apply(
 fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String> {
     let step = match step {
         Step::Key(operation) => {
-            operation
-                .require_session()
-                .map_err(|error| error.to_string())?;
+            operation.require_session().map_err(|error| error.to_string())?;
             return Ok(Some(operation.clone().into()));
         }
         Step::Catalog(step) => step,

@@ -128,10 +128,7 @@ impl Zone {
         // Each journal entry corresponds to one serial. If `serial` is ahead of the current one,
         // the subtraction wraps and the count exceeds the journal's length.
         let serials_behind = self.version()?.serial.0.wrapping_sub(serial.0);
-        let first_position = self
-            .journal
-            .len()
-            .checked_sub(serials_behind.try_into().ok()?)?;
+        let first_position = self.journal.len().checked_sub(serials_behind.try_into().ok()?)?;
         let commands = self.journal.skip(first_position);
         let previous_states = commands.iter().flat_map(|(_, it)| it.iter());
         Some(Revision::from_journal(previous_states))

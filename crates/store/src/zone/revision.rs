@@ -181,22 +181,14 @@ fn may_change_ttl(
 ) -> bool {
     let ttl = |instance: &Instance| RoutingHints::from_meta(&instance.service.meta).ttl;
     let stated = |catalog: &Catalog, (node, id): &InstanceKey| {
-        ttl(catalog
-            .node(node)?
-            .instance(id)
-            .filter(|it| it.service.name == *service)?)
+        ttl(catalog.node(node)?.instance(id).filter(|it| it.service.name == *service)?)
     };
-    let changed = keys
-        .iter()
-        .map(|key| versions.map(|it| stated(it, key)))
-        .filter(|[old, new]| old != new);
+    let changed =
+        keys.iter().map(|key| versions.map(|it| stated(it, key))).filter(|[old, new]| old != new);
     let Some(shortest) = changed.flatten().flatten().min() else {
         return false;
     };
-    let instances = versions[1]
-        .service(service)
-        .into_iter()
-        .flat_map(|it| it.instances());
+    let instances = versions[1].service(service).into_iter().flat_map(|it| it.instances());
     let mut others =
         instances.filter(|it| !keys.contains(&(it.node.clone(), it.service.id.clone())));
     !others.any(|it| ttl(it).is_some_and(|it| it <= shortest))

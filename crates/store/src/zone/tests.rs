@@ -14,10 +14,7 @@ fn publish(serial: u32, only_passing: bool) -> Operation {
         service_ttl: [("w*".to_owned(), 70_000)].into(),
         ..Settings::default()
     };
-    Operation::Zone(Version {
-        serial: Serial(serial),
-        settings: Arc::new(settings),
-    })
+    Operation::Zone(Version { serial: Serial(serial), settings: Arc::new(settings) })
 }
 
 /// Registers `web` on `n1`, with a check.
@@ -57,9 +54,7 @@ fn command(operations: Vec<Operation>, millis: u64) -> Command {
 /// Applies one command with the given timestamp and returns the resulting serial.
 fn apply(writer: &mut Writer, operations: Vec<Operation>, millis: u64) -> Option<u32> {
     let index = writer.applied().next();
-    writer
-        .apply(vec![(index, command(operations, millis))])
-        .unwrap();
+    writer.apply(vec![(index, command(operations, millis))]).unwrap();
     Some(writer.state().zone.version()?.serial.0)
 }
 
@@ -78,14 +73,8 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
         (vec![register(2, Critical, "")], Some(1)),
         // A critical instance is not in the zone, so its port does not matter.
         (vec![register(3, Critical, "")], Some(1)),
-        (
-            vec![register(3, Passing, ""), register(3, Critical, "")],
-            Some(1),
-        ),
-        (
-            vec![register(3, Passing, ""), register(4, Passing, "")],
-            Some(2),
-        ),
+        (vec![register(3, Passing, ""), register(3, Critical, "")], Some(1)),
+        (vec![register(3, Passing, ""), register(4, Passing, "")], Some(2)),
         // The proposed serial is behind, so the current one is incremented. From here on, instances
         // with a warning are left out.
         (vec![publish(0, true)], Some(3)),
@@ -120,27 +109,17 @@ fn journal_covers_ten_minutes_and_is_cleared_by_publishing_again() {
     let (mut writer, _) = open_server();
     let serials_in_journal = |writer: &Writer| -> Vec<u32> {
         let state = writer.state();
-        (0..20)
-            .filter(|it| state.zone.since(Serial(*it)).is_some())
-            .collect()
+        (0..20).filter(|it| state.zone.since(Serial(*it)).is_some()).collect()
     };
     apply(&mut writer, vec![publish(10, false)], 1);
     for (port, millis) in [(1, 1), (2, 2), (3, MAX_JOURNAL_AGE_MILLIS + 1)] {
-        apply(
-            &mut writer,
-            vec![register(port, Status::Passing, "")],
-            millis,
-        );
+        apply(&mut writer, vec![register(port, Status::Passing, "")], millis);
     }
     assert_eq!(serials_in_journal(&writer), [10, 11, 12, 13]);
     // The change from serial 10 to 11 is now more than ten minutes old.
     apply(&mut writer, vec![remove_node()], MAX_JOURNAL_AGE_MILLIS + 2);
     assert_eq!(serials_in_journal(&writer), [11, 12, 13, 14]);
-    apply(
-        &mut writer,
-        vec![publish(0, false)],
-        MAX_JOURNAL_AGE_MILLIS + 2,
-    );
+    apply(&mut writer, vec![publish(0, false)], MAX_JOURNAL_AGE_MILLIS + 2);
     assert_eq!(serials_in_journal(&writer), [15]);
 }
 

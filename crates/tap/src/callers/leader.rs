@@ -122,10 +122,7 @@ impl Write for Report {
     fn new(report: Self) -> Result<Self, MethodError> {
         let is_valid = |it: &Reported| {
             it.name.len() <= MAX_NAME_BYTES
-                && it
-                    .name
-                    .bytes()
-                    .all(|it| it.is_ascii() && !it.is_ascii_control())
+                && it.name.bytes().all(|it| it.is_ascii() && !it.is_ascii_control())
         };
         let is_valid = report.rows.len() <= MAX_REPORT_ROWS && report.rows.iter().all(is_valid);
         is_valid.then_some(report).ok_or_else(|| {
@@ -144,10 +141,7 @@ impl Write for Report {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<u64, MethodError> {
-        if let Some(reply) = server
-            .call_leader(context, Self::METHOD, || encode(&self))
-            .await?
-        {
+        if let Some(reply) = server.call_leader(context, Self::METHOD, || encode(&self)).await? {
             return Ok(decode(&reply)?);
         }
         let node: NodeName = self
@@ -159,11 +153,7 @@ impl Write for Report {
         let expires = now + self.lifetime.min(MAX_LIFETIME_MILLIS);
         totals.agents.insert(
             node.clone(),
-            Reporter {
-                since: self.since.min(now),
-                expires,
-                is_incomplete: self.is_incomplete,
-            },
+            Reporter { since: self.since.min(now), expires, is_incomplete: self.is_incomplete },
         );
         for row in self.rows {
             if let Ok(client) = row.client.parse() {
@@ -201,21 +191,13 @@ impl Write for List {
         server: &Server,
         context: &RequestContext,
     ) -> Result<CallerList, MethodError> {
-        if let Some(reply) = server
-            .call_leader(context, Self::METHOD, || encode(&self))
-            .await?
-        {
+        if let Some(reply) = server.call_leader(context, Self::METHOD, || encode(&self)).await? {
             return Ok(decode(&reply)?);
         }
-        let (permissions, catalog) = (
-            server.authorize(context, &[]).await?,
-            server.reader.catalog(),
-        );
+        let (permissions, catalog) =
+            (server.authorize(context, &[]).await?, server.reader.catalog());
         // Lists take turns, so that many of them cannot occupy many threads.
-        let mut totals = server
-            .unreplicated_state::<Mutex<Totals>>()
-            .lock_owned()
-            .await;
+        let mut totals = server.unreplicated_state::<Mutex<Totals>>().lock_owned().await;
         let list =
             tokio::task::spawn_blocking(move || self.list(&mut totals, &catalog, &permissions));
         // This fails only while the server is stopping.
@@ -246,35 +228,27 @@ impl List {
                 // A client on loopback is a different one at each agent, unless the catalog says whose it is.
                 let is_local = client.is_loopback()
                     && (is_localhost(*client) || owner_of(catalog, *client, permissions).is_none());
-                let sum = sums
-                    .entry((name, client, is_local.then_some(agent)))
-                    .or_default();
+                let sum = sums.entry((name, client, is_local.then_some(agent))).or_default();
                 *sum = (sum.0.saturating_add(*queries), sum.1.max(*last_seen));
             }
         }
         let mut sums: Vec<_> = sums.into_iter().collect();
         sums.sort_by_key(|(_, (_, last_seen))| Reverse(*last_seen));
         let callers =
-            sums.iter()
-                .take(MAX_LISTED)
-                .map(|((name, client, agent), (queries, last_seen))| {
-                    let (node, services) = identify(catalog, **client, *agent, permissions);
-                    Caller {
-                        name: (*name).clone(),
-                        client: client.to_string(),
-                        node: node.unwrap_or_default(),
-                        services: services.into_iter().take(MAX_SERVICES).collect(),
-                        queries: *queries,
-                        last_seen: *last_seen,
-                    }
-                });
+            sums.iter().take(MAX_LISTED).map(|((name, client, agent), (queries, last_seen))| {
+                let (node, services) = identify(catalog, **client, *agent, permissions);
+                Caller {
+                    name: (*name).clone(),
+                    client: client.to_string(),
+                    node: node.unwrap_or_default(),
+                    services: services.into_iter().take(MAX_SERVICES).collect(),
+                    queries: *queries,
+                    last_seen: *last_seen,
+                }
+            });
         let now = clock::timestamp().0;
-        let agents = || {
-            totals
-                .agents
-                .iter()
-                .filter(|(agent, it)| may_read(agent) && now < it.expires)
-        };
+        let agents =
+            || totals.agents.iter().filter(|(agent, it)| may_read(agent) && now < it.expires);
         CallerList {
             callers: callers.collect(),
             omitted: sums.len().saturating_sub(MAX_LISTED) as u64,

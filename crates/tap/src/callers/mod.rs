@@ -108,14 +108,7 @@ impl Callers {
             };
             let (part, key) = (table.part(count.is_missing), (name, count.client));
             let queries = part.get(&key).map_or(0, |it| it.queries) + count.queries;
-            part.insert(
-                key,
-                Total {
-                    queries,
-                    last_seen,
-                    round: *round,
-                },
-            );
+            part.insert(key, Total { queries, last_seen, round: *round });
         }
     }
 
@@ -140,10 +133,8 @@ impl Callers {
     }
 
     async fn report(&self, has_dropped: bool) -> Result<(), MethodError> {
-        let (mut reported, context) = (
-            self.reported.lock().await,
-            self.api.own_context(TokenKind::Agent),
-        );
+        let (mut reported, context) =
+            (self.reported.lock().await, self.api.own_context(TokenKind::Agent));
         let is_incomplete = has_dropped || self.totals.lock().1.is_full();
         // One report may fail, as during an election.
         let lifetime = 1_000 * (3 * self.report_interval.as_secs() + 5);
@@ -152,10 +143,7 @@ impl Callers {
             let ((round, rows), known) = (self.changes(reported.1), reported.0);
             let mut is_known = true;
             // An empty report tells the leader that this agent counts.
-            for rows in rows
-                .chunks(MAX_REPORT_ROWS)
-                .chain(rows.is_empty().then_some(&[][..]))
-            {
+            for rows in rows.chunks(MAX_REPORT_ROWS).chain(rows.is_empty().then_some(&[][..])) {
                 let report = Report {
                     node: self.node.to_string(),
                     since: self.since,
@@ -198,10 +186,9 @@ pub(crate) async fn report_periodically(tap: Tap, interval: Duration) {
         tokio::time::sleep(interval).await;
         let reported = tap.report_callers().await;
         // Log once per outage.
-        if let (false, Err(error)) = (
-            std::mem::replace(&mut has_failed, reported.is_err()),
-            reported,
-        ) {
+        if let (false, Err(error)) =
+            (std::mem::replace(&mut has_failed, reported.is_err()), reported)
+        {
             tracing::warn!("cannot report the callers of services, will retry: {error}");
         }
     }

@@ -64,11 +64,7 @@ struct Node {
 
 impl Node {
     fn leaf(hir: Hir) -> Self {
-        Self {
-            hir,
-            depth: 0,
-            repeats: 1,
-        }
+        Self { hir, depth: 0, repeats: 1 }
     }
 
     /// Combines `nodes` into a concatenation or an alternation.
@@ -85,11 +81,7 @@ impl Node {
         if self.depth >= MAX_DEPTH {
             return Err(PatternError::TooDeep);
         }
-        Ok(Self {
-            hir: wrap(Box::new(self.hir)),
-            depth: self.depth + 1,
-            repeats: self.repeats,
-        })
+        Ok(Self { hir: wrap(Box::new(self.hir)), depth: self.depth + 1, repeats: self.repeats })
     }
 }
 
@@ -171,14 +163,7 @@ impl<'a> Parser<'a> {
         // A trailing `?` makes the operator lazy; the `U` flag swaps the two meanings.
         let greedy = self.eat("?") == self.has(UNGREEDY);
         let node = Node { repeats, ..operand };
-        node.wrap(|sub| {
-            Hir::repetition(Repetition {
-                min,
-                max,
-                greedy,
-                sub,
-            })
-        })
+        node.wrap(|sub| Hir::repetition(Repetition { min, max, greedy, sub }))
     }
 
     /// Parses what follows an opening parenthesis. `(?i)` only changes the flags and returns no
@@ -240,22 +225,8 @@ impl<'a> Parser<'a> {
         // In Go, word boundaries are ASCII-only, like `\w`.
         let is_multi_line = self.has(MULTI_LINE);
         for (text, look) in [
-            (
-                "^",
-                if is_multi_line {
-                    Look::StartLF
-                } else {
-                    Look::Start
-                },
-            ),
-            (
-                "$",
-                if is_multi_line {
-                    Look::EndLF
-                } else {
-                    Look::End
-                },
-            ),
+            ("^", if is_multi_line { Look::StartLF } else { Look::Start }),
+            ("$", if is_multi_line { Look::EndLF } else { Look::End }),
             (r"\A", Look::Start),
             (r"\z", Look::End),
             (r"\b", Look::WordAscii),
@@ -344,11 +315,8 @@ impl<'a> Parser<'a> {
             return Ok(None);
         }
         // A one-letter name needs no braces: `\pL`.
-        let split = if self.eat("{") {
-            self.rest.split_once('}')
-        } else {
-            self.rest.split_at_checked(1)
-        };
+        let split =
+            if self.eat("{") { self.rest.split_once('}') } else { self.rest.split_at_checked(1) };
         let Some((name, rest)) = split else {
             return self.fail(BAD_RANGE);
         };

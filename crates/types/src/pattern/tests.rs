@@ -29,16 +29,7 @@ fn expressions_match_as_in_go() {
 
 #[test]
 fn syntax_unsupported_by_go_is_rejected() {
-    for expression in [
-        "a**",
-        "(?x)a",
-        r"\u0041",
-        "a{1001}",
-        "(a{50}){50}",
-        r"\1",
-        "[b-a]",
-        "a)",
-    ] {
+    for expression in ["a**", "(?x)a", r"\u0041", "a{1001}", "(a{50}){50}", r"\1", "[b-a]", "a)"] {
         let error = Pattern::new(expression).expect_err(expression);
         assert!(matches!(error, PatternError::Syntax(..)), "{expression}");
     }
@@ -53,10 +44,7 @@ fn size_and_depth_are_bounded() {
         ("(".repeat(100_000), PatternError::TooDeep),
         // A flag group between two `*` lets the repetitions nest.
         (format!("a{}", "*(?i)".repeat(100)), PatternError::TooDeep),
-        (
-            r"\pL{1000}".to_owned(),
-            PatternError::TooLarge(MAX_COMPILED_BYTES),
-        ),
+        (r"\pL{1000}".to_owned(), PatternError::TooLarge(MAX_COMPILED_BYTES)),
         (
             // This compiles to nothing, but its classes count against the limit while it is parsed.
             r"\pL{0}".repeat(500),

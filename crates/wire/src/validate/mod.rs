@@ -113,10 +113,7 @@ fn validate_check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, Re
 /// Returns the type of a check that states none. If it has several targets, the precedence is Consul's.
 fn implied_type(definition: &HealthCheckDefinition<'_>) -> CheckType {
     let has_alias = !definition.alias_node.is_empty() || !definition.alias_service.is_empty();
-    let has_program = definition
-        .script_args
-        .as_ref()
-        .is_some_and(|args| !args.is_empty());
+    let has_program = definition.script_args.as_ref().is_some_and(|args| !args.is_empty());
     let candidates = [
         (CheckType::Grpc, !definition.grpc.is_empty()),
         (CheckType::Http, !definition.http.is_empty()),
@@ -124,10 +121,7 @@ fn implied_type(definition: &HealthCheckDefinition<'_>) -> CheckType {
         (CheckType::Tcp, !definition.tcp.is_empty()),
         (CheckType::Udp, !definition.udp.is_empty()),
         (CheckType::Alias, has_alias),
-        (
-            CheckType::Docker,
-            !definition.docker_container_id.is_empty(),
-        ),
+        (CheckType::Docker, !definition.docker_container_id.is_empty()),
         (CheckType::Script, has_program),
         (CheckType::H2Ping, !definition.h2ping.is_empty()),
         (CheckType::OsService, !definition.os_service.is_empty()),

@@ -35,10 +35,7 @@ impl Service for WaitRecorder {
                 self.responds.clone().wait_for(|it| *it).await.unwrap();
             }
             Ok(encode(&CheckServiceNodesReply {
-                meta: QueryMeta {
-                    index: 9,
-                    ..QueryMeta::default()
-                },
+                meta: QueryMeta { index: 9, ..QueryMeta::default() },
                 ..CheckServiceNodesReply::default()
             })
             .into())
@@ -71,23 +68,10 @@ impl TestServer {
         .unwrap();
         let (address, tasks) = (listener.address(), Tasks::new());
         let responds = watch::Sender::new(responds);
-        let service = Arc::new(WaitRecorder {
-            responds: responds.subscribe(),
-            waits: sender,
-        });
-        let handlers = Handlers {
-            subscriptions: None,
-            enrolment: None,
-            service,
-            raft: None,
-        };
+        let service = Arc::new(WaitRecorder { responds: responds.subscribe(), waits: sender });
+        let handlers = Handlers { subscriptions: None, enrolment: None, service, raft: None };
         listener.serve(handlers, &Metrics::new(), &tasks);
-        Self {
-            address,
-            waits,
-            responds,
-            tasks,
-        }
+        Self { address, waits, responds, tasks }
     }
 
     /// Returns a forwarder whose only server is this one.
@@ -134,20 +118,11 @@ async fn only_equal_blocking_queries_share_a_call() {
     let (forwarder, _) = server.forwarder(&tasks);
     let contexts = [
         blocking(),
-        RequestContext {
-            token: Some("other".into()),
-            ..blocking()
-        },
-        RequestContext {
-            index: Some(Index(6)),
-            ..blocking()
-        },
+        RequestContext { token: Some("other".into()), ..blocking() },
+        RequestContext { index: Some(Index(6)), ..blocking() },
     ];
     let callers = contexts.iter().cycle().take(90).cloned();
-    let leader_read = RequestContext {
-        consistency: Consistency::Default,
-        ..blocking()
-    };
+    let leader_read = RequestContext { consistency: Consistency::Default, ..blocking() };
     let callers = callers.chain([leader_read]);
     let mut reads = pin!(
         callers
@@ -194,10 +169,7 @@ async fn next_caller_takes_over_when_the_sender_goes_away() {
 async fn default_caller_gets_no_response_to_a_call_from_before_it_arrived() {
     let (server, tasks) = (TestServer::start(false), Tasks::new());
     let (forwarder, _) = server.forwarder(&tasks);
-    let fresh = || RequestContext {
-        consistency: Consistency::Default,
-        ..blocking()
-    };
+    let fresh = || RequestContext { consistency: Consistency::Default, ..blocking() };
     let mut early = pin!(read_shared(&forwarder, fresh()));
     server.expect_calls(1, &mut early).await;
     let late = (0..20).map(|_| read_shared(&forwarder, fresh()));
@@ -214,11 +186,8 @@ async fn retry_waits_only_for_the_remaining_time() {
     let (first, second) = (TestServer::start(false), TestServer::start(true));
     let tasks = Tasks::new();
     let (forwarder, servers) = first.forwarder(&tasks);
-    let context = RequestContext {
-        index: Some(Index(5)),
-        wait: Some(WAIT),
-        ..RequestContext::default()
-    };
+    let context =
+        RequestContext { index: Some(Index(5)), wait: Some(WAIT), ..RequestContext::default() };
     let request = encode(&ServiceRequest::default());
     let mut reading = pin!(forwarder.read(&context, "Health.ServiceNodes", &request));
     first.expect_calls(1, &mut reading).await;
@@ -243,10 +212,7 @@ async fn retry_waits_only_for_the_remaining_time() {
 
 #[test]
 fn expired_wait_becomes_a_non_blocking_read() {
-    let context = RequestContext {
-        index: Some(Index(5)),
-        ..RequestContext::default()
-    };
+    let context = RequestContext { index: Some(Index(5)), ..RequestContext::default() };
     let datacenter = "dc1".parse().unwrap();
     let options = Header::new(&context, &datacenter, Duration::ZERO);
     // The index is dropped too: given an index and a zero wait, a server would block for its

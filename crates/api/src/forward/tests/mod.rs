@@ -23,11 +23,7 @@ use crate::wire::{ResponseRows, read_response};
 /// Each method, with the kind of rows that it returns and the field that holds them.
 const KINDS: [(&str, ResponseRows, &str); 8] = [
     ("Catalog.ListNodes", ResponseRows::Nodes, "Nodes"),
-    (
-        "Catalog.NodeServices",
-        ResponseRows::NodeServices,
-        "NodeServices",
-    ),
+    ("Catalog.NodeServices", ResponseRows::NodeServices, "NodeServices"),
     ("Health.NodeChecks", ResponseRows::Checks, "HealthChecks"),
     ("Health.ServiceChecks", ResponseRows::Checks, "HealthChecks"),
     ("Health.ChecksInState", ResponseRows::Checks, "HealthChecks"),
@@ -61,11 +57,7 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
                 // Skip the response header.
                 reader.skip().unwrap();
                 let method = entry["method"].as_str().unwrap().to_owned();
-                calls.push((
-                    method,
-                    reader.remaining().to_owned(),
-                    decoded["response"].clone(),
-                ));
+                calls.push((method, reader.remaining().to_owned(), decoded["response"].clone()));
             }
         }
     }
@@ -116,10 +108,8 @@ fn recorded_responses_decode_with_all_rows() {
         }
     }
     // The test would be vacuous for a method that was never recorded with rows.
-    let missing: Vec<_> = KINDS
-        .iter()
-        .filter(|(name, ..)| !methods_with_rows.contains(*name))
-        .collect();
+    let missing: Vec<_> =
+        KINDS.iter().filter(|(name, ..)| !methods_with_rows.contains(*name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -175,9 +165,7 @@ fn assert_check(catalog: &Catalog, row: &Value) {
     assert_eq!(check.check.status.as_str(), text(row, "Status"));
     assert_eq!(&*check.check.output, text(row, "Output"));
     assert_eq!(check.modify_index.0, row["ModifyIndex"]);
-    let owner = entry
-        .owner_of(check)
-        .map(|owner| owner.service.name.as_str());
+    let owner = entry.owner_of(check).map(|owner| owner.service.name.as_str());
     assert_eq!(owner.unwrap_or_default(), text(row, "ServiceName"));
 }
 
@@ -201,10 +189,7 @@ fn response_with_too_many_rows_is_an_error() {
     let mut fragment = Fragment::default();
     let error = read_response(&nodes(400_001), ResponseRows::Nodes, &mut fragment).unwrap_err();
     let error = MethodError::from(error).to_string();
-    assert!(
-        error.ends_with("response has more than 400000 entries"),
-        "{error}"
-    );
+    assert!(error.ends_with("response has more than 400000 entries"), "{error}");
     let (catalog, _) = decode_catalog(&nodes(10_000), ResponseRows::Nodes);
     assert_eq!(catalog.nodes().count(), 10_000);
 }
@@ -213,10 +198,7 @@ fn response_with_too_many_rows_is_an_error() {
 fn response_shorter_than_its_declared_length_is_an_error() {
     for (_, rows, field) in KINDS {
         // The headers of an array and of a map, each declaring `u32::MAX` entries.
-        for length_header in [
-            [0xdd, 0xff, 0xff, 0xff, 0xff],
-            [0xdf, 0xff, 0xff, 0xff, 0xff],
-        ] {
+        for length_header in [[0xdd, 0xff, 0xff, 0xff, 0xff], [0xdf, 0xff, 0xff, 0xff, 0xff]] {
             let mut bytes = Vec::new();
             let mut writer = Writer::old_dialect(&mut bytes);
             writer.map(1);
@@ -267,19 +249,13 @@ fn server_errors_are_classified() {
     let (remote, classify) = (MethodError::Remote, MethodError::from_server);
     // Adds the prefix that an agent puts before an error from its server.
     let hop = |text: &str| format!("{HOP_PREFIX}{text}");
-    for text in [
-        "No path to datacenter",
-        "rpc error making call: No path to datacenter",
-    ] {
+    for text in ["No path to datacenter", "rpc error making call: No path to datacenter"] {
         assert_eq!(classify(text), MethodError::NoPathToDatacenter);
     }
     for text in ["Permission denied", "rpc error making call: ACL not found"] {
         assert_eq!(classify(text), remote(RemoteError::Denied(hop(text))));
     }
-    for text in [
-        "Must provide node",
-        "rpc error making call: failed inserting check: x",
-    ] {
+    for text in ["Must provide node", "rpc error making call: failed inserting check: x"] {
         assert_eq!(classify(text), remote(RemoteError::Rejected(hop(text))));
         assert!(classify(text).is_rejection());
     }

@@ -35,13 +35,9 @@ fn render<M: Read>(health: HealthFilter, response: &[u8]) -> Result<Vec<Value>, 
 
 /// Returns the recorded responses of a method, each with its decoded rows.
 fn recorded_responses<M: Read>() -> impl Iterator<Item = (&'static [u8], &'static Value)> {
-    let calls = recordings()
-        .iter()
-        .filter(|(method, ..)| method == M::METHOD);
+    let calls = recordings().iter().filter(|(method, ..)| method == M::METHOD);
     let responses = calls.map(|(_, bytes, decoded)| (&bytes[..], &decoded[M::FIELD]));
-    let mut responses = responses
-        .filter(|(_, rows)| !rows.is_null() && is_text(rows))
-        .peekable();
+    let mut responses = responses.filter(|(_, rows)| !rows.is_null() && is_text(rows)).peekable();
     assert!(responses.peek().is_some(), "{} was not recorded", M::METHOD);
     responses
 }
@@ -51,10 +47,8 @@ fn recorded_responses_render_all_rows() {
     // Compares the rendered rows with the recorded rows at each of these JSON pointers.
     fn compare<M: Read>(pointers: &[&str]) {
         for (bytes, recorded) in recorded_responses::<M>() {
-            let (rows, recorded) = (
-                render::<M>(HealthFilter::All, bytes).unwrap(),
-                recorded.as_array().unwrap(),
-            );
+            let (rows, recorded) =
+                (render::<M>(HealthFilter::All, bytes).unwrap(), recorded.as_array().unwrap());
             assert_eq!(rows.len(), recorded.len());
             for (row, recorded) in rows.iter().zip(recorded) {
                 for pointer in pointers {
@@ -90,11 +84,7 @@ fn recorded_responses_render_all_rows() {
 #[test]
 fn client_drops_failing_rows_if_the_server_ignores_the_passing_filter() {
     let passes = |row: &Value| {
-        row["Checks"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|check| check["Status"] == "passing")
+        row["Checks"].as_array().unwrap().iter().all(|check| check["Status"] == "passing")
     };
     let mut dropped = 0;
     for (bytes, _) in recorded_responses::<health::ServiceNodes>() {
@@ -113,10 +103,7 @@ fn client_drops_failing_rows_if_the_server_ignores_the_passing_filter() {
 fn truncated_response_is_an_error_not_a_shorter_list() {
     let bytes = nodes(3);
     for end in 0..bytes.len() {
-        assert!(
-            render::<catalog::ListNodes>(HealthFilter::All, &bytes[..end]).is_err(),
-            "{end}"
-        );
+        assert!(render::<catalog::ListNodes>(HealthFilter::All, &bytes[..end]).is_err(), "{end}");
     }
 }
 
@@ -130,10 +117,7 @@ fn map_with_ten_thousand_entries_is_accepted_in_a_response() {
         });
         render::<catalog::ListServices>(HealthFilter::All, &response)
     };
-    assert_eq!(
-        services(10_000).unwrap()[0].as_object().unwrap().len(),
-        10_000
-    );
+    assert_eq!(services(10_000).unwrap()[0].as_object().unwrap().len(), 10_000);
 }
 
 #[test]
@@ -153,10 +137,7 @@ fn rows_and_nested_lists_count_against_the_same_entry_limit() {
             writer.raw(&vec![0x80; checks]);
         }
         let error = render::<health::ServiceNodes>(HealthFilter::Passing, &response).unwrap_err();
-        assert!(
-            error.to_string().ends_with("more than 400000 entries"),
-            "{error}"
-        );
+        assert!(error.to_string().ends_with("more than 400000 entries"), "{error}");
     }
 }
 

@@ -53,17 +53,11 @@ impl Write for Report {
 
     fn new(request: ReportRequest) -> Result<Self, MethodError> {
         let text = Some(&*request.rules).filter(|it| it.len() <= rule::MAX_RULES_BYTES);
-        Ok(Self(
-            rule::parse(text.unwrap_or_default())
-                .map_err(MethodError::invalid)?
-                .rules,
-        ))
+        Ok(Self(rule::parse(text.unwrap_or_default()).map_err(MethodError::invalid)?.rules))
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        encode(&ReportRequest {
-            rules: self.0.iter().join("\n"),
-        })
+        encode(&ReportRequest { rules: self.0.iter().join("\n") })
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
@@ -82,19 +76,12 @@ impl Write for Report {
                 && it.access != Access::Deny
                 && it.name.len() <= MAX_NAME_BYTES
         };
-        let ids = self
-            .0
-            .iter()
-            .filter(is_possible)
-            .map(|rule| format!("{prefix}{rule}"));
-        let mut new: Vec<_> = ids
-            .filter(|id| state.acl.find(Kind::Finding, id).is_none())
-            .collect();
+        let ids = self.0.iter().filter(is_possible).map(|rule| format!("{prefix}{rule}"));
+        let mut new: Vec<_> =
+            ids.filter(|id| state.acl.find(Kind::Finding, id).is_none()).collect();
         if !new.is_empty() {
             let findings = || state.acl.all(Kind::Finding);
-            let own = findings()
-                .filter(|it| it.value.0.id.starts_with(&prefix))
-                .count();
+            let own = findings().filter(|it| it.value.0.id.starts_with(&prefix)).count();
             new.truncate(
                 MAX_FINDINGS_PER_TOKEN
                     .saturating_sub(own)
@@ -104,17 +91,12 @@ impl Write for Report {
         let put = |id: &String| {
             Operation::Put(
                 Kind::Finding,
-                Object {
-                    id: id.as_str().into(),
-                    ..Object::default()
-                },
+                Object { id: id.as_str().into(), ..Object::default() },
                 Mode::IfMissing,
             )
         };
         for batch in new.chunks(128) {
-            server
-                .commit(context, batch.iter().map(put).collect())
-                .await?;
+            server.commit(context, batch.iter().map(put).collect()).await?;
             for rule in batch.iter().map(|id| &id[prefix.len()..]) {
                 tracing::info!(%accessor, "dry run: default_policy = \"deny\" would refuse this token, which lacks {rule}");
             }
@@ -153,25 +135,17 @@ impl Write for Suggest {
         server.ensure_consistency(Consistency::Default).await?;
         let (access, state) = (&server.config.access, server.reader.state());
         // Findings are ordered by ID, so those of one token are adjacent.
-        let findings = state
-            .acl
-            .all(Kind::Finding)
-            .filter_map(|it| it.value.0.id.split_once('/'));
+        let findings = state.acl.all(Kind::Finding).filter_map(|it| it.value.0.id.split_once('/'));
         let is_full = state.acl.all(Kind::Finding).count() >= MAX_FINDINGS;
         let by_token = findings.chunk_by(|(accessor, _)| *accessor);
         let suggestions = by_token.into_iter().filter_map(|(accessor, findings)| {
             let token = Token::find(&state.acl, accessor)?;
             let permissions = access.compile_stored(&state.acl, &token).ok()?;
-            let mut lacking = rule::parse(&findings.map(|(_, rule)| rule).join("\n"))
-                .ok()?
-                .rules;
+            let mut lacking = rule::parse(&findings.map(|(_, rule)| rule).join("\n")).ok()?.rules;
             let is_incomplete = is_full || lacking.len() >= MAX_FINDINGS_PER_TOKEN;
             // Once a rule decides, the default policy no longer matters.
             lacking.retain(|it| permissions.deciding_rule(it.permission()).is_none());
-            let mut lines: Vec<_> = suggest_rules(&lacking)
-                .iter()
-                .map(Rule::to_string)
-                .collect();
+            let mut lines: Vec<_> = suggest_rules(&lacking).iter().map(Rule::to_string).collect();
             if is_incomplete {
                 lines.push(INCOMPLETE_NOTE.to_owned());
             }
@@ -207,10 +181,7 @@ impl Write for ResetFindings {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<(), MethodError> {
-        server
-            .commit(context, vec![Operation::ClearFindings])
-            .await
-            .map(drop)
+        server.commit(context, vec![Operation::ClearFindings]).await.map(drop)
     }
 }
 
@@ -219,10 +190,8 @@ pub(super) async fn report_findings(api: Api) {
     loop {
         tokio::time::sleep(DRY_RUN_REPORT_INTERVAL).await;
         for (token, rules) in api.access().dry_run.take() {
-            let (context, report) = (
-                RequestContext::with_token(token),
-                Report(Vec::from_iter(rules)),
-            );
+            let (context, report) =
+                (RequestContext::with_token(token), Report(Vec::from_iter(rules)));
             // A failed report is not repeated: the next use of the permission records it again.
             if !api.may_reach_consul(&context)
                 && let Err(error) = api.write(&context, report).await

@@ -47,11 +47,7 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         let replicas = server.replicas();
         replicas.watches.tasks.get_or_init(|| tasks.clone());
         replicas.distrust();
-        tasks.spawn(replicas::monitor(
-            server.clone(),
-            primary.clone(),
-            replica_metrics,
-        ));
+        tasks.spawn(replicas::monitor(server.clone(), primary.clone(), replica_metrics));
     }
     let api = api.clone();
     tasks.spawn(async move {
@@ -102,9 +98,7 @@ async fn initialize(server: &Server) -> Result<(), MethodError> {
         operations.extend([Operation::Bootstrap(None), token.seal(Mode::IfMissing)]);
     }
     if !operations.is_empty() {
-        server
-            .commit(&RequestContext::default(), operations)
-            .await?;
+        server.commit(&RequestContext::default(), operations).await?;
     }
     Ok(())
 }
@@ -114,19 +108,12 @@ async fn reap_expired_tokens(server: &Server) {
     loop {
         let deletions: Vec<_> = server.reader.peek(|state| {
             let tokens = state.acl.all(Kind::Token).map(|it| &it.value.0);
-            let expired = tokens
-                .filter(|it| Token::has_expired(it))
-                .take(MAX_DELETIONS);
-            expired
-                .map(|it| Operation::Delete(Kind::Token, it.id.clone()))
-                .collect()
+            let expired = tokens.filter(|it| Token::has_expired(it)).take(MAX_DELETIONS);
+            expired.map(|it| Operation::Delete(Kind::Token, it.id.clone())).collect()
         });
         // After a failure, the next round finds the same tokens.
         if deletions.is_empty()
-            || server
-                .commit(&RequestContext::default(), deletions)
-                .await
-                .is_err()
+            || server.commit(&RequestContext::default(), deletions).await.is_err()
         {
             sleep(REAP_INTERVAL).await;
         }

@@ -63,9 +63,7 @@ impl Write for Bootstrap {
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        encode(&BootstrapRequest {
-            secret: self.0.clone(),
-        })
+        encode(&BootstrapRequest { secret: self.0.clone() })
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
@@ -82,9 +80,8 @@ impl Write for Bootstrap {
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
         // The reset file is on the leader.
-        if let Some(reply) = server
-            .call_leader(context, Self::METHOD, || self.encode_request())
-            .await?
+        if let Some(reply) =
+            server.call_leader(context, Self::METHOD, || self.encode_request()).await?
         {
             return Ok(decode(&reply)?);
         }
@@ -105,13 +102,8 @@ impl Write for Bootstrap {
         }
         let mut operations = server.reader.peek(|it| missing_builtins(&it.acl));
         // A configured management token closes the bootstrap, even if it is not stored yet.
-        operations.extend(
-            access
-                .config
-                .initial_management
-                .as_ref()
-                .map(|_| Operation::Bootstrap(None)),
-        );
+        operations
+            .extend(access.config.initial_management.as_ref().map(|_| Operation::Bootstrap(None)));
         operations.push(Operation::Bootstrap(Some(reset.unwrap_or_default())));
         let token = match store(server, context, (token, Mode::Create), operations).await {
             Err(MethodError::Rejected(StoreError::Acl(closed @ AclError::Bootstrapped(_)))) => {
@@ -153,9 +145,7 @@ impl Login {
     pub fn from_request(request: LoginRequest<'_>) -> Result<Self, MethodError> {
         let pairs = request.meta.into_iter().flat_map(|it| it.0);
         let meta = Meta::validated(
-            pairs
-                .map(|(key, value)| (key.into_owned(), value.into_owned()))
-                .collect::<Vec<_>>(),
+            pairs.map(|(key, value)| (key.into_owned(), value.into_owned())).collect::<Vec<_>>(),
         );
         Ok(Self {
             auth_method: request.auth_method.into_owned(),
@@ -198,27 +188,19 @@ impl Write for Login {
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
         server.ensure_consistency(Consistency::Default).await?;
-        let method = server
-            .reader
-            .peek(|it| AuthMethod::find(&it.acl, &self.auth_method));
+        let method = server.reader.peek(|it| AuthMethod::find(&it.acl, &self.auth_method));
         let method = method.ok_or(AccessDenied::UnknownToken)?;
         let verified = async {
             let keys = server.unreplicated_state::<KeyCache>();
-            let claims = JwtConfig::new(&method.config)?
-                .verify(&self.bearer_token, &keys)
-                .await?;
+            let claims = JwtConfig::new(&method.config)?.verify(&self.bearer_token, &keys).await?;
             let datacenter = server.config.datacenter.as_str();
-            server
-                .reader
-                .peek(|it| bind(&it.acl, &method, &claims, datacenter))
+            server.reader.peek(|it| bind(&it.acl, &method, &claims, datacenter))
         };
         let mut token = verified.await.map_err(AccessDenied::Refused)?;
         let prefix = accessor_prefix(&self.bearer_token);
         token.accessor.replace_range(..prefix.len(), &prefix);
         let pending = PendingLogin::start(server.unreplicated_state(), prefix);
-        server
-            .reader
-            .peek(|state| admit_login(&state.acl, &pending))?;
+        server.reader.peek(|state| admit_login(&state.acl, &pending))?;
         if !self.meta.is_empty() {
             let meta: serde_json::Value = self.meta.iter().collect();
             let description = format!("{}: {meta}", token.description);
@@ -256,11 +238,7 @@ impl PendingLogin {
         let earlier = *count;
         *count += 1;
         drop(counts);
-        Self {
-            all,
-            prefix,
-            earlier,
-        }
+        Self { all, prefix, earlier }
     }
 }
 
@@ -319,22 +297,14 @@ impl Write for Logout {
     async fn run(self, server: &Server, context: &RequestContext) -> Result<bool, MethodError> {
         let secret = context.token.as_ref().ok_or(AccessDenied::UnknownToken)?;
         let state = server.reader.state();
-        let row = state
-            .acl
-            .find_by_name(Kind::Token, &Digest::of(secret).to_string());
+        let row = state.acl.find_by_name(Kind::Token, &Digest::of(secret).to_string());
         if let Some(primary) = server.config.access.remote_primary()
             && !context.crossed_wan
             && row.is_none_or(|it| belongs_to_primary(&state.acl, Kind::Token, &it.value.0.id))
         {
-            let context = RequestContext {
-                datacenter: Some(primary.clone()),
-                ..context.clone()
-            };
+            let context = RequestContext { datacenter: Some(primary.clone()), ..context.clone() };
             return Ok(decode(
-                &server
-                    .remote(primary)?
-                    .write(&context, Self::METHOD, &encode(&()))
-                    .await?,
+                &server.remote(primary)?.write(&context, Self::METHOD, &encode(&())).await?,
             )?);
         }
         let not_from_login =
@@ -344,12 +314,7 @@ impl Write for Logout {
             .ok_or_else(not_from_login)?
             .value
             .0;
-        server
-            .commit(
-                context,
-                vec![Operation::Delete(Kind::Token, token.id.clone())],
-            )
-            .await?;
+        server.commit(context, vec![Operation::Delete(Kind::Token, token.id.clone())]).await?;
         Ok(true)
     }
 }

@@ -35,10 +35,7 @@ pub(super) const METHODS: &[MethodEntry] = &[
             let reply = read::<Get<Token>>().1(service, call).await?;
             // Agents accept a local token only from the datacenter in which they are.
             let (api, request) = (&service.api, rpc::decode(call)?);
-            let is_here = api
-                .server()?
-                .reader
-                .peek(|it| Get::<Token>::is_in(&request, &it.acl));
+            let is_here = api.server()?.reader.peek(|it| Get::<Token>::is_in(&request, &it.acl));
             let primary = api.access().remote_primary().filter(|_| !is_here);
             let datacenter = primary.unwrap_or(api.datacenter()).to_string();
             let reply = with_header(&reply.parts().concat(), &Source { datacenter });
@@ -226,11 +223,7 @@ impl ObjectRequest {
 
     /// Creates a request for the token with this secret.
     pub fn for_secret(secret: &str) -> Self {
-        Self {
-            token_id: secret.to_owned(),
-            token_id_type: "secret".to_owned(),
-            ..Self::default()
-        }
+        Self { token_id: secret.to_owned(), token_id_type: "secret".to_owned(), ..Self::default() }
     }
 
     /// Creates a request for the tokens, policies or roles with these IDs.

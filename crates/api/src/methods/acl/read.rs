@@ -170,11 +170,7 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
-        vec![if OWN {
-            Acl::rules_scope()
-        } else {
-            Acl::kind_scope(T::KIND)
-        }]
+        vec![if OWN { Acl::rules_scope() } else { Acl::kind_scope(T::KIND) }]
     }
 
     fn check_state(&mut self, state: &State, viewer: &Viewer) -> Result<(), MethodError> {
@@ -199,8 +195,7 @@ impl<T: Methods, const OWN: bool> Read for ReadBatch<T, OWN> {
         _: &'a Viewer,
     ) -> impl Iterator<Item = T> {
         let rows = self.0.iter().filter_map(|id| state.acl.find(T::KIND, id));
-        rows.filter(|it| is_live(it))
-            .map(|row| T::from_row(&state.acl, row))
+        rows.filter(|it| is_live(it)).map(|row| T::from_row(&state.acl, row))
     }
 }
 

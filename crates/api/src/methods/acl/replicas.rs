@@ -77,10 +77,7 @@ impl Replicas {
     }
 
     fn is_primary_down(&self) -> bool {
-        self.outage
-            .borrow()
-            .as_ref()
-            .is_some_and(|outage| outage.is_primary_down)
+        self.outage.borrow().as_ref().is_some_and(|outage| outage.is_primary_down)
     }
 
     /// Waits until `permissions` may have changed. `copy_changed` waits for a change of the local
@@ -127,11 +124,7 @@ pub(crate) async fn resolve_outdated(
     if !replicas.is_primary_down()
         && let Ok(servers) = server.remote(primary)
     {
-        match replicas
-            .watches
-            .try_resolve(&servers, primary_context(primary, token))
-            .await
-        {
+        match replicas.watches.try_resolve(&servers, primary_context(primary, token)).await {
             Ok(permissions) => return Ok(permissions),
             Err(ResolveError::Denied(denied)) => {
                 if let (AccessDenied::UnknownToken, Some(token)) = (&denied, token) {
@@ -194,12 +187,7 @@ pub(super) async fn monitor(server: Server, primary: Datacenter, metrics: Replic
         let is_starting = outage.is_some() && !is_overdue;
         metrics.outdated.set(is_overdue.into());
         publish(&replicas, &primary, outage);
-        sleep(if is_starting {
-            interval.min(STARTUP_INTERVAL)
-        } else {
-            interval
-        })
-        .await;
+        sleep(if is_starting { interval.min(STARTUP_INTERVAL) } else { interval }).await;
     }
 }
 

@@ -81,10 +81,7 @@ impl Write for GetReplicationStatus {
         server: &Server,
         context: &RequestContext,
     ) -> Result<ReplicationStatus, MethodError> {
-        match server
-            .call_leader(context, Self::METHOD, || encode(&()))
-            .await?
-        {
+        match server.call_leader(context, Self::METHOD, || encode(&())).await? {
             Some(reply) => Ok(decode(&reply)?),
             None => Ok(status(server).lock().clone()),
         }
@@ -118,10 +115,8 @@ pub(super) async fn run(api: &Api, server: &Server) {
             datacenter: Some(primary.clone()),
             ..api.own_context(TokenKind::Replication)
         };
-        let (result, now) = (
-            replicate(api, server, &context).await,
-            Time::from(clock::timestamp()),
-        );
+        let (result, now) =
+            (replicate(api, server, &context).await, Time::from(clock::timestamp()));
         let failure = result.as_ref().err().map(ToString::to_string);
         match &failure {
             _ if failure == last_failure => {}
@@ -187,9 +182,7 @@ async fn replicate(
             }
             command.push(operation.into());
         }
-        server
-            .commit_as_leader(&RequestContext::default(), command)
-            .await?;
+        server.commit_as_leader(&RequestContext::default(), command).await?;
     }
     Ok([policies.index, roles.index, tokens.index])
 }
@@ -201,9 +194,8 @@ async fn difference<T: Methods>(
 ) -> Result<Difference, MethodError> {
     let replicated = acl.all(T::KIND).filter(|it| !it.value.0.is_local);
     let hash = |row| T::from_row(acl, row).versions().2.clone();
-    let mut unlisted: BTreeMap<_, _> = replicated
-        .map(|row| (&*row.value.0.id, hash(row)))
-        .collect();
+    let mut unlisted: BTreeMap<_, _> =
+        replicated.map(|row| (&*row.value.0.id, hash(row))).collect();
     let (listed, index) = list::<T>(api, context, None).await?;
     let changed = listed.into_iter().filter_map(|mut it| {
         let known = unlisted.remove(&*it.id().to_ascii_lowercase());
@@ -212,10 +204,7 @@ async fn difference<T: Methods>(
     let (changed, mut puts): (Vec<_>, _) = (changed.collect(), Vec::new());
     for ids in changed.chunks(MAX_BATCH) {
         let request = ObjectRequest::for_ids(T::KIND, ids.to_vec());
-        for object in rows::<ReadBatch<T, false>, T>(api, context, &request)
-            .await?
-            .0
-        {
+        for object in rows::<ReadBatch<T, false>, T>(api, context, &request).await?.0 {
             let mut put = object.to_operation(Mode::Overwrite);
             if let Operation::Put(_, stored, _) = &mut put {
                 if *stored.name == herald_acl::object::Digest::of(HIDDEN_SECRET).to_string() {
@@ -229,14 +218,8 @@ async fn difference<T: Methods>(
             puts.push(put);
         }
     }
-    let deletions = unlisted
-        .into_keys()
-        .map(|id| Operation::Delete(T::KIND, id.into()));
-    Ok(Difference {
-        index,
-        puts,
-        deletions: deletions.collect(),
-    })
+    let deletions = unlisted.into_keys().map(|id| Operation::Delete(T::KIND, id.into()));
+    Ok(Difference { index, puts, deletions: deletions.collect() })
 }
 
 /// Lists the global objects of one type, after their index has passed `after`.
@@ -245,14 +228,8 @@ async fn list<T: Methods>(
     context: &RequestContext,
     after: Option<Index>,
 ) -> Result<(Vec<T>, Index), MethodError> {
-    let request = ObjectRequest {
-        includes_global: true,
-        ..ObjectRequest::default()
-    };
-    let context = RequestContext {
-        index: after,
-        ..context.clone()
-    };
+    let request = ObjectRequest { includes_global: true, ..ObjectRequest::default() };
+    let context = RequestContext { index: after, ..context.clone() };
     rows::<List<T>, T>(api, &context, &request).await
 }
 
@@ -265,10 +242,7 @@ where
     M: for<'a> Read<Request<'a> = ObjectRequest, Row<'a> = T>,
 {
     let response = api.read::<M>(context, request).await?;
-    Ok((
-        response.encode_now(|rows| rows.collect())?,
-        response.meta.index,
-    ))
+    Ok((response.encode_now(|rows| rows.collect())?, response.meta.index))
 }
 
 fn status(server: &Server) -> Arc<Mutex<ReplicationStatus>> {

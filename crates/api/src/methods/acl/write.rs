@@ -49,10 +49,7 @@ impl<T: Methods> Write for Set<T> {
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        let mut request = SetRequest {
-            is_new: self.is_new,
-            ..SetRequest::default()
-        };
+        let mut request = SetRequest { is_new: self.is_new, ..SetRequest::default() };
         *T::slot(&mut request) = Some(self.object.clone());
         encode(&request)
     }
@@ -77,18 +74,12 @@ impl<T: Methods> Write for Set<T> {
         // An auth method is named by the caller, and is created or replaced by the same request.
         let is_named = T::KIND == Kind::AuthMethod;
         let is_new = self.is_new || object.id().is_empty();
-        let id = if object.id().is_empty() {
-            new_id()
-        } else {
-            object.id().to_ascii_lowercase()
-        };
+        let id = if object.id().is_empty() { new_id() } else { object.id().to_ascii_lowercase() };
         if !is_named {
             object.set_id(id.clone());
         }
         let old = state.acl.find(T::KIND, &id);
-        let old = old
-            .filter(|it| !is_new && is_live(it))
-            .map(|row| T::from_row(&state.acl, row));
+        let old = old.filter(|it| !is_new && is_live(it)).map(|row| T::from_row(&state.acl, row));
         if old.is_none() && !is_new && !is_named {
             return Err(invalid(T::KIND, not_found(T::KIND, &id)));
         }
@@ -99,11 +90,7 @@ impl<T: Methods> Write for Set<T> {
             let checked = check_auth_method(method, server).await;
             checked.map_err(|reason| invalid(T::KIND, reason))?;
         }
-        let mode = if old.is_some() {
-            Mode::Update
-        } else {
-            Mode::Create
-        };
+        let mode = if old.is_some() { Mode::Update } else { Mode::Create };
         store(server, context, (object, mode), Vec::new()).await
     }
 }
@@ -141,11 +128,7 @@ impl Write for CloneToken {
 
     fn new(request: SetRequest) -> Result<Self, MethodError> {
         let token = request.token.unwrap_or_default();
-        Ok(Self {
-            accessor: token.accessor,
-            name: token.name,
-            description: token.description,
-        })
+        Ok(Self { accessor: token.accessor, name: token.name, description: token.description })
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -155,10 +138,7 @@ impl Write for CloneToken {
             description: self.description.clone(),
             ..Token::default()
         });
-        encode(&SetRequest {
-            token,
-            ..SetRequest::default()
-        })
+        encode(&SetRequest { token, ..SetRequest::default() })
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
@@ -174,32 +154,16 @@ impl Write for CloneToken {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Token, MethodError> {
-        let original = server
-            .reader
-            .peek(|it| Token::find(&it.acl, &self.accessor));
+        let original = server.reader.peek(|it| Token::find(&it.acl, &self.accessor));
         let original = original.filter(|it| !Token::has_expired(&it.keys()));
         let original = original.ok_or(herald_acl::AccessDenied::NoSuchToken)?;
         if !original.auth_method.is_empty() {
-            return Err(invalid(
-                Kind::Token,
-                "Cannot clone a token created from an auth method",
-            ));
+            return Err(invalid(Kind::Token, "Cannot clone a token created from an auth method"));
         }
         let description = Some(&self.description).filter(|it| !it.is_empty());
-        let Token {
-            accessor,
-            secret,
-            description,
-            created,
-            ..
-        } = Token::new(description.unwrap_or(&original.description));
-        let mut token = Token {
-            accessor,
-            secret,
-            description,
-            created,
-            ..original
-        };
+        let Token { accessor, secret, description, created, .. } =
+            Token::new(description.unwrap_or(&original.description));
+        let mut token = Token { accessor, secret, description, created, ..original };
         if !self.name.is_empty() {
             token.name = self.name;
         }
@@ -253,14 +217,10 @@ impl<T: Methods> Write for Delete<T> {
             Kind::Token if !is_uuid(id) => "AccessorID is not a valid UUID",
             Kind::Policy | Kind::Role if !exists => {
                 let noun = <&str>::from(kind).to_lowercase();
-                return Err(MethodError::NotFound(format!(
-                    "Cannot find {noun} to delete"
-                )));
+                return Err(MethodError::NotFound(format!("Cannot find {noun} to delete")));
             }
             _ => {
-                server
-                    .commit(context, vec![Operation::Delete(kind, id.into())])
-                    .await?;
+                server.commit(context, vec![Operation::Delete(kind, id.into())]).await?;
                 // Consul agents expect a boolean or a string, depending on the type.
                 return Ok(Encoded(match kind {
                     Kind::AuthMethod | Kind::BindingRule => encode(&true),
@@ -308,11 +268,7 @@ fn not_found(kind: Kind, id: &str) -> String {
     match kind {
         // The ID could be a secret that was given by mistake.
         Kind::Token => "Cannot find token with this AccessorID".to_owned(),
-        _ => format!(
-            "cannot find {} {}",
-            <&str>::from(kind).to_lowercase(),
-            quote_truncated(id)
-        ),
+        _ => format!("cannot find {} {}", <&str>::from(kind).to_lowercase(), quote_truncated(id)),
     }
 }
 

@@ -42,9 +42,7 @@ const REPLACED_ROOT_GRACE_MS: u64 = AUTO_ENCRYPT_LIFETIME.as_secs() * 1_000;
 pub(super) const METHODS: &[MethodEntry] = &[
     (ROOTS, |service, call| Box::pin(serve_roots(service, call))),
     (SIGN, |service, call| Box::pin(serve_sign(service, call))),
-    (AUTO_ENCRYPT_SIGN, |service, call| {
-        Box::pin(serve_enrolment(service, call))
-    }),
+    (AUTO_ENCRYPT_SIGN, |service, call| Box::pin(serve_enrolment(service, call))),
 ];
 
 /// A certificate that a client agent has received.
@@ -101,10 +99,7 @@ async fn serve_roots(service: &RpcService, call: Call<'_>) -> CallResult {
     let scopes = [Scope::from(Cluster::agent_ca_scope())];
     let query = service.api.server()?.blocking_query(&context, &scopes);
     let (state, meta) = query.await.map_err(MethodError::from)?;
-    let roots = Roots {
-        known_leader: meta.known_leader,
-        ..describe_roots(&state)
-    };
+    let roots = Roots { known_leader: meta.known_leader, ..describe_roots(&state) };
     Ok(encode(&roots).into())
 }
 
@@ -124,8 +119,7 @@ async fn sign(service: &RpcService, call: Call<'_>) -> Result<Enrolment, Service
     let csr = decode::<SignRequest>(call)?.csr;
     let request = SigningRequest::parse(&csr).map_err(MethodError::invalid)?;
     let node = request.node.to_string();
-    api.authorize_change(&context, &[Resource::Node.write(node.as_str())])
-        .await?;
+    api.authorize_change(&context, &[Resource::Node.write(node.as_str())]).await?;
     // Only authorized callers take turns, so that strangers cannot use them up.
     let turn = settings.reserve_turn(clock::now());
     sleep_until(turn.ok_or(SignError::RateLimited)?).await;
@@ -199,11 +193,7 @@ fn update(stored: &AgentCa, now: Timestamp) -> Result<AgentCa, PkiError> {
     }
     if active_signer(stored).is_none() {
         let NewRoot { certificate, key } = NewRoot::create()?;
-        updated.roots = vec![AgentRoot {
-            certificate,
-            key,
-            ..AgentRoot::default()
-        }];
+        updated.roots = vec![AgentRoot { certificate, key, ..AgentRoot::default() }];
         updated.keep_trusting(&stored.roots);
     }
     for replaced in updated.roots.iter_mut().skip(1) {

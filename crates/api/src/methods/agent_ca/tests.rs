@@ -29,10 +29,7 @@ fn sign_request(node: &str, token: &str) -> Vec<u8> {
 async fn agent_gets_certificates_with_rising_indexes_for_its_own_node_only() {
     let mut fixture = Fixture::new().await.with_acls();
     fixture.service.auto_encrypt = Some(Arc::new(settings()));
-    let format = Format {
-        kind: LATEST_KIND,
-        release: "test".into(),
-    };
+    let format = Format { kind: LATEST_KIND, release: "test".into() };
     let command = Command::new(1, [Operation::SetFormat(format)]);
     let context = RequestContext::default();
     let raft = &fixture.service.api.server().unwrap().raft;
@@ -50,10 +47,7 @@ async fn agent_gets_certificates_with_rising_indexes_for_its_own_node_only() {
     let first: Enrolment = from_msgpack(&response);
     let second: IssuedCertificate = from_msgpack(&fixture.call(SIGN, &request).await.unwrap());
     assert!(second.modify_index > first.certificate.modify_index);
-    let id = format!(
-        "spiffe://{}/agent/client/dc/dc1/id/a",
-        first.roots.trust_domain
-    );
+    let id = format!("spiffe://{}/agent/client/dc/dc1/id/a", first.roots.trust_domain);
     assert_eq!(second.spiffe_id, id);
 
     // A certificate must not wake the agents that watch the roots.
@@ -66,15 +60,9 @@ fn root_is_described_as_by_consul() {
     let calls = recorded_calls("agent_connectca.json");
     let recorded: Roots = from_msgpack(&calls[0].response);
     let expected = &recorded.list[0];
-    let root = AgentRoot {
-        certificate: expected.certificate.clone(),
-        ..AgentRoot::default()
-    };
-    let described = Root {
-        name: expected.name.clone(),
-        is_active: true,
-        ..describe_root(&root).unwrap()
-    };
+    let root = AgentRoot { certificate: expected.certificate.clone(), ..AgentRoot::default() };
+    let described =
+        Root { name: expected.name.clone(), is_active: true, ..describe_root(&root).unwrap() };
     assert_eq!(&described, expected);
 }
 
@@ -104,11 +92,7 @@ fn replaced_root_is_trusted_until_its_last_certificate_expires() {
     let key = herald_pki::generate_key().unwrap();
     let csr = create_request(&"a".parse().unwrap(), &[], &[], &key).unwrap();
     let request = SigningRequest::parse(&csr).unwrap();
-    let realm = Realm {
-        trust_domain: "trust.consul",
-        datacenter: "dc1",
-        dns_domain: "consul.",
-    };
+    let realm = Realm { trust_domain: "trust.consul", datacenter: "dc1", dns_domain: "consul." };
     let signer = active_signer(&authority).unwrap();
     let chain = signer.sign(request, realm).unwrap().chain;
     let not_after = Summary::of(&chain).unwrap().not_after;

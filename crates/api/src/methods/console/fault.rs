@@ -59,10 +59,7 @@ impl<'a> Fault<'a> {
             },
             None => return None,
         };
-        Some(Self {
-            node: Some(name),
-            ..fault
-        })
+        Some(Self { node: Some(name), ..fault })
     }
 
     /// Returns the fault of each unhealthy instance on `node`, with its service name.
@@ -90,9 +87,7 @@ impl<'a> Fault<'a> {
     /// Returns the faults of all unhealthy instances in the catalog.
     pub(super) fn all(catalog: VisibleCatalog<'a>) -> Vec<(&'a ServiceName, Self)> {
         let nodes = catalog.nodes();
-        nodes
-            .flat_map(|node| Self::for_instances_on(catalog, node))
-            .collect()
+        nodes.flat_map(|node| Self::for_instances_on(catalog, node)).collect()
     }
 
     /// Returns the text of faults that are identical. That of a single instance keeps its addresses.
@@ -101,12 +96,7 @@ impl<'a> Fault<'a> {
         'a: 'b,
     {
         match (faults.next(), faults.next()) {
-            (
-                Some(Self {
-                    check: Some(check), ..
-                }),
-                None,
-            ) => describe(check, str::to_owned),
+            (Some(Self { check: Some(check), .. }), None) => describe(check, str::to_owned),
             (first, _) => first.map(|it| it.text.to_string()).unwrap_or_default(),
         }
     }
@@ -185,10 +175,7 @@ mod tests {
             ("no route to fe80::1.", "no route to …."),
             ("GET http://web-1:8080/up: 503", "GET http://…/up: 503"),
             ("db.example.net:5432 and localhost:1", "… and …"),
-            (
-                "disk 91.5 % full at 14:02:07, exit:1",
-                "disk 91.5 % full at 14:02:07, exit:1",
-            ),
+            ("disk 91.5 % full at 14:02:07, exit:1", "disk 91.5 % full at 14:02:07, exit:1"),
             ("größer:// ü", "größer:// ü"),
         ] {
             assert_eq!(mask_addresses(text), masked);

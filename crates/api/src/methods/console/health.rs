@@ -113,9 +113,7 @@ impl<'a> ServiceHealth<'a> {
             ..Self::default()
         };
         if let Some(((_, text, node), count)) = main_fault {
-            let sharing = faults
-                .iter()
-                .filter(|it| it.text == *text && it.node == node);
+            let sharing = faults.iter().filter(|it| it.text == *text && it.node == node);
             (row.output, row.count) = (Fault::common_text(sharing).into(), count as u64);
         }
         row
@@ -174,9 +172,7 @@ impl Read for ListServices {
     type Row<'a> = ServiceHealth<'a>;
 
     fn new(request: &ServicesRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self {
-            meta: request.meta.to_lowercase(),
-        })
+        Ok(Self { meta: request.meta.to_lowercase() })
     }
 
     fn row_permissions(&self) -> Vec<Permission<'_>> {
@@ -196,9 +192,8 @@ impl Read for ListServices {
         let catalog = VisibleCatalog::new(&state.catalog, viewer);
         let faults: FaultsByService<'_> = Fault::all(catalog).into_iter().into_group_map();
         catalog.services().filter_map(move |service| {
-            let pairs = catalog
-                .instances_of(service)
-                .flat_map(|instance| instance.service.meta.iter());
+            let pairs =
+                catalog.instances_of(service).flat_map(|instance| instance.service.meta.iter());
             let mut pairs = pairs.map(|(key, value)| format!("{key}={value}"));
             let meta = match &*self.meta {
                 "" => String::new(),
@@ -248,9 +243,7 @@ impl Read for ListNodes {
         viewer: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let catalog = VisibleCatalog::new(&state.catalog, viewer);
-        catalog
-            .nodes()
-            .map(move |entry| NodeHealth::new(catalog, entry))
+        catalog.nodes().map(move |entry| NodeHealth::new(catalog, entry))
     }
 
     fn needs_full_catalog_from_consul(&self) -> bool {
@@ -290,9 +283,9 @@ impl Read for ListLocks {
         _: &'a Datacenter,
         _: &'a Viewer,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.kv.locks().map(|(session, key)| LockHolder {
-            key: key.into(),
-            session: session.into(),
-        })
+        state
+            .kv
+            .locks()
+            .map(|(session, key)| LockHolder { key: key.into(), session: session.into() })
     }
 }

@@ -75,9 +75,7 @@ impl Read for ListChanges {
     fn new(request: &HistoryRequest<'_>) -> Result<Self, MethodError> {
         let unknown_kind = |_| {
             let (kind, known_kinds) = (quote_truncated(&request.kind), Kind::VARIANTS.join(", "));
-            MethodError::invalid(format!(
-                "Invalid kind {kind}: expected one of {known_kinds}"
-            ))
+            MethodError::invalid(format!("Invalid kind {kind}: expected one of {known_kinds}"))
         };
         let limit = match usize::try_from(request.limit) {
             Ok(0) => DEFAULT_LIMIT,
@@ -132,9 +130,7 @@ impl Read for ListChanges {
                 && self.service.as_ref().is_none_or(|it| affects(entry, it))
                 && is_visible(entry, viewer)
         });
-        entries
-            .take(self.limit)
-            .map(|entry| Change::new(entry, viewer))
+        entries.take(self.limit).map(|entry| Change::new(entry, viewer))
     }
 }
 

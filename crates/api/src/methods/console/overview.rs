@@ -157,17 +157,13 @@ impl Read for GetOverview {
 impl<'a> Overview<'a> {
     fn new(state: &'a State, viewer: &'a Viewer) -> Self {
         let catalog = VisibleCatalog::new(&state.catalog, viewer);
-        let is_filtered = !read_whole_catalog()
-            .into_iter()
-            .all(|needed| viewer.would_allow(needed));
+        let is_filtered =
+            !read_whole_catalog().into_iter().all(|needed| viewer.would_allow(needed));
         let node_faults = catalog.nodes().filter_map(Fault::for_node);
         let node_faults: Vec<_> = node_faults.collect();
         let instance_faults = Fault::all(catalog);
         let faults = || instance_faults.iter().map(|(_, fault)| fault);
-        let all: u64 = catalog
-            .services()
-            .map(|service| catalog.instance_count(service))
-            .sum();
+        let all: u64 = catalog.services().map(|service| catalog.instance_count(service)).sum();
         let instances = InstanceCounts {
             all,
             up: all - count(faults().filter(|fault| fault.is_critical())),
@@ -191,16 +187,11 @@ impl<'a> Overview<'a> {
             .collect();
         let mut service_names = catalog.services().map(|it| it.name.as_str());
         let entries = state.history.newest_first();
-        let recent = entries
-            .filter(|entry| history::is_visible(entry, viewer))
-            .map(|entry| {
-                let change = Change::new(entry, viewer);
-                let output = truncate_utf8(&change.output, MAX_RECENT_OUTPUT_BYTES).to_owned();
-                Change {
-                    output: output.into(),
-                    ..change
-                }
-            });
+        let recent = entries.filter(|entry| history::is_visible(entry, viewer)).map(|entry| {
+            let change = Change::new(entry, viewer);
+            let output = truncate_utf8(&change.output, MAX_RECENT_OUTPUT_BYTES).to_owned();
+            Change { output: output.into(), ..change }
+        });
         Self {
             services: ServiceCounts {
                 all: count(catalog.services()),
@@ -232,20 +223,14 @@ impl<'a> Overview<'a> {
             servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
         let expected_counts = servers.map(|server| u64::from(server.expect)).collect_vec();
         // Servers may disagree on `bootstrap_expect`; report the largest value.
-        let (present, expected) = (
-            count(&expected_counts),
-            expected_counts.iter().copied().max().unwrap_or(0),
-        );
+        let (present, expected) =
+            (count(&expected_counts), expected_counts.iter().copied().max().unwrap_or(0));
         let headline = if present < expected {
             format!("No cluster yet: waiting for {expected} servers, {present} here")
         } else {
             "No cluster yet: see the server's log for what it is waiting for".to_owned()
         };
-        Self {
-            headline,
-            status: Status::Critical.as_str().into(),
-            ..Self::default()
-        }
+        Self { headline, status: Status::Critical.as_str().into(), ..Self::default() }
     }
 
     /// Adds the servers and the one-line headline. `failed` is the number of the datacenter's
@@ -382,9 +367,8 @@ fn group_causes<'a>(
         let more = services.len().saturating_sub(MAX_NAMED_SERVICES) as u64;
         // Name the services with the most affected instances, and break ties by name. Each item is
         // a service name and its number of instances.
-        let named = services
-            .into_iter()
-            .k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));
+        let named =
+            services.into_iter().k_smallest_by_key(MAX_NAMED_SERVICES, |it| (Reverse(it.1), it.0));
         let named = named.map(|(name, instances)| AffectedService {
             name: name.as_str().into(),
             instances: instances as u64,

@@ -50,9 +50,7 @@ impl Api {
         });
         let stopped_names: Vec<_> = stopped_names.map(|member| &member.name).collect();
         let to_voter = |address: String| {
-            let candidates = servers
-                .iter()
-                .filter(|it| it.address.to_string() == address);
+            let candidates = servers.iter().filter(|it| it.address.to_string() == address);
             // A renamed machine appears as two members; prefer the live one.
             let server = candidates.max_by_key(|it| it.status == MemberStatus::Alive);
             let raft_stopped = server.is_some_and(|it| stopped_names.contains(&&it.name));

@@ -101,12 +101,8 @@ impl<'a> CatalogSummary<'a> {
                 *current = status.max(*current);
             }
             // An instance or a node without checks counts as passing.
-            let status_of = |id: &str| {
-                worst_by_instance
-                    .get(id)
-                    .copied()
-                    .unwrap_or(Status::Passing)
-            };
+            let status_of =
+                |id: &str| worst_by_instance.get(id).copied().unwrap_or(Status::Passing);
             // All nodes share one unnamed summary.
             nodes.entry(Text::default()).or_default().add(status_of(""));
             for instance in row.services.into_iter().flatten() {
@@ -116,17 +112,9 @@ impl<'a> CatalogSummary<'a> {
         }
         let [nodes, services, checks] = [nodes, services, checks].map(|summaries| {
             let summaries = summaries.into_iter();
-            non_empty(
-                summaries
-                    .map(|(name, it)| HealthSummary { name, ..it })
-                    .collect(),
-            )
+            non_empty(summaries.map(|(name, it)| HealthSummary { name, ..it }).collect())
         });
-        Self {
-            nodes,
-            services,
-            checks,
-        }
+        Self { nodes, services, checks }
     }
 }
 

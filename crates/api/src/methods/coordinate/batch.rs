@@ -250,12 +250,8 @@ mod tests {
             meta: Meta::default(),
             locality: None,
         };
-        let registration = Registration {
-            node,
-            skip_node_update: false,
-            service: None,
-            checks: Vec::new(),
-        };
+        let registration =
+            Registration { node, skip_node_update: false, service: None, checks: Vec::new() };
         let operation = Operation::Register(Box::new(registration));
         let context = RequestContext::default();
         api.apply(&context, vec![operation]).await.unwrap();
@@ -285,9 +281,7 @@ mod tests {
         }
         api.start_coordinate_writer(Duration::from_millis(200), &Metrics::new(), &tasks);
         let report_position = async |node, position| {
-            api.write(&context, Update(node_coordinate_at(node, position)))
-                .await
-                .unwrap();
+            api.write(&context, Update(node_coordinate_at(node, position))).await.unwrap();
         };
         report_position("a", 1).await;
         // An update for a node that is not registered must not make the batch fail.
@@ -308,14 +302,10 @@ mod tests {
     #[tokio::test]
     async fn update_fails_without_servers_or_for_unknown_datacenter() {
         let context = RequestContext::default();
-        let rejected = Api::client(config())
-            .write(&context, Update(node_coordinate_at("a", 1)))
-            .await;
+        let rejected =
+            Api::client(config()).write(&context, Update(node_coordinate_at("a", 1))).await;
         assert_eq!(rejected, Err(MethodError::NoServers));
-        let remote = RequestContext {
-            datacenter: Some("dc2".parse().unwrap()),
-            ..context
-        };
+        let remote = RequestContext { datacenter: Some("dc2".parse().unwrap()), ..context };
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         let rejected = api.write(&remote, Update(node_coordinate_at("a", 1))).await;
@@ -353,9 +343,7 @@ mod tests {
         // Records how many coordinates were queued since the previous call. Returns three members
         // and a coordinate that never moves.
         let sample = || {
-            reports
-                .borrow_mut()
-                .push(pending(api.server().unwrap()).take_batch().len());
+            reports.borrow_mut().push(pending(api.server().unwrap()).take_batch().len());
             (3, Coordinate::ORIGIN)
         };
         let report = api.report_coordinates("a".parse().unwrap(), sample);
@@ -380,34 +368,21 @@ mod tests {
             queue.enqueue(node_coordinate_at(node, position)).unwrap();
         }
         let batch = queue.take_batch();
-        assert_eq!(
-            batch,
-            [node_coordinate_at("a", 2), node_coordinate_at("b", 3)]
-        );
+        assert_eq!(batch, [node_coordinate_at("a", 2), node_coordinate_at("b", 3)]);
         // A requeued batch does not overwrite a newer coordinate.
         queue.enqueue(node_coordinate_at("b", 4)).unwrap();
         queue.requeue(batch);
-        assert_eq!(
-            queue.take_batch(),
-            [node_coordinate_at("a", 2), node_coordinate_at("b", 4)]
-        );
+        assert_eq!(queue.take_batch(), [node_coordinate_at("a", 2), node_coordinate_at("b", 4)]);
     }
 
     #[test]
     fn full_queue_rejects_only_new_nodes() {
         let queue = PendingCoordinates::default();
         for number in 0..MAX_PENDING_NODES {
-            queue
-                .enqueue(node_coordinate_at(&format!("n{number}"), 0))
-                .unwrap();
+            queue.enqueue(node_coordinate_at(&format!("n{number}"), 0)).unwrap();
         }
         let rejected = queue.enqueue(node_coordinate_at("one-more", 0));
-        assert_eq!(
-            rejected,
-            Err(ProposeError::Busy {
-                limit: MAX_PENDING_NODES
-            })
-        );
+        assert_eq!(rejected, Err(ProposeError::Busy { limit: MAX_PENDING_NODES }));
         queue.enqueue(node_coordinate_at("n7", 1)).unwrap();
         assert_eq!(queue.len(), MAX_PENDING_NODES);
         // Taking a batch makes room for new nodes.

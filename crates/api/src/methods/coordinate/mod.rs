@@ -162,9 +162,7 @@ impl Lookup for ListDatacenters {
 
     fn respond(server: &Server) -> Self::Reply {
         let members = server.wan().map(Pool::members).unwrap_or_default();
-        by_datacenter(&server.datacenters(), &members, |name| {
-            server.wan()?.coordinate_of(name)
-        })
+        by_datacenter(&server.datacenters(), &members, |name| server.wan()?.coordinate_of(name))
     }
 }
 
@@ -202,11 +200,7 @@ fn by_datacenter(
         let servers = servers_by_datacenter.remove(datacenter.as_str());
         let mut servers = servers.unwrap_or_default();
         servers.sort_by(|left, right| left.node.cmp(&right.node));
-        DatacenterRecord {
-            datacenter: datacenter.to_string(),
-            area: "wan".to_owned(),
-            servers,
-        }
+        DatacenterRecord { datacenter: datacenter.to_string(), area: "wan".to_owned(), servers }
     };
     known.iter().map(to_datacenter_record).collect()
 }
@@ -329,11 +323,7 @@ impl From<&Coordinate> for CoordinateRecord {
 impl LocationRecord {
     /// Creates the record for the named node.
     pub(crate) fn new(node: &str, coordinate: &Coordinate) -> Self {
-        Self {
-            coordinate: coordinate.into(),
-            node: node.into(),
-            segment: String::new(),
-        }
+        Self { coordinate: coordinate.into(), node: node.into(), segment: String::new() }
     }
 }
 

@@ -50,10 +50,7 @@ impl Write for EventFire {
     type Reply = Encoded;
 
     fn new(request: EventFireRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self {
-            name: request.name.into(),
-            payload: request.payload.into(),
-        })
+        Ok(Self { name: request.name.into(), payload: request.payload.into() })
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -76,10 +73,7 @@ impl Write for EventFire {
         let fired = event::fire(&membership.lan, &self.name, &self.payload).await;
         fired.map_err(MethodError::invalid)?;
         // Consul agents expect query metadata in the reply, although no state was read.
-        Ok(Encoded(encode(&QueryMeta {
-            known_leader: true,
-            ..QueryMeta::default()
-        })))
+        Ok(Encoded(encode(&QueryMeta { known_leader: true, ..QueryMeta::default() })))
     }
 }
 
@@ -113,10 +107,7 @@ impl Read for NodeInfo {
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         match self.name.clone() {
-            Some(name) => vec![
-                WatchKey::NodeServices(name.clone()),
-                WatchKey::NodeChecks(name),
-            ],
+            Some(name) => vec![WatchKey::NodeServices(name.clone()), WatchKey::NodeChecks(name)],
             None => vec![WatchKey::Nodes],
         }
     }
@@ -231,11 +222,7 @@ impl Read for ServiceDump {
             None => Either::Right(all_instances(state)),
         };
         let rows = instances.filter(|&(node, instance)| {
-            let row = HealthRow {
-                node,
-                instance,
-                datacenter,
-            };
+            let row = HealthRow { node, instance, datacenter };
             !self.is_mesh_request && self.selection.matches_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
@@ -312,9 +299,7 @@ pub(super) async fn keyring_operation(service: &RpcService, call: Call<'_>) -> C
     let lan_only = request.local_only || request.forwarded;
     let options = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(invalid_request)?;
     let (api, membership) = (&service.api, &service.membership);
-    let results = api
-        .query_keyring(&context, membership, &operation, options)
-        .await;
+    let results = api.query_keyring(&context, membership, &operation, options).await;
     Ok(encode(&KeyringReply {
         responses: results.iter().map(PoolKeys::to_response).collect(),
         meta: QueryMeta::default(),

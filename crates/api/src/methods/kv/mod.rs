@@ -340,10 +340,7 @@ impl Read for ListKeys {
     type Row<'a> = Text<'a>;
 
     fn new(request: &ListKeysRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self {
-            prefix: request.prefix.to_string(),
-            separator: request.separator.to_string(),
-        })
+        Ok(Self { prefix: request.prefix.to_string(), separator: request.separator.to_string() })
     }
 
     fn required_permissions(&self) -> Vec<Permission<'_>> {
@@ -381,16 +378,15 @@ impl Read for ListKeys {
         // Keys are filtered before they are truncated, so that a folder is listed exactly if a key in it
         // is readable.
         let entries = state.kv.entries.list(prefix);
-        let names = entries
-            .filter(move |(name, _)| viewer.allows(Resource::Key.read(name)))
-            .map(move |(name, _)| {
+        let names = entries.filter(move |(name, _)| viewer.allows(Resource::Key.read(name))).map(
+            move |(name, _)| {
                 let separator_offset = name[prefix.len()..].find(separator);
                 // An empty separator would match at offset 0, but means no truncation.
                 let separator_offset = separator_offset.filter(|_| !separator.is_empty());
-                separator_offset.map_or(name, |offset| {
-                    &name[..prefix.len() + offset + separator.len()]
-                })
-            });
+                separator_offset
+                    .map_or(name, |offset| &name[..prefix.len() + offset + separator.len()])
+            },
+        );
         // The keys are sorted, so equal truncated names are adjacent.
         itertools::Itertools::dedup(names).map(Text::from)
     }

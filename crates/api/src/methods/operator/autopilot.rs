@@ -62,9 +62,7 @@ impl Server {
     pub(super) fn autopilot(&self) -> (Autopilot, Index, Index) {
         let stored = self.reader.peek(|state| state.cluster.autopilot().cloned());
         let configured = (self.config.autopilot.clone(), Index::ZERO, Index::ZERO);
-        stored.map_or(configured, |row| {
-            (row.value.0, row.value.1, row.modify_index)
-        })
+        stored.map_or(configured, |row| (row.value.0, row.value.1, row.modify_index))
     }
 }
 
@@ -100,12 +98,7 @@ impl LeaderCall for SetAutopilot {
     type Reply = bool;
 
     async fn run(self, leader: &Server, context: &RequestContext) -> Result<bool, MethodError> {
-        let server_count = leader
-            .raft
-            .status()
-            .servers
-            .len()
-            .max(leader.gossip_servers().0.len());
+        let server_count = leader.raft.status().servers.len().max(leader.gossip_servers().0.len());
         loop {
             let (settings, _, modified) = leader.autopilot();
             let settings = self.change.apply_to(settings);
@@ -113,9 +106,7 @@ impl LeaderCall for SetAutopilot {
                 return Ok(false);
             }
             warn_about(&settings, server_count);
-            match leader
-                .commit_cluster(context, Operation::SetAutopilot(settings, modified))
-                .await
+            match leader.commit_cluster(context, Operation::SetAutopilot(settings, modified)).await
             {
                 // Start again from the other request's result, so that both changes are kept.
                 Err(MethodError::Rejected(StoreError::Cluster(ClusterError::Conflict))) => {}
@@ -129,9 +120,7 @@ impl AutopilotChange {
     fn apply_to(&self, old: Autopilot) -> Autopilot {
         let change = self.clone();
         Autopilot {
-            cleanup_dead_servers: change
-                .cleanup_dead_servers
-                .unwrap_or(old.cleanup_dead_servers),
+            cleanup_dead_servers: change.cleanup_dead_servers.unwrap_or(old.cleanup_dead_servers),
             last_contact_threshold: change
                 .last_contact_threshold
                 .map_or(old.last_contact_threshold, Duration::from_nanos),
@@ -140,15 +129,11 @@ impl AutopilotChange {
             stabilization_time: change
                 .stabilization_time
                 .map_or(old.stabilization_time, Duration::from_nanos),
-            redundancy_zone_tag: change
-                .redundancy_zone_tag
-                .unwrap_or(old.redundancy_zone_tag),
+            redundancy_zone_tag: change.redundancy_zone_tag.unwrap_or(old.redundancy_zone_tag),
             disable_upgrade_migration: change
                 .disable_upgrade_migration
                 .unwrap_or(old.disable_upgrade_migration),
-            upgrade_version_tag: change
-                .upgrade_version_tag
-                .unwrap_or(old.upgrade_version_tag),
+            upgrade_version_tag: change.upgrade_version_tag.unwrap_or(old.upgrade_version_tag),
         }
     }
 }

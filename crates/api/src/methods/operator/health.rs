@@ -71,11 +71,8 @@ impl LeaderCall for GetHealth {
 impl Server {
     /// Judges the health of all servers. Call this on the leader.
     pub(super) fn health(&self) -> ClusterHealth {
-        let (status, contacts, gossip) = (
-            self.raft.status(),
-            self.raft.contacts(),
-            self.gossip_servers(),
-        );
+        let (status, contacts, gossip) =
+            (self.raft.status(), self.raft.contacts(), self.gossip_servers());
         let (rules, ..) = self.autopilot();
         // The status is published at intervals, so a follower can appear to be ahead of it.
         let matched = contacts.values().filter_map(|it| it.matched);
@@ -91,11 +88,7 @@ impl Server {
         let previous = std::mem::take(&mut *stability);
         let judge = |server: &herald_raft::Server| {
             let (is_leader, member) = (server.id == self.raft.id(), gossip.find(server.id));
-            let contact = if is_leader {
-                Some(&own_contact)
-            } else {
-                contacts.get(&server.id)
-            };
+            let contact = if is_leader { Some(&own_contact) } else { contacts.get(&server.id) };
             let silence = contact.and_then(|it| it.since_response);
             let index = contact.and_then(|it| it.matched).unwrap_or_default();
             let member_status = member.map_or(MemberStatus::None, |it| it.status);
@@ -118,9 +111,7 @@ impl Server {
                 name: server.peer.name.clone(),
                 address: server.peer.address.to_string(),
                 status: member_status as u8,
-                version: member
-                    .map(|member| member.build.to_string())
-                    .unwrap_or_default(),
+                version: member.map(|member| member.build.to_string()).unwrap_or_default(),
                 herald_version: member
                     .and_then(|it| it.implementation.rsplit('/').next())
                     .unwrap_or_default()
@@ -204,11 +195,7 @@ mod tests {
             find_problem(&Autopilot::default(), MemberStatus::Alive, overdue, lag)
         };
         assert_eq!(problem(200, 250), None);
-        assert!(
-            problem(201, 0)
-                .unwrap()
-                .ends_with("LastContactThreshold (200ms)")
-        );
+        assert!(problem(201, 0).unwrap().ends_with("LastContactThreshold (200ms)"));
         assert!(problem(0, 251).unwrap().ends_with("MaxTrailingLogs (250)"));
     }
 
@@ -220,10 +207,7 @@ mod tests {
             ..Autopilot::default()
         };
         let overdue = Some(Duration::from_millis(200));
-        assert_eq!(
-            find_problem(&rules, MemberStatus::Alive, overdue, 250),
-            None
-        );
+        assert_eq!(find_problem(&rules, MemberStatus::Alive, overdue, 250), None);
         assert!(find_problem(&rules, MemberStatus::Alive, overdue, 251).is_some());
     }
 }

@@ -74,10 +74,7 @@ impl<M: LeaderCall> Write for OnLeader<M> {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<M::Reply, MethodError> {
-        match server
-            .call_leader(context, M::METHOD, || self.encode_request())
-            .await?
-        {
+        match server.call_leader(context, M::METHOD, || self.encode_request()).await? {
             Some(reply) => Ok(decode(&reply)?),
             None => self.0.run(server, context).await,
         }
@@ -106,24 +103,14 @@ impl Server {
         context: &RequestContext,
         operation: cluster::Operation,
     ) -> Result<(), MethodError> {
-        self.commit_as_leader(context, vec![operation.into()])
-            .await
-            .map(drop)
+        self.commit_as_leader(context, vec![operation.into()]).await.map(drop)
     }
 
     /// Returns the servers that gossip lists in this datacenter.
     fn gossip_servers(&self) -> GossipServers {
-        let members = self
-            .membership
-            .as_ref()
-            .map(|it| it.lan.members())
-            .unwrap_or_default();
+        let members = self.membership.as_ref().map(|it| it.lan.members()).unwrap_or_default();
         let servers = members.iter().filter_map(tags::Server::from_member);
-        GossipServers(
-            servers
-                .filter(|it| it.datacenter == self.config.datacenter)
-                .collect(),
-        )
+        GossipServers(servers.filter(|it| it.datacenter == self.config.datacenter).collect())
     }
 }
 
@@ -133,10 +120,7 @@ struct GossipServers(Vec<tags::Server>);
 impl GossipServers {
     /// Finds a server by ID. A renamed machine appears twice, and its live member is preferred.
     fn find(&self, id: ServerId) -> Option<&tags::Server> {
-        let matching = self
-            .0
-            .iter()
-            .filter(|it| it.id.map(ServerId::from) == Some(id));
+        let matching = self.0.iter().filter(|it| it.id.map(ServerId::from) == Some(id));
         matching.max_by_key(|it| it.status == MemberStatus::Alive)
     }
 }
@@ -165,11 +149,7 @@ pub(super) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let is_leader = server.raft.status().is_leader();
-            let health = if is_leader {
-                server.health()
-            } else {
-                ClusterHealth::default()
-            };
+            let health = if is_leader { server.health() } else { ClusterHealth::default() };
             set_count(
                 &metrics.unhealthy,
                 health.servers.iter().filter(|it| !it.is_healthy).count(),

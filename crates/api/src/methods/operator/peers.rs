@@ -69,10 +69,7 @@ impl LeaderCall for TransferLeader {
             return Err(MethodError::InvalidAs500(reason.to_owned()));
         }
         let status = raft.status();
-        let successor = status
-            .servers
-            .iter()
-            .find(|it| Some(it.id) == status.leader);
+        let successor = status.servers.iter().find(|it| Some(it.id) == status.leader);
         Ok(successor.map(|it| it.peer.name.clone()).unwrap_or_default())
     }
 }
@@ -103,10 +100,7 @@ impl Server {
             it.id == self.raft.id() || contacts.get(&it.id).is_some_and(|it| it.responsive)
         };
         let status = self.raft.status();
-        let others = status
-            .servers
-            .iter()
-            .filter(|it| it.voter && it.id != peer.id);
+        let others = status.servers.iter().filter(|it| it.voter && it.id != peer.id);
         let (alive, dead): (Vec<_>, Vec<_>) = others.partition(|it| is_alive(it));
         let refusal = if alive.is_empty() && dead.is_empty() {
             "Need at least one voter in configuration".to_owned()
@@ -117,10 +111,8 @@ impl Server {
                 "{name} is alive, and would be added again: run `herald leave` there, or pass -force"
             )
         } else {
-            let removed = self
-                .raft
-                .change_membership(MembershipChange::Remove([peer.id].into()))
-                .await;
+            let removed =
+                self.raft.change_membership(MembershipChange::Remove([peer.id].into())).await;
             removed.map_err(|error| MethodError::InvalidAs500(error.to_string()))?;
             tracing::warn!("servers: {name} is removed on request");
             return Ok(());
@@ -133,11 +125,8 @@ impl Api {
     /// Returns why this agent should not leave: it is a voter, and the others would have no quorum.
     pub async fn objection_to_leave(&self) -> Option<String> {
         let server = self.server().ok()?;
-        let (status, own_id, lan) = (
-            server.raft.status(),
-            server.raft.id(),
-            &server.membership.as_ref()?.lan,
-        );
+        let (status, own_id, lan) =
+            (server.raft.status(), server.raft.id(), &server.membership.as_ref()?.lan);
         let voters = || status.servers.iter().filter(|it| it.voter);
         voters().find(|it| it.id == own_id)?;
         // Gossip lists a server as alive for several seconds after its death, so ask each one.

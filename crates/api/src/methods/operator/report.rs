@@ -97,20 +97,11 @@ impl Lookup for GetReport {
     }
 
     fn respond(server: &Server) -> ServerReport {
-        let (status, backup) = (
-            server.raft.status(),
-            server.unreplicated_state::<Mutex<Option<Backup>>>(),
-        );
+        let (status, backup) =
+            (server.raft.status(), server.unreplicated_state::<Mutex<Option<Backup>>>());
         let backup = backup.lock().clone();
-        let name = server
-            .membership
-            .as_ref()
-            .map_or("", |pools| pools.lan.name());
-        let role = if status.is_leader() {
-            ", the leader"
-        } else {
-            ""
-        };
+        let name = server.membership.as_ref().map_or("", |pools| pools.lan.name());
+        let role = if status.is_leader() { ", the leader" } else { "" };
         let mut problems: Vec<_> = server
             .raft
             .problems()
@@ -197,8 +188,7 @@ impl Api {
     /// # Errors
     /// The caller lacks `operator:read`.
     pub async fn summary(&self, caller: &RequestContext) -> Result<Summary, MethodError> {
-        self.authorize(caller, &[Resource::Operator.read("")])
-            .await?;
+        self.authorize(caller, &[Resource::Operator.read("")]).await?;
         let context = &RequestContext {
             datacenter: caller.datacenter.clone(),
             deadline: Some(TIMEOUT),
@@ -206,32 +196,21 @@ impl Api {
         };
         let from_leader = async {
             // Without a leader, the calls below would wait for an election.
-            self.lookup::<Leader>(context)
-                .await
-                .ok()
-                .filter(|it| !it.is_empty())?;
+            self.lookup::<Leader>(context).await.ok().filter(|it| !it.is_empty())?;
             let health = self.on_leader(context, GetHealth::default()).await.ok();
-            Some((
-                health,
-                self.on_leader(context, GetUpgrade::default()).await.ok(),
-            ))
+            Some((health, self.on_leader(context, GetUpgrade::default()).await.ok()))
         };
         let (mut servers, mut calls) = (Vec::new(), Vec::new());
         if !self.is_remote(context) {
             servers.extend(self.server().map(GetReport::respond));
             if let Some(others) = self.other_servers() {
                 calls.extend(
-                    others
-                        .addresses()
-                        .into_iter()
-                        .map(|it| fetch_report(others, it, context)),
+                    others.addresses().into_iter().map(|it| fetch_report(others, it, context)),
                 );
             }
         }
-        let (from_leader, reports) = tokio::join!(
-            tokio::time::timeout(2 * TIMEOUT, from_leader),
-            join_all(calls)
-        );
+        let (from_leader, reports) =
+            tokio::join!(tokio::time::timeout(2 * TIMEOUT, from_leader), join_all(calls));
         let (health, upgrade) = from_leader.ok().flatten().unwrap_or_default();
         servers.extend(reports.into_iter().flatten());
         // A server with the log of another cluster believes that it is a member.
@@ -241,11 +220,7 @@ impl Api {
             }
         }
         servers.sort_by(|left, right| left.name.cmp(&right.name));
-        Ok(Summary {
-            health,
-            upgrade,
-            servers,
-        })
+        Ok(Summary { health, upgrade, servers })
     }
 }
 
@@ -255,26 +230,16 @@ async fn fetch_report(
     address: SocketAddr,
     context: &RequestContext,
 ) -> Option<ServerReport> {
-    let context = RequestContext {
-        consistency: Consistency::Stale,
-        ..context.clone()
-    };
+    let context = RequestContext { consistency: Consistency::Stale, ..context.clone() };
     let sent = clock::timestamp().0;
-    let reply = servers
-        .read_at(address, &context, GetReport::METHOD, &encode(&()))
-        .await;
+    let reply = servers.read_at(address, &context, GetReport::METHOD, &encode(&())).await;
     let received = clock::timestamp().0.max(sent);
     match reply.and_then(|it| Ok(decode::<ServerReport>(&it)?)) {
         Ok(report) => {
             // The server read its clock at some time between the two readings here.
-            let clock_offset = report
-                .time
-                .wrapping_sub(report.time.clamp(sent, received))
-                .cast_signed();
-            Some(ServerReport {
-                clock_offset,
-                ..report
-            })
+            let clock_offset =
+                report.time.wrapping_sub(report.time.clamp(sent, received)).cast_signed();
+            Some(ServerReport { clock_offset, ..report })
         }
         Err(error) if error.is_unknown_method() => None,
         Err(error) => {

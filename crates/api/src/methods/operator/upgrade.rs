@@ -68,11 +68,7 @@ impl LeaderCall for GetUpgrade {
         let state = leader.reader.state();
         Ok(Upgrade {
             format: state.cluster.format_kind(),
-            release: state
-                .cluster
-                .format()
-                .map(|it| it.release.to_string())
-                .unwrap_or_default(),
+            release: state.cluster.format().map(|it| it.release.to_string()).unwrap_or_default(),
             latest_format: LATEST_KIND,
             can_go_back: leader.has_old_format(),
             outdated: leader.outdated_servers(),
@@ -153,10 +149,7 @@ impl Server {
         if self.outdated_servers().is_empty() {
             return self.store_format(latest_format()).await;
         }
-        let oldest = Format {
-            kind: OLDEST_FORMAT,
-            release: OLDEST_RELEASE.into(),
-        };
+        let oldest = Format { kind: OLDEST_FORMAT, release: OLDEST_RELEASE.into() };
         self.store_format(oldest).await
     }
 
@@ -167,18 +160,13 @@ impl Server {
     async fn store_format(&self, format: Format) -> Result<(), MethodError> {
         // `Server::commit` would reject this operation, which is itself of the new format.
         let command = Command::new(rand::random(), [Operation::SetFormat(format)]);
-        self.raft
-            .propose(&RequestContext::default(), command)
-            .await?;
+        self.raft.propose(&RequestContext::default(), command).await?;
         Ok(())
     }
 }
 
 fn latest_format() -> Format {
-    Format {
-        kind: LATEST_KIND,
-        release: env!("CARGO_PKG_VERSION").into(),
-    }
+    Format { kind: LATEST_KIND, release: env!("CARGO_PKG_VERSION").into() }
 }
 
 /// Gives the cluster its first format, once this server is the leader.

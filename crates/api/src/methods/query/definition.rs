@@ -155,9 +155,7 @@ impl<'a> PreparedQuery<'a> {
             ("the definition", bytes, MAX_DEFINITION_BYTES),
         ] {
             if bytes > limit {
-                return Err(format!(
-                    "{field} has {bytes} bytes, at most {limit} are allowed"
-                ));
+                return Err(format!("{field} has {bytes} bytes, at most {limit} are allowed"));
             }
         }
         // An anonymous query must be bound to a session, so that it is deleted eventually.
@@ -212,10 +210,8 @@ impl<'a> QueryFailover<'a> {
     /// `Targets`.
     pub(super) fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
         let names = self.datacenters.iter().flatten();
-        let datacenters = names.map(|name| FailoverTarget {
-            datacenter: name.clone(),
-            ..FailoverTarget::default()
-        });
+        let datacenters = names
+            .map(|name| FailoverTarget { datacenter: name.clone(), ..FailoverTarget::default() });
         datacenters.chain(self.targets.iter().flatten().cloned())
     }
 }

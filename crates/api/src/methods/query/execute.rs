@@ -93,10 +93,7 @@ impl Api {
         encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
         // An execution is never a blocking query, so ignore the caller's `?index`.
-        let context = &RequestContext {
-            index: None,
-            ..context.clone()
-        };
+        let context = &RequestContext { index: None, ..context.clone() };
         // Forward the execution. If there is no route to the datacenter, this branch is taken too,
         // because a cached result may still be available.
         let Ok(Route::Local(server)) = self.route(context) else {
@@ -153,9 +150,7 @@ impl Api {
         let policy = context.cache.unwrap_or_default();
         // An execution cannot be a blocking query, so the cache refreshes its result by polling
         // (the `true` below).
-        let cache_read = self
-            .caches
-            .read(&self.config, context, EXECUTE, request, true);
+        let cache_read = self.caches.read(&self.config, context, EXECUTE, request, true);
         let mut cached = cache_read.await?;
         let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
         let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);
@@ -173,9 +168,7 @@ impl Api {
                 Ok((response.into(), meta))
             }
             // Fall back to the expired result if the caller's `stale-if-error` allows it.
-            Err(error) => cached
-                .filter(|_| age < Some(policy.stale_if_error))
-                .ok_or(error),
+            Err(error) => cached.filter(|_| age < Some(policy.stale_if_error)).ok_or(error),
         }
     }
 
@@ -227,9 +220,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     let api = &service.api;
     // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
-    let permissions = api
-        .query_permissions(&context, Some(&request.query))
-        .await?;
+    let permissions = api.query_permissions(&context, Some(&request.query)).await?;
     request.query.validate_size()?;
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;
@@ -252,9 +243,9 @@ pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, Que
         Some(row) if row.value.0.is_template => Err(QueryLookupError::TemplateById),
         // The empty name would match the catch-all template, the one whose own name is empty.
         None if name.is_empty() => Err(QueryLookupError::NotFound),
-        by_id => by_id
-            .or_else(|| state.queries.find_by_name(name))
-            .ok_or(QueryLookupError::NotFound),
+        by_id => {
+            by_id.or_else(|| state.queries.find_by_name(name)).ok_or(QueryLookupError::NotFound)
+        }
     }
 }
 
@@ -372,11 +363,7 @@ impl Execution {
 
 /// Returns whether an instance has the health, metadata and tags that a query requires.
 fn matches_query(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> bool {
-    let health = if query.only_passing {
-        HealthFilter::Passing
-    } else {
-        HealthFilter::NotCritical
-    };
+    let health = if query.only_passing { HealthFilter::Passing } else { HealthFilter::NotCritical };
     let is_ignored = |id: &str| {
         let mut ignored = query.ignored_checks.iter().flatten();
         ignored.any(|it| it.eq_ignore_ascii_case(id))
@@ -412,9 +399,7 @@ fn near_node(
         "_agent" => request.agent.node.parse().ok(),
         "_ip" => {
             let mut nodes = state.catalog.nodes_at(request.source.ip.parse().ok()?);
-            nodes
-                .find(|name| can_read_node(permissions, name.as_str()))
-                .cloned()
+            nodes.find(|name| can_read_node(permissions, name.as_str())).cloned()
         }
         node => node.parse().ok(),
     }

@@ -97,9 +97,7 @@ impl Write for Apply {
             "create" => Self::create(request.query),
             "update" => Self::update(request.query),
             "delete" => Ok(Self::delete(&request.query.id)),
-            verb => Err(MethodError::Invalid(format!(
-                "Unknown prepared query operation: {verb}"
-            ))),
+            verb => Err(MethodError::Invalid(format!("Unknown prepared query operation: {verb}"))),
         }
     }
 
@@ -112,10 +110,7 @@ impl Write for Apply {
         let query = self.new_query().map(PreparedQuery::from_query);
         let mut query = query.unwrap_or_default();
         query.id = self.id().into();
-        encode(&ApplyRequest {
-            verb: verb.into(),
-            query,
-        })
+        encode(&ApplyRequest { verb: verb.into(), query })
     }
 
     /// Requires write permission on both the old and the new name. For an unnamed query with a
@@ -125,9 +120,9 @@ impl Write for Apply {
         let old_query = state.queries.find(self.id()).map(|row| &row.value.0);
         let permission_for =
             |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
-                Some(session) if !query.is_named() => Resource::Session
-                    .write(session.value.node.as_str())
-                    .stored(),
+                Some(session) if !query.is_named() => {
+                    Resource::Session.write(session.value.node.as_str()).stored()
+                }
                 _ => Resource::Query.write(&query.name),
             };
         let mut required = Vec::from_iter(old_query.map(|query| permission_for(query).stored()));
@@ -314,7 +309,5 @@ pub fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError>
 /// Returns the permission to read a query. Anyone who knows its ID may read an unnamed query.
 fn read_permission(row: &QueryRow) -> Option<Permission<'_>> {
     let query = &row.value.0;
-    query
-        .is_named()
-        .then(|| Resource::Query.read(&query.name).stored())
+    query.is_named().then(|| Resource::Query.read(&query.name).stored())
 }

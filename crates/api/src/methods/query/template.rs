@@ -92,11 +92,7 @@ fn templated_strings<'s, 'a>(
     service: &'s mut ServiceQuery<'a>,
 ) -> impl Iterator<Item = &'s mut Text<'a>> {
     let failover = &mut service.failover;
-    let lists = [
-        &mut service.tags,
-        &mut service.ignored_checks,
-        &mut failover.datacenters,
-    ];
+    let lists = [&mut service.tags, &mut service.ignored_checks, &mut failover.datacenters];
     let maps = [&mut service.node_meta, &mut service.service_meta];
     let maps = maps.into_iter().flatten();
     let targets = failover.targets.iter_mut().flatten();
@@ -161,10 +157,7 @@ mod tests {
 
     /// Renders `text` as the service name of a template called `geo-`.
     fn rendered(text: &str, name: &str) -> Result<String, TemplateError> {
-        let mut query = PreparedQuery {
-            name: "geo-".into(),
-            ..PreparedQuery::default()
-        };
+        let mut query = PreparedQuery { name: "geo-".into(), ..PreparedQuery::default() };
         query.template.kind = PREFIX_MATCH.into();
         query.template.regexp = "^geo-([a-z]+)(-(.+))?$".into();
         query.service.service = text.into();
@@ -177,16 +170,8 @@ mod tests {
         // Each case is the template text, the requested name and the result.
         for (text, name, expected) in [
             ("${name.prefix}|${ name.full }", "geo-db", "geo-|geo-db"),
-            (
-                "${match(0)} ${match(1)} ${match(3)}",
-                "geo-db-a",
-                "geo-db-a db a",
-            ),
-            (
-                "<${match(3)}${match(9)}${match(-1)}${agent.segment}>",
-                "geo-db",
-                "<>",
-            ),
+            ("${match(0)} ${match(1)} ${match(3)}", "geo-db-a", "geo-db-a db a"),
+            ("<${match(3)}${match(9)}${match(-1)}${agent.segment}>", "geo-db", "<>"),
             // The name does not match the regular expression.
             ("<${match(0)}>", "geo-1", "<>"),
             // `$${` is an escape.
@@ -211,17 +196,8 @@ mod tests {
 
     #[test]
     fn unknown_variables_and_functions_are_errors() {
-        for text in [
-            "${name}",
-            "${name.full",
-            "${match(a)}",
-            "${lower(name.full)}",
-            "${}",
-        ] {
-            assert_eq!(
-                rendered(text, "geo-"),
-                Err(TemplateError::Format(text.to_owned()))
-            );
+        for text in ["${name}", "${name.full", "${match(a)}", "${lower(name.full)}", "${}"] {
+            assert_eq!(rendered(text, "geo-"), Err(TemplateError::Format(text.to_owned())));
         }
     }
 }

@@ -17,9 +17,8 @@ use crate::rpc::{MethodEntry, RpcService, decode};
 use crate::wire::{NodeRequest, encode};
 
 /// The entry of [`Register`] in the method table.
-pub(crate) const REGISTER: MethodEntry = (Register::METHOD, |service, call| {
-    Box::pin(serve(service, call))
-});
+pub(crate) const REGISTER: MethodEntry =
+    (Register::METHOD, |service, call| Box::pin(serve(service, call)));
 
 async fn serve(service: &RpcService, call: Call<'_>) -> CallResult {
     let request = decode(call)?;

@@ -46,11 +46,7 @@ pub struct Register {
 
 impl From<Registration> for Register {
     fn from(registration: Registration) -> Self {
-        Self {
-            registration: Box::new(registration),
-            by_agent: false,
-            in_mesh: false,
-        }
+        Self { registration: Box::new(registration), by_agent: false, in_mesh: false }
     }
 }
 
@@ -63,11 +59,7 @@ impl Write for Register {
         let service = request.service.as_ref();
         let in_mesh = service.is_some_and(NodeService::is_in_mesh);
         let (_, registration) = request.validate().map_err(MethodError::invalid)?;
-        Ok(Self {
-            by_agent: true,
-            in_mesh,
-            ..registration.into()
-        })
+        Ok(Self { by_agent: true, in_mesh, ..registration.into() })
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -144,11 +136,7 @@ pub struct Deregister {
 impl Deregister {
     /// Creates a deregistration. If a node ID is given, it applies only while the node has that ID.
     pub fn with_owner(node_id: Option<NodeId>, target: Deregistration) -> Self {
-        Self {
-            target,
-            node_id,
-            by_agent: node_id.is_some(),
-        }
+        Self { target, node_id, by_agent: node_id.is_some() }
     }
 }
 
@@ -160,11 +148,7 @@ impl Write for Deregister {
     fn new(request: AgentDeregisterRequest<'_>) -> Result<Self, MethodError> {
         let AgentDeregisterRequest { node_id, request } = request;
         let (_, target) = request.validate().map_err(MethodError::invalid)?;
-        Ok(Self {
-            target,
-            node_id: node_id.parse().ok(),
-            by_agent: true,
-        })
+        Ok(Self { target, node_id: node_id.parse().ok(), by_agent: true })
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -211,10 +195,7 @@ pub(crate) fn register_permissions<'a>(
     let mut permissions =
         Vec::from_iter(service.map(|service| Resource::Service.write(service.name.as_str())));
     let mut node_entry = state.catalog.node(&node.name);
-    permissions.extend(session_permissions(
-        registration,
-        node_entry.map(|entry| &*entry.node),
-    ));
+    permissions.extend(session_permissions(registration, node_entry.map(|entry| &*entry.node)));
     let is_unchanged = |entry: &NodeEntry| {
         registration.skip_node_update
             || (*entry.node == *node && entry.node.name.same_spelling(&node.name))
@@ -295,9 +276,9 @@ pub(crate) fn deregister_permissions<'a>(
     let owner = match target {
         Deregistration::Node(_) => None,
         Deregistration::Service(_, id) => Some(id),
-        Deregistration::Check(_, id) => node_entry
-            .check(id)
-            .and_then(|it| it.check.service_id.as_ref()),
+        Deregistration::Check(_, id) => {
+            node_entry.check(id).and_then(|it| it.check.service_id.as_ref())
+        }
     };
     let needed = write_permission(node_entry, owner).or_node(node_entry.node.name.as_str());
     vec![needed.stored_on(target.node().as_str())]

@@ -34,18 +34,14 @@ impl Remove {
         let nodes = nodes.filter(|it| {
             self.node.is_empty() || it.node.name.as_str().eq_ignore_ascii_case(&self.node)
         });
-        nodes
-            .filter_map(|it| it.instance(&id).map(AsRef::as_ref))
-            .collect()
+        nodes.filter_map(|it| it.instance(&id).map(AsRef::as_ref)).collect()
     }
 
     /// Returns the instances that the caller may read. If there are none, returns the hidden one that it may
     /// remove, provided that there is exactly one. An error about several would count and name their nodes.
     fn find_for<'a>(&self, permissions: &Permissions, state: &'a State) -> Vec<&'a Instance> {
-        let (readable, mut hidden): (Vec<_>, Vec<_>) = self
-            .find(state)
-            .into_iter()
-            .partition(|instance| would_read(permissions, instance));
+        let (readable, mut hidden): (Vec<_>, Vec<_>) =
+            self.find(state).into_iter().partition(|instance| would_read(permissions, instance));
         hidden.retain(|instance| permissions.would_allow(removal_permission(instance)));
         if readable.is_empty() && hidden.len() == 1 {
             return hidden;
@@ -61,9 +57,7 @@ fn would_read(permissions: &Permissions, instance: &Instance) -> bool {
 }
 
 fn removal_permission(instance: &Instance) -> Permission<'_> {
-    Resource::Service
-        .write(instance.service.name.as_str())
-        .or_node(instance.node.as_str())
+    Resource::Service.write(instance.service.name.as_str()).or_node(instance.node.as_str())
 }
 
 impl Write for Remove {
@@ -125,11 +119,7 @@ impl Write for Remove {
             }
             [it] => *it,
             several => {
-                let nodes = several
-                    .iter()
-                    .take(MAX_NAMED_NODES)
-                    .map(|it| &it.node)
-                    .join(", ");
+                let nodes = several.iter().take(MAX_NAMED_NODES).map(|it| &it.node).join(", ");
                 let count = several.len();
                 return Err(MethodError::Invalid(format!(
                     "Invalid request: {count} nodes have an instance {id}; pass -node with one of them, such as {nodes}"

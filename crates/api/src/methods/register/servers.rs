@@ -34,10 +34,8 @@ pub(crate) fn spare_servers(
     };
     let moves_node =
         writes_node && (server.node.name != node.name || server.node.address != node.address);
-    let replaces_instance = registration
-        .service
-        .as_ref()
-        .is_some_and(|service| is_servers_id(&service.id));
+    let replaces_instance =
+        registration.service.as_ref().is_some_and(|service| is_servers_id(&service.id));
     let changes_health = registration.checks.iter().any(|check| {
         check.is_serf_health() || check.service_id.as_ref().is_some_and(is_servers_id)
     });
@@ -50,9 +48,7 @@ pub(crate) fn spare_servers(
 /// Returns whether `entry` is the node of a live server. That of a dead one is in no answer, and another
 /// machine may take it over.
 fn is_live_server(entry: &NodeEntry) -> bool {
-    let is_server = entry
-        .instances()
-        .any(|instance| instance.service.name.is_servers());
+    let is_server = entry.instances().any(|instance| instance.service.name.is_servers());
     let is_dead = entry
         .node_checks()
         .any(|stored| stored.check.is_serf_health() && stored.check.status == Status::Critical);

@@ -25,11 +25,7 @@ fn request<'a>() -> RegisterRequest<'a> {
 }
 
 fn node_request(node: &str) -> NodeRequest<'_> {
-    NodeRequest {
-        datacenter: "dc1".into(),
-        node: node.into(),
-        ..NodeRequest::default()
-    }
+    NodeRequest { datacenter: "dc1".into(), node: node.into(), ..NodeRequest::default() }
 }
 
 /// Returns the encoded list of the services on `node`.
@@ -40,9 +36,7 @@ async fn services(fixture: &Fixture, node: &str) -> Vec<u8> {
 
 /// Returns the encoded list of the checks on `node`.
 async fn checks(fixture: &Fixture, node: &str) -> Vec<u8> {
-    fixture
-        .call_ok("Health.NodeChecks", &node_request(node))
-        .await
+    fixture.call_ok("Health.NodeChecks", &node_request(node)).await
 }
 
 /// Returns the error of a registration that must fail.
@@ -97,11 +91,8 @@ async fn agent_registration_reads_back_unchanged() {
         let response: HealthChecksReply<'_> = from_msgpack(&response);
         let stored_checks: Vec<HealthCheck<'_>> = response.health_checks.unwrap_or_default();
         for check in sent.checks.iter().flatten().chain(&sent.check) {
-            let mut stored = stored_checks
-                .iter()
-                .find(|stored| stored.id == check.id)
-                .unwrap()
-                .clone();
+            let mut stored =
+                stored_checks.iter().find(|stored| stored.id == check.id).unwrap().clone();
             (stored.create_index, stored.modify_index) = (0, 0);
             assert_eq!(&stored, check);
             checks_stored += 1;
@@ -169,10 +160,7 @@ async fn fields_from_newer_agents_round_trip_and_reregistration_is_a_no_op() {
         ("Port", json!(80)),
         ("Tags", json!(null)),
         ("Meta", json!(null)),
-        (
-            "Connect",
-            json!({"Native": true, "SidecarService": null, "PeerMeta": null}),
-        ),
+        ("Connect", json!({"Native": true, "SidecarService": null, "PeerMeta": null})),
         ("SocketPath", json!("/run/web.sock")),
         ("Locality", json!({"Region": "eu", "Zone": "eu-1"})),
         ("Kind", json!("connect-proxy")),
@@ -222,9 +210,7 @@ async fn fields_with_zero_values_are_not_stored_as_passthrough() {
     (service["Tags"], service["Meta"]) = (json!(["a"]), json!({"k": "v"}));
     let registration = json!({"Datacenter": "dc1", "Node": "n1", "Address": "10.0.0.1",
         "Service": service});
-    let response = fixture
-        .call("Catalog.Register", &json_to_msgpack(&registration))
-        .await;
+    let response = fixture.call("Catalog.Register", &json_to_msgpack(&registration)).await;
     assert!(response.is_ok(), "{response:?}");
     let state = fixture.service.api.reader().state();
     let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
@@ -234,24 +220,15 @@ async fn fields_with_zero_values_are_not_stored_as_passthrough() {
 #[tokio::test]
 async fn omitted_tags_and_meta_are_nil_when_read_by_node_and_empty_when_read_by_service() {
     let fixture = Fixture::new().await;
-    let service = NodeService {
-        service: "web".into(),
-        ..NodeService::default()
-    };
-    let registration = RegisterRequest {
-        service: Some(service),
-        ..request()
-    };
+    let service = NodeService { service: "web".into(), ..NodeService::default() };
+    let registration = RegisterRequest { service: Some(service), ..request() };
     fixture.call_ok("Catalog.Register", &registration).await;
     let response = services(&fixture, "n1").await;
     let response: NodeServiceListReply<'_> = from_msgpack(&response);
     let expected = NodeService {
         id: "web".into(),
         service: "web".into(),
-        weights: Some(Weights {
-            passing: 1,
-            warning: 1,
-        }),
+        weights: Some(Weights { passing: 1, warning: 1 }),
         tagged_addresses: Some(Map(Vec::new())),
         ..NodeService::default()
     };
@@ -277,14 +254,8 @@ async fn agent_with_a_conflicting_name_cannot_change_the_node() {
     let other = Ipv4Addr::new(127, 0, 0, 99);
     let fixture = Fixture::new().await.with_agent("n1").await;
     let fixture = fixture.with_conflicting_agent("n1", other).await;
-    let web = NodeService {
-        service: "web".into(),
-        ..NodeService::default()
-    };
-    let registration = to_msgpack(&RegisterRequest {
-        service: Some(web),
-        ..request()
-    });
+    let web = NodeService { service: "web".into(), ..NodeService::default() };
+    let registration = to_msgpack(&RegisterRequest { service: Some(web), ..request() });
     let removal = to_msgpack(&DeregisterRequest {
         datacenter: "dc1".into(),
         node: "n1".into(),
@@ -299,11 +270,7 @@ async fn agent_with_a_conflicting_name_cannot_change_the_node() {
         (owner, "Catalog.Deregister", &removal, true),
     ] {
         let response = fixture.call_from(ip, method, request).await;
-        assert_eq!(
-            response.is_ok(),
-            is_accepted,
-            "{method} by {ip}: {response:?}"
-        );
+        assert_eq!(response.is_ok(), is_accepted, "{method} by {ip}: {response:?}");
     }
 }
 
@@ -316,9 +283,7 @@ async fn assert_rejected(invalid: &[(RegisterRequest<'_>, &str)]) {
         assert!(text.starts_with(expected), "{text}");
     }
     // The request is the msgpack for `{"Datacenter": "dc1"}`.
-    let nodes = fixture
-        .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")
-        .await;
+    let nodes = fixture.call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1").await;
     let nodes = nodes.unwrap();
     let nodes: Option<Vec<Node<'_>>> = from_msgpack::<NodesReply<'_>>(&nodes).nodes;
     assert_eq!(nodes, None);
@@ -332,18 +297,9 @@ async fn invalid_node_is_rejected_and_changes_nothing() {
         invalid
     };
     assert_rejected(&[
-        (
-            request_with(|it| it.datacenter = Text::default()),
-            "No path to datacenter",
-        ),
-        (
-            request_with(|it| it.datacenter = "dc2".into()),
-            "No path to datacenter",
-        ),
-        (
-            request_with(|it| it.node = Text::default()),
-            "Must provide node",
-        ),
+        (request_with(|it| it.datacenter = Text::default()), "No path to datacenter"),
+        (request_with(|it| it.datacenter = "dc2".into()), "No path to datacenter"),
+        (request_with(|it| it.node = Text::default()), "Must provide node"),
         (
             request_with(|it| it.address = Text::default()),
             "Must provide address if SkipNodeUpdate is not set",
@@ -358,38 +314,18 @@ async fn invalid_node_is_rejected_and_changes_nothing() {
 
 #[tokio::test]
 async fn invalid_service_is_rejected_and_changes_nothing() {
-    let service = |service: NodeService<'static>| RegisterRequest {
-        service: Some(service),
-        ..request()
-    };
-    let port = |port| NodeService {
-        service: "web".into(),
-        port,
-        ..NodeService::default()
-    };
-    let tagged = ServiceAddress {
-        address: "10.0.0.2".into(),
-        port: 70_000,
-    };
-    let nameless = NodeService {
-        id: "x".into(),
-        ..NodeService::default()
-    };
-    let bad_tagged_port = NodeService {
-        tagged_addresses: Some(Map(vec![("lan".into(), tagged)])),
-        ..port(80)
-    };
+    let service =
+        |service: NodeService<'static>| RegisterRequest { service: Some(service), ..request() };
+    let port = |port| NodeService { service: "web".into(), port, ..NodeService::default() };
+    let tagged = ServiceAddress { address: "10.0.0.2".into(), port: 70_000 };
+    let nameless = NodeService { id: "x".into(), ..NodeService::default() };
+    let bad_tagged_port =
+        NodeService { tagged_addresses: Some(Map(vec![("lan".into(), tagged)])), ..port(80) };
     assert_rejected(&[
         (service(nameless), "Must provide service name with ID"),
         (service(port(-1)), "Invalid port -1: it must be between"),
-        (
-            service(port(65_536)),
-            "Invalid port 65536: it must be between",
-        ),
-        (
-            service(bad_tagged_port),
-            "Invalid port 70000: it must be between",
-        ),
+        (service(port(65_536)), "Invalid port 65536: it must be between"),
+        (service(bad_tagged_port), "Invalid port 70000: it must be between"),
     ])
     .await;
 }
@@ -397,21 +333,12 @@ async fn invalid_service_is_rejected_and_changes_nothing() {
 #[tokio::test]
 async fn invalid_check_is_rejected_and_changes_nothing() {
     let check = |change: fn(&mut HealthCheck<'_>)| {
-        let mut check = HealthCheck {
-            name: "z".into(),
-            ..HealthCheck::default()
-        };
+        let mut check = HealthCheck { name: "z".into(), ..HealthCheck::default() };
         change(&mut check);
-        RegisterRequest {
-            check: Some(check),
-            ..request()
-        }
+        RegisterRequest { check: Some(check), ..request() }
     };
     assert_rejected(&[
-        (
-            check(|it| it.node = "other".into()),
-            "check node \"other\" does not match node \"n1\"",
-        ),
+        (check(|it| it.node = "other".into()), "check node \"other\" does not match node \"n1\""),
         (
             check(|it| it.service_id = "nosuch".into()),
             "failed inserting check: Missing service registration on node \"n1\"",
@@ -422,15 +349,8 @@ async fn invalid_check_is_rejected_and_changes_nothing() {
 
 #[tokio::test]
 async fn unknown_check_status_is_rejected() {
-    let check = HealthCheck {
-        name: "c".into(),
-        status: "unwell".into(),
-        ..HealthCheck::default()
-    };
-    let invalid = RegisterRequest {
-        check: Some(check),
-        ..request()
-    };
+    let check = HealthCheck { name: "c".into(), status: "unwell".into(), ..HealthCheck::default() };
+    let invalid = RegisterRequest { check: Some(check), ..request() };
     let text = error(&Fixture::new().await, &invalid).await;
     assert!(text.contains("unwell"), "{text}");
 }
@@ -475,10 +395,7 @@ async fn mesh_service_is_registered_like_any_other() {
         ..NodeService::default()
     };
     assert!(service.is_in_mesh());
-    let registration = RegisterRequest {
-        service: Some(service),
-        ..request()
-    };
+    let registration = RegisterRequest { service: Some(service), ..request() };
     fixture.call_ok("Catalog.Register", &registration).await;
     let response = services(&fixture, "n1").await;
     let response: NodeServiceListReply<'_> = from_msgpack(&response);
@@ -511,17 +428,10 @@ async fn overridable_tags_are_never_nil() {
 
 #[test]
 fn port_is_left_out_for_a_consul_server_that_refuses_it_beside_named_ports() {
-    let ports = vec![ServicePort {
-        name: "http".into(),
-        port: 80,
-        is_default: true,
-    }];
+    let ports = vec![ServicePort { name: "http".into(), port: 80, is_default: true }];
     let mut registration = request();
-    registration.service = Some(NodeService {
-        service: "web".into(),
-        ports: ports.clone(),
-        ..NodeService::default()
-    });
+    registration.service =
+        Some(NodeService { service: "web".into(), ports: ports.clone(), ..NodeService::default() });
     let method = <super::Register as crate::Write>::new(registration).unwrap();
     let alternative = |text: &str| {
         let error = crate::RemoteError::Failed(text.to_owned());

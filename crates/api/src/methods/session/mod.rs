@@ -174,10 +174,7 @@ impl Write for Renew {
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
-        let context = RequestContext {
-            deadline: Some(RENEW_TIMEOUT),
-            ..context.clone()
-        };
+        let context = RequestContext { deadline: Some(RENEW_TIMEOUT), ..context.clone() };
         let call = || server.call_leader(&context, Self::METHOD, || self.encode_request());
         // The leader may have just died, and renewing twice is harmless.
         let response = match call().await {
@@ -227,10 +224,7 @@ impl Write for TimeLeft {
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        encode(&KeyRequest {
-            key: self.0.as_str().into(),
-            ..KeyRequest::default()
-        })
+        encode(&KeyRequest { key: self.0.as_str().into(), ..KeyRequest::default() })
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
@@ -252,9 +246,8 @@ impl Write for TimeLeft {
             .collect();
         // If no timer is running, the leader has nothing to add.
         if !running_timers.is_empty()
-            && let Some(response) = server
-                .call_leader(context, Self::METHOD, || self.encode_request())
-                .await?
+            && let Some(response) =
+                server.call_leader(context, Self::METHOD, || self.encode_request()).await?
         {
             return Ok(Encoded(response));
         }
@@ -277,10 +270,7 @@ impl Api {
     ) -> HashMap<String, Duration> {
         let call = async {
             // Consul's servers do not have this method.
-            if self
-                .other_servers()
-                .is_some_and(Forwarder::has_consul_servers)
-            {
+            if self.other_servers().is_some_and(Forwarder::has_consul_servers) {
                 return None;
             }
             let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
@@ -288,10 +278,7 @@ impl Api {
             // Never report zero for a timer that is still listed.
             let to_tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
             let to_rounded_entry = |(name, remaining): (Text<'_>, _)| {
-                (
-                    name.into(),
-                    Duration::from_millis(100 * to_tenths(remaining)),
-                )
+                (name.into(), Duration::from_millis(100 * to_tenths(remaining)))
             };
             Some(remaining.into_iter().map(to_rounded_entry).collect())
         };
@@ -394,8 +381,7 @@ impl Read for NodeSessions {
 
     fn row_permissions(&self) -> Vec<Permission<'_>> {
         let node = self.0.iter();
-        node.map(|name| Resource::Session.read(name.as_str()))
-            .collect()
+        node.map(|name| Resource::Session.read(name.as_str())).collect()
     }
 
     fn scopes_if_hidden(&self, permissions: &Permissions) -> Option<Vec<Scope>> {

@@ -68,11 +68,7 @@ record! {
 impl<'a> SessionRequest<'a> {
     /// Creates a request for the session `id`.
     pub fn new(id: &'a str) -> Self {
-        Self {
-            session: id.into(),
-            id: id.into(),
-            ..Self::default()
-        }
+        Self { session: id.into(), id: id.into(), ..Self::default() }
     }
 
     /// Returns the ID, or `None` if it is not a UUID and so names no session.
@@ -86,10 +82,8 @@ impl<'a> SessionRecord<'a> {
     pub(super) fn new(row: &'a Row<Session>) -> Self {
         let session = &row.value;
         let texts = |ids: &'a [CheckId]| ids.iter().map(|id| Text::from(id.as_str()));
-        let service_checks = texts(&session.service_checks).map(|id| ServiceCheck {
-            id,
-            ..ServiceCheck::default()
-        });
+        let service_checks =
+            texts(&session.service_checks).map(|id| ServiceCheck { id, ..ServiceCheck::default() });
         Self {
             id: session.id.to_string().into(),
             name: (*session.name).into(),

@@ -21,10 +21,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a reader of `archive` that fails, instead of ending, if the archive is cut short.
 pub(super) fn checked(archive: Archive) -> Archive {
-    let pieces = stream::try_unfold(
-        (archive, CompletenessCheck::default()),
-        |(archive, check)| next_piece(archive, check),
-    );
+    let pieces = stream::try_unfold((archive, CompletenessCheck::default()), |(archive, check)| {
+        next_piece(archive, check)
+    });
     Box::new(StreamReader::new(Box::pin(pieces)))
 }
 

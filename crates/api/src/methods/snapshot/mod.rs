@@ -77,9 +77,7 @@ impl Api {
             }
         };
         let result = server.save(context).await;
-        server
-            .audit_snapshot(context, "Snapshot.Save", result.as_ref().err().cloned())
-            .await;
+        server.audit_snapshot(context, "Snapshot.Save", result.as_ref().err().cloned()).await;
         result
     }
 
@@ -94,29 +92,20 @@ impl Api {
         upload: Upload<'_>,
     ) -> Result<(), MethodError> {
         if context.consistency == Consistency::Stale {
-            return Err(MethodError::InvalidAs500(
-                "stale not allowed for restore".to_owned(),
-            ));
+            return Err(MethodError::InvalidAs500("stale not allowed for restore".to_owned()));
         }
         let server = match self.route(context)? {
             Route::Local(server) => server,
             Route::Forward(servers) => {
-                return forward(&servers, None, context, (RESTORE, upload))
-                    .await
-                    .map(drop);
+                return forward(&servers, None, context, (RESTORE, upload)).await.map(drop);
             }
         };
         server.raft.wait_until_fresh(Consistency::Default).await?;
         let status = server.raft.status();
         if !status.is_leader() {
-            let (peers, leader) = server
-                .peers
-                .as_ref()
-                .zip(status.leader_address)
-                .ok_or(FreshnessError::NoLeader)?;
-            return forward(peers, Some(leader), context, (RESTORE, upload))
-                .await
-                .map(drop);
+            let (peers, leader) =
+                server.peers.as_ref().zip(status.leader_address).ok_or(FreshnessError::NoLeader)?;
+            return forward(peers, Some(leader), context, (RESTORE, upload)).await.map(drop);
         }
         // Note the author now, because the restore may delete the token.
         let mut context = context.clone();
@@ -127,9 +116,7 @@ impl Api {
             }
             Err(refusal) => Err(refusal),
         };
-        server
-            .audit_snapshot(&context, "Snapshot.Restore", result.clone().err())
-            .await;
+        server.audit_snapshot(&context, "Snapshot.Restore", result.clone().err()).await;
         result
     }
 
@@ -143,10 +130,7 @@ impl Api {
         let (server, context) = (self.server()?, RequestContext::default());
         server.require_format(needed_format).await?;
         let (id, count) = server.stage(&context, state).await?;
-        server
-            .commit(&context, vec![Operation::Import(id, count, true)])
-            .await
-            .map(drop)
+        server.commit(&context, vec![Operation::Import(id, count, true)]).await.map(drop)
     }
 
     /// Returns a server's state once it has caught up with the leader, and the Raft term. This is for
@@ -190,23 +174,14 @@ impl Server {
         let busy = |_| MethodError::TooMany("another snapshot is being restored".to_owned());
         let _exclusive = transfers.restore.try_lock().map_err(busy)?;
         // An encoded state is smaller than it is in memory, so anything larger could not be held.
-        let max_bytes = self
-            .capacity
-            .total_bytes()
-            .unwrap_or(u64::MAX)
-            .min(archive::MAX_STATE_BYTES);
+        let max_bytes =
+            self.capacity.total_bytes().unwrap_or(u64::MAX).min(archive::MAX_STATE_BYTES);
         let (contents, needed_format, is_converted) =
             receive(upload, max_bytes, self.config.convert_archive).await?;
         self.require_format(needed_format).await?;
         let before = self.reader.peek(|state| state.cluster.restored_at());
         let (id, count) = self
-            .stage(
-                &RequestContext {
-                    leader_only: true,
-                    ..context.clone()
-                },
-                &contents.state,
-            )
+            .stage(&RequestContext { leader_only: true, ..context.clone() }, &contents.state)
             .await?;
         // The log has a copy now, and the new state is about to need the memory.
         let Contents { meta, state } = contents;
@@ -218,10 +193,8 @@ impl Server {
         };
         let mut result = self.commit_cluster(context, operation).await;
         // Applying a large state can take longer than a write may. The log has the entry by then.
-        while matches!(
-            result,
-            Err(MethodError::Propose(ProposeError::Deadline { .. }))
-        ) && self.raft.status().is_leader()
+        while matches!(result, Err(MethodError::Propose(ProposeError::Deadline { .. })))
+            && self.raft.status().is_leader()
         {
             match self
                 .reader
@@ -260,13 +233,10 @@ impl Server {
             if self.capacity.is_disk_low() {
                 return Err(TableFullError::Disk("snapshot".to_owned()).into());
             }
-            let staged = self
-                .commit(context, vec![Operation::Stage(id, count, chunk.into())])
-                .await;
+            let staged =
+                self.commit(context, vec![Operation::Stage(id, count, chunk.into())]).await;
             staged.map_err(|error| {
-                internal(format!(
-                    "the restore was interrupted and changed nothing: {error}"
-                ))
+                internal(format!("the restore was interrupted and changed nothing: {error}"))
             })?;
             count += 1;
         }
@@ -282,10 +252,7 @@ impl Server {
             && let Ok(_exclusive) = transfers.restore.try_lock()
         {
             // After a failure, the next call tries again.
-            drop(
-                self.commit_cluster(&RequestContext::default(), Operation::Discard)
-                    .await,
-            );
+            drop(self.commit_cluster(&RequestContext::default(), Operation::Discard).await);
         }
     }
 
@@ -296,13 +263,7 @@ impl Server {
         error: Option<MethodError>,
     ) {
         let error = error.map(|it| it.to_string());
-        self.audit(
-            context,
-            (operation, ""),
-            &describe(&permissions()),
-            error.as_deref(),
-        )
-        .await;
+        self.audit(context, (operation, ""), &describe(&permissions()), error.as_deref()).await;
     }
 }
 
@@ -347,10 +308,7 @@ async fn forward(
     context: &RequestContext,
     (operation, upload): (i64, Upload<'_>),
 ) -> Result<(ReadMeta, Archive), MethodError> {
-    let request = encode(&SnapshotRequest {
-        operation,
-        ..SnapshotRequest::default()
-    });
+    let request = encode(&SnapshotRequest { operation, ..SnapshotRequest::default() });
     let (client, request) = servers.dial_snapshot(target, context, &request).await?;
     let exchanged = client.exchange(&request, upload).await;
     let (reply, archive) =
@@ -377,10 +335,7 @@ pub(super) async fn serve(
         match request.operation {
             SAVE => return Ok(Some(service.api.save_snapshot(&context).await?)),
             RESTORE => service.api.restore_snapshot(&context, upload).await?,
-            other => Err(internal(format!(
-                "unrecognized snapshot op {}",
-                quote_rune(other)
-            )))?,
+            other => Err(internal(format!("unrecognized snapshot op {}", quote_rune(other))))?,
         }
         Ok::<_, herald_rpc::ServiceError>(None)
     };

@@ -5,12 +5,7 @@ use crate::methods::fixture::{Fixture, from_msgpack, recorded_snapshots, to_msgp
 
 /// Returns the reply to a request that no archive follows.
 async fn respond(fixture: &Fixture, body: &[u8]) -> Vec<u8> {
-    let call = Call {
-        method: "",
-        body,
-        peer: [127, 0, 0, 1].into(),
-        verified: false,
-    };
+    let call = Call { method: "", body, peer: [127, 0, 0, 1].into(), verified: false };
     serve(&fixture.service, call, &mut empty()).await.0
 }
 
@@ -39,39 +34,23 @@ async fn datacenter_is_checked_before_the_operation() {
             ..SnapshotRequest::default()
         });
         let response = respond(&fixture, &request).await;
-        from_msgpack::<SnapshotReply<'_>>(&response)
-            .error
-            .into_owned()
+        from_msgpack::<SnapshotReply<'_>>(&response).error.into_owned()
     };
     for operation in [SAVE, RESTORE] {
-        assert_eq!(
-            error_message("dc2", operation).await,
-            "No path to datacenter"
-        );
+        assert_eq!(error_message("dc2", operation).await, "No path to datacenter");
         assert_eq!(error_message("", operation).await, "No path to datacenter");
     }
     assert_eq!(error_message("dc1", SAVE).await, "");
-    assert_eq!(
-        error_message("dc1", RESTORE).await,
-        "failed to decompress snapshot: EOF"
-    );
+    assert_eq!(error_message("dc1", RESTORE).await, "failed to decompress snapshot: EOF");
     // The number is shown as a character, and 7 is the bell.
-    assert_eq!(
-        error_message("dc1", 7).await,
-        "unrecognized snapshot op '\\a'"
-    );
+    assert_eq!(error_message("dc1", 7).await, "unrecognized snapshot op '\\a'");
 }
 
 #[tokio::test]
 async fn malformed_snapshot_request_gets_an_error_response() {
     let fixture = Fixture::new().await;
     // No data, a number, negative numbers, and the header of a huge map without entries.
-    for request in [
-        &[][..],
-        &[0x01],
-        &[0xff; 9],
-        &[0xdf, 0xff, 0xff, 0xff, 0xff],
-    ] {
+    for request in [&[][..], &[0x01], &[0xff; 9], &[0xdf, 0xff, 0xff, 0xff, 0xff]] {
         let response = respond(&fixture, request).await;
         let reply: SnapshotReply<'_> = from_msgpack(&response);
         assert!(reply.error.starts_with("codec.decoder: "), "{reply:?}");
@@ -92,22 +71,13 @@ async fn state_with_an_agent_ca_is_not_imported_into_an_older_format() {
     let state = source.service.api.server().unwrap().reader.state();
     let mut encoded = Vec::new();
     snapshot::write(&state, &mut encoded).unwrap();
-    let older = cluster::Format {
-        kind: cluster::KIND_RESTART,
-        release: "test".into(),
-    };
+    let older = cluster::Format { kind: cluster::KIND_RESTART, release: "test".into() };
     let target = with_operation(Operation::SetFormat(older)).await;
 
     let needed = state.cluster.format_for_import();
     let result = target.service.api.import(&encoded, needed).await;
 
-    assert!(
-        matches!(
-            result,
-            Err(MethodError::FormatPending(cluster::KIND_RESTART))
-        ),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(MethodError::FormatPending(cluster::KIND_RESTART))), "{result:?}");
     let without_ca = State::default().cluster.format_for_import();
     assert_eq!(without_ca, cluster::KIND_IMPORT);
 }

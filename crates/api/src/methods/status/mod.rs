@@ -95,10 +95,7 @@ impl Lookup for Configuration {
             protocol_version: "3".to_owned(),
             is_voter: it.voter,
         });
-        RaftServers {
-            servers: servers.collect(),
-            index: 0,
-        }
+        RaftServers { servers: servers.collect(), index: 0 }
     }
 }
 
@@ -142,10 +139,8 @@ pub(super) async fn heartbeat(service: &RpcService, call: Call<'_>) -> CallResul
     let request: HeartbeatRequest = decode(call)?;
     let scopes =
         [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
-    let non_blocking = RequestContext {
-        consistency: Consistency::Stale,
-        ..RequestContext::default()
-    };
+    let non_blocking =
+        RequestContext { consistency: Consistency::Stale, ..RequestContext::default() };
     let blocking = RequestContext {
         index: Some(Index(request.index)),
         wait: Some(Duration::from_nanos(request.wait)),

@@ -16,11 +16,7 @@ fn register(service: &str, port: i64) -> RegisterRequest<'_> {
         datacenter: "dc1".into(),
         node: "n1".into(),
         address: "10.0.0.1".into(),
-        service: Some(NodeService {
-            service: service.into(),
-            port,
-            ..NodeService::default()
-        }),
+        service: Some(NodeService { service: service.into(), port, ..NodeService::default() }),
         ..RegisterRequest::default()
     }
 }
@@ -47,34 +43,24 @@ fn request(service: &str, index: u64) -> ServiceRequest<'_> {
 /// Returns the Raft index of the response to `request`.
 async fn response_index(fixture: &Fixture, request: &[u8]) -> u64 {
     let response = fixture.call("Health.ServiceNodes", request).await.unwrap();
-    from_msgpack::<CheckServiceNodesReply<'_>>(&response)
-        .meta
-        .index
+    from_msgpack::<CheckServiceNodesReply<'_>>(&response).meta.index
 }
 
 #[tokio::test]
 async fn blocking_query_wakes_only_for_its_service() {
     let fixture = Fixture::new().await;
-    fixture
-        .call_ok("Catalog.Register", &register("web", 1))
-        .await;
+    fixture.call_ok("Catalog.Register", &register("web", 1)).await;
     let seen_index = response_index(&fixture, &encoded_request("web", 0)).await;
     let request = encoded_request("web", seen_index);
     let mut waiting = pin!(response_index(&fixture, &request));
     let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(pending.await.is_err());
-    fixture
-        .call_ok("Catalog.Register", &register("db", 1))
-        .await;
+    fixture.call_ok("Catalog.Register", &register("db", 1)).await;
     // An identical registration changes nothing.
-    fixture
-        .call_ok("Catalog.Register", &register("web", 1))
-        .await;
+    fixture.call_ok("Catalog.Register", &register("web", 1)).await;
     let pending = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(pending.await.is_err());
-    fixture
-        .call_ok("Catalog.Register", &register("web", 2))
-        .await;
+    fixture.call_ok("Catalog.Register", &register("web", 2)).await;
     assert!(waiting.await > seen_index);
 }
 
@@ -107,39 +93,24 @@ async fn request_must_name_a_known_datacenter() {
     let fixture = Fixture::new().await;
     for (request, error) in [
         (
-            to_msgpack(&ServiceRequest {
-                service_name: "web".into(),
-                ..ServiceRequest::default()
-            }),
+            to_msgpack(&ServiceRequest { service_name: "web".into(), ..ServiceRequest::default() }),
             "No path to datacenter",
         ),
         (
-            to_msgpack(&ServiceRequest {
-                datacenter: "dc1".into(),
-                ..ServiceRequest::default()
-            }),
+            to_msgpack(&ServiceRequest { datacenter: "dc1".into(), ..ServiceRequest::default() }),
             "Must provide service name",
         ),
         (
-            to_msgpack(&ServiceRequest {
-                datacenter: "dc2".into(),
-                ..ServiceRequest::default()
-            }),
+            to_msgpack(&ServiceRequest { datacenter: "dc2".into(), ..ServiceRequest::default() }),
             "No path to datacenter",
         ),
     ] {
-        let actual = fixture
-            .call("Health.ServiceNodes", &request)
-            .await
-            .unwrap_err();
+        let actual = fixture.call("Health.ServiceNodes", &request).await.unwrap_err();
         assert_eq!(actual.to_string(), error);
     }
     // With a known datacenter the read succeeds. The request is the msgpack for
     // `{"Datacenter": "dc1"}`.
-    let nodes = fixture
-        .call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1")
-        .await
-        .unwrap();
+    let nodes = fixture.call("Catalog.ListNodes", b"\x81\xaaDatacenter\xa3dc1").await.unwrap();
     assert_eq!(from_msgpack::<NodesReply<'_>>(&nodes).nodes, None);
 }
 
@@ -155,17 +126,8 @@ async fn heartbeats_and_reads_with_an_index_count_as_blocking() {
         })
     };
 
-    assert!(is_blocking(
-        "Health.ServiceNodes",
-        &encoded_request("web", 7)
-    ));
+    assert!(is_blocking("Health.ServiceNodes", &encoded_request("web", 7)));
     assert!(is_blocking("Status.Heartbeat", b"\x80"));
-    assert!(!is_blocking(
-        "Health.ServiceNodes",
-        &encoded_request("web", 0)
-    ));
-    assert!(!is_blocking(
-        "Catalog.Register",
-        &to_msgpack(&register("web", 80))
-    ));
+    assert!(!is_blocking("Health.ServiceNodes", &encoded_request("web", 0)));
+    assert!(!is_blocking("Catalog.Register", &to_msgpack(&register("web", 80))));
 }

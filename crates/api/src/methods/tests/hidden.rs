@@ -86,11 +86,7 @@ async fn visible_history() -> Fixture {
 
     for (node, seconds) in [("open-0", 0.0), ("open-1", 1.0)] {
         let web = json!({"ID": "open-web", "Service": "open-web", "Tags": ["a", "b", "c"]});
-        let status = if node == "open-0" {
-            "passing"
-        } else {
-            "warning"
-        };
+        let status = if node == "open-0" { "passing" } else { "warning" };
         register(&fixture, node, web, status, "visible").await;
         locate(&fixture, node, seconds).await;
     }
@@ -212,10 +208,7 @@ async fn hidden_objects_change_no_response() {
 
     let mut leaks = Vec::new();
     for (method, _) in METHODS {
-        if ABOUT_SERVERS
-            .iter()
-            .any(|prefix| method.starts_with(prefix))
-        {
+        if ABOUT_SERVERS.iter().any(|prefix| method.starts_with(prefix)) {
             continue;
         }
         for request in HIDDEN.into_iter().flat_map(|guess| requests(method, guess)) {
@@ -228,11 +221,7 @@ async fn hidden_objects_change_no_response() {
     }
 
     assert!(leaks.is_empty(), "HERALD_SEED={seed}\n{}", leaks.join("\n"));
-    for method in [
-        "Health.ServiceNodes",
-        "KVS.ListKeys",
-        "Session.NodeSessions",
-    ] {
+    for method in ["Health.ServiceNodes", "KVS.ListKeys", "Session.NodeSessions"] {
         let request = &requests(method, HIDDEN[0])[0];
         assert!(differs(method, "root", request).await, "{method}");
     }
@@ -246,10 +235,6 @@ async fn hidden_values_do_not_count_towards_the_size_of_a_transaction() {
     let get = json!({"KV": {"Verb": "get", "DirEnt": {"Key": "closed"}}});
     let request = json!({"Ops": vec![get; 128]});
 
-    assert!(
-        call(&fixture, "Txn.Read", "root", request.clone())
-            .await
-            .is_err()
-    );
+    assert!(call(&fixture, "Txn.Read", "root", request.clone()).await.is_err());
     assert!(call(&fixture, "Txn.Read", "allowed", request).await.is_ok());
 }

@@ -36,10 +36,7 @@ fn instance<'a>(
             port: 80,
             ..NodeService::default()
         }),
-        checks: Some(vec![
-            check("own", service_status, "web"),
-            check("node", node_status, ""),
-        ]),
+        checks: Some(vec![check("own", service_status, "web"), check("node", node_status, "")]),
         ..RegisterRequest::default()
     }
 }
@@ -60,11 +57,7 @@ async fn populated_fixture() -> Fixture {
 
 /// Builds read options with a peer name and a filter.
 fn options<'a>(peer: &'a str, filter: &'a str) -> QueryOptions<'a> {
-    QueryOptions {
-        peer_name: peer.into(),
-        filter: filter.into(),
-        ..QueryOptions::default()
-    }
+    QueryOptions { peer_name: peer.into(), filter: filter.into(), ..QueryOptions::default() }
 }
 
 #[tokio::test]
@@ -73,13 +66,9 @@ async fn server_applies_the_health_filter() {
     let all = ["a-well", "b-warns", "c-fails", "d-node-fails"];
     // Filter 1 excludes critical instances and 2 keeps only passing ones. Any other value selects
     // all.
-    for (number, expected) in [
-        (0, &all[..]),
-        (1, &["a-well", "b-warns"]),
-        (2, &["a-well"]),
-        (3, &all),
-        (-1, &all),
-    ] {
+    for (number, expected) in
+        [(0, &all[..]), (1, &["a-well", "b-warns"]), (2, &["a-well"]), (3, &all), (-1, &all)]
+    {
         let request = ServiceRequest {
             datacenter: "dc1".into(),
             service_name: "web".into(),
@@ -89,9 +78,7 @@ async fn server_applies_the_health_filter() {
         let reply = fixture.call_ok("Health.ServiceNodes", &request).await;
         let rows = from_msgpack::<CheckServiceNodesReply<'_>>(&reply).nodes;
         let rows = rows.iter().flatten();
-        let nodes: Vec<_> = rows
-            .map(|row| row.node.as_ref().unwrap().node.clone())
-            .collect();
+        let nodes: Vec<_> = rows.map(|row| row.node.as_ref().unwrap().node.clone()).collect();
         assert_eq!(nodes, expected, "{number}");
     }
 }
@@ -108,11 +95,8 @@ async fn reads_for_a_peered_cluster_are_empty() {
             options: options(),
             ..ServiceRequest::default()
         };
-        let node = NodeRequest {
-            datacenter: "dc1".into(),
-            node: "a-well".into(),
-            options: options(),
-        };
+        let node =
+            NodeRequest { datacenter: "dc1".into(), node: "a-well".into(), options: options() };
         let datacenter = DatacenterRequest {
             datacenter: "dc1".into(),
             options: options(),
@@ -166,19 +150,11 @@ async fn filter_on_the_service_list_selects_matching_instances_and_their_tags() 
     for (filter, expected) in [
         ("ServiceName == web", &["v1", "v2", "v3", "v4"][..]),
         ("`v2` in ServiceTags", &["v2"]),
-        (
-            "NodeMeta.on == `a-well` or Node == `b-warns`",
-            &["v1", "v2"],
-        ),
+        ("NodeMeta.on == `a-well` or Node == `b-warns`", &["v1", "v2"]),
         ("ServiceName == db", &[]),
     ] {
-        let reply = fixture
-            .call_ok("Catalog.ListServices", &request(filter))
-            .await;
-        let services = from_msgpack::<ServicesReply<'_>>(&reply)
-            .services
-            .unwrap()
-            .0;
+        let reply = fixture.call_ok("Catalog.ListServices", &request(filter)).await;
+        let services = from_msgpack::<ServicesReply<'_>>(&reply).services.unwrap().0;
         let tags = services.into_iter().flat_map(|(name, tags)| {
             assert_eq!(name, "web");
             tags

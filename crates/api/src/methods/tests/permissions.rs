@@ -76,18 +76,12 @@ async fn fixture_with_acl() -> Fixture {
     for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
         call(&fixture, method, "", Value::Null).await.unwrap();
     }
-    let location = NodeCoordinate {
-        node: "safe".parse().unwrap(),
-        coordinate: Coordinate::ORIGIN,
-    };
+    let location = NodeCoordinate { node: "safe".parse().unwrap(), coordinate: Coordinate::ORIGIN };
     fixture.write(Operation::Coordinate(vec![location])).await;
     let fixture = fixture.with_acls();
     fixture.grant("none", "").await;
     fixture
-        .grant(
-            "both",
-            r#"node "safe" { policy = "read" } service "vault" { policy = "read" }"#,
-        )
+        .grant("both", r#"node "safe" { policy = "read" } service "vault" { policy = "read" }"#)
         .await;
     for name in ["safe", "vault", "other"] {
         let rules = ["event", "key", "node", "query", "service", "session"].map(|resource| {
@@ -96,9 +90,7 @@ async fn fixture_with_acl() -> Fixture {
         fixture.grant(name, &rules.join("\n")).await;
     }
     // A refusal waits until the server has stored its built-in objects.
-    call(&fixture, "KVS.Get", "none", Value::Null)
-        .await
-        .unwrap_err();
+    call(&fixture, "KVS.Get", "none", Value::Null).await.unwrap_err();
     fixture
 }
 
@@ -120,18 +112,12 @@ async fn every_method_has_a_rule() {
     let fixture = fixture_with_acl().await;
     let applied = fixture.service.api.reader().applied();
     let mut expected: BTreeSet<_> = OPEN.split_whitespace().collect();
-    assert_eq!(
-        methods_without("ACL not found", &fixture, "unknown").await,
-        expected
-    );
+    assert_eq!(methods_without("ACL not found", &fixture, "unknown").await, expected);
     assert_eq!(fixture.service.api.reader().applied(), applied);
     expected.extend(FILTERED.split_whitespace());
     // The cluster has a management token, so nobody may bootstrap it.
     expected.remove("ACL.BootstrapTokens");
-    assert_eq!(
-        methods_without("Permission denied", &fixture, "none").await,
-        expected
-    );
+    assert_eq!(methods_without("Permission denied", &fixture, "none").await, expected);
 }
 
 #[tokio::test]
@@ -146,14 +132,8 @@ async fn token_without_permissions_adds_nothing_to_the_log() {
     let unknown_session = json!({"ID": "00000000-0000-4000-8000-000000000002"});
     for (method, overrides) in [
         ("Txn.Apply", json!({"Ops": []})),
-        (
-            "Session.Apply",
-            json!({"Op": "destroy", "Session": unknown_session}),
-        ),
-        (
-            "Catalog.Register",
-            json!({"SkipNodeUpdate": true, "Service": null, "Check": null}),
-        ),
+        ("Session.Apply", json!({"Op": "destroy", "Session": unknown_session})),
+        ("Catalog.Register", json!({"SkipNodeUpdate": true, "Service": null, "Check": null})),
     ] {
         let result = call(&fixture, method, "none", overrides).await;
         // Success would confirm the name of the node.
@@ -171,10 +151,7 @@ async fn no_read_reveals_a_forbidden_name() {
         let mut revealing_reads = 0;
         // `Catalog.Deregister` is skipped, because it would remove the entries that the reads must
         // find.
-        for (method, _) in METHODS
-            .iter()
-            .filter(|(method, _)| *method != "Catalog.Deregister")
-        {
+        for (method, _) in METHODS.iter().filter(|(method, _)| *method != "Catalog.Deregister") {
             let reveals = async |token| {
                 let response = call(&fixture, method, token, Value::Null).await;
                 String::from_utf8_lossy(&response.unwrap_or_default()).contains(name)
@@ -193,10 +170,7 @@ async fn no_read_reveals_a_forbidden_name() {
 async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     let fixture = fixture_with_acl().await;
     let api = &fixture.service.api;
-    let format = Format {
-        kind: LATEST_KIND,
-        release: "test".into(),
-    };
+    let format = Format { kind: LATEST_KIND, release: "test".into() };
     let command = Command::new(1, [cluster::Operation::SetFormat(format)]);
     let context = RequestContext::default();
     let proposal = api.server().unwrap().raft.propose(&context, command);
@@ -209,11 +183,7 @@ async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
             ("safe", json!({}), "Permission denied"),
             ("capital", json!({"Node": "SAFE"}), "Invalid restart"),
             ("safe", json!({"Node": "mine"}), "Invalid restart"),
-            (
-                "other",
-                json!({"ID": "00000000-0000-4000-8000-000000000002"}),
-                "Invalid restart",
-            ),
+            ("other", json!({"ID": "00000000-0000-4000-8000-000000000002"}), "Invalid restart"),
         ] {
             fields["Until"] = until.into();
             let refusal = call(&fixture, method, token, fields).await.unwrap_err();
@@ -241,9 +211,7 @@ async fn registration_that_waits_for_its_node_name_cannot_take_another_node() {
         "Node": "mine", "ID": "00000000-0000-4000-8000-000000000003", "Service": null,
         "Check": {"CheckID": "serfHealth", "Status": "passing"},
     });
-    call(&fixture, "Catalog.Register", "other", mine)
-        .await
-        .unwrap();
+    call(&fixture, "Catalog.Register", "other", mine).await.unwrap();
     // The request has the ID of `safe`, so it waits until the live agent of `mine` has gone.
     let with_foreign_id = json!({
         "Node": "mine", "SkipNodeUpdate": true, "Service": {"Service": "web"}, "Check": null,
@@ -303,21 +271,12 @@ async fn no_write_changes_a_forbidden_entry() {
     ] {
         let response = call(&fixture, method, token, overrides.clone()).await;
         // A transaction reports the refusal in its result.
-        let text = response.map_or_else(
-            |it| it.to_string(),
-            |it| String::from_utf8_lossy(&it).into_owned(),
-        );
-        assert!(
-            text.contains("Permission denied"),
-            "{method} {overrides}: {text}"
-        );
+        let text = response
+            .map_or_else(|it| it.to_string(), |it| String::from_utf8_lossy(&it).into_owned());
+        assert!(text.contains("Permission denied"), "{method} {overrides}: {text}");
     }
     assert_eq!(fixture.service.api.reader().applied(), applied);
     // With `SkipNodeUpdate`, the caller needs no permission on the node.
     let service_only = json!({"SkipNodeUpdate": true});
-    assert!(
-        call(&fixture, "Catalog.Register", "safe", service_only)
-            .await
-            .is_ok()
-    );
+    assert!(call(&fixture, "Catalog.Register", "safe", service_only).await.is_ok());
 }

@@ -20,9 +20,7 @@ pub(super) async fn call(
     let mut body = Vec::new();
     wire::json::write(&request, &mut Writer::old_dialect(&mut body));
     let response = fixture.call(method, &body).await;
-    response
-        .map(|bytes| value(&bytes))
-        .map_err(|error| error.to_string())
+    response.map(|bytes| value(&bytes)).map_err(|error| error.to_string())
 }
 
 /// Converts msgpack to JSON.
@@ -72,24 +70,16 @@ async fn responses_match_the_recordings() {
                 call(&fixture, "PreparedQuery.Apply", delete).await.unwrap();
             }
             let answer = fixture
-                .call(
-                    &recorded.method,
-                    &replace_id(&recorded.request, &ids.0, &ids.1),
-                )
+                .call(&recorded.method, &replace_id(&recorded.request, &ids.0, &ids.1))
                 .await;
             if request["Op"] == "create" {
-                ids = (
-                    from_msgpack(&recorded.response),
-                    from_msgpack(answer.as_ref().unwrap()),
-                );
+                ids = (from_msgpack(&recorded.response), from_msgpack(answer.as_ref().unwrap()));
             }
             let expected = match &*recorded.error {
                 "" => Ok(normalize(&replace_id(&recorded.response, &ids.0, &ids.1))),
                 error => Err(error.to_owned()),
             };
-            let answer = answer
-                .map(|bytes| normalize(&bytes))
-                .map_err(|it| it.to_string());
+            let answer = answer.map(|bytes| normalize(&bytes)).map_err(|it| it.to_string());
             assert_eq!(answer, expected, "{file} {}", recorded.sequence);
             compared += 1;
         }
@@ -106,12 +96,7 @@ async fn with_query(token: &str) -> (Fixture, Value) {
         call(&fixture, "Catalog.Register", entry).await.unwrap();
     }
     let query = json!({"Name": "q", "Token": token, "Service": {"Service": "db"}});
-    let id = call(
-        &fixture,
-        "PreparedQuery.Apply",
-        json!({"Op": "create", "Query": query}),
-    )
-    .await;
+    let id = call(&fixture, "PreparedQuery.Apply", json!({"Op": "create", "Query": query})).await;
     (fixture, id.unwrap())
 }
 
@@ -120,20 +105,14 @@ async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
     let (fixture, id) = with_query(token).await;
     let fixture = fixture.with_acls();
     fixture.grant("none", "").await;
-    for secret in [
-        "query:read",
-        "query:write",
-        "node:read",
-        "service:read",
-        "node:read service:read",
-    ] {
+    for secret in
+        ["query:read", "query:write", "node:read", "service:read", "node:read service:read"]
+    {
         let rules = secret.split(' ').map(|permission| {
             let (resource, access) = permission.split_once(':').unwrap();
             format!("{resource}_prefix \"\" {{ policy = \"{access}\" }}")
         });
-        fixture
-            .grant(secret, &rules.collect::<Vec<_>>().join("\n"))
-            .await;
+        fixture.grant(secret, &rules.collect::<Vec<_>>().join("\n")).await;
     }
     (fixture, id)
 }
@@ -141,9 +120,7 @@ async fn with_query_and_acl(token: &str) -> (Fixture, Value) {
 /// Executes the query `q` with `token`, and returns the names of the nodes in the result.
 async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
     let request = json!({"QueryIDOrName": "q", "Token": token, "Source": {"Node": "a"}});
-    let result = call(fixture, "PreparedQuery.Execute", request)
-        .await
-        .unwrap();
+    let result = call(fixture, "PreparedQuery.Execute", request).await.unwrap();
     let rows = result["Nodes"].as_array().unwrap().iter();
     rows.map(|row| row["Node"]["Node"].clone()).collect()
 }
@@ -160,17 +137,11 @@ async fn readers_see_a_query_but_only_management_sees_its_token() {
             "/Queries/0/Token",
             Err("'query:read' on a name that it may not read"),
         ),
-        (
-            "PreparedQuery.Explain",
-            "/Query/Token",
-            Err("Query not found"),
-        ),
+        ("PreparedQuery.Explain", "/Query/Token", Err("Query not found")),
     ] {
         let visible_token = async |token: &str| {
             let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
-            call(&fixture, method, request)
-                .await
-                .map(|it| it.pointer(token_pointer).cloned())
+            call(&fixture, method, request).await.map(|it| it.pointer(token_pointer).cloned())
         };
         let outcome = visible_token("none").await;
         match without_permission {
@@ -178,35 +149,23 @@ async fn readers_see_a_query_but_only_management_sees_its_token() {
             Err(reason) => assert!(outcome.unwrap_err().ends_with(reason), "{method}"),
         }
         for token in ["query:read", "query:write"] {
-            assert_eq!(
-                visible_token(token).await,
-                Ok(Some("<hidden>".into())),
-                "{method}"
-            );
+            assert_eq!(visible_token(token).await, Ok(Some("<hidden>".into())), "{method}");
         }
-        assert_eq!(
-            visible_token("root").await,
-            Ok(Some("secret".into())),
-            "{method}"
-        );
+        assert_eq!(visible_token("root").await, Ok(Some("secret".into())), "{method}");
     }
 }
 
 #[tokio::test]
 async fn only_writers_can_change_a_query() {
     let (fixture, id) = with_query_and_acl("").await;
-    for (verb, id, name) in [
-        ("create", &Value::Null, "r"),
-        ("update", &id, "q"),
-        ("delete", &id, ""),
-    ] {
+    for (verb, id, name) in
+        [("create", &Value::Null, "r"), ("update", &id, "q"), ("delete", &id, "")]
+    {
         let query = json!({"ID": id, "Name": name, "Service": {"Service": "web"}});
         let apply = |token| json!({"Op": verb, "Query": query, "Token": token});
         let denied = call(&fixture, "PreparedQuery.Apply", apply("query:read")).await;
         assert!(denied.unwrap_err().contains("'query:write'"), "{verb}");
-        call(&fixture, "PreparedQuery.Apply", apply("query:write"))
-            .await
-            .unwrap();
+        call(&fixture, "PreparedQuery.Apply", apply("query:write")).await.unwrap();
     }
 }
 

@@ -86,12 +86,7 @@ fn agent_requests_round_trip() {
             continue;
         };
         // Go writes user-supplied maps in random order.
-        assert_eq!(
-            Tree::parse(&encoded),
-            Tree::parse(&call.request),
-            "{}",
-            call.method
-        );
+        assert_eq!(Tree::parse(&encoded), Tree::parse(&call.request), "{}", call.method);
         if encoded == call.request {
             byte_identical += 1;
         }
@@ -106,12 +101,7 @@ fn responses_round_trip() {
         let Some(encoded) = round_trip_response(&call) else {
             continue;
         };
-        assert_eq!(
-            Tree::parse(&encoded),
-            Tree::parse(&call.response),
-            "{}",
-            call.method
-        );
+        assert_eq!(Tree::parse(&encoded), Tree::parse(&call.response), "{}", call.method);
         if encoded == call.response {
             byte_identical += 1;
         } else {

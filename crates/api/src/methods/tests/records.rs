@@ -146,10 +146,7 @@ const NAMES: &[&str] = &[
 
 /// Generates the msgpack of a nil, a boolean, an integer, a float or a string.
 fn scalar() -> impl Strategy<Value = Vec<u8>> {
-    let text = prop_oneof![
-        any::<String>().prop_map(String::into_bytes),
-        vec(any::<u8>(), 0..9)
-    ];
+    let text = prop_oneof![any::<String>().prop_map(String::into_bytes), vec(any::<u8>(), 0..9)];
     prop_oneof![
         Just(vec![0xc0]),
         any::<bool>().prop_map(|it| vec![if it { 0xc3 } else { 0xc2 }]),
@@ -272,10 +269,7 @@ fn booleans_accept_numbers_but_not_strings() {
     }
     // `0xa0` is the empty string.
     let bytes = field("SkipNodeUpdate", &[0xa0]);
-    assert_eq!(
-        read::<RegisterRequest<'_>>(&bytes).unwrap_err().field,
-        "SkipNodeUpdate"
-    );
+    assert_eq!(read::<RegisterRequest<'_>>(&bytes).unwrap_err().field, "SkipNodeUpdate");
 }
 
 #[test]
@@ -334,10 +328,7 @@ fn oversized_list_or_map_is_rejected_with_its_field() {
     let mut map = vec![0xde, 0x10, 0x01];
     map.resize(map.len() + 2 * 4_097, 0xc0);
     let bytes = field("NodeMeta", &map);
-    assert_eq!(
-        read::<RegisterRequest<'_>>(&bytes).unwrap_err().field,
-        "NodeMeta"
-    );
+    assert_eq!(read::<RegisterRequest<'_>>(&bytes).unwrap_err().field, "NodeMeta");
 }
 
 #[test]

@@ -8,20 +8,15 @@ use crate::methods::fixture::{Fixture, RecordedCall, from_msgpack, recorded_call
 use crate::wire::QueryMeta;
 
 /// Errors that are compared by prefix only, because the rest is specific to the parser.
-const PREFIX_ONLY_ERRORS: [&str; 3] = [
-    "codec.decoder: ",
-    "Failed to create boolean expression evaluator: ",
-    "Bad node ID: ",
-];
+const PREFIX_ONLY_ERRORS: [&str; 3] =
+    ["codec.decoder: ", "Failed to create boolean expression evaluator: ", "Bad node ID: "];
 
 /// Removes the parts of a response that differ between servers: the Raft indexes, and the nodes and
 /// services that the recorded server had besides the test client's.
 fn normalize(bytes: &[u8]) -> Tree {
     // `rsrv` and `rcli` are the recorded server and client agent.
     let is_unrelated = |item: &Tree| {
-        let node = item
-            .get("Node")
-            .map(|node| node.get("Node").unwrap_or(node));
+        let node = item.get("Node").map(|node| node.get("Node").unwrap_or(node));
         matches!(node.and_then(Tree::text), Some("rsrv" | "rcli"))
     };
     Tree::parse(bytes).filtered(&|key, item| {
@@ -42,14 +37,7 @@ fn waking_write_position(call: &RecordedCall) -> u64 {
     }
     let index = from_msgpack::<QueryMeta<'_>>(&call.response).index;
     // The Raft index and the replay position of each write that woke a query.
-    let writes = [
-        (179, 93),
-        (180, 94),
-        (181, 95),
-        (186, 100),
-        (187, 101),
-        (188, 102),
-    ];
+    let writes = [(179, 93), (180, 94), (181, 95), (186, 100), (187, 101), (188, 102)];
     let write = writes.iter().find(|(write_index, _)| *write_index == index);
     write.map_or(0, |(_, position)| *position)
 }

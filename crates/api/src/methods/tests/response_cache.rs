@@ -31,9 +31,7 @@ async fn set(fixture: &Fixture, key: &str, bytes: usize) {
 
 fn metric(metrics: &Metrics, name: &str) -> u64 {
     let text = metrics.to_prometheus();
-    let line = text
-        .lines()
-        .find(|it| it.contains(&format!("response_cache_{name}{{")));
+    let line = text.lines().find(|it| it.contains(&format!("response_cache_{name}{{")));
     line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
 }
 
@@ -60,9 +58,6 @@ async fn cache_stays_within_its_bound() {
         let key = number.to_string();
         set(&fixture, &key, bytes).await;
         assert!(call(&fixture, "KVS.Get", json!({"Key": key})).await.len() > bytes);
-        assert!(
-            (10_000..=100_000).contains(&metric(&metrics, "bytes")),
-            "{number}"
-        );
+        assert!((10_000..=100_000).contains(&metric(&metrics, "bytes")), "{number}");
     }
 }

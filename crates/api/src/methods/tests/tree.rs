@@ -49,11 +49,7 @@ impl Tree {
             Self::List(items) if !items.is_empty() => {
                 let items = items.into_iter().filter(|item| is_wanted("", item));
                 let items: Vec<_> = items.map(|item| item.filtered(is_wanted)).collect();
-                if items.is_empty() {
-                    Self::nil()
-                } else {
-                    Self::List(items)
-                }
+                if items.is_empty() { Self::nil() } else { Self::List(items) }
             }
             Self::Map(pairs) => {
                 let pairs = pairs.into_iter().filter(|(key, item)| is_wanted(key, item));

@@ -16,11 +16,8 @@ use crate::methods::fixture::{Fixture, recorded_calls};
 
 /// Registers the instances of a recorded response.
 async fn register_rows(fixture: &Fixture, response: &Value) {
-    for row in response["Nodes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|row| row["Service"].is_object())
+    for row in
+        response["Nodes"].as_array().into_iter().flatten().filter(|row| row["Service"].is_object())
     {
         let mut entry = row["Node"].clone();
         entry["NodeMeta"] = row["Node"]["Meta"].clone();
@@ -31,22 +28,12 @@ async fn register_rows(fixture: &Fixture, response: &Value) {
 
 #[tokio::test(start_paused = true)]
 async fn wan_calls_match_the_recordings() {
-    let (fixture, calls) = (
-        Fixture::in_datacenter("dc2").await,
-        recorded_calls("../wan/asks.json"),
-    );
-    let health = calls
-        .iter()
-        .find(|it| it.method == "Health.ServiceNodes")
-        .unwrap();
+    let (fixture, calls) =
+        (Fixture::in_datacenter("dc2").await, recorded_calls("../wan/asks.json"));
+    let health = calls.iter().find(|it| it.method == "Health.ServiceNodes").unwrap();
     register_rows(&fixture, &value(&health.response)).await;
     let (node, coordinate) = ("b1".parse().unwrap(), Coordinate::ORIGIN);
-    fixture
-        .write(Operation::Coordinate(vec![NodeCoordinate {
-            node,
-            coordinate,
-        }]))
-        .await;
+    fixture.write(Operation::Coordinate(vec![NodeCoordinate { node, coordinate }])).await;
     // The recorded server also had the `consul` service, and different Raft indexes.
     let is_compared = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
     let mut matching = 0;
@@ -55,13 +42,8 @@ async fn wan_calls_match_the_recordings() {
         // Register the instances that the recorded datacenter had at the time of this call.
         register_rows(&fixture, &value(&recorded.response)).await;
         // `false`: the caller has no verified certificate.
-        let response = fixture
-            .call_as(false, &recorded.method, &recorded.request)
-            .await;
-        match (
-            &*recorded.method,
-            response.map_err(|error| error.to_string()),
-        ) {
+        let response = fixture.call_as(false, &recorded.method, &recorded.request).await;
+        match (&*recorded.method, response.map_err(|error| error.to_string())) {
             ("Internal.KeyringOperation", response) => {
                 assert!(response.unwrap_err().contains("verified certificate"));
             }
@@ -89,29 +71,16 @@ async fn wan_calls_match_the_recordings() {
 
 #[tokio::test(start_paused = true)]
 async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
-    let (fixture, calls) = (
-        Fixture::new().await,
-        recorded_calls("../wan/secondary.json"),
-    );
+    let (fixture, calls) = (Fixture::new().await, recorded_calls("../wan/secondary.json"));
     for recorded in &calls {
-        let response = fixture
-            .call(&recorded.method, &recorded.request)
-            .await
-            .unwrap();
-        if matches!(
-            &*recorded.method,
-            "FederationState.Apply" | "ConfigEntry.ListAll"
-        ) {
+        let response = fixture.call(&recorded.method, &recorded.request).await.unwrap();
+        if matches!(&*recorded.method, "FederationState.Apply" | "ConfigEntry.ListAll") {
             assert_eq!(response, recorded.response, "{}", recorded.method);
             continue;
         }
         let (response, expected) = (value(&response), value(&recorded.response));
-        let (list_field, _) = expected
-            .as_object()
-            .unwrap()
-            .iter()
-            .find(|(_, it)| it.is_array())
-            .unwrap();
+        let (list_field, _) =
+            expected.as_object().unwrap().iter().find(|(_, it)| it.is_array()).unwrap();
         assert_eq!(
             (&response[list_field], &response["Index"]),
             (&json!([]), &json!(1)),
@@ -123,9 +92,7 @@ async fn secondary_datacenter_gets_empty_lists_and_its_queries_block() {
     // A blocking query waits for the default five minutes, because the list never changes.
     let start = clock::now();
     let blocking_query = json!({"AllowStale": true, "MinQueryIndex": 1});
-    call(&fixture, "FederationState.List", blocking_query)
-        .await
-        .unwrap();
+    call(&fixture, "FederationState.List", blocking_query).await.unwrap();
     assert!(clock::now() - start >= Duration::from_secs(300));
     // Replication uses stale reads. Any other read comes from a user, who gets an error instead of
     // an empty list.

@@ -106,15 +106,9 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let steps = if failures.is_empty() {
             Ok(steps)
         } else {
-            Err(InvalidTransaction {
-                failures,
-                valid_steps: steps,
-            })
+            Err(InvalidTransaction { failures, valid_steps: steps })
         };
-        Ok(Self {
-            steps,
-            request: encoded,
-        })
+        Ok(Self { steps, request: encoded })
     }
 
     fn encode_request(&self) -> Vec<u8> {
@@ -123,18 +117,12 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
 
     fn required_permissions<'a>(&'a self, state: &'a State) -> Vec<Permission<'a>> {
         let steps = self.steps.iter().flatten();
-        steps
-            .flat_map(|step| step_permissions(step, state))
-            .collect()
+        steps.flat_map(|step| step_permissions(step, state)).collect()
     }
 
     fn outcome(reply: &Encoded) -> Result<&str, String> {
         let errors = reply.decode::<TxnReply<'_>>().ok().and_then(|it| it.errors);
-        errors
-            .into_iter()
-            .flatten()
-            .next()
-            .map_or(Ok(""), |it| Err(it.reason))
+        errors.into_iter().flatten().next().map_or(Ok(""), |it| Err(it.reason))
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
@@ -157,9 +145,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     let state = server.reader.state();
                     step.verb().is_write()
                         && (context.author.is_none()
-                            || step_permissions(step, &state)
-                                .iter()
-                                .any(Permission::is_write))
+                            || step_permissions(step, &state).iter().any(Permission::is_write))
                 });
                 let check = |steps| spare_servers_in(steps, &server.reader.state());
                 match authorize(steps).and_then(check) {
@@ -194,13 +180,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                 let reason = format!("they have more than {MAX_RESULTS_BYTES} bytes");
                 return Err(results_unavailable(WRITES, &reason));
             }
-            Ok(encode_reply(
-                &step_results,
-                failures,
-                meta,
-                &datacenter,
-                &permissions,
-            ))
+            Ok(encode_reply(&step_results, failures, meta, &datacenter, &permissions))
         };
         let limiter = server.unreplicated_state::<EncodeLimiter>();
         let rows = bytes.div_ceil(TYPICAL_ROW_BYTES);
@@ -270,11 +250,7 @@ fn authorize_steps(
             _ => failures.push((position, refusal.to_string())),
         }
     }
-    if failures.is_empty() {
-        Ok(steps)
-    } else {
-        Err(TxnFailures(failures))
-    }
+    if failures.is_empty() { Ok(steps) } else { Err(TxnFailures(failures)) }
 }
 
 /// Fails each step that would change the entries of a server.
@@ -288,11 +264,7 @@ fn spare_servers_in(steps: Vec<Step>, state: &State) -> Result<Vec<Step>, TxnFai
             failures.push((position, error.to_string()));
         }
     }
-    if failures.is_empty() {
-        Ok(steps)
-    } else {
-        Err(TxnFailures(failures))
-    }
+    if failures.is_empty() { Ok(steps) } else { Err(TxnFailures(failures)) }
 }
 
 /// Returns whether the node, service or check exists, and the caller may read it.
@@ -326,10 +298,7 @@ fn result_permission<'a>(result: &'a TxnResult<'_>) -> Option<Permission<'a>> {
     of_check
         .or(result.key.as_ref().map(|it| Resource::Key.read(&it.key)))
         .or(result.node.as_ref().map(|it| Resource::Node.read(&it.node)))
-        .or(result
-            .service
-            .as_ref()
-            .map(|it| Resource::Service.read(&it.service)))
+        .or(result.service.as_ref().map(|it| Resource::Service.read(&it.service)))
 }
 
 /// Commits a transaction on the leader. The inner error means that it was rolled back.
@@ -358,11 +327,7 @@ async fn commit(
 
 /// Returns the error for a transaction that succeeded, but whose results cannot be returned.
 pub fn results_unavailable(writes: bool, reason: &str) -> MethodError {
-    let outcome = if writes {
-        "was applied"
-    } else {
-        "has succeeded"
-    };
+    let outcome = if writes { "was applied" } else { "has succeeded" };
     let text = format!("the transaction {outcome}, but its results cannot be returned: {reason}");
     // Use `Failed`, the variant that indicates that a write may have been applied.
     RemoteError::Failed(text).into()
@@ -403,10 +368,9 @@ fn encode_reply(
     let results = results.flat_map(|it| TxnResult::from_step_result(it, datacenter));
     let results =
         results.filter(|it| result_permission(it).is_some_and(|it| permissions.allows(it)));
-    let errors = failures.into_iter().map(|(position, reason)| TxnError {
-        op_index: position as u64,
-        reason,
-    });
+    let errors = failures
+        .into_iter()
+        .map(|(position, reason)| TxnError { op_index: position as u64, reason });
     let errors = non_empty(errors.collect());
     let meta = meta.map(QueryMeta::from).unwrap_or_default();
     Encoded(encode(&TxnReply {

@@ -204,8 +204,7 @@ impl TxnOperation<'_> {
 /// the operation would then target the node.
 fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
     let text = [id, name].into_iter().find(|text| !text.is_empty());
-    text.cloned()
-        .ok_or_else(|| format!("Must provide {kind} ID"))
+    text.cloned().ok_or_else(|| format!("Must provide {kind} ID"))
 }
 
 impl<'a> TxnResult<'a> {
@@ -214,10 +213,7 @@ impl<'a> TxnResult<'a> {
         step_result: &'a StepResult,
         datacenter: &'a Datacenter,
     ) -> Vec<Self> {
-        let key_result = |row| Self {
-            key: Some(KeyRecord::new(row)),
-            ..Self::default()
-        };
+        let key_result = |row| Self { key: Some(KeyRecord::new(row)), ..Self::default() };
         match step_result {
             StepResult::Key(name, row) => vec![key_result((&**name, row))],
             StepResult::Tree(prefix, entries) => entries.list(prefix).map(key_result).collect(),

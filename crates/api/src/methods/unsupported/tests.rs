@@ -35,19 +35,13 @@ fn unknown_methods_close_the_stream() {
         ("Ping", "rpc: service/method request ill-formed: Ping"),
         ("Status.Nope", "rpc: can't find method Status.Nope"),
         ("Internal.", "rpc: can't find method Internal."),
-        (
-            "PreparedQuery.ExecuteRemote",
-            "rpc: can't find method PreparedQuery.ExecuteRemote",
-        ),
+        ("PreparedQuery.ExecuteRemote", "rpc: can't find method PreparedQuery.ExecuteRemote"),
         ("ConnectCA.Nope", "rpc: can't find method ConnectCA.Nope"),
         ("status.Ping", "rpc: can't find service status.Ping"),
         ("A.Status.Ping", "rpc: can't find service A.Status.Ping"),
         ("KVS.Nope", "rpc: can't find method KVS.Nope"),
         ("Intention.Match", "rpc: can't find service Intention.Match"),
-        (
-            "AutoEncrypt.Sign",
-            "rpc: can't find service AutoEncrypt.Sign",
-        ),
+        ("AutoEncrypt.Sign", "rpc: can't find service AutoEncrypt.Sign"),
     ] {
         assert_eq!(
             error_for(method, METHODS),
@@ -68,11 +62,7 @@ fn disabled_features_leave_the_stream_open() {
         ("ConnectCA.Sign", connect),
         ("ConnectCA.ConfigurationGet", connect),
     ] {
-        assert_eq!(
-            error_for(method, METHODS),
-            ServiceError::Method(text.to_owned()),
-            "{method}"
-        );
+        assert_eq!(error_for(method, METHODS), ServiceError::Method(text.to_owned()), "{method}");
     }
 }
 

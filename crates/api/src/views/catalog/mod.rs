@@ -70,11 +70,7 @@ struct ServiceDiff<'a> {
 impl ViewCatalog {
     /// Creates an empty catalog.
     pub(super) fn new(writer: Writer) -> Self {
-        Self {
-            writer,
-            services: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-        }
+        Self { writer, services: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
     /// Stores a service as a server reported it, replacing any cached version.
@@ -158,9 +154,7 @@ impl ViewCatalog {
     /// Forgets all recorded Raft indexes, so that the next updates are accepted however old they
     /// look. Call this after the servers' indexes were reset.
     pub(super) fn reset_indexes(&mut self) {
-        self.services
-            .values_mut()
-            .for_each(|index| *index = Index::ZERO);
+        self.services.values_mut().for_each(|index| *index = Index::ZERO);
         for indexes in self.nodes.values_mut() {
             (indexes.node, indexes.checks) = (Index::ZERO, Index::ZERO);
         }
@@ -206,10 +200,7 @@ impl ServiceDiff<'_> {
     fn replace(&mut self, update: &Catalog) {
         let mut instances_by_node: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
         for instance in instances_of(update, self.name) {
-            instances_by_node
-                .entry(&instance.node)
-                .or_default()
-                .push(instance);
+            instances_by_node.entry(&instance.node).or_default().push(instance);
         }
         for (name, instances) in &instances_by_node {
             // An update always contains the node of each of its instances.
@@ -381,10 +372,7 @@ fn instances_of<'a>(
 /// Builds a registration of a node without its ID, with the given checks.
 fn register_node(node: &Node, checks: Vec<Check>) -> Registration {
     Registration {
-        node: Node {
-            id: None,
-            ..node.clone()
-        },
+        node: Node { id: None, ..node.clone() },
         skip_node_update: false,
         service: None,
         checks,

@@ -47,11 +47,7 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let status = prop_oneof![
-        Just(Status::Passing),
-        Just(Status::Warning),
-        Just(Status::Critical)
-    ];
+    let status = prop_oneof![Just(Status::Passing), Just(Status::Warning), Just(Status::Critical)];
     let step = prop_oneof![
         2 => (0..NODES, 1..4_u8).prop_map(|(node, address)| Step::Move(node, address)),
         6 => (0..NODES, 0..IDS, 0..SERVICES, 80..82_u16)
@@ -136,22 +132,17 @@ fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
     for instance in entry.flat_map(|it| it.instances()) {
         let node_entry = state.node(&instance.node).unwrap();
         let indexes = RowIndexes::default();
-        fragment
-            .put_node((*node_entry.node).clone(), indexes)
-            .unwrap();
+        fragment.put_node((*node_entry.node).clone(), indexes).unwrap();
         let service = (*instance.service).clone();
-        fragment
-            .put_instance(&instance.node, service, indexes)
-            .unwrap();
+        fragment.put_instance(&instance.node, service, indexes).unwrap();
         for check in node_entry.node_checks().chain(&instance.checks) {
-            let owner = check.check.service_id.as_ref().map(|_| CheckOwner {
-                name: name.clone(),
-                tags: Vec::new(),
-            });
+            let owner = check
+                .check
+                .service_id
+                .as_ref()
+                .map(|_| CheckOwner { name: name.clone(), tags: Vec::new() });
             let check = check.check.clone();
-            fragment
-                .put_check(&instance.node, check, owner, indexes)
-                .unwrap();
+            fragment.put_check(&instance.node, check, owner, indexes).unwrap();
         }
     }
     fragment.finish(Index(1))
@@ -340,18 +331,11 @@ fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
         .iter()
         .map(|it| {
             let (node, id) = (it.node.name.as_str(), it.id.as_str());
-            format!(
-                "{node} {id} {:?} {:?} {} {}",
-                it.v4, it.tags, it.port, it.warning
-            )
+            format!("{node} {id} {:?} {:?} {} {}", it.v4, it.tags, it.port, it.warning)
         })
         .collect();
     lines.sort();
-    lines.push(format!(
-        "{} critical of {}",
-        view.all.critical,
-        view.all.registered()
-    ));
+    lines.push(format!("{} critical of {}", view.all.critical, view.all.registered()));
     Some(lines)
 }
 
@@ -391,10 +375,7 @@ fn dns_slot_stays_valid_when_a_service_changes() {
         world.fetch(&name);
         world.deliver(&name);
         let view = slot.load();
-        assert!(
-            view.as_ref()
-                .is_some_and(|view| !view.all.eligible(false).instances().is_empty())
-        );
+        assert!(view.as_ref().is_some_and(|view| !view.all.eligible(false).instances().is_empty()));
     }
 }
 

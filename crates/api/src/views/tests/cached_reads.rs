@@ -30,10 +30,7 @@ async fn name_is_fetched_during_a_flood_of_cached_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn cached_reads_evict_no_name() {
-    let world = TestViews::new(Config {
-        max_views: 8,
-        ..Config::default()
-    });
+    let world = TestViews::new(Config { max_views: 8, ..Config::default() });
     world.servers.set("web", Some(80));
     world.servers.set("db", Some(81));
     world.fetch("web").await.unwrap();

@@ -61,10 +61,7 @@ impl FakeServers {
         let ports = self.ports.lock();
         let content = match key {
             ViewKey::Service(name) => ports.get(name).map(|(port, index)| {
-                (
-                    ViewContent::Service(Box::new(state_of(name, *port))),
-                    *index,
-                )
+                (ViewContent::Service(Box::new(state_of(name, *port))), *index)
             }),
             ViewKey::Node(name) => {
                 (name.as_str() == "n1").then(|| (ViewContent::Node(Arc::new(node())), Index(1)))
@@ -89,11 +86,7 @@ impl FakeServers {
         key: &ViewKey,
         options: &ReadOptions,
     ) -> Result<ViewUpdate, MethodError> {
-        let count = if options.is_watch {
-            &self.watches
-        } else {
-            &self.reads
-        };
+        let count = if options.is_watch { &self.watches } else { &self.reads };
         count.fetch_add(1, Ordering::Relaxed);
         let deadline = clock::now() + options.wait;
         // Simulate the latency of a call.
@@ -173,9 +166,7 @@ fn state_of(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog {
     let node = node();
     let node_name = node.name.clone();
     fragment.put_node(node, RowIndexes::default()).unwrap();
-    fragment
-        .put_instance(&node_name, service, RowIndexes::default())
-        .unwrap();
+    fragment.put_instance(&node_name, service, RowIndexes::default()).unwrap();
     fragment.finish(Index(1))
 }
 
@@ -205,14 +196,7 @@ impl TestViews {
             }),
         };
         let views = Views::start(config, dependencies, &metrics, &tasks);
-        Self {
-            servers,
-            views,
-            reader,
-            metrics,
-            contacts,
-            _tasks: tasks,
-        }
+        Self { servers, views, reader, metrics, contacts, _tasks: tasks }
     }
 
     async fn fetch(&self, name: &str) -> Result<Presence, ViewError> {
@@ -223,12 +207,7 @@ impl TestViews {
     fn port(&self, name: &str) -> Option<u16> {
         let slot = self.reader.dns().service(name.as_bytes())?;
         let view = slot.load();
-        view.as_ref()?
-            .all
-            .eligible(false)
-            .instances()
-            .get(0)
-            .map(|it| it.port)
+        view.as_ref()?.all.eligible(false).instances().get(0).map(|it| it.port)
     }
 
     /// Returns the value of a metric. Callers end `name` with a space, so that longer names do not
@@ -281,11 +260,7 @@ async fn join_requests(mut requests: Vec<BoxedFetch<'_>>) -> Vec<Result<Presence
             }
             std::task::Poll::Pending => true,
         });
-        if requests.is_empty() {
-            std::task::Poll::Ready(())
-        } else {
-            std::task::Poll::Pending
-        }
+        if requests.is_empty() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
     })
     .await;
     results
@@ -326,21 +301,12 @@ async fn missing_name_is_cached_for_one_second() {
 async fn nodes_and_address_owners_are_views_too() {
     let world = TestViews::new(Config::default());
     let (n1, n2) = ("n1".parse().unwrap(), "n2".parse().unwrap());
-    assert_eq!(
-        world.views.fetch(ViewKey::Node(n1)).await,
-        Ok(Presence::Present)
-    );
-    assert_eq!(
-        world.views.fetch(ViewKey::Node(n2)).await,
-        Ok(Presence::Missing)
-    );
+    assert_eq!(world.views.fetch(ViewKey::Node(n1)).await, Ok(Presence::Present));
+    assert_eq!(world.views.fetch(ViewKey::Node(n2)).await, Ok(Presence::Missing));
     assert!(world.reader.dns().node(b"n1").is_some());
     let ip = IpAddr::from([10, 0, 0, 1]);
     assert_eq!(world.reader.dns().owner_of(ip), None, "not fetched yet");
-    assert_eq!(
-        world.views.fetch(ViewKey::Address(ip)).await,
-        Ok(Presence::Present)
-    );
+    assert_eq!(world.views.fetch(ViewKey::Address(ip)).await, Ok(Presence::Present));
     assert!(world.reader.dns().owner_of(ip).is_some());
     advance(SECOND * 60).await;
     assert_eq!(world.reader.dns().owner_of(ip), None, "evicted as unused");
@@ -394,9 +360,7 @@ async fn flood_of_missing_names_evicts_nothing() {
     let (mut missing, mut rejected) = (0, 0);
     for batch in 0..200 {
         let names: Vec<_> = (0..100).map(|it| format!("x{batch}-{it}")).collect();
-        let requests = names
-            .iter()
-            .map(|name| -> BoxedFetch<'_> { Box::pin(world.fetch(name)) });
+        let requests = names.iter().map(|name| -> BoxedFetch<'_> { Box::pin(world.fetch(name)) });
         for result in join_requests(requests.collect()).await {
             match result {
                 Ok(Presence::Missing) => missing += 1,
@@ -416,10 +380,7 @@ async fn flood_of_missing_names_evicts_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn least_recently_used_views_are_evicted_at_the_limit() {
-    let config = Config {
-        max_views: 8,
-        ..Config::default()
-    };
+    let config = Config { max_views: 8, ..Config::default() };
     let world = TestViews::new(config);
     for number in 0..100 {
         world.servers.set(&format!("s{number}"), Some(80));
@@ -448,10 +409,7 @@ async fn fresh_fetch_does_not_share_a_read_already_in_flight() {
         world.views.fetch_fresh(service("web")).await
     };
     let (early, late) = tokio::join!(early, late);
-    assert_eq!(
-        (early, late),
-        (Ok(Presence::Present), Ok(Presence::Present))
-    );
+    assert_eq!((early, late), (Ok(Presence::Present), Ok(Presence::Present)));
     assert_eq!((world.port("web"), world.reads()), (Some(81), 2));
 }
 
@@ -488,10 +446,7 @@ async fn older_data_from_leaderless_servers_is_never_accepted() {
         advance(SECOND * 5).await;
         world.reader.dns().service(b"web").unwrap().mark_used();
         let fresh = world.views.fetch_fresh(service("web")).await;
-        assert_eq!(
-            (fresh, world.port("web")),
-            (Ok(Presence::Present), Some(99))
-        );
+        assert_eq!((fresh, world.port("web")), (Ok(Presence::Present), Some(99)));
     }
     let watches = world.servers.watches.load(Ordering::Relaxed);
     assert!(watches > 100, "the watcher keeps reading: {watches}");

@@ -8,10 +8,7 @@ async fn watched_name_stays_missing_without_further_fetches() {
     let world = TestViews::new(Config::remote());
     world.servers.set("other", Some(80));
     let is_absent = || world.views.absent().contains(&service("web"));
-    assert_eq!(
-        world.views.watch(service("web")).await,
-        Ok(Presence::Missing)
-    );
+    assert_eq!(world.views.watch(service("web")).await, Ok(Presence::Missing));
     advance(30 * SECOND).await;
     assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
     assert!(is_absent());
@@ -25,11 +22,7 @@ async fn watched_name_stays_missing_without_further_fetches() {
     // Wait longer than the ten minutes after which an unused view is evicted. One view remains:
     // every agent permanently watches `consul`, the service that lists the servers.
     advance(700 * SECOND).await;
-    assert_eq!(
-        (world.views.count(), is_absent()),
-        (1, false),
-        "evicted when unused"
-    );
+    assert_eq!((world.views.count(), is_absent()), (1, false), "evicted when unused");
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,16 +34,11 @@ async fn oldest_views_are_evicted_at_the_memory_limit() {
         measured.servers.set(name, Some(80));
         measured.fetch(name).await.unwrap();
     }
-    let world = TestViews::new(Config {
-        max_bytes: measured.reader.catalog().bytes(),
-        ..Config::remote()
-    });
+    let world =
+        TestViews::new(Config { max_bytes: measured.reader.catalog().bytes(), ..Config::remote() });
     for name in names {
         world.servers.set(name, Some(80));
         assert_eq!(world.fetch(name).await, Ok(Presence::Present));
     }
-    assert_eq!(
-        names.map(|name| world.port(name)),
-        [None, None, Some(80), Some(80)]
-    );
+    assert_eq!(names.map(|name| world.port(name)), [None, None, Some(80), Some(80)]);
 }

@@ -48,12 +48,8 @@ fn parse_document(source: &str, text: &str, merges: bool) -> Result<Node, Proble
     }
     // Normalise CRLF line endings, so that no value contains the carriage return.
     let text = &text.replace("\r\n", "\n");
-    let mut parser = Parser {
-        source: source.into(),
-        scanner: Scanner::new(text),
-        peeked: None,
-        merges,
-    };
+    let mut parser =
+        Parser { source: source.into(), scanner: Scanner::new(text), peeked: None, merges };
     let entries = parser.items(&Token::End, 0)?;
     Ok(parser.node(1, Value::Object(entries)))
 }

@@ -114,9 +114,7 @@ impl Loaded {
 
     /// Returns the certificate and its intermediates, or nothing without a certificate.
     fn chain(&self) -> &[CertificateDer<'static>] {
-        self.identity
-            .as_ref()
-            .map_or(&[], |identity| identity.cert.as_slice())
+        self.identity.as_ref().map_or(&[], |identity| identity.cert.as_slice())
     }
 
     fn has_current_certificate(&self) -> bool {
@@ -168,12 +166,7 @@ impl Tls {
     }
 
     fn flaw_of(&self, loaded: &Loaded) -> Option<Flaw> {
-        Flaw::find(
-            loaded.chain(),
-            &loaded.authorities,
-            &self.config,
-            &self.server_name,
-        )
+        Flaw::find(loaded.chain(), &loaded.authorities, &self.config, &self.server_name)
     }
 
     /// Reads the files again, with blocking I/O.
@@ -192,10 +185,7 @@ impl Tls {
                 return Err(flaw.into());
             }
         }
-        Ok(Renewal {
-            target: self.loaded.clone(),
-            loaded,
-        })
+        Ok(Renewal { target: self.loaded.clone(), loaded })
     }
 
     /// Returns the versions of the files on disk if they differ from those in use, with blocking
@@ -260,20 +250,14 @@ impl Tls {
         // If the new name is not a valid DNS name, keep the local one. Only a certificate of the
         // local datacenter is then accepted.
         let name = ServerName::try_from(format!("server.{datacenter}.{domain}"));
-        Self {
-            server_name: name.unwrap_or_else(|_| self.server_name.clone()),
-            ..self.clone()
-        }
+        Self { server_name: name.unwrap_or_else(|_| self.server_name.clone()), ..self.clone() }
     }
 
     /// Returns a copy for the connection on which an agent asks for its certificate. That agent
     /// verifies the server as usual, but presents no certificate.
     #[must_use]
     pub fn for_enrolment(&self) -> Self {
-        Self {
-            is_for_enrolment: true,
-            ..self.clone()
-        }
+        Self { is_for_enrolment: true, ..self.clone() }
     }
 
     /// Waits until the cluster has issued a certificate that has not expired. Returns immediately if
@@ -312,11 +296,8 @@ impl Tls {
             self.loaded.borrow().acceptor.clone()
         };
         let Some(acceptor) = acceptor else {
-            let reason = if self.config.is_issued {
-                NOT_ISSUED
-            } else {
-                "no certificate is configured"
-            };
+            let reason =
+                if self.config.is_issued { NOT_ISSUED } else { "no certificate is configured" };
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         };
         let accepted = acceptor.accept(connection).await;
@@ -378,9 +359,7 @@ impl Tls {
         }
         let refusal = Arc::clone(&self.loaded.borrow().refusal);
         let connector = self.loaded.borrow().connector.clone();
-        let connected = connector
-            .connect(self.server_name.clone(), connection)
-            .await;
+        let connected = connector.connect(self.server_name.clone(), connection).await;
         let stream = connected.map_err(|error| explain_handshake_error(&error))?;
         Ok(ClientStream::new(stream, refusal))
     }
@@ -424,11 +403,7 @@ fn client_verifier(
         return None;
     }
     let delegating_server = config.accepts_delegated.then(|| server_name.clone());
-    Some(ClientVerifier::new(
-        Arc::clone(authorities),
-        delegating_server,
-        Arc::clone(agent_roots),
-    ))
+    Some(ClientVerifier::new(Arc::clone(authorities), delegating_server, Arc::clone(agent_roots)))
 }
 
 fn build_acceptor(

@@ -23,10 +23,7 @@ pub struct ClientStream<C> {
 
 impl<C> ClientStream<C> {
     pub(super) fn new(inner: TlsStream<C>, refusal: Arc<Notify>) -> Self {
-        Self {
-            inner,
-            refusal: Some(refusal),
-        }
+        Self { inner, refusal: Some(refusal) }
     }
 
     fn observe<T>(&self, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {

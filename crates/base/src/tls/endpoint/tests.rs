@@ -85,11 +85,7 @@ impl Authority {
 
     /// Returns the settings of a client that trusts this CA.
     fn trusting_client(&self) -> TlsConfig {
-        TlsConfig {
-            ca_file: Some(self.file()),
-            verify_outgoing: true,
-            ..TlsConfig::default()
-        }
+        TlsConfig { ca_file: Some(self.file()), verify_outgoing: true, ..TlsConfig::default() }
     }
 }
 
@@ -162,11 +158,8 @@ async fn verify_server_hostname_checks_name() {
 #[tokio::test]
 async fn verify_incoming_requires_client_certificate_from_ca() {
     let (own_ca, other_ca) = (Authority::new("own"), Authority::new("foreign"));
-    let server = TlsConfig {
-        ca_file: Some(own_ca.file()),
-        verify_incoming: true,
-        ..own_ca.sign(NAME)
-    };
+    let server =
+        TlsConfig { ca_file: Some(own_ca.file()), verify_incoming: true, ..own_ca.sign(NAME) };
     assert_eq!(handshake(&server, &own_ca.sign("client")).await, BOTH_OK);
     let [server_result, client] = handshake(&server, &TlsConfig::default()).await;
     assert!(server_result.unwrap_err().contains("no certificates"));
@@ -181,11 +174,8 @@ async fn verify_incoming_requires_client_certificate_from_ca() {
 async fn client_is_verified_only_with_verify_incoming() {
     let authority = Authority::new("a");
     let permissive = authority.sign(NAME);
-    let strict = TlsConfig {
-        ca_file: Some(authority.file()),
-        verify_incoming: true,
-        ..permissive.clone()
-    };
+    let strict =
+        TlsConfig { ca_file: Some(authority.file()), verify_incoming: true, ..permissive.clone() };
     let client = authority.sign("client");
     for (server, expected) in [(permissive, false), (strict, true)] {
         let (server, client) = (load(&server), load(&client));
@@ -246,21 +236,14 @@ async fn certificate_of_a_ca_is_verified_like_any_other() {
     assert_eq!(handshake(&valid, &valid).await, BOTH_OK);
 
     // Its clients could present their certificates as signed by an intermediate CA.
-    let delegating = TlsConfig {
-        accepts_delegated: true,
-        ..valid
-    };
+    let delegating = TlsConfig { accepts_delegated: true, ..valid };
     assert!(load_error(&delegating).contains("neither a CA nor in ca_file"));
 
     let mut nameless = ca_parameters("own", 4_000);
     nameless.subject_alt_names.clear();
     for (issuer, parameters, reason) in [
         (&impostor, ca_parameters("own", 4_000), "does not verify"),
-        (
-            &authority,
-            ca_parameters("own", 2_001),
-            "certificate expired",
-        ),
+        (&authority, ca_parameters("own", 2_001), "certificate expired"),
         (&authority, nameless, "not valid for name"),
     ] {
         let config = server(issuer, parameters);
@@ -272,12 +255,7 @@ async fn certificate_of_a_ca_is_verified_like_any_other() {
 #[tokio::test]
 async fn only_the_certificates_that_a_peer_needs_can_expire() {
     let [root_key, middle_key, key] = [(); 3].map(|()| KeyPair::generate().unwrap());
-    let root = |to| {
-        ca_parameters("root", to)
-            .self_signed(&root_key)
-            .unwrap()
-            .pem()
-    };
+    let root = |to| ca_parameters("root", to).self_signed(&root_key).unwrap().pem();
     let root_issuer = rcgen::Issuer::new(ca_parameters("root", 4_000), &root_key);
     let middle = |to| {
         let signed = ca_parameters("middle", to).signed_by(&middle_key, &root_issuer);
@@ -295,12 +273,7 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
     // The last CA has the same name and lasts longer, but has another key.
     let config = server(
         &[middle(2_001), root(2_001), middle(3_000)],
-        &[
-            root(2_001),
-            middle(2_001),
-            root(3_500),
-            Authority::new("root").issuer.pem(),
-        ],
+        &[root(2_001), middle(2_001), root(3_500), Authority::new("root").issuer.pem()],
     );
     let tls = load(&config);
     assert!(tls.flaw().is_none());
@@ -316,10 +289,7 @@ async fn only_the_certificates_that_a_peer_needs_can_expire() {
         assert_eq!(tls.authority_expiry(), Some(start_of(root_expiry)));
         let [_, client] = handshake(&config, &config).await;
         let reason = client.unwrap_err();
-        assert!(
-            reason.contains("CA certificate that expired at 2001"),
-            "{reason}"
-        );
+        assert!(reason.contains("CA certificate that expired at 2001"), "{reason}");
     }
 }
 
@@ -374,11 +344,7 @@ fn listener_may_have_a_foreign_certificate_but_does_not_change_to_one() {
         install(old, old_expiry);
         let tls = load(&config);
         install(new, new_expiry);
-        assert_eq!(
-            tls.read_again().is_ok(),
-            is_accepted,
-            "{old_expiry} {new_expiry}"
-        );
+        assert_eq!(tls.read_again().is_ok(), is_accepted, "{old_expiry} {new_expiry}");
     }
 
     // It can stop admitting the clients of the CA that has signed its own certificate.
@@ -406,9 +372,7 @@ fn delegate(signer: &TlsConfig, name: &str, directory: &Directory) -> TlsConfig 
 #[tokio::test]
 async fn only_a_valid_server_can_sign_for_a_client() {
     let [own, other, past] = ["own", "other", "own"].map(Authority::new);
-    let roots = own
-        .directory
-        .write("roots.pem", &(own.issuer.pem() + &past.issuer.pem()));
+    let roots = own.directory.write("roots.pem", &(own.issuer.pem() + &past.issuer.pem()));
     let server = TlsConfig {
         ca_file: Some(roots),
         verify_incoming: true,
@@ -420,10 +384,7 @@ async fn only_a_valid_server_can_sign_for_a_client() {
     let client = delegate(&server, "client", &directory);
     assert_eq!(handshake(&server, &client).await, BOTH_OK);
     assert_eq!(handshake(&server, &own.sign("client")).await, BOTH_OK);
-    let without_setting = TlsConfig {
-        accepts_delegated: false,
-        ..server.clone()
-    };
+    let without_setting = TlsConfig { accepts_delegated: false, ..server.clone() };
     assert!(handshake(&without_setting, &client).await[0].is_err());
     let second_level = Directory::new();
     for signer in [
@@ -504,10 +465,7 @@ async fn all_files_in_ca_path_are_trusted() {
 #[tokio::test]
 async fn accept_fails_without_certificate() {
     let (server_io, _client_io) = tokio::io::duplex(1_024);
-    let error = load(&TlsConfig::default())
-        .accept(server_io)
-        .await
-        .unwrap_err();
+    let error = load(&TlsConfig::default()).accept(server_io).await.unwrap_err();
     assert_eq!(error.to_string(), "no certificate is configured");
 }
 
@@ -580,28 +538,16 @@ fn incomplete_settings_are_rejected() {
         change(&mut config);
         load_error(&config)
     };
-    let keyless = TlsConfig {
-        key_file: None,
-        ..good.clone()
-    };
+    let keyless = TlsConfig { key_file: None, ..good.clone() };
     let expected = "cert_file needs key_file: a certificate requires its key";
     assert_eq!(load_error(&keyless), expected);
-    let no_certificate = TlsConfig {
-        cert_file: None,
-        ..good.clone()
-    };
+    let no_certificate = TlsConfig { cert_file: None, ..good.clone() };
     let expected = "key_file needs cert_file: a key requires its certificate";
     assert_eq!(load_error(&no_certificate), expected);
     let expected = "verify_incoming needs cert_file and key_file: a server needs them to accept \
                     TLS";
-    assert_eq!(
-        error_with_only(|config| config.verify_incoming = true),
-        expected
-    );
-    let no_ca = TlsConfig {
-        verify_incoming: true,
-        ..good
-    };
+    assert_eq!(error_with_only(|config| config.verify_incoming = true), expected);
+    let no_ca = TlsConfig { verify_incoming: true, ..good };
     let needs_ca = "needs ca_file or ca_path: peers are verified against these CAs";
     assert_eq!(load_error(&no_ca), format!("verify_incoming {needs_ca}"));
     let text = error_with_only(|config| config.verify_outgoing = true);
@@ -613,18 +559,11 @@ fn incomplete_settings_are_rejected() {
 #[test]
 fn server_name_must_be_a_host_name() {
     let config = TlsConfig::default();
-    for name in [
-        "server.dc1.consul.",
-        "server.my_dc.example",
-        "server.dc-1.x",
-    ] {
+    for name in ["server.dc1.consul.", "server.my_dc.example", "server.dc-1.x"] {
         assert!(Tls::load(&config, name).is_ok(), "{name}");
     }
     let error = Tls::load(&config, "server dc1").unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "server name \"server dc1\" is not a host name"
-    );
+    assert_eq!(error.to_string(), "server name \"server dc1\" is not a host name");
 }
 
 #[tokio::test]
@@ -648,10 +587,8 @@ fn cipher_suites_restrict_only_the_older_version() {
     use crate::tls::CipherSuites;
 
     let allowed = rustls::CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384;
-    let config = TlsConfig {
-        cipher_suites: Some(CipherSuites(vec![allowed])),
-        ..TlsConfig::default()
-    };
+    let config =
+        TlsConfig { cipher_suites: Some(CipherSuites(vec![allowed])), ..TlsConfig::default() };
     let provider = config.provider();
     let suites = &provider.cipher_suites;
     assert!(suites.iter().any(|suite| suite.tls13().is_some()));

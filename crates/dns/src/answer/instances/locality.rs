@@ -34,15 +34,8 @@ impl LocalityCache {
         });
         self.0.resize(256, None);
         let (entry, now) = (&mut self.0[position], clock::monotonic());
-        if !entry
-            .as_ref()
-            .is_some_and(|(known, _, until)| *known == client && now < *until)
-        {
-            *entry = Some((
-                client,
-                find(client.to_canonical(), options, catalog),
-                now + LIFETIME,
-            ));
+        if !entry.as_ref().is_some_and(|(known, _, until)| *known == client && now < *until) {
+            *entry = Some((client, find(client.to_canonical(), options, catalog), now + LIFETIME));
         }
         entry.as_ref()?.1.as_deref()
     }
@@ -50,13 +43,9 @@ impl LocalityCache {
 
 #[cold]
 fn find(client: IpAddr, options: &RoutingOptions, catalog: &Reader) -> Option<Arc<Locality>> {
-    let networks = options
-        .networks
-        .iter()
-        .filter(|(network, _)| network.contains(client));
-    let configured = networks
-        .max_by_key(|(network, _)| network.prefix)
-        .map(|(_, it)| Arc::clone(it));
+    let networks = options.networks.iter().filter(|(network, _)| network.contains(client));
+    let configured =
+        networks.max_by_key(|(network, _)| network.prefix).map(|(_, it)| Arc::clone(it));
     let own = || options.own.clone().filter(|_| client.is_loopback());
     let known = configured
         .or_else(|| (!is_localhost(client)).then(|| catalog.dns().locality_of(client))?);

@@ -58,10 +58,7 @@ impl<'n> ServiceLabels<'n> {
         let service = name.label(labels.start).strip_prefix(b"_")?;
         let tag = name.label(labels.start + 1).strip_prefix(b"_")?;
         let tag: &[u8] = if tag == b"tcp" { b"" } else { tag };
-        Some(Self {
-            service,
-            tags: TagLabels::One(tag),
-        })
+        Some(Self { service, tags: TagLabels::One(tag) })
     }
 
     /// Returns the tag labels.
@@ -180,9 +177,7 @@ impl<'v> Candidates<'v> {
         let spans = Spans::for_kind(self.eligible, kind, context.settings.only_passing);
         match self.tags {
             None => spans.total(),
-            Some(tags) => state
-                .scratch
-                .list(self.eligible, &spans, |view| tags.matches(view)),
+            Some(tags) => state.scratch.list(self.eligible, &spans, |view| tags.matches(view)),
         }
     }
 
@@ -243,10 +238,7 @@ impl<'v> ServiceMatch<'v> {
         let (order, tags) = (Some(order), TagLabels::One(b""));
         Self {
             view,
-            candidates: Candidates {
-                order,
-                ..Candidates::new(context, &view.all, None)
-            },
+            candidates: Candidates { order, ..Candidates::new(context, &view.all, None) },
             ttl,
             target_parent: None,
             form: ServiceLabels { service: b"", tags },
@@ -293,11 +285,7 @@ impl<'v> ServiceMatch<'v> {
             TagMatch::Subset(subset) => Candidates::new(context, subset, None),
             TagMatch::AllTags(subset, tags) => Candidates::new(context, subset, Some(tags)),
         };
-        Ok(Self {
-            view,
-            candidates,
-            ..self
-        })
+        Ok(Self { view, candidates, ..self })
     }
 
     /// Counts the excluded instances by reason.
@@ -384,9 +372,7 @@ fn resolve_with_underscores<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> 
     // A service registered with the hyphens takes precedence.
     let exact = state.service(name.label(last), context.settings);
     let has_exact_match = exact.is_some_and(|(view, _)| view.is_some());
-    let with_service = (!has_exact_match)
-        .then(|| name.with_underscores(service))
-        .flatten();
+    let with_service = (!has_exact_match).then(|| name.with_underscores(service)).flatten();
     let with_both = with_service.as_ref();
     let with_both = with_both.and_then(|name| name.with_underscores(tags.clone()));
     // The service and the tags may each be registered with either spelling.
@@ -417,10 +403,7 @@ fn resolve_prefixed<R>(
     let (first, second) = (name.label(0), name.label(1));
     if labels > 2 && first.starts_with(b"_") && is_protocol(second) {
         let outcome = resolve_any_spelling(context, state, name, &(2..labels), |state, found| {
-            let mut found = ServiceMatch {
-                target_parent: Some(name.suffix(2)),
-                ..found
-            };
+            let mut found = ServiceMatch { target_parent: Some(name.suffix(2)), ..found };
             // `_udp` acts as a filter only if the service has instances tagged `udp`.
             if labels == 3
                 && second == b"_udp"
@@ -504,16 +487,11 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
     }
     let form = ServiceLabels::plain(name, labels);
     let cached_service = state.service(form.service, context.settings);
-    let Some((view, ttl)) = cached_service
-        .as_ref()
-        .and_then(|(guard, ttl)| Some((guard.as_deref()?, *ttl)))
+    let Some((view, ttl)) =
+        cached_service.as_ref().and_then(|(guard, ttl)| Some((guard.as_deref()?, *ttl)))
     else {
         let is_tag = labels.len() == 1 && is_tag_label(state, form.service);
-        let no_match = if is_tag {
-            NoMatch::EmptyNonTerminal
-        } else {
-            NoMatch::Missing
-        };
+        let no_match = if is_tag { NoMatch::EmptyNonTerminal } else { NoMatch::Missing };
         return Err((no_match, on_match));
     };
     let tag_labels = name.wire(labels.start, labels.end - 1);
@@ -527,13 +505,7 @@ fn resolve_exact<R, F: FnOnce(&mut WorkerState, ServiceMatch<'_>) -> R>(
         TagMatch::Subset(subset) => Candidates::new(context, subset, None),
         TagMatch::AllTags(subset, tags) => Candidates::new(context, subset, Some(tags)),
     };
-    let service_match = ServiceMatch {
-        view,
-        candidates,
-        ttl,
-        target_parent: None,
-        form,
-    };
+    let service_match = ServiceMatch { view, candidates, ttl, target_parent: None, form };
     Ok(on_match(state, service_match))
 }
 

@@ -23,12 +23,7 @@ pub(crate) fn applies(context: &Context<'_>, found: &ServiceMatch<'_>) -> bool {
 
 #[inline]
 fn mode(context: &Context<'_>, found: &ServiceMatch<'_>) -> LocalityMode {
-    found
-        .view
-        .routing
-        .hints
-        .locality
-        .unwrap_or(context.settings.routing.mode)
+    found.view.routing.hints.locality.unwrap_or(context.settings.routing.mode)
 }
 
 /// Narrows or widens the candidates of `found`. They may then borrow from `routes`.
@@ -42,11 +37,8 @@ pub(crate) fn apply<'v>(
     routes: &'v mut Option<Arc<Routes>>,
 ) -> Result<(), NoMatch> {
     let (settings, view) = (context.settings, found.view);
-    let needed = if context.qtype == rtype::SRV {
-        LocalityMode::ZoneAndSrv
-    } else {
-        LocalityMode::Zone
-    };
+    let needed =
+        if context.qtype == rtype::SRV { LocalityMode::ZoneAndSrv } else { LocalityMode::Zone };
     let is_zone_aware = mode(context, found) >= needed && !settings.is_remote;
     if !is_zone_aware && (view.all.critical == 0 || !view.routing.hints.has_guard()) {
         return Ok(());
@@ -80,9 +72,7 @@ fn nearest<'v>(
     all: &Candidates<'_>,
 ) -> (LocalityStep, Option<Candidates<'v>>) {
     let client = client_address(context, state);
-    let Some(locality) = state
-        .localities
-        .get(client, &context.settings.routing, &state.catalog)
+    let Some(locality) = state.localities.get(client, &context.settings.routing, &state.catalog)
     else {
         return (LocalityStep::Unknown, None);
     };

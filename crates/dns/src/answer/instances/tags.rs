@@ -93,11 +93,7 @@ fn rarest_subset<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
 /// Returns how many instances must be examined to match several tags. If `rarest` has ineligible
 /// instances, the catalog state must be scanned, and that is not indexed by tag.
 fn scan_cost(view: &ServiceView, rarest: &Subset) -> usize {
-    if rarest.excluded() > 0 {
-        view.all.registered()
-    } else {
-        rarest.registered()
-    }
+    if rarest.excluded() > 0 { view.all.registered() } else { rarest.registered() }
 }
 
 /// Returns whether any instance of `subset`, eligible or not, has all `tags`.
@@ -197,21 +193,10 @@ mod tests {
 
     #[test]
     fn exclusions_display_as_a_sentence() {
-        let reasons = Exclusions {
-            instances: 2,
-            critical: 1,
-            maintenance: 1,
-            ..Exclusions::default()
-        };
-        assert_eq!(
-            reasons.to_string(),
-            "2 instances: 1 critical, 1 in maintenance"
-        );
-        let reasons = Exclusions {
-            instances: 1,
-            warning: 1,
-            ..Exclusions::default()
-        };
+        let reasons =
+            Exclusions { instances: 2, critical: 1, maintenance: 1, ..Exclusions::default() };
+        assert_eq!(reasons.to_string(), "2 instances: 1 critical, 1 in maintenance");
+        let reasons = Exclusions { instances: 1, warning: 1, ..Exclusions::default() };
         assert_eq!(reasons.to_string(), "1 instance: 1 warning");
     }
 }

@@ -69,12 +69,7 @@ pub(crate) fn write_service_addresses(
             if let Some(limit) = limit
                 && destination.section == Section::Answer
             {
-                let omission = Omission {
-                    kind,
-                    answered,
-                    limit,
-                    remaining: message.remaining(),
-                };
+                let omission = Omission { kind, answered, limit, remaining: message.remaining() };
                 partial::report(context, state, service_match, omission);
             }
             // Do not set TC for `a_record_limit`: a retry over TCP would return no more records.
@@ -152,10 +147,7 @@ pub(crate) fn write_node_address(
         let truncated = message.write_address(section, owner, ttl, ip).is_err();
         return AddressOutcome::Done { truncated };
     }
-    let wants_address = matches!(
-        context.qtype,
-        rtype::A | rtype::AAAA | rtype::ANY | rtype::CNAME
-    );
+    let wants_address = matches!(context.qtype, rtype::A | rtype::AAAA | rtype::ANY | rtype::CNAME);
     match &node.host {
         Some(host) if wants_address && node.any.is_none() => {
             write_cname(state, message, destination, host)

@@ -61,15 +61,10 @@ pub(crate) fn follow(
             // These zones are left to the slow path.
             ZoneMatch::Reverse(_) | ZoneMatch::Static => break,
         };
-        let destination = RecordTarget {
-            owner: NameParts::Existing(span),
-            ..destination
-        };
+        let destination = RecordTarget { owner: NameParts::Existing(span), ..destination };
         // The CNAMEs of the chain do not count against the limit on answer records.
-        let context = Context {
-            max_answers: context.max_answers.saturating_add(depth + 1),
-            ..*context
-        };
+        let context =
+            Context { max_answers: context.max_answers.saturating_add(depth + 1), ..*context };
         let start_offset = message.offset;
         match resolve(&context, state, message, destination, &name, zone) {
             None => break,

@@ -45,10 +45,7 @@ pub(crate) fn answer(
     let outcome = zone::finish_answer(context, message, name, labels, truncated);
     let allows_additional = matches!(context.qtype, rtype::A | rtype::AAAA) && !truncated;
     if allows_additional && context.settings.additional_txt {
-        let destination = RecordTarget {
-            section: Section::Additional,
-            ..destination
-        };
+        let destination = RecordTarget { section: Section::Additional, ..destination };
         let mark = message.mark();
         if write_metadata(message, destination, node).is_err() {
             message.rewind(mark); // Unrequested metadata is sent completely or not at all.

@@ -193,13 +193,7 @@ mod tests {
             reverse(&format!("{digits}.ip6.arpa")),
             ReverseName::Address("2001:db8::1".parse().unwrap())
         );
-        for part in [
-            "10.in-addr.arpa",
-            "in-addr.arpa",
-            "ip6.arpa",
-            "8.b.d.ip6.arpa",
-            "arpa",
-        ] {
+        for part in ["10.in-addr.arpa", "in-addr.arpa", "ip6.arpa", "8.b.d.ip6.arpa", "arpa"] {
             assert_eq!(reverse(part), ReverseName::Prefix, "{part}");
         }
     }

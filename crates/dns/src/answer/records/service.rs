@@ -24,9 +24,7 @@ pub(crate) fn answer(
     name: &Name,
     query: ServiceQuery,
 ) -> Option<Outcome> {
-    let ServiceQuery {
-        labels, implied, ..
-    } = query;
+    let ServiceQuery { labels, implied, .. } = query;
     let has_port = query.has_port();
     let outcome = lookup::resolve(context, state, name, labels, has_port, |state, found| {
         if has_port || routing::applies(context, &found) {

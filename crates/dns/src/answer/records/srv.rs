@@ -93,12 +93,8 @@ fn write_srv_records(
     } else {
         AnswerLimit::MessageSize
     };
-    let omission = Omission {
-        kind: RecordKind::Target,
-        answered,
-        limit,
-        remaining: message.remaining(),
-    };
+    let omission =
+        Omission { kind: RecordKind::Target, answered, limit, remaining: message.remaining() };
     partial::report(context, state, service_match, omission);
     Some(limit)
 }
@@ -123,14 +119,11 @@ impl SrvWriter<'_, '_> {
         if self.message.answer_count() >= self.context.max_answers {
             return ControlFlow::Break(());
         }
-        let by_address = self
-            .target_parent
-            .and_then(|parent| target_below(parent, instance));
+        let by_address = self.target_parent.and_then(|parent| target_below(parent, instance));
         let (target, addresses) = by_address.unwrap_or_else(|| target(self.message, instance));
         let written = match target {
             Some(target) => {
-                self.message
-                    .write_srv(self.ttl, instance.weight, instance.port, target)
+                self.message.write_srv(self.ttl, instance.weight, instance.port, target)
             }
             None => Err(WriteError::Unencodable),
         };
@@ -229,10 +222,7 @@ fn write_cname_chains(
             ttl,
         };
         // The client needs the target's address of either family, not its SRV records.
-        let context = Context {
-            qtype: rtype::ANY,
-            ..*context
-        };
+        let context = Context { qtype: rtype::ANY, ..*context };
         let mark = message.mark();
         // `follow` returns whether it ran out of space.
         if cname::follow(&context, state, message, destination, glue.target) {

@@ -35,11 +35,7 @@ pub(crate) fn write_negative(
 ) -> Outcome {
     // This fails only if a very long zone name does not fit in a very small answer.
     let _ = message.write_soa(Section::Authority, owner, serial());
-    Outcome {
-        rcode,
-        truncated: false,
-        error: None,
-    }
+    Outcome { rcode, truncated: false, error: None }
 }
 
 /// Answers a query for the zone apex.

@@ -138,9 +138,9 @@ fn ttl(field: &mut Field<'_>) -> Option<Duration> {
     let ttl: Duration = field.get()?;
     match ttl.as_secs() {
         seconds if seconds <= MAX_TTL_SECONDS.into() => Some(ttl),
-        seconds => field.reject(format!(
-            "TTL of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"
-        )),
+        seconds => {
+            field.reject(format!("TTL of {seconds} s, at most {MAX_TTL_SECONDS} s are allowed"))
+        }
     }
 }
 

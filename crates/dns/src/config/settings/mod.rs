@@ -48,18 +48,11 @@ pub struct Zone {
 
 impl Zone {
     fn catalog(wire: Box<[u8]>, datacenter_label: &[u8]) -> Self {
-        Self {
-            name_suffix: [datacenter_label, &wire].concat().into(),
-            ..Self::reverse(wire)
-        }
+        Self { name_suffix: [datacenter_label, &wire].concat().into(), ..Self::reverse(wire) }
     }
 
     fn reverse(wire: Box<[u8]>) -> Self {
-        Self {
-            label_count: count_labels(&wire),
-            wire,
-            name_suffix: Box::default(),
-        }
+        Self { label_count: count_labels(&wire), wire, name_suffix: Box::default() }
     }
 
     fn covers(&self, name: &Name) -> bool {
@@ -84,10 +77,7 @@ pub(crate) enum ZoneMatch<'a> {
 
 /// Validated settings, ready for use. See [`Options`] for their meaning.
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each is an independent setting"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent setting")]
 #[expect(
     clippy::struct_field_names,
     reason = "`transfer_settings` is named after `zone::Settings`"
@@ -212,11 +202,7 @@ impl Settings {
             (ADDRESS_LABELS_BYTES + zone.name_suffix.len() <= MAX_NAME_BYTES).then_some(zone)
         };
         Some(Self {
-            catalog_zones: self
-                .catalog_zones
-                .iter()
-                .map(adapt_zone)
-                .collect::<Option<_>>()?,
+            catalog_zones: self.catalog_zones.iter().map(adapt_zone).collect::<Option<_>>()?,
             datacenter: datacenter.clone(),
             is_remote: true,
             datacenter_label,
@@ -262,8 +248,7 @@ impl Settings {
     /// Returns the limit on UDP answers to `client`, a public address, or `None` if it has none.
     pub(crate) fn response_rate(&self, client: IpAddr) -> Option<Rate> {
         let mut exempt = self.local_networks.iter().chain(&self.rate_limit_exempt);
-        self.response_rate
-            .filter(|_| !exempt.any(|network| network.contains(client)))
+        self.response_rate.filter(|_| !exempt.any(|network| network.contains(client)))
     }
 
     fn is_local_client(&self, client: IpAddr) -> bool {
@@ -289,9 +274,8 @@ impl Settings {
         };
         // Without static zones, `max_static_zone_labels` is `None` and the hash lookups are
         // skipped.
-        let static_match = self
-            .max_static_zone_labels
-            .filter(|_| self.in_static_zone(name, depth, &zone_match));
+        let static_match =
+            self.max_static_zone_labels.filter(|_| self.in_static_zone(name, depth, &zone_match));
         static_match.map_or(zone_match, |_| ZoneMatch::Static)
     }
 
@@ -318,9 +302,7 @@ impl Settings {
     /// # Panics
     /// Never: [`Settings::new`] always creates this zone.
     pub fn primary(&self) -> &Zone {
-        self.catalog_zones
-            .first()
-            .expect("`catalog_zones` puts `domain` first")
+        self.catalog_zones.first().expect("`catalog_zones` puts `domain` first")
     }
 
     /// Returns whether the part of `name` before its zone, which starts at label `zone_start`, also
@@ -425,11 +407,8 @@ fn parse_static_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsEr
 /// transferred zone.
 fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
     // Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
-    let [refresh, retry, expire] = if options.transfer.is_enabled() {
-        [10, 5, 28 * 86_400]
-    } else {
-        [3_600, 600, 86_400]
-    };
+    let [refresh, retry, expire] =
+        if options.transfer.is_enabled() { [10, 5, 28 * 86_400] } else { [3_600, 600, 86_400] };
     let timer = |key, time: Option<_>, default| time.map_or(Ok(default), |time| seconds(key, time));
     let service_ttl = options.service_ttl.iter().map(|(key, ttl)| {
         let ttl = seconds(&format!("dns_config.service_ttl[{key:?}]"), *ttl)?;
@@ -444,10 +423,7 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
         node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
         service_ttl: service_ttl.collect::<Result<_, _>>()?,
         only_passing: options.only_passing,
-        max_service_ttl: Some(seconds(
-            "dns_config.service_ttl_max",
-            options.max_service_ttl,
-        )?),
+        max_service_ttl: Some(seconds("dns_config.service_ttl_max", options.max_service_ttl)?),
         max_records: options.transfer.max_records_per_type,
         visibility: match &options.access {
             Access::All => None,
@@ -460,10 +436,7 @@ fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
 fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
     match u32::try_from(time.as_secs()) {
         Ok(seconds) if time.as_secs() <= MAX_TTL_SECONDS => Ok(seconds),
-        _ => Err(SettingsError::Seconds {
-            key: key.to_owned(),
-            seconds: time.as_secs(),
-        }),
+        _ => Err(SettingsError::Seconds { key: key.to_owned(), seconds: time.as_secs() }),
     }
 }
 
@@ -476,12 +449,7 @@ fn validate_range(
     if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(SettingsError::Range {
-        key,
-        value,
-        min,
-        max,
-    })
+    Err(SettingsError::Range { key, value, min, max })
 }
 
 #[cfg(test)]

@@ -61,19 +61,10 @@ fn static_root_zone_matches_names_outside_other_zones() {
     let mut options = options();
     options.static_zones = vec![".".to_owned()];
     let settings = Settings::new(options).unwrap();
-    assert!(matches!(
-        settings.match_zone(&name("example.com")),
-        ZoneMatch::Static
-    ));
+    assert!(matches!(settings.match_zone(&name("example.com")), ZoneMatch::Static));
     assert!(matches!(settings.match_zone(&name(".")), ZoneMatch::Static));
-    assert!(matches!(
-        settings.match_zone(&name("a.consul")),
-        ZoneMatch::Catalog(_)
-    ));
-    assert!(matches!(
-        settings.match_zone(&name("10.in-addr.arpa")),
-        ZoneMatch::Reverse(_)
-    ));
+    assert!(matches!(settings.match_zone(&name("a.consul")), ZoneMatch::Catalog(_)));
+    assert!(matches!(settings.match_zone(&name("10.in-addr.arpa")), ZoneMatch::Reverse(_)));
 }
 
 #[test]
@@ -83,10 +74,7 @@ fn domain_that_is_too_long_or_the_root_is_rejected() {
     options.domain = [label.as_str(); 4].join(".");
     assert!(matches!(
         Settings::new(options.clone()),
-        Err(SettingsError::Domain {
-            key: "domain",
-            source: DomainError::Length { .. }
-        })
+        Err(SettingsError::Domain { key: "domain", source: DomainError::Length { .. } })
     ));
     options.domain = ".".to_owned();
     assert_eq!(

@@ -84,11 +84,7 @@ impl Batch {
         // the advice.
         #[cfg(target_os = "linux")]
         drop(bytes.advise(memmap2::Advice::NoHugePage));
-        Self {
-            buffers: bytes,
-            slots: [Slot::EMPTY; BATCH_SIZE],
-            filled: 0,
-        }
+        Self { buffers: bytes, slots: [Slot::EMPTY; BATCH_SIZE], filled: 0 }
     }
 
     /// Discards all datagrams.

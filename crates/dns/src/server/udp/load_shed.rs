@@ -114,11 +114,8 @@ impl LoadShedder {
     fn roll_window(&mut self, now: Duration) -> Option<usize> {
         // Measure more often while the buffer is shrunk, so that its size adapts and recovers
         // quickly.
-        let length = if self.is_shrunk() {
-            self.deadline / WINDOWS_PER_DEADLINE
-        } else {
-            self.deadline
-        };
+        let length =
+            if self.is_shrunk() { self.deadline / WINDOWS_PER_DEADLINE } else { self.deadline };
         let elapsed = now.checked_sub(self.window.start);
         if elapsed.is_some_and(|elapsed| elapsed < length) {
             return None;
@@ -173,13 +170,7 @@ impl LoadShedder {
 
 impl Window {
     fn new(start: Duration) -> Self {
-        Self {
-            start,
-            batches: 0,
-            sum: Duration::ZERO,
-            min_wait: Duration::MAX,
-            emptied: false,
-        }
+        Self { start, batches: 0, sum: Duration::ZERO, min_wait: Duration::MAX, emptied: false }
     }
 
     fn record(&mut self, wait: Duration) {
@@ -229,10 +220,7 @@ mod tests {
     }
 
     /// Answer everything and leave the buffer size unchanged.
-    const ANSWER_ALL: ShedDecision = ShedDecision {
-        max_wait: None,
-        resize: None,
-    };
+    const ANSWER_ALL: ShedDecision = ShedDecision { max_wait: None, resize: None };
 
     #[test]
     fn burst_that_drains_is_fully_answered() {
@@ -250,10 +238,7 @@ mod tests {
         // These waits occur in a container that may run for only 10 ms of every 100 ms.
         let mut queue = queue();
         for round in 1..100 {
-            assert_eq!(
-                queue.observe(ms(round * 100), Duration::from_millis(90)),
-                ANSWER_ALL
-            );
+            assert_eq!(queue.observe(ms(round * 100), Duration::from_millis(90)), ANSWER_ALL);
         }
         // The same holds if more queries are waiting than fit in one batch.
         for round in 100..200 {
@@ -279,11 +264,7 @@ mod tests {
         let mut queue = queue();
         let decision = run(&mut queue, 0..250, standing);
         assert_eq!(decision.max_wait, Some(TARGET));
-        assert!(
-            standing(queue.buffer_bytes) <= TARGET / 2,
-            "{}",
-            queue.buffer_bytes
-        );
+        assert!(standing(queue.buffer_bytes) <= TARGET / 2, "{}", queue.buffer_bytes);
         // The buffer size then stays the same.
         let settled = queue.buffer_bytes;
         run(&mut queue, 250..5_000, standing);
@@ -305,10 +286,7 @@ mod tests {
         run(&mut queue, 0..150, |_| Duration::from_micros(10));
         // The process was stopped for half a second: every queued query is old, but the queue
         // drains.
-        assert_eq!(
-            queue.observe(ms(650), Duration::from_millis(499)),
-            ANSWER_ALL
-        );
+        assert_eq!(queue.observe(ms(650), Duration::from_millis(499)), ANSWER_ALL);
         let decision = run(&mut queue, 651..740, |_| Duration::from_millis(400));
         assert_eq!(decision, ANSWER_ALL);
         // The clock is set back.

@@ -117,11 +117,7 @@ impl<A: AddressFamily> Headers<A> {
             (true, true) => Some(cmsg_space!(libc::in6_pktinfo)),
         };
         let outgoing = MultiHeaders::preallocate(BATCH_SIZE, space);
-        Self {
-            socket,
-            incoming,
-            outgoing,
-        }
+        Self { socket, incoming, outgoing }
     }
 
     /// Sends the replies whose source address is `local`, starting at slot `from`. Returns the
@@ -132,10 +128,7 @@ impl<A: AddressFamily> Headers<A> {
         from: usize,
         local: Option<LocalAddress>,
     ) -> (SendGroup, usize) {
-        let mut group = SendGroup {
-            slots: [0; BATCH_SIZE],
-            length: 0,
-        };
+        let mut group = SendGroup { slots: [0; BATCH_SIZE], length: 0 };
         let mut targets: [Option<A>; BATCH_SIZE] = [None; BATCH_SIZE];
         let mut slices = [[IoSlice::new(&[])]; BATCH_SIZE];
         let replies = batch.entries().enumerate().skip(from);
@@ -234,20 +227,14 @@ fn send_from_bound_address(socket: &DnsSocket, batch: &mut Batch) -> u64 {
     let mut rejected = ArrayVec::<usize, BATCH_SIZE>::new();
     {
         let mut replies = ArrayVec::<_, BATCH_SIZE>::new();
-        for (index, (slot, bytes)) in batch
-            .entries()
-            .enumerate()
-            .filter(|(_, (slot, _))| slot.reply_length > 0)
+        for (index, (slot, bytes)) in
+            batch.entries().enumerate().filter(|(_, (slot, _))| slot.reply_length > 0)
         {
-            let reply = [IoSlice::new(
-                bytes.get(..slot.reply_length).unwrap_or_default(),
-            )];
+            let reply = [IoSlice::new(bytes.get(..slot.reply_length).unwrap_or_default())];
             replies.push((index, slot.source.as_any(), reply));
         }
-        let mut controls: ArrayVec<_, BATCH_SIZE> = replies
-            .iter()
-            .map(|_| SendAncillaryBuffer::default())
-            .collect();
+        let mut controls: ArrayVec<_, BATCH_SIZE> =
+            replies.iter().map(|_| SendAncillaryBuffer::default()).collect();
         let parts = replies.iter().zip(&mut controls);
         let headers = parts
             .map(|((_, target, reply), control)| MMsgHdr::new_with_addr(target, reply, control));

@@ -127,11 +127,7 @@ impl<H: Handler> Worker<H> {
         let mut ready: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let poll_timeout = PollTimeout::try_from(POLL_TIMEOUT).unwrap_or(PollTimeout::ZERO);
         // With a single socket, the worker can block in the receive call, and needs no `poll`.
-        let wait_mode = if entries.len() == 1 {
-            Wait::First
-        } else {
-            Wait::No
-        };
+        let wait_mode = if entries.len() == 1 { Wait::First } else { Wait::No };
         let load = |at| Load {
             at,
             queries: shard.received.get(),
@@ -219,13 +215,9 @@ impl<H: Handler> WorkerLoop<'_, H> {
         // Record after sending, which zeroes the length of each reply that the kernel rejected.
         let mut tap = self.tap.batch();
         for (slot, bytes) in batch.entries().filter(|(slot, _)| slot.reply_length > 0) {
-            self.shard
-                .record_answer(bytes, end.saturating_sub(slot.received), ShardCounter::add);
+            self.shard.record_answer(bytes, end.saturating_sub(slot.received), ShardCounter::add);
             if let Some(tap) = &mut tap {
-                tap.record(
-                    (&bytes[..slot.reply_length], &slot.source, slot.received),
-                    end,
-                );
+                tap.record((&bytes[..slot.reply_length], &slot.source, slot.received), end);
             }
         }
         drop(tap);
@@ -284,25 +276,16 @@ impl<H: Handler> WorkerLoop<'_, H> {
 
     /// Answers one query, and returns the number of bytes to send, or 0.
     fn answer(&mut self, socket: &Arc<DnsSocket>, slot: &Slot, buffer: &mut [u8]) -> usize {
-        let received = ReceivedQuery {
-            length: slot.length,
-            transport: Transport::Udp,
-            source: slot.source,
-        };
+        let received =
+            ReceivedQuery { length: slot.length, transport: Transport::Udp, source: slot.source };
         let action = self.handler.handle(&received, buffer);
-        let action = self
-            .slow_path
-            .sources()
-            .skip_if_cached(action, &received, buffer);
-        self.shard
-            .record_query(self.handler.summary(), ShardCounter::add);
+        let action = self.slow_path.sources().skip_if_cached(action, &received, buffer);
+        self.shard.record_query(self.handler.summary(), ShardCounter::add);
         match action {
             Action::Send(bytes) => {
                 let answer = buffer.get_mut(..bytes).unwrap_or_default();
                 let truncated = self.limiter.limit(slot.source.ip(), answer);
-                truncated
-                    .inspect(|_| self.shard.rate_limited.add(1))
-                    .unwrap_or(bytes)
+                truncated.inspect(|_| self.shard.rate_limited.add(1)).unwrap_or(bytes)
             }
             Action::Drop => {
                 self.shard.dropped.add(1);

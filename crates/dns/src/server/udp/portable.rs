@@ -22,10 +22,7 @@ pub(crate) struct PortableSocket {
 impl PortableSocket {
     /// Wraps `socket`, which must be in blocking mode.
     pub(crate) fn new(socket: Arc<DnsSocket>) -> Self {
-        Self {
-            socket,
-            blocking: true,
-        }
+        Self { socket, blocking: true }
     }
 
     fn set_blocking(&mut self, blocking: bool) -> io::Result<()> {

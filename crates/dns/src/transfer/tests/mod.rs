@@ -69,10 +69,7 @@ impl Server {
     /// Sends `request` over TCP from the allowed secondary, and returns all answer records.
     async fn transfer(&self, request: &Message) -> Vec<Record> {
         let messages = self.exchange(request, SECONDARY, Transport::Tcp).await;
-        messages
-            .iter()
-            .flat_map(|it| Message::from_vec(it).unwrap().answers)
-            .collect()
+        messages.iter().flat_map(|it| Message::from_vec(it).unwrap().answers).collect()
     }
 
     /// Transfers the whole zone, and returns its serial and all records except the SOA.
@@ -121,44 +118,22 @@ fn serial(record: &Record) -> Option<u32> {
 /// Makes one random change among a few nodes, services, addresses and tags.
 fn apply_random_change(fixture: &mut Fixture, random: &mut SmallRng) {
     let mut pick = |all: &[&'static str]| *all.choose(random).unwrap();
-    let (node, id) = (
-        pick(&["n1", "N2", "n.3"]),
-        pick(&["web-1", "web-2", "Db-1", "consul-1"]),
-    );
-    let address = pick(&[
-        "",
-        "",
-        "10.1.0.1",
-        "10.1.0.2",
-        "fd00::1",
-        "Host.example",
-        "web.service.consul",
-    ]);
+    let (node, id) = (pick(&["n1", "N2", "n.3"]), pick(&["web-1", "web-2", "Db-1", "consul-1"]));
+    let address =
+        pick(&["", "", "10.1.0.1", "10.1.0.2", "fd00::1", "Host.example", "web.service.consul"]);
     let host = pick(&["10.0.0.1", "10.0.0.2", "fd00::2", "node.example"]);
     let tag_names = [pick(&["v1", "V1", "tcp"]), pick(&["v2", "a.b", "*", "k=v"])];
-    if fixture
-        .sources
-        .catalog
-        .state()
-        .catalog
-        .node(&node.parse().unwrap())
-        .is_none()
-    {
+    if fixture.sources.catalog.state().catalog.node(&node.parse().unwrap()).is_none() {
         fixture.node(node, host);
     }
-    let status = *[Status::Passing, Status::Warning, Status::Critical]
-        .choose(random)
-        .unwrap();
+    let status = *[Status::Passing, Status::Warning, Status::Critical].choose(random).unwrap();
     match random.random_range(0..12) {
         0 => _ = fixture.node(node, host),
-        1 => fixture.apply(vec![Operation::Deregister(Deregistration::Node(
-            node.parse().unwrap(),
-        ))]),
+        1 => {
+            fixture.apply(vec![Operation::Deregister(Deregistration::Node(node.parse().unwrap()))]);
+        }
         2 => _ = fixture.remove(node, id),
-        3 => fixture.apply(vec![Operation::SetUnreachable(
-            node.parse().unwrap(),
-            random.random(),
-        )]),
+        3 => fixture.apply(vec![Operation::SetUnreachable(node.parse().unwrap(), random.random())]),
         4 => _ = fixture.check(node, "of-node", None, status),
         _ => {
             let (port, is_dual_stack) = (random.random_range(80..82), random.random_ratio(1, 6));
@@ -179,10 +154,7 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
         options.node_ttl = Duration::from_secs(9);
         options.service_ttl = [("w*".to_owned(), Duration::from_secs(3))].into();
     });
-    let fixture = server
-        .fixture
-        .node("N1", "10.0.0.1")
-        .instance("n1", "consul", |_| {});
+    let fixture = server.fixture.node("N1", "10.0.0.1").instance("n1", "consul", |_| {});
     fixture.instance("n1", "Web-1", |it| {
         (it.address, it.tags) = (Address::from_text("10.1.0.1"), tags(&["V1"]));
     });
@@ -199,10 +171,7 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
     for zone in ["consul.", "dc1.consul."] {
         expected.insert(format!("n1.node.{zone} A 10.0.0.1"));
         for name in ["web.service", "v1.web.service"] {
-            expected.extend([
-                format!("{name}.{zone} A 10.1.0.1"),
-                format!("{name}.{zone} {srv}"),
-            ]);
+            expected.extend([format!("{name}.{zone} A 10.1.0.1"), format!("{name}.{zone} {srv}")]);
         }
         let short = [
             "_web._tcp",
@@ -234,10 +203,7 @@ async fn zone_has_records_for_services_tags_nodes_and_srv_targets() {
         assert_eq!(record.ttl, ttl, "{line}");
     }
     let soa = server.transfer(&request(RecordType::SOA, None)).await;
-    assert_eq!(
-        text(&soa[0]),
-        "consul. SOA ns.consul. hostmaster.consul. 105 10 5 2419200 0"
-    );
+    assert_eq!(text(&soa[0]), "consul. SOA ns.consul. hostmaster.consul. 105 10 5 2419200 0");
 }
 
 #[tokio::test]
@@ -249,13 +215,10 @@ async fn zone_matches_live_answers() {
         (0..30).for_each(|_| apply_random_change(&mut server.fixture, random));
         let records = server.transfer(&request(RecordType::AXFR, None)).await;
         // The hickory library escapes the `=` of the tag `k=v` as `\075`.
-        let by_name = records
-            .iter()
-            .into_group_map_by(|it| it.name.to_ascii().replace("\\075", "="));
+        let by_name =
+            records.iter().into_group_map_by(|it| it.name.to_ascii().replace("\\075", "="));
         for (name, records) in by_name {
-            let has_alias = records
-                .iter()
-                .any(|it| it.record_type() == RecordType::CNAME);
+            let has_alias = records.iter().any(|it| it.record_type() == RecordType::CNAME);
             assert!(!has_alias || records.len() == 1, "seed {seed}: {records:?}");
             // Skip names whose live answer (the answer to an ordinary query) may differ from the
             // zone. A live answer picks one of several CNAME targets at random, and has a special
@@ -278,10 +241,8 @@ async fn zone_matches_live_answers() {
                 let live = server
                     .fixture
                     .send(&new_query(&name.replace('\\', ""), &query_type.to_string()).over_tcp());
-                let (transferred, answered) = (
-                    data(&mut records.iter().copied()),
-                    data(&mut live.message.answers.iter()),
-                );
+                let (transferred, answered) =
+                    (data(&mut records.iter().copied()), data(&mut live.message.answers.iter()));
                 assert_eq!(transferred, answered, "seed {seed}: {name} {query_type}");
                 compared += 1;
             }
@@ -320,9 +281,7 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
             );
             for (old_serial, old) in zones_by_serial.range(new_serial.saturating_sub(5)..new_serial)
             {
-                let records = server
-                    .transfer(&request(RecordType::IXFR, Some(*old_serial)))
-                    .await;
+                let records = server.transfer(&request(RecordType::IXFR, Some(*old_serial))).await;
                 // An incremental transfer is: new SOA, old SOA, removed records, new SOA, added
                 // records, new SOA. Otherwise the whole zone lies between two SOAs.
                 let parts: Vec<_> = records.split(|it| serial(it).is_some()).collect();
@@ -332,10 +291,7 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
                         records.iter().filter_map(serial).collect_vec(),
                         [new_serial, *old_serial, new_serial, new_serial]
                     );
-                    assert!(
-                        removed.iter().all(|it| copy.remove(&text(it))),
-                        "seed {seed}"
-                    );
+                    assert!(removed.iter().all(|it| copy.remove(&text(it))), "seed {seed}");
                     assert!(added.iter().all(|it| copy.insert(text(it))), "seed {seed}");
                     incremental += 1;
                 } else {
@@ -351,39 +307,20 @@ async fn each_ixfr_turns_an_old_zone_into_the_current_one() {
 #[tokio::test]
 async fn ixfr_falls_back_to_soa_or_whole_zone() {
     let mut server = Server::with_options(|_| {});
-    server
-        .fixture
-        .node("n1", "10.0.0.1")
-        .instance("n1", "web", |_| {})
-        .remove("n1", "web");
+    server.fixture.node("n1", "10.0.0.1").instance("n1", "web", |_| {}).remove("n1", "web");
     let whole = server.transfer(&request(RecordType::AXFR, None)).await;
     // The current serial is 103, so 103 and 104 get only the SOA. Two serials get the whole zone:
     // 99 is unknown, and the changes since 102 are larger than the zone. The changes since 101
     // cancel out, which leaves only the four SOA records of an incremental transfer.
-    for (secondary_serial, length) in [
-        (103, 1),
-        (104, 1),
-        (99, whole.len()),
-        (102, whole.len()),
-        (101, 4),
-    ] {
-        let records = server
-            .transfer(&request(RecordType::IXFR, Some(secondary_serial)))
-            .await;
-        assert_eq!(
-            (records.len(), serial(&records[0])),
-            (length, Some(103)),
-            "{secondary_serial}"
-        );
+    for (secondary_serial, length) in
+        [(103, 1), (104, 1), (99, whole.len()), (102, whole.len()), (101, 4)]
+    {
+        let records = server.transfer(&request(RecordType::IXFR, Some(secondary_serial))).await;
+        assert_eq!((records.len(), serial(&records[0])), (length, Some(103)), "{secondary_serial}");
     }
     // Over UDP an IXFR gets only the SOA.
-    let udp = server
-        .exchange(
-            &request(RecordType::IXFR, Some(101)),
-            SECONDARY,
-            Transport::Udp,
-        )
-        .await;
+    let udp =
+        server.exchange(&request(RecordType::IXFR, Some(101)), SECONDARY, Transport::Udp).await;
     assert_eq!(Message::from_vec(&udp[0]).unwrap().answers, whole[..1]);
 }
 
@@ -395,38 +332,25 @@ async fn records_kept_under_the_limit_do_not_depend_on_registration_order() {
         server.fixture.node("n1", "10.0.0.1");
         for host in hosts {
             let address = Address::from_text(&format!("10.1.0.{host}"));
-            server
-                .fixture
-                .instance("n1", &format!("web-{host}"), |it| it.address = address);
+            server.fixture.instance("n1", &format!("web-{host}"), |it| it.address = address);
         }
         // By default a name has at most 100 records of one type.
         assert_eq!(server.records_below("addr.dc1.consul.").await.len(), 100);
         assert_eq!(server.primary.0.metrics.omitted.get(), 50);
         zones.push(server.zone().await.1);
     }
-    let sizes = zones[0]
-        .iter()
-        .counts_by(|it| it.split(' ').take(2).join(" "));
-    assert_eq!(
-        (sizes.values().max(), sizes["web.service.consul. A"]),
-        (Some(&100), 100)
-    );
+    let sizes = zones[0].iter().counts_by(|it| it.split(' ').take(2).join(" "));
+    assert_eq!((sizes.values().max(), sizes["web.service.consul. A"]), (Some(&100), 100));
     assert_eq!(zones[0], zones[1]);
 }
 
 #[tokio::test]
 async fn host_names_yield_one_cname_and_no_wildcards() {
     let mut server = Server::with_options(|_| {});
-    let fixture = server
-        .fixture
-        .node("n1", "10.0.0.1")
-        .node("*", "10.0.0.2")
-        .instance("n1", "*", |_| {});
-    for (id, host) in [
-        ("db-1", "B.example"),
-        ("db-2", "a.example"),
-        ("own", "own.service.consul"),
-    ] {
+    let fixture =
+        server.fixture.node("n1", "10.0.0.1").node("*", "10.0.0.2").instance("n1", "*", |_| {});
+    for (id, host) in [("db-1", "B.example"), ("db-2", "a.example"), ("own", "own.service.consul")]
+    {
         fixture.instance("n1", id, |it| {
             (it.address, it.tags) = (Address::from_text(host), tags(&["*", "*.a"]));
         });
@@ -440,9 +364,5 @@ async fn host_names_yield_one_cname_and_no_wildcards() {
     assert_eq!(db, expected);
     let zone = server.zone().await.1;
     assert!(zone.contains("own.service.consul. A 10.0.0.1"));
-    assert!(
-        zone.iter()
-            .all(|it| !it.contains('*') || it.starts_with("*._tcp.")),
-        "{zone:#?}"
-    );
+    assert!(zone.iter().all(|it| !it.contains('*') || it.starts_with("*._tcp.")), "{zone:#?}");
 }

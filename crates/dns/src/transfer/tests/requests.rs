@@ -10,13 +10,7 @@ const SECRET: &[u8] = b"sixteen bytes or more";
 
 /// Builds a TSIG key that permits a clock skew of 300 s.
 fn key(name: &str, secret: &[u8]) -> TSigner {
-    TSigner::new(
-        secret.to_vec(),
-        TsigAlgorithm::HmacSha256,
-        name.parse().unwrap(),
-        300,
-    )
-    .unwrap()
+    TSigner::new(secret.to_vec(), TsigAlgorithm::HmacSha256, name.parse().unwrap(), 300).unwrap()
 }
 
 fn with_key(options: &mut Options) {
@@ -46,39 +40,25 @@ async fn unauthorized_clients_and_bad_signatures_get_no_records() {
         (&keyed, SECONDARY, tcp, unknown_key, NotAuth, Some(BadKey)),
         (&keyed, SECONDARY, tcp, expired, NotAuth, Some(BadTime)),
     ] {
-        for mut request in [
-            request(RecordType::AXFR, None),
-            request(RecordType::IXFR, Some(99)),
-        ] {
+        for mut request in [request(RecordType::AXFR, None), request(RecordType::IXFR, Some(99))] {
             if let Some((key, time)) = signed {
                 request.finalize(key, time).unwrap();
             }
             let messages = server.exchange(&request, source, transport).await;
             let answer = Message::from_vec(messages.iter().exactly_one().unwrap()).unwrap();
             assert_eq!(
-                (
-                    answer.response_code,
-                    answer.signature().and_then(|it| it.data.error)
-                ),
+                (answer.response_code, answer.signature().and_then(|it| it.data.error)),
                 (code, error)
             );
             assert_eq!(answer.all_sections().count(), 0);
             // The response to a signed request is signed too, unless the key or signature was bad.
             let is_signed = answer.signature().is_some_and(|it| !it.data.mac.is_empty());
-            assert_eq!(
-                is_signed,
-                signed.is_some() && !matches!(error, Some(BadKey | BadSig))
-            );
+            assert_eq!(is_signed, signed.is_some() && !matches!(error, Some(BadKey | BadSig)));
         }
     }
     // AXFR over UDP is refused even for an allowed secondary.
-    let udp = keyless
-        .exchange(&request(RecordType::AXFR, None), SECONDARY, Transport::Udp)
-        .await;
-    assert_eq!(
-        Message::from_vec(&udp[0]).unwrap().response_code,
-        ResponseCode::Refused
-    );
+    let udp = keyless.exchange(&request(RecordType::AXFR, None), SECONDARY, Transport::Udp).await;
+    assert_eq!(Message::from_vec(&udp[0]).unwrap().response_code, ResponseCode::Refused);
 }
 
 #[tokio::test]
@@ -91,19 +71,11 @@ async fn each_message_of_a_long_transfer_is_signed() {
     for (query_type, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
         let mut request = request(query_type, None);
         request.set_edns(Edns::new());
-        let mut verifier = request
-            .finalize(&key("Herald", SECRET), tsig::now())
-            .unwrap()
-            .unwrap();
+        let mut verifier = request.finalize(&key("Herald", SECRET), tsig::now()).unwrap().unwrap();
         let messages = server.exchange(&request, SECONDARY, Transport::Tcp).await;
-        let counts = messages
-            .iter()
-            .map(|it| verifier.verify(it).unwrap().answers.len());
+        let counts = messages.iter().map(|it| verifier.verify(it).unwrap().answers.len());
         // The AXFR needs more than three messages, but the SOA response does not.
-        assert_eq!(
-            (counts.sum::<usize>(), messages.len() > 3),
-            (records, records > 1)
-        );
+        assert_eq!((counts.sum::<usize>(), messages.len() > 3), (records, records > 1));
     }
 }
 
@@ -120,9 +92,6 @@ async fn malformed_request_gets_formerr() {
     for request in [request(RecordType::IXFR, None), with_bad_record] {
         let messages = server.exchange(&request, SECONDARY, Transport::Tcp).await;
         let answer = Message::from_vec(&messages[0]).unwrap();
-        assert_eq!(
-            (answer.id, answer.response_code),
-            (request.id, ResponseCode::FormErr)
-        );
+        assert_eq!((answer.id, answer.response_code), (request.id, ResponseCode::FormErr));
     }
 }

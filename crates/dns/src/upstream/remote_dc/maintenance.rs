@@ -73,9 +73,7 @@ pub(super) async fn run(datacenters: Datacenters) {
                     fetch.await;
                 }
             };
-            services
-                .for_each_concurrent(MAX_CONCURRENT_READS, fetch)
-                .await;
+            services.for_each_concurrent(MAX_CONCURRENT_READS, fetch).await;
         };
         let by_datacenter = services_to_prefetch(failovers, &backend.catalog.catalog());
         future::join_all(by_datacenter.into_iter().map(prefetch)).await;

@@ -172,9 +172,8 @@ impl Datacenters {
             // A stack buffer is used because a DNS worker thread must not allocate. A label has at
             // most 63 bytes.
             let mut underscored = [0; 63];
-            let underscored = underscored
-                .get_mut(..service.len())
-                .filter(|_| service.contains('-'))?;
+            let underscored =
+                underscored.get_mut(..service.len()).filter(|_| service.contains('-'))?;
             for (to, from) in underscored.iter_mut().zip(service.bytes()) {
                 *to = if from == b'-' { b'_' } else { from };
             }
@@ -237,10 +236,7 @@ impl Datacenters {
         deadline: Instant,
     ) -> Option<Presence> {
         let watched = self.watch(datacenter)?;
-        let _permits = (
-            watched.permits.try_acquire().ok()?,
-            self.0.permits.try_acquire().ok()?,
-        );
+        let _permits = (watched.permits.try_acquire().ok()?, self.0.permits.try_acquire().ok()?);
         watched.last_used.store(Some(clock::now().into()));
         let response = timeout_at(deadline, self.read(&watched.views, key, fresh)).await;
         if let Ok(Err(ViewError::Read(MethodError::NoPathToDatacenter))) = &response {

@@ -106,11 +106,7 @@ impl RemoteStates {
             // missing, without another remote lookup.
             state.negative_cache = Some(watched.views.absent().clone());
             let settings = settings.for_datacenter(&watched.datacenter)?;
-            Some(RemoteState {
-                watched,
-                settings,
-                state,
-            })
+            Some(RemoteState { watched, settings, state })
         });
         let Some(remote) = remote else {
             return RemoteLookup::Unwatched;

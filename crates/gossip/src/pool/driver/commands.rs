@@ -108,13 +108,8 @@ impl Driver {
         }
         // With this count the query can finish as soon as every live member has responded.
         let members = protocol.members();
-        let alive = members
-            .iter()
-            .filter(|member| member.status == MemberStatus::Alive);
-        let collected = QueryResponses {
-            members: alive.count(),
-            responses: Vec::new(),
-        };
+        let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
+        let collected = QueryResponses { members: alive.count(), responses: Vec::new() };
         // This input may already produce the local node's response, so register the query before
         // dispatching the notices.
         let now = self.shared.now();

@@ -423,10 +423,7 @@ fn packet_input(from: SocketAddr, message: Message<'_>) -> Input<'_> {
 fn prober_names(members: &[Member]) -> Vec<Name> {
     let servers = members.iter().filter_map(Server::from_member);
     let alive_servers = servers.filter(|it| it.is_herald() && it.status == MemberStatus::Alive);
-    alive_servers
-        .take(MAX_PROBERS)
-        .map(|server| server.name.into())
-        .collect()
+    alive_servers.take(MAX_PROBERS).map(|server| server.name.into()).collect()
 }
 
 /// Creates the protocol state for a pool that listens on `bound`. `overhead` is the number of bytes

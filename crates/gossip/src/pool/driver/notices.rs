@@ -19,11 +19,7 @@ impl Driver {
             // There may be no subscriber.
             Notice::Event(event) => drop(self.shared.events.send(event)),
             Notice::Reachability(result) => drop(self.shared.reachability.send(result)),
-            Notice::KeyRequest {
-                sender,
-                query,
-                operation,
-            } => {
+            Notice::KeyRequest { sender, query, operation } => {
                 log_key_operation(pool, &sender, &operation);
                 // `keys` is the queue of the task that changes the keyring. The driver must not
                 // wait for that task, so the request fails if the queue is full.
@@ -34,18 +30,12 @@ impl Driver {
                     let _ = protocol.handle(now, input, &mut self.actions);
                 }
             }
-            Notice::QueryResponse {
-                query,
-                from,
-                payload,
-            } => self.on_query_response(query, from, payload),
+            Notice::QueryResponse { query, from, payload } => {
+                self.on_query_response(query, from, payload);
+            }
             Notice::QueryFinished(query) => self.finish_query(query),
             Notice::LeftPool => self.left = true,
-            Notice::Rejected {
-                node,
-                address,
-                reason,
-            } => {
+            Notice::Rejected { node, address, reason } => {
                 self.shared.metrics.record_rejected();
                 if self.log_throttle.should_log(self.shared.now(), &node) {
                     tracing::warn!(pool, "rejected {node} at {address}: {reason}");

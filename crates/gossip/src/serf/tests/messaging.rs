@@ -73,12 +73,7 @@ fn take_responses(harness: &mut Harness) -> Vec<(String, Option<Vec<u8>>)> {
 #[test]
 fn event_is_delivered_and_rebroadcast_once() {
     let mut harness = harness_with_peer();
-    let event = message::Event {
-        time: 3,
-        name: "deploy",
-        payload: b"v2",
-        coalesce: true,
-    };
+    let event = message::Event { time: 3, name: "deploy", payload: b"v2", coalesce: true };
     harness.receive(&Message::Event(event));
     harness.receive(&Message::Event(event));
     let notices = harness.take_notices();
@@ -118,9 +113,7 @@ fn oversized_event_is_neither_sent_nor_accepted() {
 #[test]
 fn local_event_is_delivered_and_broadcast() {
     let mut harness = harness_with_peer();
-    let fired = harness
-        .layer
-        .fire_event("e", b"x", false, &mut harness.actions);
+    let fired = harness.layer.fire_event("e", b"x", false, &mut harness.actions);
     assert_eq!(fired, Ok(1));
     assert_eq!(harness.take_notices().len(), 1);
     let broadcasts = harness.take_broadcasts();
@@ -133,19 +126,13 @@ fn local_event_is_delivered_and_broadcast() {
 #[test]
 fn query_is_acknowledged_and_rebroadcast_once() {
     let mut harness = harness_with_peer();
-    let request = message::Query {
-        flags: message::FLAG_ACKNOWLEDGE,
-        ..query("_serf_ping", b"")
-    };
+    let request = message::Query { flags: message::FLAG_ACKNOWLEDGE, ..query("_serf_ping", b"") };
     harness.receive(&Message::Query(request.clone()));
     harness.receive(&Message::Query(request.clone()));
     let packets = harness.take_packets();
     assert_eq!(packets.len(), 1);
     assert_eq!(packets[0].0, address(2));
-    assert_eq!(
-        Message::decode(&packets[0].1),
-        Ok(response_from("own", None))
-    );
+    assert_eq!(Message::decode(&packets[0].1), Ok(response_from("own", None)));
     let broadcasts = harness.take_broadcasts();
     assert_eq!(broadcasts.len(), 1);
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Query(request)));
@@ -215,25 +202,15 @@ fn oversized_filter_expression_matches_nothing() {
     writer.string(expression);
     writer.string("Tag");
     writer.string("role");
-    assert!(!query::filters_match(
-        &[&filter],
-        "own",
-        &tags(&[("role", &"w".repeat(20_000))])
-    ));
+    assert!(!query::filters_match(&[&filter], "own", &tags(&[("role", &"w".repeat(20_000))])));
 }
 
 #[test]
 fn duplicate_and_late_responses_are_dropped() {
     let mut harness = harness_with_peer();
-    let request = Query {
-        timeout: Some(Duration::from_secs(2)),
-        ..own_query("uptime")
-    };
+    let request = Query { timeout: Some(Duration::from_secs(2)), ..own_query("uptime") };
     let now = harness.now;
-    let id = harness
-        .layer
-        .send_query(now, &request, &mut harness.actions)
-        .unwrap();
+    let id = harness.layer.send_query(now, &request, &mut harness.actions).unwrap();
     let response = |from, payload: Option<&'static [u8]>| {
         Message::Response(message::QueryResponse {
             time: id.time,
@@ -259,10 +236,7 @@ fn duplicate_and_late_responses_are_dropped() {
         ("n".to_owned(), Some(b"3 days".to_vec())),
     ];
     assert_eq!(take_responses(&mut harness), expected);
-    assert_eq!(
-        harness.layer.deadline(),
-        harness.now + Duration::from_secs(2)
-    );
+    assert_eq!(harness.layer.deadline(), harness.now + Duration::from_secs(2));
     harness.advance(Duration::from_secs(2));
     assert_eq!(harness.take_notices(), [Notice::QueryFinished(id)]);
     harness.receive(&response("o", Some(b"late")));
@@ -279,30 +253,15 @@ fn responses_to_unknown_queries_are_dropped() {
 #[test]
 fn node_responds_to_its_own_query() {
     let mut harness = harness_with_peer();
-    let request = Query {
-        acknowledge: true,
-        ..Query::for_key_operation(&KeyOperation::List, 0)
-    };
-    let id = (harness.layer)
-        .send_query(harness.now, &request, &mut harness.actions)
-        .unwrap();
+    let request = Query { acknowledge: true, ..Query::for_key_operation(&KeyOperation::List, 0) };
+    let id = (harness.layer).send_query(harness.now, &request, &mut harness.actions).unwrap();
     let notices = harness.take_notices();
     let [acknowledged, request] = &notices[..] else {
         panic!("{notices:?}");
     };
-    assert!(matches!(
-        acknowledged,
-        Notice::QueryResponse { payload: None, .. }
-    ));
+    assert!(matches!(acknowledged, Notice::QueryResponse { payload: None, .. }));
     let operation = KeyOperation::List;
-    assert_eq!(
-        *request,
-        Notice::KeyRequest {
-            sender: "own".into(),
-            query: id,
-            operation
-        }
-    );
+    assert_eq!(*request, Notice::KeyRequest { sender: "own".into(), query: id, operation });
     let sent = KeyResponse {
         success: true,
         message: String::new(),
@@ -311,31 +270,18 @@ fn node_responds_to_its_own_query() {
     };
     let (now, response) = (harness.now, sent.clone());
     // Respond twice. Only the first response is delivered.
-    harness
-        .layer
-        .respond_to_key_query(now, id, response.clone(), &mut harness.actions);
-    harness
-        .layer
-        .respond_to_key_query(now, id, response, &mut harness.actions);
+    harness.layer.respond_to_key_query(now, id, response.clone(), &mut harness.actions);
+    harness.layer.respond_to_key_query(now, id, response, &mut harness.actions);
     let delivered = take_responses(&mut harness);
     assert_eq!(delivered.len(), 1);
     assert_eq!(delivered[0].0, "own");
-    assert_eq!(
-        KeyResponse::decode(delivered[0].1.as_ref().unwrap()),
-        Ok(sent)
-    );
+    assert_eq!(KeyResponse::decode(delivered[0].1.as_ref().unwrap()), Ok(sent));
     assert_eq!(harness.take_packets(), []);
 }
 
 #[test]
 fn default_query_timeout_scales_with_pool_size() {
-    for (members, millis) in [
-        (1, 3_200),
-        (9, 3_200),
-        (10, 6_400),
-        (99, 6_400),
-        (100, 9_600),
-    ] {
+    for (members, millis) in [(1, 3_200), (9, 3_200), (10, 6_400), (99, 6_400), (100, 9_600)] {
         let timeout = query::default_timeout(Duration::from_millis(200), members);
         assert_eq!(timeout, Duration::from_millis(millis), "{members}");
     }
@@ -353,20 +299,14 @@ fn key_query_is_delivered_and_response_is_sent() {
         let mut harness = harness_with_peer();
         let Query { name, payload, .. } = Query::for_key_operation(&operation, 0);
         harness.receive(&Message::Query(query(&name, &payload)));
-        let expected = Notice::KeyRequest {
-            sender: "m".into(),
-            query: ID,
-            operation,
-        };
+        let expected = Notice::KeyRequest { sender: "m".into(), query: ID, operation };
         assert_eq!(harness.take_notices(), [expected]);
         let failure = KeyResponse {
             message: "No keyring to modify (encryption not enabled)".to_owned(),
             ..KeyResponse::default()
         };
         let now = harness.now;
-        harness
-            .layer
-            .respond_to_key_query(now, ID, failure.clone(), &mut harness.actions);
+        harness.layer.respond_to_key_query(now, ID, failure.clone(), &mut harness.actions);
         let packets = harness.take_packets();
         let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
             panic!("{packets:?}");
@@ -383,9 +323,7 @@ fn late_key_response_is_not_sent() {
     // The query's timeout is 2 s.
     harness.now += Duration::from_millis(2_001);
     let now = harness.now;
-    harness
-        .layer
-        .respond_to_key_query(now, ID, KeyResponse::default(), &mut harness.actions);
+    harness.layer.respond_to_key_query(now, ID, KeyResponse::default(), &mut harness.actions);
     assert_eq!(harness.take_packets(), []);
 }
 
@@ -414,9 +352,7 @@ fn long_key_list_is_truncated_with_a_message() {
         keys: keys.clone(),
         ..KeyResponse::default()
     };
-    harness
-        .layer
-        .respond_to_key_query(harness.now, ID, response, &mut harness.actions);
+    harness.layer.respond_to_key_query(harness.now, ID, response, &mut harness.actions);
     let packets = harness.take_packets();
     let bytes = packets[0].1.len();
     assert!(bytes <= 1_024 && bytes > 1_024 - 46, "{bytes}");
@@ -490,11 +426,7 @@ fn responses_are_relayed_according_to_relay_factor() {
 #[test]
 fn relayed_responses_are_forwarded_only_to_members() {
     let relay = |number, inner: &'static [u8]| {
-        Message::Relay(message::Relay {
-            address: address(number),
-            node: "m",
-            inner,
-        })
+        Message::Relay(message::Relay { address: address(number), node: "m", inner })
     };
     let mut harness = harness_with_peer();
     // The relayed message is a query response (type 5) with an empty body.
@@ -508,18 +440,11 @@ fn relayed_responses_are_forwarded_only_to_members() {
 #[test]
 fn outbound_queries_are_bounded() {
     let mut harness = harness_with_peer();
-    let long = Query {
-        payload: vec![0; 1_000],
-        ..own_query("q")
-    };
+    let long = Query { payload: vec![0; 1_000], ..own_query("q") };
     let now = harness.now;
     let request = harness.layer.send_query(now, &long, &mut harness.actions);
     assert_eq!(request, Err(SerfError::QueryTooLarge));
-    let mut send = || {
-        harness
-            .layer
-            .send_query(now, &own_query("q"), &mut harness.actions)
-    };
+    let mut send = || harness.layer.send_query(now, &own_query("q"), &mut harness.actions);
     for _ in 0..query::MAX_OUTBOUND_QUERIES {
         send().unwrap();
     }
@@ -529,15 +454,8 @@ fn outbound_queries_are_bounded() {
 #[test]
 fn node_filter_limits_query_recipients() {
     let mut harness = harness_with_peer();
-    let request = Query {
-        nodes: vec!["m".to_owned()],
-        acknowledge: true,
-        ..own_query("uptime")
-    };
-    harness
-        .layer
-        .send_query(harness.now, &request, &mut harness.actions)
-        .unwrap();
+    let request = Query { nodes: vec!["m".to_owned()], acknowledge: true, ..own_query("uptime") };
+    harness.layer.send_query(harness.now, &request, &mut harness.actions).unwrap();
     // The filter excludes the local node, so it does not acknowledge its own query.
     assert_eq!(harness.take_notices(), []);
     let broadcasts = harness.take_broadcasts();

@@ -42,10 +42,7 @@ fn address(number: u8) -> SocketAddr {
 }
 
 fn tags(pairs: &[(&str, &str)]) -> Tags {
-    pairs
-        .iter()
-        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-        .collect()
+    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
 impl Harness {
@@ -65,11 +62,7 @@ impl Harness {
             7,
             Time::ZERO,
         );
-        Self {
-            layer,
-            now: Time::from_secs(1),
-            actions: Actions::new(),
-        }
+        Self { layer, now: Time::from_secs(1), actions: Actions::new() }
     }
 
     /// Delivers a SWIM event to the layer.

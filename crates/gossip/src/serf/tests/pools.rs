@@ -80,15 +80,7 @@ impl Network {
         let (seed, now) = (u64::from(number), self.now);
         let swim = swim::SwimConfig::lan();
         let saved_state = SavedState::default();
-        let node = Serf::new(
-            config,
-            swim,
-            own,
-            Arc::new(AdmitAll),
-            &saved_state,
-            seed,
-            now,
-        );
+        let node = Serf::new(config, swim, own, Arc::new(AdmitAll), &saved_state, seed, now);
         self.nodes.insert(address(number), node.unwrap());
     }
 
@@ -106,18 +98,13 @@ impl Network {
         let outcome = node.handle(self.now, input, &mut actions);
         for (to, _, payload) in actions.packets() {
             let payload = payload.to_vec();
-            self.in_flight.push_back(InFlight {
-                from: at,
-                to,
-                payload,
-            });
+            self.in_flight.push_back(InFlight { from: at, to, payload });
         }
         self.notices.entry(at).or_default().extend(actions.notices);
         for request in actions.requests {
             match request {
                 StreamRequest::Ping { to, sequence, .. } if self.reaches(at, to) => {
-                    self.handle(at, Input::Swim(swim::Input::StreamAck { sequence }))
-                        .unwrap();
+                    self.handle(at, Input::Swim(swim::Input::StreamAck { sequence })).unwrap();
                 }
                 StreamRequest::Ping { .. } => {}
                 StreamRequest::PushPull { to, join } => self.exchange(at, to, join),
@@ -141,8 +128,7 @@ impl Network {
             for part in parts(&sent.payload) {
                 let message = Packet::decode(part).unwrap();
                 let from = sent.from;
-                self.handle(sent.to, Input::Swim(swim::Input::Packet { from, message }))
-                    .unwrap();
+                self.handle(sent.to, Input::Swim(swim::Input::Packet { from, message })).unwrap();
             }
         }
     }
@@ -164,11 +150,7 @@ impl Network {
             let Ok(StreamMessage::PushPull(remote)) = StreamMessage::decode(&bytes) else {
                 panic!("{bytes:?}");
             };
-            let input = Input::PushPull {
-                from: other,
-                remote,
-                ignore_old: false,
-            };
+            let input = Input::PushPull { from: other, remote, ignore_old: false };
             self.handle(at, input).unwrap();
         }
         self.deliver();
@@ -178,9 +160,7 @@ impl Network {
     fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
-            let next = (self.nodes.iter())
-                .map(|(address, node)| (node.deadline(), *address))
-                .min();
+            let next = (self.nodes.iter()).map(|(address, node)| (node.deadline(), *address)).min();
             let Some((due, at)) = next.filter(|(due, _)| *due <= end) else {
                 break;
             };
@@ -204,16 +184,7 @@ impl Network {
             .filter(|at| **at != address(of))
             .map(|at| {
                 // A node's number is the last byte of its IP address.
-                self.status(
-                    at.ip()
-                        .to_string()
-                        .rsplit('.')
-                        .next()
-                        .unwrap()
-                        .parse()
-                        .unwrap(),
-                    of,
-                )
+                self.status(at.ip().to_string().rsplit('.').next().unwrap().parse().unwrap(), of)
             })
             .collect()
     }
@@ -289,11 +260,7 @@ fn tag_changes_propagate() {
 #[test]
 fn event_is_delivered_once_to_every_member() {
     let mut network = Network::with_nodes(5);
-    let fire = Input::FireEvent {
-        name: "deploy".into(),
-        payload: b"v2".into(),
-        coalesce: false,
-    };
+    let fire = Input::FireEvent { name: "deploy".into(), payload: b"v2".into(), coalesce: false };
     let fired = network.feed(3, fire).unwrap();
     // Run long enough for periodic push/pulls, which carry the event too and must not cause a
     // second delivery.
@@ -316,32 +283,17 @@ fn event_is_delivered_once_to_every_member() {
     network.start(6);
     network.exchange(address(6), address(1), true);
     let notices = network.notices(6);
-    assert!(
-        notices
-            .iter()
-            .any(|notice| matches!(notice, Notice::Event(_))),
-        "{notices:?}"
-    );
+    assert!(notices.iter().any(|notice| matches!(notice, Notice::Event(_))), "{notices:?}");
 }
 
 /// Responds to the keyring query on every node that received one.
 fn respond_to_key_queries(network: &mut Network) {
     for number in 1..=5 {
-        for notice in network
-            .notices
-            .get(&address(number))
-            .cloned()
-            .unwrap_or_default()
-        {
+        for notice in network.notices.get(&address(number)).cloned().unwrap_or_default() {
             if let Notice::KeyRequest { query, .. } = notice {
-                let response = KeyResponse {
-                    success: true,
-                    message: name(number),
-                    ..KeyResponse::default()
-                };
-                network
-                    .feed(number, Input::RespondToKeyQuery { query, response })
-                    .unwrap();
+                let response =
+                    KeyResponse { success: true, message: name(number), ..KeyResponse::default() };
+                network.feed(number, Input::RespondToKeyQuery { query, response }).unwrap();
             }
         }
     }
@@ -385,12 +337,7 @@ fn graceful_leave_is_seen_by_all_members() {
     assert_eq!(notices.last(), Some(&Notice::LeftPool));
     assert!(network.nodes[&address(3)].has_left());
     assert_eq!(network.status(3, 3), Some(MemberStatus::Left));
-    assert!(
-        notices
-            .iter()
-            .all(|notice| !matches!(notice, Notice::Persist(_))),
-        "{notices:?}"
-    );
+    assert!(notices.iter().all(|notice| !matches!(notice, Notice::Persist(_))), "{notices:?}");
     network.nodes.remove(&address(3));
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Left); 3]);
@@ -488,10 +435,7 @@ fn force_leave_marks_failed_node_as_left() {
     network.nodes.remove(&address(2));
     network.advance(Duration::from_secs(60));
     network.notices.clear();
-    let force = |node: &str, prune| Input::ForceLeave {
-        node: node.into(),
-        prune,
-    };
+    let force = |node: &str, prune| Input::ForceLeave { node: node.into(), prune };
     // An unknown name changes no member.
     network.feed(1, force("nobody", false)).unwrap();
     network.feed(1, force("n2", false)).unwrap();
@@ -501,19 +445,13 @@ fn force_leave_marks_failed_node_as_left() {
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(2), [None; 3]);
     let n2 = name(2);
-    assert_eq!(
-        network.changes(4),
-        [(MemberChange::Left, n2.clone()), (MemberChange::Reaped, n2)]
-    );
+    assert_eq!(network.changes(4), [(MemberChange::Left, n2.clone()), (MemberChange::Reaped, n2)]);
 }
 
 #[test]
 fn live_node_refutes_force_leave() {
     let mut network = Network::with_nodes(4);
-    let force = Input::ForceLeave {
-        node: "n3".into(),
-        prune: true,
-    };
+    let force = Input::ForceLeave { node: "n3".into(), prune: true };
     network.feed(1, force).unwrap();
     assert_eq!(network.status(1, 3), Some(MemberStatus::Leaving));
     network.advance(Duration::from_secs(60));

@@ -17,9 +17,7 @@ fn remote_statuses() -> impl Strategy<Value = RemoteStatuses> {
     let name = proptest::sample::select(vec!["a", "b", "c", "d"]);
     let statuses = proptest::collection::btree_map(name, (0_u64..6, any::<bool>()), 0..4);
     statuses.prop_map(|statuses| RemoteStatuses {
-        statuses: (statuses.into_iter())
-            .map(|(name, (time, left))| (name, time, left))
-            .collect(),
+        statuses: (statuses.into_iter()).map(|(name, (time, left))| (name, time, left)).collect(),
     })
 }
 
@@ -32,21 +30,15 @@ fn merged(remotes: &[&RemoteStatuses]) -> Vec<Option<(MemberStatus, LamportTime)
     for reported in remotes {
         let left = reported.statuses.iter().filter(|(.., left)| *left);
         let state = PushPullState {
-            statuses: (reported.statuses.iter())
-                .map(|(name, time, _)| (*name, *time))
-                .collect(),
+            statuses: (reported.statuses.iter()).map(|(name, time, _)| (*name, *time)).collect(),
             left: left.map(|(name, ..)| *name).collect(),
             ..PushPullState::default()
         };
-        harness
-            .layer
-            .merge(harness.now, false, &state, &mut harness.actions);
+        harness.layer.merge(harness.now, false, &state, &mut harness.actions);
     }
     harness.join("c", 4);
     harness.join("d", 5);
-    ["a", "b", "c", "d"]
-        .map(|name| harness.status(name))
-        .to_vec()
+    ["a", "b", "c", "d"].map(|name| harness.status(name)).to_vec()
 }
 
 proptest! {

@@ -55,14 +55,7 @@ fn status_transitions_match_table() {
         (Leaving, Join(11), Alive, 11, true, None),
         (Leaving, Join(10), Leaving, 10, false, None),
         (Leaving, Die, Left, 10, false, Some(MemberChange::Left)),
-        (
-            Leaving,
-            Revive,
-            Alive,
-            10,
-            false,
-            Some(MemberChange::Joined),
-        ),
+        (Leaving, Revive, Alive, 10, false, Some(MemberChange::Joined)),
         (Left, Leave(11), Left, 11, true, None),
         (Left, Leave(10), Left, 10, false, None),
         (Left, Join(11), Left, 11, true, None),
@@ -86,10 +79,8 @@ fn status_transitions_match_table() {
         let row = format!("{before:?} {stimulus:?}");
         assert_eq!(harness.status("m"), Some((status, time)), "{row}");
         assert_eq!(!harness.take_broadcasts().is_empty(), rebroadcast, "{row}");
-        let expected: Vec<_> = notified
-            .map(|change| (change, "m".to_owned()))
-            .into_iter()
-            .collect();
+        let expected: Vec<_> =
+            notified.map(|change| (change, "m".to_owned())).into_iter().collect();
         assert_eq!(harness.changes(), expected, "{row}");
     }
 }
@@ -117,10 +108,7 @@ fn leave_intent_about_self_is_refuted() {
     harness.leave_intent("own", 500, false);
     assert_eq!(harness.status("own"), Some((Alive, 501)));
     let broadcasts = harness.take_broadcasts();
-    let join = message::Join {
-        time: 501,
-        node: "own",
-    };
+    let join = message::Join { time: 501, node: "own" };
     assert_eq!(broadcasts.len(), 1);
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Join(join)));
     // A delayed duplicate is stale.
@@ -156,11 +144,7 @@ fn force_leave_marks_a_failed_member_as_left() {
     layer.force_leave(harness.now, "m", false, actions).unwrap();
     assert_eq!(harness.status("m"), Some((Left, 11)));
     assert_eq!(harness.changes(), [(MemberChange::Left, "m".to_owned())]);
-    let leave = message::Leave {
-        time: 11,
-        node: "m",
-        prune: false,
-    };
+    let leave = message::Leave { time: 11, node: "m", prune: false };
     let broadcasts = harness.take_broadcasts();
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Leave(leave)));
 }
@@ -171,10 +155,7 @@ fn pruning_a_failed_member_removes_it_immediately() {
     harness.leave_intent("m", 11, true);
     assert_eq!(harness.status("m"), None);
     let m = "m".to_owned();
-    assert_eq!(
-        harness.changes(),
-        [(MemberChange::Left, m.clone()), (MemberChange::Reaped, m)]
-    );
+    assert_eq!(harness.changes(), [(MemberChange::Left, m.clone()), (MemberChange::Reaped, m)]);
     assert_eq!(harness.layer.to_forget.len(), 1);
     assert!(!harness.layer.members.has_address(address(2)));
 }
@@ -247,10 +228,7 @@ fn reconnects_only_to_failed_members() {
         std::mem::take(&mut harness.actions.requests)
     };
     let to = address(2);
-    assert_eq!(
-        attempts(Failed),
-        [StreamRequest::PushPull { to, join: true }]
-    );
+    assert_eq!(attempts(Failed), [StreamRequest::PushPull { to, join: true }]);
     assert_eq!(attempts(Left), []);
     assert_eq!(attempts(Alive), []);
 }
@@ -310,12 +288,7 @@ fn clocks_resume_after_restart() {
     harness.layer.finish_input(&mut harness.actions);
     assert_eq!(harness.take_notices(), []);
     // Events from before the restart are not delivered again.
-    let event = |time| message::Event {
-        time,
-        name: "deploy",
-        payload: b"",
-        coalesce: false,
-    };
+    let event = |time| message::Event { time, name: "deploy", payload: b"", coalesce: false };
     harness.receive(&Message::Event(event(6)));
     assert_eq!(harness.take_notices(), []);
     harness.receive(&Message::Event(event(7)));
@@ -343,10 +316,7 @@ fn name_conflict_is_reported_at_most_once_a_minute() {
     let mut harness = harness_with(Alive);
     let known = node("m", 2);
     let other = address(8);
-    let conflict = Event::Conflict {
-        known: &known,
-        other,
-    };
+    let conflict = Event::Conflict { known: &known, other };
     harness.event(conflict);
     harness.event(conflict);
     assert_eq!(harness.take_notices().len(), 1);
@@ -363,12 +333,7 @@ fn node_with_malformed_tags_is_rejected() {
     bad.meta = b"\xff\x81\xa1k".as_slice().into();
     let result = harness.layer.check_node(&bad, swim::SwimState::Alive);
     assert!(result.unwrap_err().0.contains("'bad' has invalid tags"));
-    assert_eq!(
-        harness
-            .layer
-            .check_node(&node("m", 2), swim::SwimState::Alive),
-        Ok(())
-    );
+    assert_eq!(harness.layer.check_node(&node("m", 2), swim::SwimState::Alive), Ok(()));
 }
 
 #[test]
@@ -422,9 +387,7 @@ fn local_node_refutes_a_push_pull_that_lists_it_as_left() {
         left: vec!["own"],
         ..PushPullState::default()
     };
-    harness
-        .layer
-        .merge(harness.now, true, &state, &mut harness.actions);
+    harness.layer.merge(harness.now, true, &state, &mut harness.actions);
     // Peers that learn of a leave through a push/pull add one to its time. They may thus have
     // recorded this leave at time 31, so the refutation uses time 32.
     assert_eq!(harness.status("own"), Some((Alive, 32)));
@@ -466,20 +429,13 @@ fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
 
 #[test]
 fn ignore_old_skips_events_from_before_the_join() {
-    let state = PushPullState {
-        event_time: 8,
-        events: vec![(6, "old", b"")],
-        ..PushPullState::default()
-    };
+    let state =
+        PushPullState { event_time: 8, events: vec![(6, "old", b"")], ..PushPullState::default() };
     let mut harness = Harness::new();
     harness.layer.ignore_old = true;
-    harness
-        .layer
-        .merge(harness.now, true, &state, &mut harness.actions);
+    harness.layer.merge(harness.now, true, &state, &mut harness.actions);
     assert_eq!(harness.take_notices(), []);
     let mut harness = Harness::new();
-    harness
-        .layer
-        .merge(harness.now, true, &state, &mut harness.actions);
+    harness.layer.merge(harness.now, true, &state, &mut harness.actions);
     assert_eq!(harness.take_notices().len(), 1);
 }

@@ -22,23 +22,16 @@ struct Recorded {
 /// Loads the recorded packets and streams from `tests/vectors/gossip`.
 fn load_vectors() -> Vec<Value> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/gossip");
-    [
-        "packets_plain",
-        "packets_encrypted",
-        "constructed",
-        "wan",
-        "hostile",
-        "streams_plain",
-    ]
-    .into_iter()
-    .flat_map(|name| {
-        let text = std::fs::read_to_string(directory.join(format!("{name}.json"))).unwrap();
-        let Value::Array(vectors) = serde_json::from_str(&text).unwrap() else {
-            panic!("{name} is not an array");
-        };
-        vectors
-    })
-    .collect()
+    ["packets_plain", "packets_encrypted", "constructed", "wan", "hostile", "streams_plain"]
+        .into_iter()
+        .flat_map(|name| {
+            let text = std::fs::read_to_string(directory.join(format!("{name}.json"))).unwrap();
+            let Value::Array(vectors) = serde_json::from_str(&text).unwrap() else {
+                panic!("{name} is not an array");
+            };
+            vectors
+        })
+        .collect()
 }
 
 fn unhex(text: &str) -> Vec<u8> {
@@ -88,9 +81,7 @@ fn collect_serf_messages<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>
         return collect_serf_messages(inner, found);
     }
     if let Some(parts) = tree.get("parts").and_then(Value::as_array) {
-        return parts
-            .iter()
-            .for_each(|part| collect_serf_messages(part, found));
+        return parts.iter().for_each(|part| collect_serf_messages(part, found));
     }
     found.push(tree.get("user"));
 }
@@ -104,9 +95,7 @@ fn recorded() -> Vec<Recorded> {
             continue;
         }
         let decoded = &vector["decoded"];
-        let plain = decoded["plain_hex"]
-            .as_str()
-            .unwrap_or(vector["hex"].as_str().unwrap());
+        let plain = decoded["plain_hex"].as_str().unwrap_or(vector["hex"].as_str().unwrap());
         if vector["label"].is_string() {
             continue;
         }
@@ -144,10 +133,7 @@ fn summarize(message: &Message<'_>) -> (&'static str, LamportTime, String) {
 fn recorded_messages_match_reference_decoder() {
     let recorded = recorded();
     assert!(recorded.len() > 100, "{}", recorded.len());
-    for Recorded {
-        id, bytes, decoded, ..
-    } in recorded
-    {
+    for Recorded { id, bytes, decoded, .. } in recorded {
         if id == "hostile/h-event-giant" {
             assert!(Message::decode(&bytes).is_err());
             continue;
@@ -180,14 +166,7 @@ fn captured_messages_reencode_identically() {
         assert_eq!(reencoded, recorded.bytes, "{}: {message:?}", recorded.id);
         kinds.insert(summarize(&message).0);
     }
-    let all = [
-        "join",
-        "leave",
-        "query",
-        "queryResponse",
-        "relay",
-        "userEvent",
-    ];
+    let all = ["join", "leave", "query", "queryResponse", "relay", "userEvent"];
     assert!(kinds.iter().eq(all.iter()), "{kinds:?}");
 }
 
@@ -203,11 +182,7 @@ fn recorded_states_match_reference_decoder() {
         }
         let bytes = unhex(vector["hex"].as_str().unwrap());
         // Type 9 is a compressed message.
-        let plain = if bytes[0] == 9 {
-            inflate(&bytes[1..])
-        } else {
-            bytes
-        };
+        let plain = if bytes[0] == 9 { inflate(&bytes[1..]) } else { bytes };
         let length = tree["header"]["UserStateLen"].as_u64().unwrap();
         let length = usize::try_from(length).unwrap();
         let id = &vector["id"];
@@ -224,10 +199,7 @@ fn recorded_states_match_reference_decoder() {
         assert_eq!(left, parsed.left, "{id}");
         let slots = state["Events"]["non_nil"].as_array();
         let events = slots.map_or(0, |slots| {
-            slots
-                .iter()
-                .map(|slot| slot["Events"].as_array().map_or(0, Vec::len))
-                .sum()
+            slots.iter().map(|slot| slot["Events"].as_array().map_or(0, Vec::len)).sum()
         });
         assert_eq!(events, parsed.events.len(), "{id}: {}", state["Events"]);
         count += 1;
@@ -243,10 +215,7 @@ fn hostile_recorded_messages_are_harmless() {
     }
     // One of the messages has an absurdly large Lamport time, which must not advance the clock.
     assert!(harness.layer.event_clock.time() < 1 << 32);
-    assert_eq!(
-        harness.status("own").map(|(status, _)| status),
-        Some(MemberStatus::Alive)
-    );
+    assert_eq!(harness.status("own").map(|(status, _)| status), Some(MemberStatus::Alive));
     // Some queries ask for responses to be sent to addresses of non-members. No such response may
     // be sent.
     assert_eq!(harness.take_packets(), []);

@@ -46,10 +46,7 @@ struct Replies {
 
 /// Returns replies in which the given nodes nack and all other nodes stay silent.
 fn nacks(nacks: &'static [&'static str]) -> Replies {
-    Replies {
-        nacks,
-        ..Replies::default()
-    }
+    Replies { nacks, ..Replies::default() }
 }
 
 impl Fixture {
@@ -60,10 +57,7 @@ impl Fixture {
     /// Delivers a request to ping `x`. If `from_probe` is true, it comes from a regular probe by
     /// node `c`. Otherwise it comes from another fast prober and has no source.
     fn receive_indirect_ping(&mut self, from_probe: bool) {
-        let source = PingSource {
-            address: address_of("c"),
-            node: "c",
-        };
+        let source = PingSource { address: address_of("c"), node: "c" };
         self.receive(Message::IndirectPing(IndirectPing {
             sequence: 1,
             target: address_of("x"),
@@ -116,10 +110,7 @@ fn node_that_most_probers_cannot_reach_is_unreachable_after_600_ms_but_stays_ali
     assert!(fixture.run(SECOND * 59 / 100, nacks(&["a"])).is_empty());
     assert_eq!(fixture.run(SECOND / 100, nacks(&["a"])), ["unreachable x"]);
     assert_eq!(fixture.state("x"), Some((SwimState::Alive, 1)));
-    assert!(
-        fixture.advance(SECOND * 5).is_empty(),
-        "the probe round is over"
-    );
+    assert!(fixture.advance(SECOND * 5).is_empty(), "the probe round is over");
 }
 
 #[test]
@@ -148,10 +139,7 @@ fn node_is_unreachable_only_if_a_majority_of_probers_cannot_reach_it() {
         fixture.receive_indirect_ping(true);
         let events = fixture.run(SECOND * 5, replies);
         assert_eq!(events.len(), event_count, "{probers:?} {:?}", replies.nacks);
-        assert!(
-            fixture.advance(SECOND).is_empty(),
-            "the probe round is over"
-        );
+        assert!(fixture.advance(SECOND).is_empty(), "the probe round is over");
     }
 }
 

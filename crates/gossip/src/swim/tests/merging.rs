@@ -32,10 +32,7 @@ fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
     // The fixture sends these bytes as the state of the layer above.
     assert_eq!(fixture.delegate.merged, [b"above"]);
     let broadcasts = fixture.take_broadcasts();
-    assert!(
-        broadcasts.contains(&"suspect b 1 own".to_owned()),
-        "{broadcasts:?}"
-    );
+    assert!(broadcasts.contains(&"suspect b 1 own".to_owned()), "{broadcasts:?}");
 }
 
 #[test]
@@ -45,10 +42,7 @@ fn node_that_is_not_admitted_makes_a_join_fail_but_not_a_periodic_push_pull() {
     fixture.delegate.rejected_name = Some("b");
     // The first argument says whether the push/pull is a join.
     let error = fixture.exchange(true, &remote).unwrap_err();
-    assert_eq!(
-        error,
-        SwimError::Rejected(AdmissionError("b is not admitted".to_owned()))
-    );
+    assert_eq!(error, SwimError::Rejected(AdmissionError("b is not admitted".to_owned())));
     assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (1, 0));
     fixture.exchange(false, &remote).unwrap();
     assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (2, 1));
@@ -99,26 +93,17 @@ fn push_pull_contains_all_nodes_or_none() {
     // State 0 is alive and 2 is dead.
     for (include_nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
         let mut out = Vec::new();
-        fixture
-            .swim
-            .write_push_pull(true, include_nodes, &mut fixture.delegate, &mut out);
+        fixture.swim.write_push_pull(true, include_nodes, &mut fixture.delegate, &mut out);
         let Ok(crate::wire::StreamMessage::PushPull(written)) =
             crate::wire::StreamMessage::decode(&out)
         else {
             panic!("{out:?} is not a push/pull");
         };
         assert!(written.join);
-        let found: Vec<_> = written
-            .nodes
-            .iter()
-            .map(|node| (node.name, node.state))
-            .collect();
+        let found: Vec<_> = written.nodes.iter().map(|node| (node.name, node.state)).collect();
         assert_eq!(found, expected);
         // The test delegate writes its state as the byte 9 and the `join` flag.
-        assert_eq!(
-            written.user_state,
-            if include_nodes { &[9, 1][..] } else { &[] }
-        );
+        assert_eq!(written.user_state, if include_nodes { &[9, 1][..] } else { &[] });
     }
 }
 
@@ -132,10 +117,7 @@ fn periodic_push_pulls_go_only_to_alive_nodes() {
     for _ in 0..100 {
         let (name, sequence) = fixture.next_ping();
         assert_eq!(&*name, "a");
-        fixture.receive(Message::Ack(crate::wire::Ack {
-            sequence,
-            payload: &[],
-        }));
+        fixture.receive(Message::Ack(crate::wire::Ack { sequence, payload: &[] }));
         for request in std::mem::take(&mut fixture.actions.requests) {
             let to = address_of("a");
             assert_eq!(request, StreamRequest::PushPull { to, join: false });
@@ -160,17 +142,10 @@ fn gossip_goes_to_three_nodes_until_queue_is_empty() {
     let first = gossip(&mut fixture);
     assert_eq!(first.len(), 3, "{first:?}");
     for (_, checksum, texts) in &first {
-        assert!(
-            checksum,
-            "packets to members with protocol version 5 have a checksum"
-        );
+        assert!(checksum, "packets to members with protocol version 5 have a checksum");
         assert_eq!(texts, &["alive a 2"]);
     }
-    assert_eq!(
-        gossip(&mut fixture).len(),
-        1,
-        "the message is transmitted four times in all"
-    );
+    assert_eq!(gossip(&mut fixture).len(), 1, "the message is transmitted four times in all");
     assert_eq!(gossip(&mut fixture).len(), 0);
 }
 
@@ -183,10 +158,7 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
     // Queues a broadcast and ticks at `after` seconds. Returns the addresses that were sent to.
     let mut recipients_at = |after: u64| {
         fixture.now = Duration::from_secs(after);
-        fixture
-            .delegate
-            .broadcasts
-            .push(None, b"\x08news".as_slice().into());
+        fixture.delegate.broadcasts.push(None, b"\x08news".as_slice().into());
         fixture.handle(Input::Tick).unwrap();
         fixture.delegate.broadcasts.prune(0);
         fixture.sent().iter().map(|sent| sent.0).collect::<Vec<_>>()
@@ -201,18 +173,12 @@ fn delegate_broadcasts_follow_swim_broadcasts() {
     let mut fixture = Fixture::with_peers(&["a"]);
     fixture.receive(Message::Suspect(accusation("a", 1, "b")));
     // Type 8 is a message of the layer above. The two bytes after it are its content.
-    fixture
-        .delegate
-        .broadcasts
-        .push(None, b"\x08\x03\x80".as_slice().into());
+    fixture.delegate.broadcasts.push(None, b"\x08\x03\x80".as_slice().into());
     fixture.now = fixture.swim.schedule.gossip;
     fixture.handle(Input::Tick).unwrap();
     let sent = fixture.sent();
     let expected = ["suspect a 1 b".to_owned(), "user [3, 128]".to_owned()];
-    assert!(
-        sent.iter().any(|(_, _, texts)| *texts == expected),
-        "{sent:?}"
-    );
+    assert!(sent.iter().any(|(_, _, texts)| *texts == expected), "{sent:?}");
 }
 
 #[test]

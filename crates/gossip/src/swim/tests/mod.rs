@@ -44,9 +44,7 @@ impl Delegate for RecordingDelegate {
     }
 
     fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError> {
-        nodes
-            .iter()
-            .try_for_each(|(node, _)| self.check(&node.name))
+        nodes.iter().try_for_each(|(node, _)| self.check(&node.name))
     }
 
     fn on_event(&mut self, _now: Time, event: Event<'_>, _actions: &mut Actions) {
@@ -57,17 +55,13 @@ impl Delegate for RecordingDelegate {
             Event::Left(node) => format!("left {}", node.name),
             Event::Updated(node) => format!("updated {}", node.name),
             Event::Conflict { known, other } => format!("conflict {} {other}", known.name),
-            Event::RoundTrip {
-                node,
-                time,
-                payload,
-            } => format!("round trip {} {time:?} {payload:?}", node.name),
+            Event::RoundTrip { node, time, payload } => {
+                format!("round trip {} {time:?} {payload:?}", node.name)
+            }
             Event::User { from, bytes } => format!("user {from} {bytes:?}"),
-            Event::Rejected {
-                node,
-                address,
-                reason: error,
-            } => format!("refused {node} {address}: {error}"),
+            Event::Rejected { node, address, reason: error } => {
+                format!("refused {node} {address}: {error}")
+            }
             Event::LeaveBroadcastDone => "leave spread".to_owned(),
         });
     }
@@ -108,30 +102,15 @@ fn address_of(name: &str) -> SocketAddr {
 }
 
 fn node(name: &str) -> Node {
-    Node {
-        name: name.into(),
-        address: address_of(name),
-        meta: [].into(),
-        versions: Versions::OWN,
-    }
+    Node { name: name.into(), address: address_of(name), meta: [].into(), versions: Versions::OWN }
 }
 
 fn alive(name: &str, incarnation: u32) -> Alive<'_> {
-    Alive {
-        incarnation,
-        node: name,
-        address: address_of(name),
-        meta: &[],
-        versions: Versions::OWN,
-    }
+    Alive { incarnation, node: name, address: address_of(name), meta: &[], versions: Versions::OWN }
 }
 
 fn accusation<'a>(node: &'a str, incarnation: u32, from: &'a str) -> Accusation<'a> {
-    Accusation {
-        incarnation,
-        node,
-        from,
-    }
+    Accusation { incarnation, node, from }
 }
 
 /// Splits a packet's payload into its messages.
@@ -163,10 +142,7 @@ fn describe(bytes: &[u8]) -> Result<String, MessageError> {
         Message::Ack(ack) => format!("ack {} {:?}", ack.sequence, ack.payload),
         Message::Nack { sequence } => format!("nack {sequence}"),
         Message::Suspect(claim) => {
-            format!(
-                "suspect {} {} {}",
-                claim.node, claim.incarnation, claim.from
-            )
+            format!("suspect {} {} {}", claim.node, claim.incarnation, claim.from)
         }
         Message::Dead(claim) => format!("dead {} {} {}", claim.node, claim.incarnation, claim.from),
         Message::Alive(alive) => format!("alive {} {}", alive.node, alive.incarnation),
@@ -215,21 +191,15 @@ impl Fixture {
 
     /// Delivers a push/pull that lists `nodes`, each as its name, incarnation and state.
     fn exchange(&mut self, join: bool, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
-        let nodes = nodes
-            .iter()
-            .map(|&(name, incarnation, state)| PushPullNode {
-                name,
-                address: address_of(name),
-                meta: &[],
-                incarnation,
-                state: state as u8,
-                versions: Versions::OWN,
-            });
-        let remote = PushPull {
-            join,
-            nodes: nodes.collect(),
-            user_state: b"above",
-        };
+        let nodes = nodes.iter().map(|&(name, incarnation, state)| PushPullNode {
+            name,
+            address: address_of(name),
+            meta: &[],
+            incarnation,
+            state: state as u8,
+            versions: Versions::OWN,
+        });
+        let remote = PushPull { join, nodes: nodes.collect(), user_state: b"above" };
         let from = address_of("z");
         self.handle(Input::PushPull { from, remote })
     }
@@ -265,9 +235,7 @@ impl Fixture {
         let packets = self.actions.packets();
         let sent = packets.map(|(to, checksum, payload)| {
             assert!(payload.len() <= 1_400);
-            let texts = parts(payload)
-                .into_iter()
-                .map(|part| describe(part).unwrap());
+            let texts = parts(payload).into_iter().map(|part| describe(part).unwrap());
             (to, checksum, texts.collect())
         });
         let sent = sent.collect();
@@ -285,19 +253,14 @@ impl Fixture {
         if lengths.is_empty() {
             return Vec::new();
         }
-        let mut texts: Vec<_> = parts(&packet)
-            .into_iter()
-            .map(|p| describe(p).unwrap())
-            .collect();
+        let mut texts: Vec<_> = parts(&packet).into_iter().map(|p| describe(p).unwrap()).collect();
         texts.sort();
         texts
     }
 
     /// Returns the state and incarnation of the node `name`.
     fn state(&self, name: &str) -> Option<(SwimState, u32)> {
-        self.swim
-            .find(name)
-            .map(|(_, state, incarnation)| (state, incarnation))
+        self.swim.find(name).map(|(_, state, incarnation)| (state, incarnation))
     }
 
     /// Takes the events that the delegate has recorded since the last call.

@@ -7,10 +7,7 @@ const OTHER_ADDRESS: &str = "10.0.0.99:8301";
 
 /// Builds an alive message for node `a` from a different address.
 fn moved(incarnation: u32) -> Message<'static> {
-    Message::Alive(Alive {
-        address: OTHER_ADDRESS.parse().unwrap(),
-        ..alive("a", incarnation)
-    })
+    Message::Alive(Alive { address: OTHER_ADDRESS.parse().unwrap(), ..alive("a", incarnation) })
 }
 
 impl Fixture {
@@ -43,9 +40,7 @@ fn moved_node_is_accepted_when_its_old_address_refuses_the_tcp_ping() {
     // A suspect message is sent to the new address, so that the moved node raises its incarnation
     // above any stale gossip about its old address.
     let sent = fixture.sent();
-    let accused = sent
-        .iter()
-        .find(|(to, ..)| *to == OTHER_ADDRESS.parse().unwrap());
+    let accused = sent.iter().find(|(to, ..)| *to == OTHER_ADDRESS.parse().unwrap());
     assert_eq!(accused.unwrap().2[0], "suspect a 1 own");
 }
 
@@ -70,9 +65,8 @@ fn duplicate_name_is_rejected_and_both_sides_are_notified_once_a_minute() {
         fixture.handle(Input::StreamAck { sequence }).unwrap();
         assert_eq!(fixture.state("a"), Some((SwimState::Alive, 1)));
         assert_eq!(fixture.address("a"), address_of("a"));
-        let reported: Vec<_> = (fixture.sent().into_iter())
-            .map(|(to, _, texts)| (to, texts[0].clone()))
-            .collect();
+        let reported: Vec<_> =
+            (fixture.sent().into_iter()).map(|(to, _, texts)| (to, texts[0].clone())).collect();
         (fixture.events(), reported)
     };
     let (events, reported) = reject_claim(&mut fixture);
@@ -107,11 +101,7 @@ fn rejected_claimant_gets_the_name_when_the_holder_stops_responding() {
             assert_eq!(fixture.address("a"), address_of("a"));
             fixture.advance(Duration::from_secs(30));
         }
-        assert_eq!(
-            fixture.address("a"),
-            OTHER_ADDRESS.parse().unwrap(),
-            "{kind}"
-        );
+        assert_eq!(fixture.address("a"), OTHER_ADDRESS.parse().unwrap(), "{kind}");
         assert!(!fixture.swim.rejected_name_claim("a", [10, 0, 0, 99].into()));
     }
 }
@@ -143,19 +133,13 @@ fn node_detects_that_peers_list_its_name_at_another_address() {
             state: SwimState::Alive as u8,
             versions: Versions::OWN,
         };
-        let remote = PushPull {
-            join: false,
-            nodes: vec![own],
-            user_state: &[],
-        };
+        let remote = PushPull { join: false, nodes: vec![own], user_state: &[] };
         let from = address_of("a");
         fixture.handle(Input::PushPull { from, remote }).unwrap();
         fixture.swim.is_displaced()
     };
     assert!(is_displaced_after_push_pull(OTHER_ADDRESS));
-    assert!(!is_displaced_after_push_pull(
-        &address_of("own").to_string()
-    ));
+    assert!(!is_displaced_after_push_pull(&address_of("own").to_string()));
 }
 
 #[test]

@@ -53,11 +53,7 @@ fn sides() -> impl Strategy<Value = Vec<Side>> {
 /// incarnation. The kinds are (A)live, (S)uspect, (D)ead and (L)eave.
 fn any_update() -> impl Strategy<Value = (char, &'static str, u32)> {
     let names = prop::sample::select(vec!["a", "b", "c", "own", "new"]);
-    (
-        prop::sample::select(vec!['A', 'S', 'D', 'L']),
-        names,
-        0_u32..9,
-    )
+    (prop::sample::select(vec!['A', 'S', 'D', 'L']), names, 0_u32..9)
 }
 
 proptest! {
@@ -133,11 +129,8 @@ proptest! {
 /// Runs a push/pull in which both sides write their state before either merges.
 fn exchange(one: &mut Fixture, other: &mut Fixture) {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    one.swim
-        .write_push_pull(false, true, &mut one.delegate, &mut ours);
-    other
-        .swim
-        .write_push_pull(false, true, &mut other.delegate, &mut theirs);
+    one.swim.write_push_pull(false, true, &mut one.delegate, &mut ours);
+    other.swim.write_push_pull(false, true, &mut other.delegate, &mut theirs);
     for (fixture, bytes) in [(one, theirs), (other, ours)] {
         let decoded = crate::wire::StreamMessage::decode(&bytes);
         let Ok(crate::wire::StreamMessage::PushPull(mut remote)) = decoded else {

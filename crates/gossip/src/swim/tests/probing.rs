@@ -13,10 +13,7 @@ fn ack(sequence: u32) -> Message<'static> {
 }
 
 fn source(name: &str) -> PingSource<'_> {
-    PingSource {
-        address: address_of(name),
-        node: name,
-    }
+    PingSource { address: address_of(name), node: name }
 }
 
 #[test]
@@ -24,10 +21,7 @@ fn ack_reports_round_trip_and_improves_health() {
     let mut fixture = Fixture::with_peers(&["a"]);
     fixture.swim.degrade_health(3);
     let (name, sequence) = fixture.next_ping();
-    assert_eq!(
-        fixture.sent(),
-        [(address_of("a"), false, vec!["ping a".to_owned()])]
-    );
+    assert_eq!(fixture.sent(), [(address_of("a"), false, vec!["ping a".to_owned()])]);
     fixture.now += Duration::from_millis(20);
     // An ack with another sequence number is ignored, and so is the duplicate of the right ack.
     fixture.receive(ack(sequence.wrapping_add(1)));
@@ -46,16 +40,10 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     fixture.sent();
     let sent = fixture.advance(Duration::from_millis(500));
     let request_text = format!("ask {name} {} true", address_of(&name));
-    let requests: Vec<_> = sent
-        .iter()
-        .filter(|(_, _, texts)| texts.contains(&request_text))
-        .collect();
+    let requests: Vec<_> =
+        sent.iter().filter(|(_, _, texts)| texts.contains(&request_text)).collect();
     assert_eq!(requests.len(), 3, "{sent:?}");
-    assert!(
-        requests
-            .iter()
-            .all(|(to, checksum, _)| *to != address_of(&name) && !checksum)
-    );
+    assert!(requests.iter().all(|(to, checksum, _)| *to != address_of(&name) && !checksum));
     // `Fixture::sent` discarded the TCP ping request along with the packets, so repeat the run to
     // see that request.
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
@@ -69,10 +57,7 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
         deadline: fixture.swim.probes.next,
     };
     assert_eq!(fixture.actions.requests, [request]);
-    assert_eq!(
-        fixture.swim.probes.next,
-        fixture.now + Duration::from_millis(500)
-    );
+    assert_eq!(fixture.swim.probes.next, fixture.now + Duration::from_millis(500));
 }
 
 /// Several consecutive probes that are acked only over TCP trigger a warning that UDP is blocked. A
@@ -107,11 +92,7 @@ fn isolation_is_detected_before_any_node_is_declared_dead() {
         fixture.receive(ack(sequence));
         assert!(!fixture.swim.is_isolated(fixture.now));
     }
-    while fixture
-        .swim
-        .nodes()
-        .all(|(_, state)| state != SwimState::Dead)
-    {
+    while fixture.swim.nodes().all(|(_, state)| state != SwimState::Dead) {
         fixture.next_ping();
     }
     assert!(fixture.swim.is_isolated(fixture.now));
@@ -126,10 +107,7 @@ fn peers_with_protocol_version_2_get_no_tcp_ping_or_nack_request() {
     for name in ["a", "b"] {
         // The second number is the maximum version of memberlist that the node supports.
         let versions = Versions([1, 2, 2, 2, 5, 4]);
-        fixture.receive(Message::Alive(Alive {
-            versions,
-            ..alive(name, 1)
-        }));
+        fixture.receive(Message::Alive(Alive { versions, ..alive(name, 1) }));
     }
     fixture.swim.queue.prune(0);
     let (name, _) = fixture.next_ping();
@@ -138,12 +116,7 @@ fn peers_with_protocol_version_2_get_no_tcp_ping_or_nack_request() {
     fixture.handle(Input::Tick).unwrap();
     assert_eq!(fixture.actions.requests, []);
     let expected = format!("ask {name} {} false", address_of(&name));
-    assert!(
-        fixture
-            .sent()
-            .iter()
-            .any(|(_, _, texts)| *texts == [expected.as_str()])
-    );
+    assert!(fixture.sent().iter().any(|(_, _, texts)| *texts == [expected.as_str()]));
 }
 
 #[test]
@@ -165,9 +138,7 @@ fn refused_connection_causes_immediate_suspicion() {
     let (name, sequence) = fixture.next_ping();
     fixture.advance(Duration::from_millis(500));
     let stray = sequence.wrapping_add(1);
-    fixture
-        .handle(Input::StreamRefused { sequence: stray })
-        .unwrap();
+    fixture.handle(Input::StreamRefused { sequence: stray }).unwrap();
     assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
@@ -196,11 +167,7 @@ fn late_ack_prevents_suspicion() {
         fixture.advance(Duration::from_millis(1));
         assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
         assert_eq!(fixture.swim.health_score(), 0);
-        assert_eq!(
-            fixture.events(),
-            Vec::<String>::new(),
-            "only direct acks report a round trip"
-        );
+        assert_eq!(fixture.events(), Vec::<String>::new(), "only direct acks report a round trip");
     }
 }
 
@@ -214,9 +181,7 @@ fn missing_nacks_worsen_health_score() {
         // number.
         fixture.receive(Message::Nack { sequence });
         fixture.advance(Duration::from_millis(600));
-        fixture.receive(Message::Nack {
-            sequence: sequence.wrapping_add(9),
-        });
+        fixture.receive(Message::Nack { sequence: sequence.wrapping_add(9) });
         for _ in 0..nacks {
             fixture.receive(Message::Nack { sequence });
         }
@@ -232,10 +197,7 @@ fn health_score_is_capped_and_scales_probe_interval() {
     fixture.swim.degrade_health(100);
     assert_eq!(fixture.swim.health_score(), 7);
     fixture.next_ping();
-    assert_eq!(
-        fixture.swim.probes.next.saturating_sub(fixture.now),
-        Duration::from_secs(8)
-    );
+    assert_eq!(fixture.swim.probes.next.saturating_sub(fixture.now), Duration::from_secs(8));
 }
 
 #[test]
@@ -254,11 +216,7 @@ fn ping_is_acked_only_if_it_names_this_node_or_no_node() {
     for (name, acked) in [("own", true), ("", true), ("a", false)] {
         let mut fixture = Fixture::with_peers(&["a"]);
         fixture.delegate.payload = vec![1, 2];
-        let ping = Ping {
-            sequence: 9,
-            node: name,
-            source: None,
-        };
+        let ping = Ping { sequence: 9, node: name, source: None };
         fixture.receive_from(from, Message::Ping(ping));
         let expected = acked.then(|| (from, false, vec!["ack 9 [1, 2]".to_owned()]));
         assert_eq!(fixture.sent(), Vec::from_iter(expected), "{name:?}");
@@ -268,10 +226,8 @@ fn ping_is_acked_only_if_it_names_this_node_or_no_node() {
 #[test]
 fn acks_go_to_a_member_or_the_packet_origin() {
     let from = "192.0.2.1:99".parse().unwrap();
-    let spoofed_source = Some(PingSource {
-        address: "198.51.100.7:53".parse().unwrap(),
-        node: "a",
-    });
+    let spoofed_source =
+        Some(PingSource { address: "198.51.100.7:53".parse().unwrap(), node: "a" });
     for (source, expected) in [
         (None, from),
         (Some(source("a")), address_of("a")),
@@ -281,11 +237,7 @@ fn acks_go_to_a_member_or_the_packet_origin() {
     ] {
         let mut fixture = Fixture::with_peers(&["a"]);
         fixture.receive(Message::Alive(alive("b", 1)));
-        let ping = Ping {
-            sequence: 9,
-            node: "own",
-            source,
-        };
+        let ping = Ping { sequence: 9, node: "own", source };
         fixture.receive_from(from, Message::Ping(ping));
         let mut texts = vec!["ack 9 []".to_owned()];
         // Broadcasts are piggybacked on the ack only if it goes to a member.
@@ -309,10 +261,7 @@ fn indirect_ping(sequence: u32, node: &str, nack: bool) -> Message<'_> {
 fn indirect_ping_ack_is_relayed() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
     fixture.receive(indirect_ping(77, "b", true));
-    assert_eq!(
-        fixture.sent(),
-        [(address_of("b"), false, vec!["ping b".to_owned()])]
-    );
+    assert_eq!(fixture.sent(), [(address_of("b"), false, vec!["ping b".to_owned()])]);
     let sequence = fixture.swim.probes.sequence;
     assert_ne!(sequence, 77);
     fixture.receive(ack(sequence));
@@ -354,9 +303,7 @@ fn relayed_pings_are_bounded_and_evict_the_oldest() {
     fixture.receive(ack(first.wrapping_add(1)));
     assert_eq!(fixture.sent().len(), 1);
     let sent = fixture.advance(Duration::from_millis(500));
-    let nacks = sent
-        .iter()
-        .filter(|(_, _, texts)| texts[0].starts_with("nack"));
+    let nacks = sent.iter().filter(|(_, _, texts)| texts[0].starts_with("nack"));
     assert_eq!(nacks.count(), 1_023);
     assert_eq!(fixture.swim.probes.relayed_count(), 0);
 }
@@ -374,18 +321,12 @@ fn invalid_addresses_are_not_pinged() {
             source: None,
         }));
     }
-    assert_eq!(
-        (fixture.sent(), fixture.swim.probes.relayed_count()),
-        (vec![], 0)
-    );
+    assert_eq!((fixture.sent(), fixture.swim.probes.relayed_count()), (vec![], 0));
 }
 
 #[test]
 fn no_indirect_pings_are_sent_if_the_probe_timeout_equals_the_interval() {
-    let config = SwimConfig {
-        probe_timeout: Duration::from_secs(1),
-        ..SwimConfig::lan()
-    };
+    let config = SwimConfig { probe_timeout: Duration::from_secs(1), ..SwimConfig::lan() };
     let mut fixture = Fixture::configured(config, &["a", "b"]);
     let (name, _) = fixture.next_ping();
     fixture.sent();

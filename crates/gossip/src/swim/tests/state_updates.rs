@@ -86,10 +86,7 @@ fn events_report_liveness_and_meta_but_not_suspicion() {
     apply_update(&mut fixture, 'A', "a", 1);
     apply_update(&mut fixture, 'S', "a", 1);
     apply_update(&mut fixture, 'A', "a", 2);
-    let changed = Alive {
-        meta: b"new",
-        ..alive("a", 3)
-    };
+    let changed = Alive { meta: b"new", ..alive("a", 3) };
     fixture.receive(Message::Alive(changed));
     apply_update(&mut fixture, 'D', "a", 3);
     apply_update(&mut fixture, 'A', "a", 4);
@@ -127,11 +124,7 @@ fn false_claims_about_self_are_refuted() {
         let refuted = expected != 1;
         assert_eq!(fixture.swim.health_score(), u32::from(refuted));
         let broadcasts = refuted.then(|| format!("alive own {expected}"));
-        assert_eq!(
-            fixture.take_broadcasts(),
-            Vec::from_iter(broadcasts),
-            "{kind} {incarnation}"
-        );
+        assert_eq!(fixture.take_broadcasts(), Vec::from_iter(broadcasts), "{kind} {incarnation}");
         assert_eq!(fixture.events(), Vec::<String>::new());
     }
 }
@@ -139,10 +132,7 @@ fn false_claims_about_self_are_refuted() {
 #[test]
 fn different_meta_at_same_incarnation_is_refuted() {
     let mut fixture = Fixture::with_peers(&["a"]);
-    let other = Alive {
-        meta: b"old",
-        ..alive("own", 1)
-    };
+    let other = Alive { meta: b"old", ..alive("own", 1) };
     fixture.receive(Message::Alive(other));
     assert_eq!(fixture.take_broadcasts(), ["alive own 2"]);
     assert!(fixture.swim.own().meta.is_empty());
@@ -157,10 +147,7 @@ fn every_claim_that_peers_accept_is_refuted() {
             // The peer accepts the claim about the node it knows as `own2`.
             apply_update(&mut other, kind, "own2", claimed);
             assert_eq!(other.state("own2").unwrap().1, claimed, "{kind}");
-            let claim = Alive {
-                meta: b"another",
-                ..alive("own", claimed)
-            };
+            let claim = Alive { meta: b"another", ..alive("own", claimed) };
             match kind {
                 'A' => accused.receive(Message::Alive(claim)),
                 _ => apply_update(&mut accused, kind, "own", claimed),
@@ -211,10 +198,7 @@ fn own_incarnation_saturates() {
 #[test]
 fn own_name_at_other_address_is_a_conflict_without_refutation() {
     let mut fixture = Fixture::with_peers(&["a"]);
-    let other = Alive {
-        address: "10.0.0.99:8301".parse().unwrap(),
-        ..alive("own", 9)
-    };
+    let other = Alive { address: "10.0.0.99:8301".parse().unwrap(), ..alive("own", 9) };
     fixture.receive(Message::Alive(other));
     assert_eq!(fixture.events(), ["conflict own 10.0.0.99:8301"]);
     assert_eq!(
@@ -226,10 +210,7 @@ fn own_name_at_other_address_is_a_conflict_without_refutation() {
 #[test]
 fn port_0_in_an_alive_message_is_replaced_by_the_local_port() {
     let mut fixture = Fixture::with_peers(&["b"]);
-    let old = Alive {
-        address: "10.0.0.1:0".parse().unwrap(),
-        ..alive("a", 1)
-    };
+    let old = Alive { address: "10.0.0.1:0".parse().unwrap(), ..alive("a", 1) };
     fixture.receive(Message::Alive(old));
     assert_eq!(fixture.swim.find("a").unwrap().0.address, address_of("a"));
 }
@@ -240,44 +221,17 @@ fn invalid_alive_messages_are_ignored() {
     let base = alive("a", 1);
     let bad = [
         Alive { node: "", ..base },
-        Alive {
-            node: &long_name,
-            ..base
-        },
-        Alive {
-            meta: &[0; 513],
-            ..base
-        },
+        Alive { node: &long_name, ..base },
+        Alive { meta: &[0; 513], ..base },
         // The first two versions are the minimum and maximum of memberlist. They must form a range
         // that starts at 1 or above.
-        Alive {
-            versions: Versions([0, 5, 2, 2, 5, 4]),
-            ..base
-        },
-        Alive {
-            versions: Versions([1, 0, 2, 2, 5, 4]),
-            ..base
-        },
-        Alive {
-            versions: Versions([3, 2, 2, 2, 5, 4]),
-            ..base
-        },
-        Alive {
-            address: "0.0.0.0:8301".parse().unwrap(),
-            ..base
-        },
-        Alive {
-            address: "[::]:8301".parse().unwrap(),
-            ..base
-        },
-        Alive {
-            address: "224.0.0.1:8301".parse().unwrap(),
-            ..base
-        },
-        Alive {
-            address: "255.255.255.255:8301".parse().unwrap(),
-            ..base
-        },
+        Alive { versions: Versions([0, 5, 2, 2, 5, 4]), ..base },
+        Alive { versions: Versions([1, 0, 2, 2, 5, 4]), ..base },
+        Alive { versions: Versions([3, 2, 2, 2, 5, 4]), ..base },
+        Alive { address: "0.0.0.0:8301".parse().unwrap(), ..base },
+        Alive { address: "[::]:8301".parse().unwrap(), ..base },
+        Alive { address: "224.0.0.1:8301".parse().unwrap(), ..base },
+        Alive { address: "255.255.255.255:8301".parse().unwrap(), ..base },
     ];
     for alive in bad {
         let mut fixture = Fixture::with_peers(&["b"]);
@@ -292,22 +246,13 @@ fn node_rejected_by_delegate_is_not_added() {
     let mut fixture = Fixture::with_peers(&["b"]);
     fixture.delegate.rejected_name = Some("a");
     apply_update(&mut fixture, 'A', "a", 1);
-    assert_eq!(
-        fixture.events(),
-        ["refused a 10.0.0.1:8301: a is not admitted"]
-    );
-    assert_eq!(
-        (fixture.state("a"), fixture.take_broadcasts().len()),
-        (None, 0)
-    );
+    assert_eq!(fixture.events(), ["refused a 10.0.0.1:8301: a is not admitted"]);
+    assert_eq!((fixture.state("a"), fixture.take_broadcasts().len()), (None, 0));
 }
 
 #[test]
 fn full_table_evicts_oldest_dead_node_but_no_live_one() {
-    let config = SwimConfig {
-        max_nodes: 4,
-        ..SwimConfig::lan()
-    };
+    let config = SwimConfig { max_nodes: 4, ..SwimConfig::lan() };
     let mut fixture = Fixture::configured(config, &["a", "b", "c"]);
     apply_update(&mut fixture, 'A', "d", 1);
     assert_eq!((fixture.state("d"), fixture.swim.len()), (None, 4));
@@ -407,14 +352,9 @@ fn meta_update_is_broadcast_with_next_incarnation() {
     fixture.handle(Input::Update { meta: meta() }).unwrap();
     assert_eq!(fixture.take_broadcasts(), ["alive own 2"]);
     assert_eq!(*fixture.swim.own().meta, *b"new");
-    let long = Input::Update {
-        meta: vec![0; 513].into(),
-    };
+    let long = Input::Update { meta: vec![0; 513].into() };
     let error = fixture.handle(long).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "meta has 513 bytes, at most 512 are allowed"
-    );
+    assert_eq!(error.to_string(), "meta has 513 bytes, at most 512 are allowed");
     assert_eq!(fixture.take_broadcasts().len(), 0);
     // Once the node is leaving, an update has no effect.
     fixture.handle(Input::Leave).unwrap();
@@ -434,9 +374,7 @@ fn leave_is_retransmitted_and_stops_refutation() {
     assert_eq!(fixture.state("own"), Some((SwimState::Left, 1)));
     assert_eq!(fixture.events(), Vec::<String>::new());
     let sent = fixture.advance(Duration::from_secs(1));
-    let leaves = sent
-        .iter()
-        .filter(|(_, _, texts)| texts.contains(&"dead own 1 own".to_owned()));
+    let leaves = sent.iter().filter(|(_, _, texts)| texts.contains(&"dead own 1 own".to_owned()));
     // The retransmit limit of a pool this small is four.
     assert_eq!(leaves.count(), 4);
     assert_eq!(fixture.events(), ["leave spread"]);
@@ -461,8 +399,5 @@ fn new_node_broadcasts_its_alive_message() {
     let mut fixture = Fixture::new(SwimConfig::lan());
     fixture.receive(Message::Alive(alive("a", 1)));
     let broadcasts = fixture.take_broadcasts();
-    assert!(
-        broadcasts.contains(&"alive own 1".to_owned()),
-        "{broadcasts:?}"
-    );
+    assert!(broadcasts.contains(&"alive own 1".to_owned()), "{broadcasts:?}");
 }

@@ -16,10 +16,7 @@ fn captured_ping_round_trips() {
     let ping = Ping {
         sequence: 1,
         node: "c1",
-        source: Some(PingSource {
-            address: "127.0.0.196:8301".parse().unwrap(),
-            node: "c2",
-        }),
+        source: Some(PingSource { address: "127.0.0.196:8301".parse().unwrap(), node: "c2" }),
     };
     assert_eq!(message, Message::Ping(ping));
     assert_eq!(encode(&message), bytes);
@@ -28,18 +25,10 @@ fn captured_ping_round_trips() {
 #[test]
 fn every_message_type_round_trips() {
     let address: SocketAddr = "[2001:db8::1]:8302".parse().unwrap();
-    let accusation = Accusation {
-        incarnation: u32::MAX,
-        node: "s1",
-        from: "s2",
-    };
+    let accusation = Accusation { incarnation: u32::MAX, node: "s1", from: "s2" };
     let source = Some(PingSource { address, node: "" });
     for message in [
-        Message::Ping(Ping {
-            sequence: 300,
-            node: "",
-            source: None,
-        }),
+        Message::Ping(Ping { sequence: 300, node: "", source: None }),
         Message::IndirectPing(IndirectPing {
             sequence: 70_000,
             target: address,
@@ -47,14 +36,8 @@ fn every_message_type_round_trips() {
             nack: true,
             source,
         }),
-        Message::Ack(Ack {
-            sequence: 0,
-            payload: &[],
-        }),
-        Message::Ack(Ack {
-            sequence: 1,
-            payload: &[1; 200],
-        }),
+        Message::Ack(Ack { sequence: 0, payload: &[] }),
+        Message::Ack(Ack { sequence: 1, payload: &[1; 200] }),
         Message::Nack { sequence: 128 },
         Message::Suspect(accusation),
         Message::Dead(accusation),
@@ -82,15 +65,8 @@ fn stream_messages_round_trip() {
             user_state: &vec![7; 70_000],
         }),
         StreamMessage::User(&[3, 0x80]),
-        StreamMessage::Ping(Ping {
-            sequence: 1,
-            node: "s1",
-            source: None,
-        }),
-        StreamMessage::Ack(Ack {
-            sequence: 1,
-            payload: &[],
-        }),
+        StreamMessage::Ping(Ping { sequence: 1, node: "s1", source: None }),
+        StreamMessage::Ack(Ack { sequence: 1, payload: &[] }),
         StreamMessage::Error("remote state is encrypted and encryption is not configured"),
     ] {
         let mut out = Vec::new();
@@ -139,20 +115,11 @@ fn alive_message_limits_are_enforced() {
     assert!(Message::decode(&good).is_ok());
     let name = encode_alive(&[b'n'; 256], LOCAL, 1, &[], VERSIONS);
     assert_rejected(&name, "node name is longer than 255 bytes");
-    assert_rejected(
-        &encode_alive(b"", LOCAL, 1, &[], VERSIONS),
-        "node name is empty",
-    );
-    assert_rejected(
-        &encode_alive(b"\xff", LOCAL, 1, &[], VERSIONS),
-        "text is not UTF-8",
-    );
+    assert_rejected(&encode_alive(b"", LOCAL, 1, &[], VERSIONS), "node name is empty");
+    assert_rejected(&encode_alive(b"\xff", LOCAL, 1, &[], VERSIONS), "text is not UTF-8");
     let meta = encode_alive(b"n", LOCAL, 1, &[0; 513], VERSIONS);
     assert_rejected(&meta, "meta is longer than 512 bytes");
-    assert_rejected(
-        &encode_alive(b"n", LOCAL, 65_536, &[], VERSIONS),
-        "number out of range",
-    );
+    assert_rejected(&encode_alive(b"n", LOCAL, 65_536, &[], VERSIONS), "number out of range");
     for address in [&[][..], &[127, 0, 1], &[0; 5], &[0; 17]] {
         let bytes = encode_alive(b"n", address, 1, &[], VERSIONS);
         assert_rejected(&bytes, "address must have 4 or 16 bytes");
@@ -218,11 +185,7 @@ fn versions_of_wrong_length_are_rejected() {
 fn only_a_ping_may_have_an_empty_name() {
     // Types 0, 1, 3 and 5 are ping, indirect ping, suspect and dead.
     let without_name = |kind| message(kind, 0, |_| {});
-    let ping = Ping {
-        sequence: 0,
-        node: "",
-        source: None,
-    };
+    let ping = Ping { sequence: 0, node: "", source: None };
     assert_eq!(Message::decode(&without_name(0)), Ok(Message::Ping(ping)));
     assert_rejected(&without_name(1), "address must have 4 or 16 bytes");
     assert_rejected(&without_name(3), "node name is empty");
@@ -273,11 +236,7 @@ fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
         // 256 as a signed 16-bit integer.
         writer.raw(b"\xd1\x01\x00");
     });
-    let accusation = Accusation {
-        incarnation: 256,
-        node: "s1",
-        from: "s2",
-    };
+    let accusation = Accusation { incarnation: 256, node: "s1", from: "s2" };
     assert_eq!(Message::decode(&bytes), Ok(Message::Dead(accusation)));
     let longer = [bytes.as_slice(), b"rest"].concat();
     assert_eq!(Message::decode(&longer), Ok(Message::Dead(accusation)));
@@ -353,10 +312,7 @@ fn invalid_node_is_skipped_in_a_push_pull() {
     let names: Vec<_> = state.nodes.iter().map(|node| node.name).collect();
     assert_eq!(names, ["s1", "s6"]);
     assert_eq!(state.nodes[0].versions, Versions([0; 6]));
-    assert_eq!(
-        (state.join, state.user_state),
-        (false, &[2, 0x80, 0xc0][..])
-    );
+    assert_eq!((state.join, state.user_state), (false, &[2, 0x80, 0xc0][..]));
     for cut in 0..bytes.len() {
         assert!(StreamMessage::decode(&bytes[..cut]).is_err(), "{cut}");
     }
@@ -364,10 +320,7 @@ fn invalid_node_is_skipped_in_a_push_pull() {
 
 #[test]
 fn announced_stream_sizes_are_limited() {
-    let limits = stream::Limits {
-        nodes: 3,
-        user_bytes: 10,
-    };
+    let limits = stream::Limits { nodes: 3, user_bytes: 10 };
     let map = |field: &str, number: u32| {
         let mut bytes = Vec::new();
         let mut writer = Writer::old_dialect(&mut bytes);
@@ -407,10 +360,7 @@ fn stream_shorter_than_announced_is_rejected() {
         });
         assert_eq!(rejected(&head), "message ends inside a value");
     }
-    assert_eq!(
-        rejected(&[99, 0x80]),
-        "message type is not supported on streams"
-    );
+    assert_eq!(rejected(&[99, 0x80]), "message type is not supported on streams");
     assert_eq!(rejected(&[]), "message without a type");
 }
 

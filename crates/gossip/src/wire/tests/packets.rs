@@ -24,11 +24,7 @@ fn seal(codec: &mut PacketCodec, payload: &[u8], checksum: bool) -> Vec<u8> {
 }
 
 fn ping(sequence: u32) -> Vec<u8> {
-    encode(&Message::Ping(Ping {
-        sequence,
-        node: "s1",
-        source: None,
-    }))
+    encode(&Message::Ping(Ping { sequence, node: "s1", source: None }))
 }
 
 fn compound(parts: &[&[u8]]) -> Vec<u8> {
@@ -101,10 +97,7 @@ fn compound_with_truncated_lengths_delivers_nothing() {
     let truncated_lengths = malformed("lengths of a compound are truncated");
     // The type, the count and the two lengths take six bytes.
     for bytes in 1..6 {
-        assert_eq!(
-            open(&mut codec, &whole[..bytes]),
-            (truncated_lengths, vec![])
-        );
+        assert_eq!(open(&mut codec, &whole[..bytes]), (truncated_lengths, vec![]));
     }
     let truncated_parts = malformed("parts of a compound are truncated");
     assert_eq!(open(&mut codec, &whole[..6]), (truncated_parts, vec![]));
@@ -186,21 +179,12 @@ fn any_key_decrypts_and_the_primary_encrypts() {
     let mut ours = PacketCodec::new(settings(""), shared_keyring.clone());
     let mut first = codec("", Some(keyring(1)));
     let mut second = codec("", Some(keyring(2)));
-    let (one, two) = (
-        seal(&mut first, &ping(1), true),
-        seal(&mut second, &ping(2), true),
-    );
-    assert_ne!(
-        one,
-        seal(&mut first, &ping(1), true),
-        "each packet has a fresh nonce"
-    );
+    let (one, two) = (seal(&mut first, &ping(1), true), seal(&mut second, &ping(2), true));
+    assert_ne!(one, seal(&mut first, &ping(1), true), "each packet has a fresh nonce");
     assert_eq!(open(&mut ours, &one).0, Ok(()));
     assert_eq!(open(&mut ours, &two), (Err(DropReason::Key), vec![]));
     // A change of the keyring takes effect with the next packet.
-    shared_keyring.store(Some(Arc::new(
-        Keyring::new(key(1)).install(key(2)).unwrap(),
-    )));
+    shared_keyring.store(Some(Arc::new(Keyring::new(key(1)).install(key(2)).unwrap())));
     assert_eq!(open(&mut ours, &one).0, Ok(()));
     assert_eq!(open(&mut ours, &two), (Ok(()), vec![ping(2)]));
     let sealed = seal(&mut ours, &ping(3), false);
@@ -230,11 +214,7 @@ fn tampered_or_truncated_ciphertext_is_rejected() {
 
 #[test]
 fn plaintext_is_accepted_while_encryption_is_rolled_out() {
-    let lenient = WireSettings {
-        verify_incoming: false,
-        verify_outgoing: false,
-        ..settings("")
-    };
+    let lenient = WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
     let pool = Arc::new(ArcSwapOption::new(Some(keyring(1))));
     let mut lenient = PacketCodec::new(lenient, pool);
     let mut strict = codec("", Some(keyring(1)));

@@ -56,26 +56,14 @@ fn malformed<T>(reason: &'static str) -> Result<T, DropReason> {
 #[test]
 fn stream_end_is_detected_from_content() {
     let mut ack = Vec::new();
-    let message = Ack {
-        sequence: 1,
-        payload: &[],
-    };
+    let message = Ack { sequence: 1, payload: &[] };
     StreamMessage::Ack(message).encode(&mut ack);
     let mut user = Vec::new();
     StreamMessage::User(&[3, 0x80]).encode(&mut user);
-    for content in [
-        push_pull(3, 50),
-        push_pull(0, 0),
-        push_pull(1, 0),
-        ack,
-        user,
-    ] {
+    for content in [push_pull(3, 50), push_pull(0, 0), push_pull(1, 0), ack, user] {
         for compress in [false, true] {
             for keyring in [None, Some(keyring(1))] {
-                let settings = WireSettings {
-                    compress,
-                    ..settings("blue")
-                };
+                let settings = WireSettings { compress, ..settings("blue") };
                 let sealed = seal_stream(&content, &settings, keyring.as_ref());
                 let longer = [sealed.as_slice(), b"rest"].concat();
                 let assembler = Assembler::new(settings, keyring.as_ref());
@@ -117,11 +105,7 @@ fn stream_encryption_must_match_configuration() {
     let not_encrypted = "encryption is configured but remote state is not encrypted";
     assert_eq!(assemble(keyed(1), &content, 1), malformed(not_encrypted));
     assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
-    let lenient = WireSettings {
-        verify_incoming: false,
-        verify_outgoing: false,
-        ..settings("")
-    };
+    let lenient = WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
     let ours = seal_stream(&content, &lenient, Some(&keyring(1)));
     assert_eq!(ours, seal_stream(&content, &lenient, None));
     for bytes in [ours, sealed] {
@@ -192,15 +176,8 @@ fn truncated_content_inside_a_layer_is_rejected() {
             assert_eq!(outcome, Err(Assembler::truncated()), "{bytes}");
         }
     }
-    let twice = seal_stream(
-        &seal_stream(&content, &settings(""), None),
-        &settings(""),
-        None,
-    );
-    assert_eq!(
-        assemble(plain(), &twice, 9),
-        malformed("nested compression")
-    );
+    let twice = seal_stream(&seal_stream(&content, &settings(""), None), &settings(""), None);
+    assert_eq!(assemble(plain(), &twice, 9), malformed("nested compression"));
 }
 
 #[test]

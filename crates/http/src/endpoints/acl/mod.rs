@@ -37,11 +37,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .methods("/v1/acl/logout", post(logout), POST)
         .read("/v1/acl/replication", replication)
         .read("/v1/acl/explain", explain)
-        .methods(
-            "/v1/acl/dry-run",
-            get(findings).delete(reset_findings),
-            "OPTIONS,GET,DELETE",
-        )
+        .methods("/v1/acl/dry-run", get(findings).delete(reset_findings), "OPTIONS,GET,DELETE")
         .read("/v1/acl/templated-policies", templates)
         .read_prefix("/v1/acl/templated-policy/name/", template)
         .methods_prefix("/v1/acl/templated-policy/preview/", post(preview), POST)
@@ -51,9 +47,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// Returns whether `path` needs ACLs to be enabled.
 pub(crate) fn is_acl_path(path: &str) -> bool {
-    ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"]
-        .iter()
-        .any(|it| path.starts_with(it))
+    ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"].iter().any(|it| path.starts_with(it))
 }
 
 /// Executes a write, whose invalid input gets 400 on a client agent too.
@@ -92,9 +86,7 @@ impl ApiBody for LoginRequest<'_> {
 
 impl ApiBody for TemplateVariables {
     const DIALECT: Dialect = Dialect::StrictBody;
-    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
-        name: fields.get("Name"),
-    };
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self { name: fields.get("Name") };
 }
 
 /// `PUT /v1/acl/bootstrap`: Creates the first management token.
@@ -116,16 +108,10 @@ async fn bootstrap(call: Call, RawBody(body): RawBody) -> ApiResult<Response> {
         #[serde(flatten)]
         token: &'a Token,
     }
-    let body = (!body.trim_ascii().is_empty())
-        .then(|| decode_body(&body))
-        .transpose()?;
+    let body = (!body.trim_ascii().is_empty()).then(|| decode_body(&body)).transpose()?;
     let secret = body.map(|BootstrapBody(secret)| secret).unwrap_or_default();
     let token = &write(&call, Bootstrap(secret)).await?;
-    Ok(Json(WithId {
-        id: &token.secret,
-        token,
-    })
-    .into_response())
+    Ok(Json(WithId { id: &token.secret, token }).into_response())
 }
 
 /// `POST /v1/acl/login?dc`: Exchanges a JWT for a token.
@@ -257,10 +243,7 @@ async fn reset_findings(call: Call) -> ApiResult<Json<bool>> {
 /// Answer: map of object.
 async fn templates(LocalCall(call): LocalCall) -> ApiResult<Response> {
     call.authorize(&[Resource::Acl.read("")]).await?;
-    let all: BTreeMap<_, _> = template::ALL
-        .iter()
-        .map(|it| (it.name, describe(it)))
-        .collect();
+    let all: BTreeMap<_, _> = template::ALL.iter().map(|it| (it.name, describe(it))).collect();
     Ok(Json(all).into_response())
 }
 
@@ -292,11 +275,7 @@ async fn preview(
     Ok(Json(Policy {
         name: template.name.to_owned(),
         description: template.description.to_owned(),
-        rules: Some(
-            template
-                .render(&variables.name)
-                .map_err(ApiError::bad_request)?,
-        ),
+        rules: Some(template.render(&variables.name).map_err(ApiError::bad_request)?),
         ..Policy::default()
     }))
 }

@@ -44,27 +44,19 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .read("/v1/acl/roles", roles)
         .write("/v1/acl/role", set::<Role>)
         .read_prefix("/v1/acl/role/name/", role_by_name)
-        .methods_prefix(
-            "/v1/acl/role/",
-            get(role).put(set::<Role>).delete(delete::<Role>),
-            ONE,
-        )
+        .methods_prefix("/v1/acl/role/", get(role).put(set::<Role>).delete(delete::<Role>), ONE)
         .read("/v1/acl/auth-methods", auth_methods)
         .write("/v1/acl/auth-method", set::<AuthMethod>)
         .methods_prefix(
             "/v1/acl/auth-method/",
-            get(auth_method)
-                .put(set::<AuthMethod>)
-                .delete(delete::<AuthMethod>),
+            get(auth_method).put(set::<AuthMethod>).delete(delete::<AuthMethod>),
             ONE,
         )
         .read("/v1/acl/binding-rules", binding_rules)
         .write("/v1/acl/binding-rule", set::<BindingRule>)
         .methods_prefix(
             "/v1/acl/binding-rule/",
-            get(binding_rule)
-                .put(set::<BindingRule>)
-                .delete(delete::<BindingRule>),
+            get(binding_rule).put(set::<BindingRule>).delete(delete::<BindingRule>),
             ONE,
         )
 }
@@ -109,10 +101,7 @@ async fn tokens(get: Get) -> ApiResult<Response> {
 /// 403: the request has no token, or it does not exist.
 async fn own_token(get: Get) -> ApiResult<Response> {
     // The agent's default token must not be handed to every caller.
-    let secret = get
-        .own_token
-        .as_ref()
-        .ok_or(MethodError::from(AccessDenied::NoSuchToken))?;
+    let secret = get.own_token.as_ref().ok_or(MethodError::from(AccessDenied::NoSuchToken))?;
     one::<Token>(&get, &ObjectRequest::for_secret(secret)).await
 }
 
@@ -162,19 +151,8 @@ async fn set_or_clone_token(
     let Some(accessor) = call.tail.strip_suffix("/clone").map(str::to_owned) else {
         return set(call, body).await;
     };
-    let Token {
-        name, description, ..
-    } = body.0.0;
-    write(
-        &call,
-        CloneToken {
-            accessor,
-            name,
-            description,
-        },
-    )
-    .await
-    .map(Json)
+    let Token { name, description, .. } = body.0.0;
+    write(&call, CloneToken { accessor, name, description }).await.map(Json)
 }
 
 /// `GET /v1/acl/policies`: Lists the policies, without their rules.
@@ -202,14 +180,7 @@ async fn policy(get: Get) -> ApiResult<Response> {
 /// 404: the policy does not exist.
 async fn policy_by_name(get: Get) -> ApiResult<Response> {
     let policy_name = get.required_tail("policy name")?.to_owned();
-    one::<Policy>(
-        &get,
-        &ObjectRequest {
-            policy_name,
-            ..ObjectRequest::default()
-        },
-    )
-    .await
+    one::<Policy>(&get, &ObjectRequest { policy_name, ..ObjectRequest::default() }).await
 }
 
 /// `GET /v1/acl/roles`: Lists the roles.
@@ -239,14 +210,7 @@ async fn role(get: Get) -> ApiResult<Response> {
 /// 404: the role does not exist.
 async fn role_by_name(get: Get) -> ApiResult<Response> {
     let role_name = get.required_tail("role name")?.to_owned();
-    one::<Role>(
-        &get,
-        &ObjectRequest {
-            role_name,
-            ..ObjectRequest::default()
-        },
-    )
-    .await
+    one::<Role>(&get, &ObjectRequest { role_name, ..ObjectRequest::default() }).await
 }
 
 /// `GET /v1/acl/auth-methods`: Lists the auth methods, without their configuration.
@@ -361,9 +325,7 @@ async fn set<T: Methods>(
 /// Deletes the object that the path names.
 async fn delete<T: Methods>(call: Call) -> ApiResult<Json<bool>> {
     let request = ObjectRequest::for_id(T::KIND, call.required_tail("ID")?);
-    write(&call, Delete::<T>::new(request)?)
-        .await
-        .map(|_| Json(true))
+    write(&call, Delete::<T>::new(request)?).await.map(|_| Json(true))
 }
 
 async fn list<T: Methods>(get: &Get) -> ApiResult<Response> {
@@ -381,11 +343,7 @@ async fn list<T: Methods>(get: &Get) -> ApiResult<Response> {
 }
 
 async fn by_id<T: Methods>(get: &Get) -> ApiResult<Response> {
-    one::<T>(
-        get,
-        &ObjectRequest::for_id(T::KIND, get.required_tail("ID")?),
-    )
-    .await
+    one::<T>(get, &ObjectRequest::for_id(T::KIND, get.required_tail("ID")?)).await
 }
 
 async fn one<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<Response> {
@@ -397,9 +355,7 @@ async fn one<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<Respon
 async fn find<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<(T, ReadMeta)> {
     let result = get.read::<acl::Get<T>>(request).await?;
     let meta = result.meta;
-    let object = result
-        .encode(&get.app.encode_limiter, |mut rows| rows.next())
-        .await?;
+    let object = result.encode(&get.app.encode_limiter, |mut rows| rows.next()).await?;
     let missing = || match T::KIND {
         Kind::Token => ApiError::new(StatusCode::FORBIDDEN, AccessDenied::NoSuchToken.to_string()),
         Kind::Policy => ApiError::not_found("Requested policy does not exist: ACL not found"),
@@ -410,9 +366,7 @@ async fn find<T: Methods>(get: &Get, request: &ObjectRequest) -> ApiResult<(T, R
 }
 
 async fn batch<T: Methods>(get: &Get, ids: Vec<String>) -> ApiResult<Vec<T>> {
-    let result = get
-        .read::<ReadBatch<T, false>>(&ObjectRequest::for_ids(T::KIND, ids))
-        .await?;
+    let result = get.read::<ReadBatch<T, false>>(&ObjectRequest::for_ids(T::KIND, ids)).await?;
     let collect = |rows: RowIter<'_, ReadBatch<T, false>>| rows.collect();
     Ok(result.encode(&get.app.encode_limiter, collect).await?)
 }

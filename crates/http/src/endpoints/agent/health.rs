@@ -48,10 +48,7 @@ impl<'a> ServiceHealth<'a> {
         let converted = checks.map(|check| AgentCheck::new(node, check).into_health_form());
         Self {
             aggregated_status: state.health(&service.id).as_str(),
-            service: Some(AgentService::new(
-                service,
-                &app.control.description().datacenter,
-            )),
+            service: Some(AgentService::new(service, &app.control.description().datacenter)),
             checks: Some(converted.collect()),
         }
     }
@@ -76,9 +73,7 @@ async fn by_id(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Resp
     let as_text = wants_text(&call.query, &headers);
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
-    let needed = service
-        .as_ref()
-        .map(|it| Resource::Service.read(it.name.as_str()));
+    let needed = service.as_ref().map(|it| Resource::Service.read(it.name.as_str()));
     let permissions = call.authorize_entry(needed, Access::Read).await?;
     let (Some(service), Some(permissions)) = (service, permissions) else {
         // The 404 has the same JSON shape as any other response, so clients can always decode it.

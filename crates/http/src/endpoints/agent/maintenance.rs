@@ -93,21 +93,11 @@ async fn drain(call: Call) -> ApiResult<Json<DrainReport>> {
     let node = app.local.node_name();
     // Wait until each live server has applied the change, since any of them may answer DNS queries.
     // The caller may lack the permission to read the node, which the agent's own token has.
-    let token = app
-        .api
-        .access()
-        .tokens
-        .get(TokenKind::Agent)
-        .or_else(|| context.token.clone());
+    let token = app.api.access().tokens.get(TokenKind::Agent).or_else(|| context.token.clone());
     let context = &RequestContext::with_token(token);
-    let confirmation = app
-        .api
-        .confirm_check(context, node, &check, is_present, deadline);
+    let confirmation = app.api.confirm_check(context, node, &check, is_present, deadline);
     let (confirmed, unconfirmed) = confirmation.await;
-    Ok(Json(DrainReport {
-        confirmed,
-        unconfirmed,
-    }))
+    Ok(Json(DrainReport { confirmed, unconfirmed }))
 }
 
 /// Enables a service's maintenance if `reason` is `Some`, and disables it otherwise. Returns the ID
@@ -127,11 +117,7 @@ async fn set_maintenance(
     // The maintenance check's ID is built from the service ID as it was registered, not as it is
     // written in the request.
     let state = call.app.local.state();
-    let service = state
-        .service(&requested)
-        .ok_or_else(unknown_service)?
-        .id
-        .clone();
+    let service = state.service(&requested).ok_or_else(unknown_service)?.id.clone();
     let local = call.local_as_caller();
     let change = local.set_service_maintenance(&service, kind, reason);
     change.await.map_err(|error| match error {
@@ -141,9 +127,8 @@ async fn set_maintenance(
         }
         ChangeError::Persist(error) => error.into(),
     })?;
-    let check = ServiceMaintenance::Manual
-        .check_id(&service)
-        .expect("the check ID was just validated");
+    let check =
+        ServiceMaintenance::Manual.check_id(&service).expect("the check ID was just validated");
     local.ensure_check_not_refused(&check).await?;
     Ok(check)
 }

@@ -63,11 +63,7 @@ async fn members(LocalCall(call): LocalCall) -> ApiResult<Response> {
         let rows: Vec<_> = matching.map(AgentMember::new).collect();
         // A pool always contains this agent, so an empty list means that the agent is not in the
         // requested pool. The response is then `null`.
-        visible_rows(
-            (!members.is_empty()).then_some(rows),
-            &viewer,
-            &[Resource::Node.read_all()],
-        )
+        visible_rows((!members.is_empty()).then_some(rows), &viewer, &[Resource::Node.read_all()])
     })
     .await
 }
@@ -147,9 +143,8 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
     };
     // A member that has just died is still listed as alive, so ask the member itself.
     let members = pool.members();
-    if let Some(member) = members
-        .iter()
-        .find(|it| it.name == *node && it.status == MemberStatus::Alive)
+    if let Some(member) =
+        members.iter().find(|it| it.name == *node && it.status == MemberStatus::Alive)
         && pool.responds_to_ping(member).await
     {
         // Consul succeeds here too: the member refutes the news, and stays.
@@ -171,9 +166,7 @@ async fn force_leave(LocalCall(call): LocalCall) -> ApiResult<Response> {
         && !is_wan(&call.query)
         && knows_member(wan, &wan_name)
     {
-        wan.force_leave(&wan_name, prune)
-            .await
-            .map_err(to_api_error)?;
+        wan.force_leave(&wan_name, prune).await.map_err(to_api_error)?;
     }
     Ok(().into_response())
 }
@@ -191,21 +184,14 @@ async fn has_agent_in_catalog(call: &Call) -> bool {
     };
     let api = &call.app.api;
     // The token of either the caller or the agent may allow it to read the node.
-    for token in [
-        call.context.token.clone(),
-        api.access().tokens.get(TokenKind::Agent),
-    ] {
+    for token in [call.context.token.clone(), api.access().tokens.get(TokenKind::Agent)] {
         // The cluster may have no leader, or this agent no server, when members are removed.
-        let context = RequestContext {
-            consistency: Consistency::Stale,
-            ..RequestContext::with_token(token)
-        };
+        let context =
+            RequestContext { consistency: Consistency::Stale, ..RequestContext::with_token(token) };
         if let Ok(Ok(state)) = timeout(CATALOG_TIMEOUT, api.fetch_own_node(&context, &name)).await
             && let Some(entry) = state.catalog.node(&name)
         {
-            let has_agent = entry
-                .node_checks()
-                .any(|stored| stored.check.is_serf_health());
+            let has_agent = entry.node_checks().any(|stored| stored.check.is_serf_health());
             // Unlike the catalog, gossip tells spellings apart.
             return has_agent && entry.node.name.as_str() == call.tail;
         }
@@ -241,24 +227,16 @@ mod tests {
     fn join_failures_use_go_multierror_format() {
         let join = |reason: &str| JoinFailure::Join(reason.to_owned());
         let lookup = |reason: &str| JoinFailure::Lookup(reason.to_owned());
-        let one = [(
-            "127.0.0.1".to_owned(),
-            join("dial tcp 127.0.0.1:1: connect: connection refused"),
-        )];
+        let one =
+            [("127.0.0.1".to_owned(), join("dial tcp 127.0.0.1:1: connect: connection refused"))];
         assert_eq!(
             join_error(&one).text(),
             "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: \
              connection refused\n\n"
         );
         let two = [
-            (
-                "nope.invalid".to_owned(),
-                lookup("lookup nope.invalid: no such host"),
-            ),
-            (
-                "n2".to_owned(),
-                join("Member 'n2' part of wrong datacenter 'dc2'"),
-            ),
+            ("nope.invalid".to_owned(), lookup("lookup nope.invalid: no such host")),
+            ("n2".to_owned(), join("Member 'n2' part of wrong datacenter 'dc2'")),
         ];
         assert_eq!(
             join_error(&two).text(),

@@ -80,9 +80,8 @@ async fn metrics(LocalCall(call): LocalCall, headers: HeaderMap) -> ApiResult<Re
 /// Returns whether the `Accept` header requests `OpenMetrics`.
 fn accepts_open_metrics(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT).iter();
-    let mut types = values
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','));
+    let mut types =
+        values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
     types.any(|media_type| {
         let name = media_type.split(';').next().unwrap_or_default().trim();
         name.eq_ignore_ascii_case("application/openmetrics-text")
@@ -146,9 +145,9 @@ impl Summary {
                         |sample| SampleSum::from_counter(family, sample, uptime_seconds);
                     summary.counters.extend(samples.map(summarize));
                 }
-                Kind::Histogram => summary
-                    .samples
-                    .extend(SampleSum::from_histogram(family, uptime_seconds)),
+                Kind::Histogram => {
+                    summary.samples.extend(SampleSum::from_histogram(family, uptime_seconds));
+                }
                 // Consul's JSON has no other kinds, so the rest are reported as gauges.
                 Kind::Gauge | Kind::Info | Kind::Unknown => {
                     summary.gauges.extend(samples.map(|sample| Gauge {

@@ -97,9 +97,7 @@ async fn agent_self(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let description = app.control.description();
     // `false` selects the LAN pool.
     let members = app.control.members(false);
-    let local_member = members
-        .iter()
-        .find(|member| member.name == description.node.as_str());
+    let local_member = members.iter().find(|member| member.name == description.node.as_str());
     let node = app.local.node();
     let configuration = app.control.configuration();
     let pools = app.membership.as_ref();
@@ -131,9 +129,7 @@ async fn agent_self(LocalCall(call): LocalCall) -> ApiResult<Response> {
 fn local_stats(app: &SharedApp) -> [(&'static str, usize); 4] {
     let state = app.local.state();
     let kinds = state.checks().map(|local| &local.definition.kind);
-    let ttl_count = kinds
-        .filter(|kind| matches!(kind, CheckKind::Ttl(_)))
-        .count();
+    let ttl_count = kinds.filter(|kind| matches!(kind, CheckKind::Ttl(_))).count();
     let checks = state.checks().count();
     [
         // Consul's names: a monitor is any check that the agent runs itself.
@@ -152,10 +148,7 @@ async fn services(LocalCall(call): LocalCall) -> ApiResult<Response> {
     let filter = parse_filter(&call.query, RowKind::Service)?;
     // The state is an immutable snapshot, so it can move to another thread if the filter is
     // expensive.
-    let (state, datacenter) = (
-        app.local.state(),
-        app.control.description().datacenter.clone(),
-    );
+    let (state, datacenter) = (app.local.state(), app.control.description().datacenter.clone());
     respond_filtered(app, filter, move |filter| {
         let matching = state
             .services()
@@ -188,14 +181,9 @@ async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
             };
             can_read_check(&viewer, node, entry) && filter.is_none_or(|filter| filter.matches(&row))
         });
-        let response: BTreeMap<_, _> = matching
-            .map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry)))
-            .collect();
-        visible_rows(
-            response,
-            &viewer,
-            &[Resource::Service.read_all(), Resource::Node.read(node)],
-        )
+        let response: BTreeMap<_, _> =
+            matching.map(|entry| (entry.check.id.as_str(), AgentCheck::new(node, entry))).collect();
+        visible_rows(response, &viewer, &[Resource::Service.read_all(), Resource::Node.read(node)])
     })
     .await
 }
@@ -291,19 +279,16 @@ async fn register_service(LocalCall(call): LocalCall, body: ApiResult<RawBody>) 
     let register = |body: ServiceBody| async move {
         let mut definition = body.validate()?;
         call.catch_up_for_change().await?;
-        call.authorize(&[Resource::Service.write(definition.service.name.as_str())])
-            .await?;
+        call.authorize(&[Resource::Service.write(definition.service.name.as_str())]).await?;
         // The registration may replace another service, or take over the ID of another's check.
         // The registration itself rejects an invalid ID.
         let checks = definition.check_ids().unwrap_or_default();
-        call.authorize_replacing(Some(&definition.service.id), &checks)
-            .await?;
+        call.authorize_replacing(Some(&definition.service.id), &checks).await?;
         definition.token = call.own_token.clone();
         local.register_service(definition, replace).await?;
         ApiResult::Ok(())
     };
-    log.run_registration("registration of service", call.caller, body, register)
-        .await
+    log.run_registration("registration of service", call.caller, body, register).await
 }
 
 /// `PUT /v1/agent/service/deregister/:id`: Deregisters a service and its checks from this agent.
@@ -358,19 +343,14 @@ async fn register_check(LocalCall(call): LocalCall, body: ApiResult<RawBody>) ->
             call.authorize_node().await?;
         }
         // The registration may replace a check that has another owner. The ID defaults to the name.
-        if let Some(id) = definition
-            .id
-            .clone()
-            .or_else(|| definition.name.parse().ok())
-        {
+        if let Some(id) = definition.id.clone().or_else(|| definition.name.parse().ok()) {
             call.authorize_replacing(None, &[id]).await?;
         }
         definition.token = call.own_token.clone();
         local.register_check(definition).await?;
         ApiResult::Ok(())
     };
-    log.run_registration("registration of check", call.caller, body, register)
-        .await
+    log.run_registration("registration of check", call.caller, body, register).await
 }
 
 /// `PUT /v1/agent/check/deregister/:id`: Deregisters a check from this agent.

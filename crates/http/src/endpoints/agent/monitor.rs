@@ -53,20 +53,10 @@ async fn monitor(
     call.authorize_agent(Access::Read).await?;
     let (app, query) = (&call.app, &call.query);
     let level = parse_level(query.get_non_empty("loglevel").unwrap_or("info"))?;
-    let format = if query.has("logjson") {
-        Format::Json
-    } else {
-        Format::Plain
-    };
+    let format = if query.has("logjson") { Format::Json } else { Format::Plain };
     let permit = acquire(app, client)?;
-    let mut listener = app
-        .control
-        .monitor()
-        .listen(level, format)
-        .map_err(too_many)?;
-    Ok(stream(call, permit, move |context| {
-        listener.poll_lines(context).map(|it| Some(it.into()))
-    }))
+    let mut listener = app.control.monitor().listen(level, format).map_err(too_many)?;
+    Ok(stream(call, permit, move |context| listener.poll_lines(context).map(|it| Some(it.into()))))
 }
 
 fn too_many(reason: impl std::fmt::Display) -> ApiError {

@@ -163,10 +163,7 @@ mod tests {
 
     #[test]
     fn id_is_extracted_from_rejected_body() {
-        assert_eq!(
-            registration_id(br#"{"name":"web","id":"w1","Bogus":1}"#),
-            "w1"
-        );
+        assert_eq!(registration_id(br#"{"name":"web","id":"w1","Bogus":1}"#), "w1");
         assert_eq!(registration_id(br#"{"Name":"web","ID":""}"#), "web");
         assert_eq!(registration_id(br#"{"ID":"5","Node":"n1"}"#), "n1");
         assert_eq!(registration_id(b"{"), "");

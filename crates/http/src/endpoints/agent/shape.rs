@@ -142,14 +142,8 @@ pub(crate) struct AgentMember<'a> {
 impl<'a> AgentMember<'a> {
     /// Builds the response for `member`.
     pub(crate) fn new(member: &'a Member) -> Self {
-        let [
-            protocol_min,
-            protocol_max,
-            protocol_cur,
-            delegate_min,
-            delegate_max,
-            delegate_cur,
-        ] = member.versions;
+        let [protocol_min, protocol_max, protocol_cur, delegate_min, delegate_max, delegate_cur] =
+            member.versions;
         Self {
             name: &member.name,
             addr: member.address.to_string(),

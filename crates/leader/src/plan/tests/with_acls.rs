@@ -25,10 +25,7 @@ fn register(leader: &mut Leader, node: Node) {
 
 /// Returns the node `db` as a user registers it.
 fn external_node() -> Node {
-    Node {
-        id: Some(id(2)),
-        ..Node::new("db".parse().unwrap(), Address::from_text("10.0.0.2"))
-    }
+    Node { id: Some(id(2)), ..Node::new("db".parse().unwrap(), Address::from_text("10.0.0.2")) }
 }
 
 /// Returns the node `db` as the agent with this ID registers it.
@@ -47,24 +44,13 @@ fn health_of_db(leader: &Leader) -> Option<Status> {
 
 #[test]
 fn no_member_changes_an_external_node() {
-    let without_id = Node {
-        id: None,
-        ..external_node()
-    };
+    let without_id = Node { id: None, ..external_node() };
     for node in [external_node(), without_id] {
-        for member in [
-            client("db", 2),
-            client("DB", 3),
-            client("other", 2),
-            server("s2", 2),
-            server("db", 3),
-        ] {
+        for member in
+            [client("db", 2), client("DB", 3), client("other", 2), server("s2", 2), server("db", 3)]
+        {
             let mut leader = leader_with(node.clone());
-            for status in [
-                MemberStatus::Alive,
-                MemberStatus::Failed,
-                MemberStatus::Left,
-            ] {
+            for status in [MemberStatus::Alive, MemberStatus::Failed, MemberStatus::Left] {
                 leader.reconcile(&[server("s1", 1), with_status(member.clone(), status)]);
             }
             leader.reconcile(&[server("s1", 1)]);
@@ -112,10 +98,7 @@ fn member_at_another_address_neither_revives_nor_removes_a_node() {
     let mut leader = leader_with(agents_node(2));
     let failed = with_status(client("db", 2), MemberStatus::Failed);
     leader.reconcile(&[server("s1", 1), failed]);
-    let moved = Member {
-        address: [10, 0, 0, 3].into(),
-        ..client("db", 2)
-    };
+    let moved = Member { address: [10, 0, 0, 3].into(), ..client("db", 2) };
 
     for status in [MemberStatus::Alive, MemberStatus::Left] {
         leader.reconcile(&[server("s1", 1), with_status(moved.clone(), status)]);
@@ -123,10 +106,7 @@ fn member_at_another_address_neither_revives_nor_removes_a_node() {
     }
 
     // An agent that has really moved registers its new address.
-    let node = Node {
-        address: Address::from_text("10.0.0.3"),
-        ..agents_node(2)
-    };
+    let node = Node { address: Address::from_text("10.0.0.3"), ..agents_node(2) };
     register(&mut leader, node);
     leader.reconcile(&[server("s1", 1), moved]);
     assert_eq!(health_of_db(&leader), Some(Status::Passing));
@@ -149,10 +129,7 @@ fn services_on_a_node_that_the_leader_created_stay_at_their_address() {
     leader.config.has_acls = true;
     leader.reconcile(&[server("s1", 1), client("db", 2)]);
     leader.register_service("db", "postgres");
-    let moved = Member {
-        address: [10, 0, 0, 3].into(),
-        ..client("db", 2)
-    };
+    let moved = Member { address: [10, 0, 0, 3].into(), ..client("db", 2) };
 
     for member in [moved, client("db", 3)] {
         leader.reconcile(&[server("s1", 1), member]);

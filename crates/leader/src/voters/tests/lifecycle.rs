@@ -30,10 +30,7 @@ impl Cluster {
     /// Returns the number of all voters and the number of running voters.
     fn voter_counts(&self) -> (usize, usize) {
         let voters = || self.servers.iter().filter(|server| server.voter);
-        (
-            voters().count(),
-            voters().filter(|it| self.is_running(it)).count(),
-        )
+        (voters().count(), voters().filter(|it| self.is_running(it)).count())
     }
 
     fn has_majority(&self) -> bool {
@@ -44,26 +41,14 @@ impl Cluster {
     /// Returns the leader's next membership change, assuming that no machine has started or stopped
     /// for a long time.
     fn next_change(&self) -> Option<MembershipChange> {
-        let leader = self
-            .servers
-            .iter()
-            .find(|it| it.voter && self.is_running(it))?;
+        let leader = self.servers.iter().find(|it| it.voter && self.is_running(it))?;
         let mut local = local_server(1, 0);
         (local.id, local.peer) = (leader.id, leader.peer.clone());
         local.autopilot.clone_from(&self.autopilot);
-        let mut scenario = Scenario {
-            servers: self.servers.clone(),
-            ..Scenario::default()
-        };
+        let mut scenario = Scenario { servers: self.servers.clone(), ..Scenario::default() };
         for (number, is_up) in &self.machines {
-            let status = if *is_up {
-                MemberStatus::Alive
-            } else {
-                MemberStatus::Failed
-            };
-            scenario
-                .members
-                .push(with_status(server(*number, 0), status));
+            let status = if *is_up { MemberStatus::Alive } else { MemberStatus::Failed };
+            scenario.members.push(with_status(server(*number, 0), status));
             scenario =
                 scenario.responds_as(*number, peer(*number), ClusterRelation::NoCluster, false);
             scenario = if *is_up {
@@ -72,15 +57,8 @@ impl Cluster {
                 scenario.silent(*number, 2 * LONG)
             };
         }
-        let Scenario {
-            members,
-            servers,
-            observations,
-            probe_results,
-        } = &scenario;
-        plan(&local, members, servers, observations, probe_results)
-            .change
-            .map(|it| it.0)
+        let Scenario { members, servers, observations, probe_results } = &scenario;
+        plan(&local, members, servers, observations, probe_results).change.map(|it| it.0)
     }
 
     /// Applies the leader's membership changes until it proposes no more or the majority is lost.
@@ -98,21 +76,16 @@ impl Cluster {
 
     fn apply(&mut self, change: MembershipChange) {
         match change {
-            MembershipChange::AddLearner(id, peer) => self.servers.push(Server {
-                id,
-                peer,
-                voter: false,
-            }),
+            MembershipChange::AddLearner(id, peer) => {
+                self.servers.push(Server { id, peer, voter: false });
+            }
             MembershipChange::Promote(ids) => {
                 let promoted = self.servers.iter_mut().filter(|it| ids.contains(&it.id));
                 promoted.for_each(|server| server.voter = true);
             }
             MembershipChange::Remove(ids) => {
                 let mut removed = self.servers.iter().filter(|it| ids.contains(&it.id));
-                assert!(
-                    !removed.any(|it| self.is_running(it)),
-                    "a running server was removed"
-                );
+                assert!(!removed.any(|it| self.is_running(it)), "a running server was removed");
                 self.servers.retain(|server| !ids.contains(&server.id));
             }
             other => panic!("{other:?}"),
@@ -158,11 +131,7 @@ fn dead_voters_are_removed_when_that_lowers_quorum() {
         let mut cluster = Cluster::new(count);
         let voters: Vec<_> = kills.iter().map(|numbers| cluster.kill(numbers)).collect();
         assert_eq!(voters, expected, "{count} servers, killed: {kills:?}");
-        assert_eq!(
-            cluster.has_majority(),
-            keeps_majority,
-            "{count} servers, killed: {kills:?}"
-        );
+        assert_eq!(cluster.has_majority(), keeps_majority, "{count} servers, killed: {kills:?}");
     }
 }
 
@@ -188,11 +157,7 @@ fn dead_voters_stay_if_configured() {
 fn majority_survives_replacement_then_another_failure() {
     let mut cluster = Cluster::new(3);
     cluster.kill(&[3]);
-    assert_eq!(
-        cluster.start(4),
-        3,
-        "the dead voter is removed once the new server is promoted"
-    );
+    assert_eq!(cluster.start(4), 3, "the dead voter is removed once the new server is promoted");
     assert_eq!(cluster.voter_counts(), (3, 3));
     cluster.kill(&[2]);
     assert!(cluster.has_majority());

@@ -23,18 +23,11 @@ mod lifecycle;
 const LONG: Duration = Duration::from_secs(59);
 
 fn voter(number: u8) -> Server {
-    Server {
-        id: id(number),
-        peer: peer(number),
-        voter: true,
-    }
+    Server { id: id(number), peer: peer(number), voter: true }
 }
 
 fn learner(number: u8) -> Server {
-    Server {
-        voter: false,
-        ..voter(number)
-    }
+    Server { voter: false, ..voter(number) }
 }
 
 /// What server 1 knows as the leader.
@@ -48,11 +41,7 @@ struct Scenario {
 
 impl Scenario {
     fn new(members: &[Member], servers: &[Server]) -> Self {
-        Self {
-            members: members.to_vec(),
-            servers: servers.to_vec(),
-            ..Self::default()
-        }
+        Self { members: members.to_vec(), servers: servers.to_vec(), ..Self::default() }
     }
 
     /// Sets how long server `number` has not responded to the leader.
@@ -63,10 +52,7 @@ impl Scenario {
 
     /// Sets how long server `number` has been caught up with the leader's log.
     fn caught_up(mut self, number: u8, duration: Duration) -> Self {
-        self.observations
-            .entry(id(number))
-            .or_default()
-            .caught_up_for = duration;
+        self.observations.entry(id(number)).or_default().caught_up_for = duration;
         self
     }
 
@@ -80,25 +66,14 @@ impl Scenario {
         leaving: bool,
     ) -> Self {
         let endpoint = (id(number), peer.address);
-        let identity = Identity {
-            peer,
-            relation,
-            leaving,
-        };
-        self.probe_results
-            .insert(endpoint, ProbeResult::Identity(identity));
+        let identity = Identity { peer, relation, leaving };
+        self.probe_results.insert(endpoint, ProbeResult::Identity(identity));
         self
     }
 
     fn plan(&self) -> Plan {
         let local = local_server(1, 0);
-        plan(
-            &local,
-            &self.members,
-            &self.servers,
-            &self.observations,
-            &self.probe_results,
-        )
+        plan(&local, &self.members, &self.servers, &self.observations, &self.probe_results)
     }
 
     fn change(&self) -> Option<MembershipChange> {
@@ -106,24 +81,14 @@ impl Scenario {
     }
 }
 
-#[expect(
-    clippy::unnecessary_wraps,
-    reason = "the result is compared with `Plan::change`"
-)]
+#[expect(clippy::unnecessary_wraps, reason = "the result is compared with `Plan::change`")]
 fn remove(numbers: &[u8]) -> Option<MembershipChange> {
-    Some(MembershipChange::Remove(
-        numbers.iter().map(|it| id(*it)).collect(),
-    ))
+    Some(MembershipChange::Remove(numbers.iter().map(|it| id(*it)).collect()))
 }
 
-#[expect(
-    clippy::unnecessary_wraps,
-    reason = "the result is compared with `Plan::change`"
-)]
+#[expect(clippy::unnecessary_wraps, reason = "the result is compared with `Plan::change`")]
 fn promote(numbers: &[u8]) -> Option<MembershipChange> {
-    Some(MembershipChange::Promote(
-        numbers.iter().map(|it| id(*it)).collect(),
-    ))
+    Some(MembershipChange::Promote(numbers.iter().map(|it| id(*it)).collect()))
 }
 
 /// Returns these servers as alive gossip members.
@@ -142,10 +107,7 @@ fn new_server_is_probed_then_added_as_learner() {
     assert_eq!(plan.change, None);
     assert_eq!(plan.probes, BTreeSet::from([(id(2), peer(2).address)]));
     let scenario = scenario.responds_as(2, peer(2), ClusterRelation::NoCluster, false);
-    assert_eq!(
-        scenario.change(),
-        Some(MembershipChange::AddLearner(id(2), peer(2)))
-    );
+    assert_eq!(scenario.change(), Some(MembershipChange::AddLearner(id(2), peer(2))));
 }
 
 #[test]
@@ -167,9 +129,7 @@ fn unresponsive_server_is_not_added() {
     let mut scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
     let mut rejections_after = |failed_probes| {
         let endpoint = (id(2), peer(2).address);
-        scenario
-            .probe_results
-            .insert(endpoint, ProbeResult::NoResponse(failed_probes));
+        scenario.probe_results.insert(endpoint, ProbeResult::NoResponse(failed_probes));
         let plan = scenario.plan();
         assert_eq!(plan.change, None);
         assert!(plan.recheck_soon && plan.probes.is_empty());
@@ -185,9 +145,7 @@ fn unresponsive_server_is_not_added() {
 #[test]
 fn server_with_foreign_log_is_rejected_with_advice() {
     let scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
-    let plan = scenario
-        .responds_as(2, peer(2), ClusterRelation::OtherCluster, false)
-        .plan();
+    let plan = scenario.responds_as(2, peer(2), ClusterRelation::OtherCluster, false).plan();
     assert_eq!(plan.change, None);
     assert!(plan.rejected[0].contains("the log of another cluster"));
 }
@@ -314,14 +272,8 @@ fn voter_that_has_left_stays_if_its_removal_would_lose_the_majority() {
 #[test]
 fn rebuilt_machine_joins_as_a_new_server_and_replaces_the_dead_one() {
     // The rebuilt machine has the new ID 9. Server names are case-insensitive, so `S3` is `s3`.
-    let rebuilt = Member {
-        name: "S3".to_owned(),
-        ..server(9, 0)
-    };
-    let endpoint = Peer {
-        name: "S3".to_owned(),
-        ..peer(9)
-    };
+    let rebuilt = Member { name: "S3".to_owned(), ..server(9, 0) };
+    let endpoint = Peer { name: "S3".to_owned(), ..peer(9) };
     let members = [server(1, 0), server(2, 0), rebuilt];
     // The old s3 still responds to the leader, so the new machine is rejected for using its name.
     let scenario = Scenario::new(&members, &voters(1..=3));
@@ -330,41 +282,23 @@ fn rebuilt_machine_joins_as_a_new_server_and_replaces_the_dead_one() {
     assert_eq!(plan.change, None);
     assert!(plan.rejected[0].contains("has its name"), "{plan:?}");
     let scenario = scenario.silent(3, DEAD_AFTER);
-    assert_eq!(
-        scenario.change(),
-        Some(MembershipChange::AddLearner(id(9), endpoint.clone()))
-    );
+    assert_eq!(scenario.change(), Some(MembershipChange::AddLearner(id(9), endpoint.clone())));
     // The new server is promoted first, so there are never only two voters.
     let with_new_as_voter = |voter| {
-        let new = Server {
-            id: id(9),
-            peer: endpoint.clone(),
-            voter,
-        };
+        let new = Server { id: id(9), peer: endpoint.clone(), voter };
         let servers = [voters(1..=3), vec![new]].concat();
-        Scenario::new(&members, &servers)
-            .silent(3, LONG)
-            .caught_up(9, LONG)
+        Scenario::new(&members, &servers).silent(3, LONG).caught_up(9, LONG)
     };
     assert_eq!(with_new_as_voter(false).change(), promote(&[9]));
     let (change, why) = with_new_as_voter(true).plan().change.unwrap();
     assert_eq!(Some(change), remove(&[3]));
-    assert!(
-        why.starts_with("the former s3 is dead and removed: "),
-        "{why}"
-    );
+    assert!(why.starts_with("the former s3 is dead and removed: "), "{why}");
 }
 
 #[test]
 fn voter_moves_after_proving_identity_at_new_address() {
-    let new_peer = Peer {
-        address: ([10, 9, 9, 9], 8300).into(),
-        ..peer(2)
-    };
-    let moved = Member {
-        address: new_peer.address.ip(),
-        ..server(2, 0)
-    };
+    let new_peer = Peer { address: ([10, 9, 9, 9], 8300).into(), ..peer(2) };
+    let moved = Member { address: new_peer.address.ip(), ..server(2, 0) };
     let scenario = || Scenario::new(&[server(1, 0), moved.clone()], &voters(1..=2));
     let plan = scenario().plan();
     assert_eq!(plan.change, None);
@@ -377,75 +311,43 @@ fn voter_moves_after_proving_identity_at_new_address() {
     }
     // The new address only relays to the real server, which still reports its old address.
     let mut relayed = scenario();
-    let identity = Identity {
-        peer: peer(2),
-        relation: ClusterRelation::SameCluster,
-        leaving: false,
-    };
+    let identity =
+        Identity { peer: peer(2), relation: ClusterRelation::SameCluster, leaving: false };
     let endpoint = (id(2), new_peer.address);
-    relayed
-        .probe_results
-        .insert(endpoint, ProbeResult::Identity(identity));
+    relayed.probe_results.insert(endpoint, ProbeResult::Identity(identity));
     assert_eq!(relayed.change(), None);
     let scenario = scenario().responds_as(2, new_peer.clone(), ClusterRelation::SameCluster, false);
-    assert_eq!(
-        scenario.change(),
-        Some(MembershipChange::Update(id(2), new_peer))
-    );
+    assert_eq!(scenario.change(), Some(MembershipChange::Update(id(2), new_peer)));
 }
 
 #[test]
 fn a_second_member_with_the_id_of_a_voter_changes_nothing() {
-    let double = Member {
-        name: "double".to_owned(),
-        ..with_tag(server(9, 0), "id", &id(2).to_string())
-    };
-    for members in [
-        [server(1, 0), server(2, 0), double.clone()],
-        [server(1, 0), double, server(2, 0)],
-    ] {
-        assert_eq!(
-            Scenario::new(&members, &voters(1..=2)).plan(),
-            Plan::default()
-        );
+    let double =
+        Member { name: "double".to_owned(), ..with_tag(server(9, 0), "id", &id(2).to_string()) };
+    for members in
+        [[server(1, 0), server(2, 0), double.clone()], [server(1, 0), double, server(2, 0)]]
+    {
+        assert_eq!(Scenario::new(&members, &voters(1..=2)).plan(), Plan::default());
     }
 }
 
 #[test]
 fn local_address_comes_from_the_agent_configuration_not_from_gossip() {
     // Gossip lists the local server at a wrong address.
-    let elsewhere = Member {
-        address: [10, 9, 9, 9].into(),
-        ..server(1, 0)
-    };
+    let elsewhere = Member { address: [10, 9, 9, 9].into(), ..server(1, 0) };
     let scenario = Scenario::new(&[elsewhere], &voters(1..=1));
     assert_eq!(scenario.plan(), Plan::default());
     // The Raft configuration has an outdated name and address for the local server.
-    let before = Server {
-        peer: peer(9),
-        ..voter(1)
-    };
+    let before = Server { peer: peer(9), ..voter(1) };
     let scenario = Scenario::new(&alive(1..=1), &[before]);
-    assert_eq!(
-        scenario.change(),
-        Some(MembershipChange::Update(id(1), peer(1)))
-    );
+    assert_eq!(scenario.change(), Some(MembershipChange::Update(id(1), peer(1))));
 }
 
 #[test]
 fn two_bootstrap_servers_are_not_merged() {
-    let local = LocalServer {
-        bootstrap: true,
-        ..local_server(1, 0)
-    };
+    let local = LocalServer { bootstrap: true, ..local_server(1, 0) };
     let members = [server(1, 0), with_tag(server(2, 0), "bootstrap", "1")];
-    let plan = plan(
-        &local,
-        &members,
-        &[voter(1)],
-        &BTreeMap::new(),
-        &ProbeResults::new(),
-    );
+    let plan = plan(&local, &members, &[voter(1)], &BTreeMap::new(), &ProbeResults::new());
     assert_eq!(plan.change, None);
     assert!(plan.rejected[0].contains("s2 is not added"), "{plan:?}");
 }
@@ -475,8 +377,5 @@ fn update_of_a_server_names_only_what_has_changed() {
     let moved = "moved from 10.0.0.1:8300 to 10.0.0.2:8300";
     assert_eq!(describe(peer("s1", 2)), format!("s1 {moved}"));
     assert_eq!(describe(peer("t1", 1)), "s1 was renamed to t1");
-    assert_eq!(
-        describe(peer("t1", 2)),
-        format!("s1 was renamed to t1 and {moved}")
-    );
+    assert_eq!(describe(peer("t1", 2)), format!("s1 was renamed to t1 and {moved}"));
 }

@@ -164,10 +164,7 @@ impl Core {
 fn moved_definition(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
     let definition = CheckDefinition::clone(&local.definition);
     let requested = definition.id.clone().unwrap_or_else(|| from.clone());
-    CheckDefinition {
-        id: Some(requested).filter(|requested| requested != to),
-        ..definition
-    }
+    CheckDefinition { id: Some(requested).filter(|requested| requested != to), ..definition }
 }
 
 /// Assigns IDs to the checks of a set of configuration files.
@@ -182,8 +179,7 @@ pub(super) struct CheckIdAllocator {
 impl CheckIdAllocator {
     /// Records that a check in the files requests `id`. A node check always gets it.
     pub(super) fn request(&mut self, id: &CheckId, service: Option<&ServiceId>) {
-        self.substitutes_by_request
-            .insert((id.clone(), service.cloned()), None);
+        self.substitutes_by_request.insert((id.clone(), service.cloned()), None);
         if service.is_none() {
             self.assigned.insert(id.clone(), None);
         }
@@ -225,10 +221,7 @@ impl CheckIdAllocator {
     /// Returns whether a check in the files has or requests `id`.
     fn is_wanted(&self, id: &CheckId) -> bool {
         // `None` sorts first, so this finds a request for `id` from any owner, if there is one.
-        let first_request = self
-            .substitutes_by_request
-            .range((id.clone(), None)..)
-            .next();
+        let first_request = self.substitutes_by_request.range((id.clone(), None)..).next();
         self.assigned.contains_key(id)
             || first_request.is_some_and(|((requested, _), _)| requested == id)
     }
@@ -248,10 +241,8 @@ impl CheckIdAllocator {
         // A check from an earlier load keeps its ID only if the new files still request that ID for
         // the same owner.
         let is_from_http = !core.files.defines_check(id);
-        let owner_still_requests_id = || {
-            self.substitutes_by_request
-                .contains_key(&(id.clone(), owner.clone()))
-        };
+        let owner_still_requests_id =
+            || self.substitutes_by_request.contains_key(&(id.clone(), owner.clone()));
         owner.as_ref() != Some(service) && (is_from_http || owner_still_requests_id())
     }
 }

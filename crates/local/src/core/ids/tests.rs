@@ -30,10 +30,7 @@ fn files(services: &[(&str, &str)]) -> FileDefinitions {
             token: None,
         },
     });
-    FileDefinitions {
-        services: services.collect(),
-        checks: Vec::new(),
-    }
+    FileDefinitions { services: services.collect(), checks: Vec::new() }
 }
 
 /// Returns a TTL check that is defined outside any service definition.
@@ -52,11 +49,8 @@ fn services_from_files_that_share_a_check_id_each_get_a_check() {
     let mut fixture = Fixture::new();
     let definitions = files(&[("b", "api"), ("a", "api"), ("c", "api")]);
     fixture.load(&definitions).unwrap();
-    let expected = [
-        "api of a: critical",
-        "service:b:1 of b: critical",
-        "service:c:1 of c: critical",
-    ];
+    let expected =
+        ["api of a: critical", "service:b:1 of b: critical", "service:c:1 of c: critical"];
     assert_eq!(owners(&fixture), expected);
     // `take_dirty` takes the IDs that await a catalog sync. A reload of these files adds none.
     fixture.take_dirty();
@@ -109,9 +103,7 @@ fn latest_registration_gets_the_check_id_and_older_check_is_renamed() {
     let mut fixture = Fixture::new();
     // `ttl(id, seconds)` is a TTL check. The last argument is `replace_checks`.
     let register = |fixture: &mut Fixture, id: &str| {
-        fixture
-            .try_register("web", id, &[ttl("api", 60)], false)
-            .unwrap();
+        fixture.try_register("web", id, &[ttl("api", 60)], false).unwrap();
     };
     register(&mut fixture, "a");
     fixture.report("api", Status::Passing, "").unwrap();
@@ -136,9 +128,7 @@ fn check_from_a_file_is_renamed_when_an_http_registration_takes_its_id() {
     let definitions = files(&[("a", "api")]);
     fixture.load(&definitions).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
-    fixture
-        .try_register("web", "b", &[ttl("api", 60)], false)
-        .unwrap();
+    fixture.try_register("web", "b", &[ttl("api", 60)], false).unwrap();
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
     // The renamed check still belongs to the files, so only the check registered over HTTP is
@@ -156,10 +146,7 @@ fn check_from_a_file_is_renamed_when_an_http_registration_takes_its_id() {
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
     // Once the ID is free, the check gets it back and keeps its status.
-    fixture
-        .core
-        .deregister_service(fixture.now, &"b".parse().unwrap())
-        .unwrap();
+    fixture.core.deregister_service(fixture.now, &"b".parse().unwrap()).unwrap();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), ["api of a: passing"]);
 }
@@ -175,15 +162,9 @@ fn persisted_check_of_file_service_keeps_its_id() {
     fixture.restart();
     // The persisted check belongs to `b`, which exists only once the files are loaded. The files
     // now also request that check's ID for `a`.
-    definitions
-        .services
-        .append(&mut files(&[("a", "api")]).services);
+    definitions.services.append(&mut files(&[("a", "api")]).services);
     fixture.load(&definitions).unwrap();
-    let expected = [
-        "api of b: passing",
-        "other of b: critical",
-        "service:a:1 of a: critical",
-    ];
+    let expected = ["api of b: passing", "other of b: critical", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
 }
 
@@ -202,9 +183,7 @@ fn restart_does_not_restore_status_to_the_wrong_check() {
 #[test]
 fn file_does_not_take_a_check_id_registered_over_http() {
     let mut fixture = Fixture::new();
-    fixture
-        .try_register("web", "a", &[ttl("api", 60)], false)
-        .unwrap();
+    fixture.try_register("web", "a", &[ttl("api", 60)], false).unwrap();
     let mut definitions = files(&[("b", "api")]);
     fixture.load(&definitions).unwrap();
     let expected = ["api of a: critical", "service:b:1 of b: critical"];
@@ -212,10 +191,7 @@ fn file_does_not_take_a_check_id_registered_over_http() {
     // Node checks always get their requested IDs.
     definitions.checks = vec![standalone("api", None)];
     fixture.load(&definitions).unwrap();
-    let expected = [
-        "api of node: critical",
-        "service:a:1 of a: critical",
-        "service:b:1 of b: critical",
-    ];
+    let expected =
+        ["api of node: critical", "service:a:1 of a: critical", "service:b:1 of b: critical"];
     assert_eq!(owners(&fixture), expected);
 }

@@ -325,10 +325,7 @@ impl Core {
         let (Some(local), Some(machine)) = (self.state.check(id), self.machines.get(id)) else {
             return Record::RemoveState(id.clone());
         };
-        let report = CheckResult {
-            status: local.check.status,
-            output: local.check.output.clone(),
-        };
+        let report = CheckResult { status: local.check.status, output: local.check.output.clone() };
         let expires = machine.expires();
         let remaining = expires.map(|at| at.saturating_duration_since(now));
         // Store wall-clock time, which is still meaningful after a restart.

@@ -23,19 +23,14 @@ fn core() -> Core {
 /// Registers the service `web` with this port and these checks.
 fn register(core: &mut Core, port: u16, checks: &[CheckDefinition]) {
     let definition = with_port(port, checks);
-    core.register_service(clock::now(), definition, false)
-        .unwrap();
+    core.register_service(clock::now(), definition, false).unwrap();
 }
 
 /// Returns a definition of the service `web` with this port and these checks.
 fn with_port(port: u16, checks: &[CheckDefinition]) -> ServiceDefinition {
     let mut web = service("web", "web");
     web.port = port;
-    ServiceDefinition {
-        service: web,
-        checks: checks.to_vec(),
-        token: None,
-    }
+    ServiceDefinition { service: web, checks: checks.to_vec(), token: None }
 }
 
 fn id(text: &str) -> CheckId {
@@ -45,8 +40,7 @@ fn id(text: &str) -> CheckId {
 /// Updates the TTL check of `web`.
 fn report(core: &mut Core, now: Instant, status: Status, output: &str) {
     let output = output.into();
-    core.update_ttl(now, &id("service:web"), CheckResult { status, output })
-        .unwrap();
+    core.update_ttl(now, &id("service:web"), CheckResult { status, output }).unwrap();
 }
 
 fn last_result(core: &Core) -> (Status, &str) {
@@ -56,16 +50,9 @@ fn last_result(core: &Core) -> (Status, &str) {
 
 fn load_files(core: &mut Core, services: Vec<ServiceDefinition>) {
     let services = services.into_iter();
-    let services = services.map(|definition| Located {
-        location: "web.json:1".into(),
-        definition,
-    });
-    let definitions = FileDefinitions {
-        services: services.collect(),
-        checks: Vec::new(),
-    };
-    core.load(clock::now(), &definitions, Limits::default())
-        .unwrap();
+    let services = services.map(|definition| Located { location: "web.json:1".into(), definition });
+    let definitions = FileDefinitions { services: services.collect(), checks: Vec::new() };
+    core.load(clock::now(), &definitions, Limits::default()).unwrap();
 }
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -114,10 +101,7 @@ fn setting_the_clock_back_does_not_extend_a_ttl() {
 fn critical_status_survives_restart() {
     let now = clock::now();
     let mut before = core();
-    let passing = CheckDefinition {
-        status: Some(Status::Passing),
-        ..ttl("", 10)
-    };
+    let passing = CheckDefinition { status: Some(Status::Passing), ..ttl("", 10) };
     register(&mut before, 80, &[passing]);
     before.tick(now + 11 * SECOND);
     assert_eq!(last_result(&before), (Status::Critical, "TTL expired"));
@@ -137,30 +121,18 @@ fn restored_check_keeps_status_until_first_run() {
     };
     let kind = CheckKind::from_settings(settings).unwrap();
     let mut content = JournalContent::default();
-    let check = Arc::new(CheckDefinition {
-        name: "port".into(),
-        ..CheckDefinition::new(kind)
-    });
+    let check = Arc::new(CheckDefinition { name: "port".into(), ..CheckDefinition::new(kind) });
     content.apply(Record::Check(id("service:web"), check));
-    let report = CheckResult {
-        status: Status::Passing,
-        output: "open".into(),
-    };
+    let report = CheckResult { status: Status::Passing, output: "open".into() };
     let until = None;
-    content.apply(Record::State(
-        id("service:web"),
-        SavedHealth { report, until },
-    ));
+    content.apply(Record::State(id("service:web"), SavedHealth { report, until }));
     let now = clock::now();
     let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
     core.restore(now, WALL, content);
     assert_eq!(last_result(&core), (Status::Passing, "open"));
     core.tick(now + 11 * SECOND);
     let start = core.take_run(crate::scheduler::RunClass::Light).unwrap();
-    let failure = CheckResult {
-        status: Status::Critical,
-        output: "closed".into(),
-    };
+    let failure = CheckResult { status: Status::Critical, output: "closed".into() };
     core.finish_run(now, &start.run.id, start.run.number, Some(failure));
     assert_eq!(last_result(&core), (Status::Critical, "closed"));
 }
@@ -172,25 +144,13 @@ fn maintenance_survives_restart() {
     register(&mut before, 80, &[]);
     before.set_node_maintenance(now, Some("disks"));
     let web = "web".parse().unwrap();
-    before
-        .set_service_maintenance(now, &web, ServiceMaintenance::Manual, Some(""))
-        .unwrap();
+    before.set_service_maintenance(now, &web, ServiceMaintenance::Manual, Some("")).unwrap();
     let mut core = restarted(&before, now, WALL);
     let node = core.state().check(&id("_node_maintenance")).unwrap();
-    assert_eq!(
-        (node.check.status, &*node.check.notes),
-        (Status::Critical, "disks")
-    );
+    assert_eq!((node.check.status, &*node.check.notes), (Status::Critical, "disks"));
     let of_service = id("_service_maintenance:web");
-    assert!(
-        core.state()
-            .check(&of_service)
-            .unwrap()
-            .check
-            .is_maintenance()
-    );
-    core.set_service_maintenance(now, &web, ServiceMaintenance::Manual, None)
-        .unwrap();
+    assert!(core.state().check(&of_service).unwrap().check.is_maintenance());
+    core.set_service_maintenance(now, &web, ServiceMaintenance::Manual, None).unwrap();
     let core = restarted(&core, now, WALL);
     assert!(core.state().check(&of_service).is_none());
 }
@@ -256,11 +216,7 @@ fn planned_records_match_applied_state() {
     let (states, _) = core.take_states(now, WALL);
     let removals = states.iter();
     assert!(removals.clone().count() > 0);
-    assert!(
-        removals
-            .clone()
-            .all(|record| matches!(record, Record::RemoveState(_)))
-    );
+    assert!(removals.clone().all(|record| matches!(record, Record::RemoveState(_))));
 }
 
 #[test]
@@ -269,10 +225,8 @@ fn change_that_was_persisted_but_not_applied_is_removed_from_the_journal() {
     let plan = core.plan_register_service(&with_port(80, &[ttl("", 10)]), false);
     core.reconcile_written(&plan.unwrap());
     let changes = core.take_registrations();
-    let expected = [
-        Record::RemoveService("web".parse().unwrap()),
-        Record::RemoveCheck(id("service:web")),
-    ];
+    let expected =
+        [Record::RemoveService("web".parse().unwrap()), Record::RemoveCheck(id("service:web"))];
     assert_eq!(changes, expected);
 }
 
@@ -296,10 +250,7 @@ fn service_critical_for_too_long_is_removed_from_journal() {
 #[test]
 fn script_checks_are_not_restored_if_the_restart_disables_scripts() {
     let now = clock::now();
-    let limits = Limits {
-        enable_script_checks: true,
-        ..Limits::default()
-    };
+    let limits = Limits { enable_script_checks: true, ..Limits::default() };
     let mut before = Core::new(limits, false, "n1".parse().unwrap(), 7);
     before.restore(now, WALL, JournalContent::default());
     let settings = herald_health::CheckSettings {

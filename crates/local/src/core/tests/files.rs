@@ -11,10 +11,7 @@ use super::*;
 use crate::files::{FileDefinitions, FilesError, Located};
 
 fn located<T>(location: &str, definition: T) -> Located<T> {
-    Located {
-        location: location.into(),
-        definition,
-    }
+    Located { location: location.into(), definition }
 }
 
 /// Returns file definitions with one service for each (service ID, checks) pair. Each check is a
@@ -29,18 +26,13 @@ fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
         };
         located(&format!("{id}.json:1"), definition)
     });
-    FileDefinitions {
-        services: services.collect(),
-        checks: Vec::new(),
-    }
+    FileDefinitions { services: services.collect(), checks: Vec::new() }
 }
 
 /// Returns a TTL check that is defined outside any service definition.
 fn standalone(id: &str, service: Option<&str>) -> Located<CheckDefinition> {
-    let definition = CheckDefinition {
-        service_id: service.map(|id| id.parse().unwrap()),
-        ..ttl(id, 10)
-    };
+    let definition =
+        CheckDefinition { service_id: service.map(|id| id.parse().unwrap()), ..ttl(id, 10) };
     located(&format!("{id}.json:1"), definition)
 }
 
@@ -97,10 +89,7 @@ fn standalone_checks_from_files_have_no_type() {
     assert_eq!(type_of(&fixture, "node"), CheckType::Unknown);
     assert_eq!(type_of(&fixture, "extra"), CheckType::Unknown);
     // A check that is registered again over HTTP gets its type.
-    fixture
-        .core
-        .register_check(fixture.now, ttl("node", 10))
-        .unwrap();
+    fixture.core.register_check(fixture.now, ttl("node", 10)).unwrap();
     assert_eq!(type_of(&fixture, "node"), CheckType::Ttl);
 }
 
@@ -156,15 +145,10 @@ fn changed_definition_keeps_check_status() {
 #[test]
 fn http_registrations_survive_reload() {
     let mut fixture = Fixture::new();
-    fixture
-        .load(&services(&[("w1", &[("c", 10)]), ("w2", &[])]))
-        .unwrap();
+    fixture.load(&services(&[("w1", &[("c", 10)]), ("w2", &[])])).unwrap();
     // Over HTTP, register `w1` again and add a check to `w2`.
     fixture.register("web", &[ttl("c", 20)]);
-    let check = CheckDefinition {
-        service_id: Some("w2".parse().unwrap()),
-        ..ttl("added", 60)
-    };
+    let check = CheckDefinition { service_id: Some("w2".parse().unwrap()), ..ttl("added", 60) };
     fixture.core.register_check(fixture.now, check).unwrap();
     fixture.load(&services(&[("w2", &[])])).unwrap();
     assert_eq!(fixture.service_ids(), ["w1", "w2"]);
@@ -180,10 +164,7 @@ fn reload_restores_a_service_that_was_deregistered_over_http() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
-    fixture
-        .core
-        .deregister_service(fixture.now, &"a".parse().unwrap())
-        .unwrap();
+    fixture.core.deregister_service(fixture.now, &"a".parse().unwrap()).unwrap();
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["a"]);
     assert_eq!(fixture.checks(), ["c critical"]);
@@ -193,10 +174,7 @@ fn reload_restores_a_service_that_was_deregistered_over_http() {
 fn overridden_tags_survive_reload_of_unchanged_files() {
     let mut fixture = Fixture::new();
     let mut definitions = services(&[("a", &[])]);
-    definitions.services[0]
-        .definition
-        .service
-        .enable_tag_override = true;
+    definitions.services[0].definition.service.enable_tag_override = true;
     fixture.load(&definitions).unwrap();
     let id = "a".parse().unwrap();
     fixture.core.adopt_tags(&id, &["blue".into()].into());
@@ -211,10 +189,7 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
     let mut fixture = Fixture::new();
     fixture.load(&services(&[("a", &[("c", 10)])])).unwrap();
     fixture.take_dirty();
-    let with_check = |check| FileDefinitions {
-        checks: vec![check],
-        ..services(&[("b", &[])])
-    };
+    let with_check = |check| FileDefinitions { checks: vec![check], ..services(&[("b", &[])]) };
     let mut consul = services(&[("b", &[]), ("consul", &[])]);
     consul.services[0].definition.service.port = 1;
     let unknown = with_check(standalone("x", Some("a")));
@@ -225,10 +200,7 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
         // `a` is only in the previous files, so a check of the new files cannot refer to it.
         (&unknown, "x.json:1: ServiceID \"a\" does not exist"),
         (&reserved, "serfHealth.json:1: check id"),
-        (
-            &program,
-            "p.json:7: check \"script\": Scripts are disabled on this agent; to enable",
-        ),
+        (&program, "p.json:7: check \"script\": Scripts are disabled on this agent; to enable"),
     ] {
         let error = fixture.load(definitions).unwrap_err().to_string();
         assert!(error.starts_with(text), "{error}");
@@ -242,10 +214,8 @@ fn rejected_definition_names_its_location_and_changes_nothing() {
 fn check_from_a_file_may_belong_to_a_service_registered_over_http() {
     let mut fixture = Fixture::new();
     fixture.register("web", &[]);
-    let definitions = FileDefinitions {
-        checks: vec![standalone("x", Some("w1"))],
-        ..FileDefinitions::default()
-    };
+    let definitions =
+        FileDefinitions { checks: vec![standalone("x", Some("w1"))], ..FileDefinitions::default() };
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.checks(), ["x critical"]);
 }
@@ -287,34 +257,19 @@ fn last_definition_with_duplicate_id_wins() {
 
 #[test]
 fn service_and_check_limits_apply_to_the_state_after_the_reload() {
-    let limits = Limits {
-        max_services: 2,
-        max_checks: 2,
-        ..Limits::default()
-    };
+    let limits = Limits { max_services: 2, max_checks: 2, ..Limits::default() };
     let mut fixture = Fixture::with_limits(limits);
-    fixture
-        .load(&services(&[("a", &[("c", 10)]), ("b", &[("d", 10)])]))
-        .unwrap();
+    fixture.load(&services(&[("a", &[("c", 10)]), ("b", &[("d", 10)])])).unwrap();
     // Replacing all services and checks is allowed, because the result is within the limits.
-    fixture
-        .load(&services(&[("e", &[("x", 10)]), ("f", &[("y", 10)])]))
-        .unwrap();
-    let error = fixture
-        .load(&services(&[("e", &[]), ("f", &[]), ("g", &[])]))
-        .unwrap_err();
+    fixture.load(&services(&[("e", &[("x", 10)]), ("f", &[("y", 10)])])).unwrap();
+    let error = fixture.load(&services(&[("e", &[]), ("f", &[]), ("g", &[])])).unwrap_err();
     assert_eq!(
         error.to_string(),
         "with the configuration files this agent would have 3 services, but only 2 are allowed"
     );
     let many: &[(&str, u64)] = &[("x", 1), ("y", 1), ("z", 1)];
     let error = fixture.load(&services(&[("e", many)])).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .contains("3 checks, but only 2 are allowed"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("3 checks, but only 2 are allowed"), "{error}");
     assert_eq!(fixture.checks(), ["x critical", "y critical"]);
 }
 
@@ -323,19 +278,10 @@ fn new_output_limit_applies_to_every_check() {
     let mut fixture = Fixture::new();
     let definitions = services(&[("a", &[("c", 10)])]);
     fixture.load(&definitions).unwrap();
-    let limits = Limits {
-        max_output_bytes: 4,
-        ..Limits::default()
-    };
-    fixture
-        .core
-        .load(fixture.now, &definitions, limits)
-        .unwrap();
+    let limits = Limits { max_output_bytes: 4, ..Limits::default() };
+    fixture.core.load(fixture.now, &definitions, limits).unwrap();
     fixture.report("c", Status::Passing, "0123456789").unwrap();
-    assert_eq!(
-        fixture.checks(),
-        ["c passing 0123 ... (captured 4 of 10 bytes)"]
-    );
+    assert_eq!(fixture.checks(), ["c passing 0123 ... (captured 4 of 10 bytes)"]);
 }
 
 mod arbitrary {
@@ -369,11 +315,8 @@ mod arbitrary {
         let names: Vec<String> = numbers.iter().map(|number| format!("s{number}")).collect();
         let checks: Vec<(String, u64)> = names.iter().map(|id| (format!("c-{id}"), 60)).collect();
         let checks: Vec<[(&str, u64); 1]> = checks.iter().map(|(id, at)| [(&**id, *at)]).collect();
-        let list: Vec<(&str, &[(&str, u64)])> = names
-            .iter()
-            .zip(&checks)
-            .map(|(id, checks)| (&**id, &checks[..]))
-            .collect();
+        let list: Vec<(&str, &[(&str, u64)])> =
+            names.iter().zip(&checks).map(|(id, checks)| (&**id, &checks[..])).collect();
         services(&list)
     }
 

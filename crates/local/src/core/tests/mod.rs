@@ -46,10 +46,7 @@ impl Fixture {
     }
 
     fn with_limits(limits: Limits) -> Self {
-        Self {
-            core: Core::new(limits, true, "n1".parse().unwrap(), 7),
-            now: clock::now(),
-        }
+        Self { core: Core::new(limits, true, "n1".parse().unwrap(), 7), now: clock::now() }
     }
 
     /// Registers an instance of service `name` with the ID `w1`.
@@ -66,11 +63,8 @@ impl Fixture {
         checks: &[CheckDefinition],
         replace: bool,
     ) -> Result<(), RegisterError> {
-        let definition = ServiceDefinition {
-            service: service(name, id),
-            checks: checks.to_vec(),
-            token: None,
-        };
+        let definition =
+            ServiceDefinition { service: service(name, id), checks: checks.to_vec(), token: None };
         self.core.register_service(self.now, definition, replace)
     }
 
@@ -81,10 +75,7 @@ impl Fixture {
         status: Status,
         output: &str,
     ) -> Result<(), ReportError> {
-        let report = CheckResult {
-            status,
-            output: output.into(),
-        };
+        let report = CheckResult { status, output: output.into() };
         self.core.update_ttl(self.now, &id.parse().unwrap(), report)
     }
 
@@ -102,9 +93,7 @@ impl Fixture {
     pub(super) fn checks(&self) -> Vec<String> {
         let show = |check: &Check| format!("{} {} {}", check.id, check.status, check.output);
         let checks = self.core.state().checks();
-        checks
-            .map(|local| show(&local.check).trim_end().to_owned())
-            .collect()
+        checks.map(|local| show(&local.check).trim_end().to_owned()).collect()
     }
 
     /// Takes the IDs of the services and checks that were marked for syncing to the catalog since
@@ -112,9 +101,7 @@ impl Fixture {
     pub(super) fn take_dirty(&mut self) -> Vec<String> {
         let pending = self.core.pending().take();
         let services = pending.services.iter().map(ToString::to_string);
-        services
-            .chain(pending.checks.iter().map(ToString::to_string))
-            .collect()
+        services.chain(pending.checks.iter().map(ToString::to_string)).collect()
     }
 }
 
@@ -147,9 +134,7 @@ fn omitted_checks_are_removed_if_replace_checks_is_set() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("old", 10)]);
     agent.take_dirty();
-    agent
-        .try_register("web", "w1", &[ttl("new", 10)], true)
-        .unwrap();
+    agent.try_register("web", "w1", &[ttl("new", 10)], true).unwrap();
     assert_eq!(agent.checks(), ["new critical"]);
     assert_eq!(agent.take_dirty(), ["w1", "new", "old"]);
 }
@@ -169,10 +154,7 @@ fn existing_check_keeps_status_and_output() {
 fn reregistered_standalone_check_keeps_status_and_output() {
     let mut agent = Fixture::new();
     let mut definition = ttl("a", 10);
-    agent
-        .core
-        .register_check(agent.now, definition.clone())
-        .unwrap();
+    agent.core.register_check(agent.now, definition.clone()).unwrap();
     agent.report("a", Status::Passing, "hi").unwrap();
     definition.status = Some(Status::Warning);
     agent.core.register_check(agent.now, definition).unwrap();
@@ -277,10 +259,7 @@ fn ttl_update_is_rejected_for_non_ttl_and_unknown_checks() {
         agent.report("_node_maintenance", Status::Passing, ""),
         Err(ReportError::NotTtl { .. })
     ));
-    assert!(matches!(
-        agent.report("nope", Status::Passing, ""),
-        Err(ReportError::Unknown(_))
-    ));
+    assert!(matches!(agent.report("nope", Status::Passing, ""), Err(ReportError::Unknown(_))));
 }
 
 #[test]
@@ -290,18 +269,13 @@ fn drain_survives_reregistration_for_its_hold_time() {
     let (mut agent, id) = (Fixture::new(), "w1".parse().unwrap());
     let drain = |agent: &mut Fixture| {
         let (now, kind) = (agent.now, ServiceMaintenance::Drain);
-        agent
-            .core
-            .set_service_maintenance(now, &id, kind, Some(""))
-            .unwrap();
+        agent.core.set_service_maintenance(now, &id, kind, Some("")).unwrap();
     };
     let is_drained = |agent: &Fixture| agent.core.state().checks().count() == 1;
     agent.register("web", &[]);
     for replace_checks in [false, true] {
         drain(&mut agent);
-        agent
-            .try_register("web", "w1", &[], replace_checks)
-            .unwrap();
+        agent.try_register("web", "w1", &[], replace_checks).unwrap();
         // The default `drain_hold_time` is 30 s.
         agent.advance_secs(29);
         assert!(is_drained(&agent));
@@ -344,33 +318,15 @@ fn maintenance_keeps_its_first_reason_until_disabled() {
             .unwrap();
     }
     agent.core.set_node_maintenance(now, Some(""));
-    assert_eq!(
-        agent.checks(),
-        [
-            "_node_maintenance critical",
-            "_service_maintenance:w1 critical"
-        ]
-    );
-    let notes = |id| {
-        agent
-            .core
-            .state()
-            .check(&check(id))
-            .unwrap()
-            .check
-            .notes
-            .clone()
-    };
+    assert_eq!(agent.checks(), ["_node_maintenance critical", "_service_maintenance:w1 critical"]);
+    let notes = |id| agent.core.state().check(&check(id)).unwrap().check.notes.clone();
     assert_eq!(*notes("_service_maintenance:w1"), *"first");
     assert_eq!(
         *notes("_node_maintenance"),
         *"Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
     );
     assert_eq!(agent.core.state().health(&id).as_str(), "maintenance");
-    agent
-        .core
-        .set_service_maintenance(now, &id, ServiceMaintenance::Manual, None)
-        .unwrap();
+    agent.core.set_service_maintenance(now, &id, ServiceMaintenance::Manual, None).unwrap();
     agent.core.set_node_maintenance(now, None);
     assert_eq!(agent.core.state().health(&id).as_str(), "passing");
     let unknown = agent.core.set_service_maintenance(
@@ -384,11 +340,7 @@ fn maintenance_keeps_its_first_reason_until_disabled() {
 
 #[test]
 fn rejected_registration_changes_nothing() {
-    let limits = Limits {
-        max_services: 1,
-        max_checks: 1,
-        ..Limits::default()
-    };
+    let limits = Limits { max_services: 1, max_checks: 1, ..Limits::default() };
     let mut agent = Fixture::with_limits(limits);
     agent.register("web", &[ttl("a", 10)]);
     agent.take_dirty();
@@ -398,30 +350,15 @@ fn rejected_registration_changes_nothing() {
         interval: seconds(1),
         ..herald_health::CheckSettings::default()
     });
-    let script = CheckDefinition {
-        id: Some(check("a")),
-        ..CheckDefinition::new(script.unwrap())
-    };
+    let script = CheckDefinition { id: Some(check("a")), ..CheckDefinition::new(script.unwrap()) };
     let mut orphan = ttl("a", 10);
     orphan.service_id = Some("nope".parse().unwrap());
     let error = agent.core.register_check(agent.now, orphan).unwrap_err();
     assert_eq!(error.to_string(), r#"ServiceID "nope" does not exist"#);
     for (id, checks, expected) in [
-        (
-            "w1",
-            vec![ttl("serfHealth", 1)],
-            "this agent has 1 checks, which is the limit",
-        ),
-        (
-            "w1",
-            vec![ttl("b", 1)],
-            "this agent has 1 checks, which is the limit",
-        ),
-        (
-            "w2",
-            vec![],
-            "this agent has 1 services, which is the limit",
-        ),
+        ("w1", vec![ttl("serfHealth", 1)], "this agent has 1 checks, which is the limit"),
+        ("w1", vec![ttl("b", 1)], "this agent has 1 checks, which is the limit"),
+        ("w2", vec![], "this agent has 1 services, which is the limit"),
         (
             "w1",
             vec![script],
@@ -438,11 +375,7 @@ fn rejected_registration_changes_nothing() {
     }
     let mut unspecified = service("site", "w1");
     unspecified.address = Address::from_text("0.0.0.0");
-    let definition = ServiceDefinition {
-        service: unspecified,
-        checks: Vec::new(),
-        token: None,
-    };
+    let definition = ServiceDefinition { service: unspecified, checks: Vec::new(), token: None };
     let error = agent.core.register_service(agent.now, definition, true);
     assert_eq!(error, Err(RegisterError::ServiceAddress));
     assert_eq!(agent.checks(), before);
@@ -466,29 +399,17 @@ fn removed_check_leaves_no_timer() {
 fn removing_a_service_keeps_the_check_that_took_its_check_id() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("a", 10)]);
-    agent
-        .try_register("web", "w2", &[ttl("a", 10)], false)
-        .unwrap();
-    agent
-        .core
-        .deregister_service(agent.now, &"w1".parse().unwrap())
-        .unwrap();
+    agent.try_register("web", "w2", &[ttl("a", 10)], false).unwrap();
+    agent.core.deregister_service(agent.now, &"w1".parse().unwrap()).unwrap();
     assert_eq!(agent.checks(), ["a critical"]);
 }
 
 #[test]
 fn reserved_check_ids_cannot_be_registered() {
     let mut agent = Fixture::with_limits(Limits::default());
-    for id in [
-        "serfHealth",
-        "_NODE_maintenance",
-        "_service_maintenance:web",
-    ] {
+    for id in ["serfHealth", "_NODE_maintenance", "_service_maintenance:web"] {
         let result = agent.core.register_check(agent.now, ttl(id, 10));
-        assert!(
-            matches!(result, Err(RegisterError::Reserved { .. })),
-            "{id}"
-        );
+        assert!(matches!(result, Err(RegisterError::Reserved { .. })), "{id}");
     }
     assert!(agent.checks().is_empty());
 }

@@ -24,10 +24,7 @@ fn tcp(id: &str, target: &str, interval: u64) -> CheckDefinition {
 
 /// Returns an alias check that mirrors the health of the local service `service`.
 fn alias(id: &str, service: &str) -> CheckDefinition {
-    let settings = CheckSettings {
-        alias_service: service.to_owned(),
-        ..CheckSettings::default()
-    };
+    let settings = CheckSettings { alias_service: service.to_owned(), ..CheckSettings::default() };
     CheckDefinition {
         id: Some(check(id)),
         ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
@@ -61,12 +58,8 @@ impl Fixture {
     }
 
     fn finish(&mut self, id: &str, number: u64, status: Status) {
-        let report = CheckResult {
-            status,
-            output: "ran".into(),
-        };
-        self.core
-            .finish_run(self.now, &check(id), number, Some(report));
+        let report = CheckResult { status, output: "ran".into() };
+        self.core.finish_run(self.now, &check(id), number, Some(report));
     }
 }
 
@@ -106,13 +99,8 @@ fn first_result_is_synced_immediately_and_later_outputs_are_deferred() {
     let run = |agent: &mut Fixture, output: &str| {
         agent.advance_secs(10);
         let (id, number) = agent.take_runs().remove(0);
-        let report = CheckResult {
-            status: Status::Critical,
-            output: output.into(),
-        };
-        agent
-            .core
-            .finish_run(agent.now, &check(&id), number, Some(report));
+        let report = CheckResult { status: Status::Critical, output: output.into() };
+        agent.core.finish_run(agent.now, &check(&id), number, Some(report));
         agent.take_dirty()
     };
     // The status stays critical; only the output is new.
@@ -137,10 +125,7 @@ fn immediate_runs_of_new_checks_are_limited_to_fifty_per_second() {
         runs.push(agent.take_runs().len());
     }
     // The count can exceed 50 because a few checks also reach their first scheduled run.
-    assert!(
-        runs.iter().all(|count| (50..=53).contains(count)),
-        "{runs:?}"
-    );
+    assert!(runs.iter().all(|count| (50..=53).contains(count)), "{runs:?}");
 }
 
 #[test]
@@ -171,9 +156,7 @@ fn runs_are_spread_over_the_interval() {
         }
         assert_eq!(runs_per_second.iter().sum::<u32>(), 1_000, "round {round}");
         // About 100 runs are expected in each second.
-        let even = runs_per_second
-            .iter()
-            .all(|count| (60..=140).contains(count));
+        let even = runs_per_second.iter().all(|count| (60..=140).contains(count));
         assert!(even, "round {round}: {runs_per_second:?}");
     }
 }
@@ -228,10 +211,7 @@ fn result_of_replaced_definition_is_ignored() {
     agent.advance_secs(10);
     let start = agent.core.take_run(RunClass::Light).unwrap();
     agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
-    assert!(
-        start.run.stop.is_cancelled(),
-        "the replaced run is cancelled"
-    );
+    assert!(start.run.stop.is_cancelled(), "the replaced run is cancelled");
     agent.finish("a", start.run.number, Status::Passing);
     assert_eq!(agent.checks(), ["a critical"]);
     // The new definition runs once immediately, and once on schedule.
@@ -245,10 +225,7 @@ fn removed_check_is_neither_started_nor_reported() {
     agent.register("web", &[tcp("a", "127.0.0.1:1", 10), tcp("b", "x:1", 10)]);
     agent.advance_secs(10);
     let start = agent.core.take_run(RunClass::Light).unwrap();
-    agent
-        .core
-        .deregister_service(agent.now, &"w1".parse().unwrap())
-        .unwrap();
+    agent.core.deregister_service(agent.now, &"w1".parse().unwrap()).unwrap();
     assert!(start.run.stop.is_cancelled());
     assert_eq!(agent.take_runs(), []);
     agent.finish("a", start.run.number, Status::Passing);
@@ -286,10 +263,7 @@ fn abandoned_run_changes_nothing_and_is_rescheduled() {
 fn alias_runs_immediately_and_on_every_change_of_its_target() {
     let mut agent = Fixture::new();
     agent.register("web", &[ttl("up", 1_000)]);
-    agent
-        .core
-        .register_check(agent.now, alias("follows", "w1"))
-        .unwrap();
+    agent.core.register_check(agent.now, alias("follows", "w1")).unwrap();
     let count_runs = |agent: &mut Fixture| {
         agent.core.tick(agent.now);
         let started = agent.take_runs();

@@ -14,10 +14,7 @@ fn settings() -> impl Strategy<Value = CheckSettings> {
     // `kind`, a number below 11, selects the check type in the `match` below.
     let kinds = (0..11_u8, "[^\0]{1,24}", texts(), any::<[bool; 3]>());
     (interval, kinds).prop_map(|(time, (kind, text, args, [tls, skip, redirects]))| {
-        let mut settings = CheckSettings {
-            tls_skip_verify: skip,
-            ..CheckSettings::default()
-        };
+        let mut settings = CheckSettings { tls_skip_verify: skip, ..CheckSettings::default() };
         match kind {
             0 => settings.ttl = time,
             1 => settings.alias_service = text,
@@ -50,11 +47,7 @@ fn settings() -> impl Strategy<Value = CheckSettings> {
 }
 
 fn checks() -> impl Strategy<Value = CheckDefinition> {
-    let numbers = (
-        any::<[u32; 3]>(),
-        any::<Option<u32>>(),
-        any::<Option<u16>>(),
-    );
+    let numbers = (any::<[u32; 3]>(), any::<Option<u32>>(), any::<Option<u16>>());
     (settings(), ".{0,20}", numbers, any::<bool>()).prop_map(
         |(settings, text, (counts, after, bytes), of_service)| CheckDefinition {
             name: text.clone().into(),

@@ -67,11 +67,7 @@ impl Contents {
     ) -> Result<(), StoredError> {
         for record in records(batch, offset) {
             match record? {
-                Record::Entry {
-                    index,
-                    offset,
-                    value,
-                } => {
+                Record::Entry { index, offset, value } => {
                     // The very first entry may have any index.
                     if self.extents.is_empty() && self.metadata.purged.is_none() {
                         self.first = index;
@@ -82,11 +78,7 @@ impl Contents {
                         });
                     }
                     let (segment, length) = (Arc::clone(segment), value.len());
-                    self.extents.push_back(Extent {
-                        segment,
-                        offset,
-                        length,
-                    });
+                    self.extents.push_back(Extent { segment, offset, length });
                 }
                 Record::Truncation(from) => {
                     self.extents.truncate(self.position(from));
@@ -111,20 +103,14 @@ impl Contents {
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let (mut extents, mut bytes) = (Vec::new(), 0);
-        for extent in self
-            .extents
-            .range(self.position(range.start)..self.position(range.end))
-        {
+        for extent in self.extents.range(self.position(range.start)..self.position(range.end)) {
             bytes += extent.length + ENTRY_OVERHEAD_BYTES;
             if bytes > max_bytes && !extents.is_empty() {
                 break;
             }
             extents.push(extent.clone());
         }
-        Ok(SegmentView {
-            first: range.start,
-            extents,
-        })
+        Ok(SegmentView { first: range.start, extents })
     }
 
     /// Returns the number of entries before `index`.

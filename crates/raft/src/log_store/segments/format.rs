@@ -134,11 +134,7 @@ impl Header {
         let mut batch = out.into_bytes();
         let (head, records) = batch.split_at_mut(BATCH_HEAD_BYTES);
         let length = u32::try_from(records.len()).map_err(io::Error::other)?;
-        let fields = [
-            *BATCH_MAGIC,
-            length.to_be_bytes(),
-            crc32c(records).to_be_bytes(),
-        ];
+        let fields = [*BATCH_MAGIC, length.to_be_bytes(), crc32c(records).to_be_bytes()];
         head.copy_from_slice(&add_checksum(&self.batch_key(offset), fields.concat()));
         Ok(batch)
     }
@@ -205,11 +201,7 @@ fn next_record<'a>(fields: &mut Decoder<'a>, batch_end: u64) -> Result<Record<'a
             let index = fields.required()?;
             let length = fields.length()?;
             let offset = batch_end - fields.len() as u64;
-            Ok(Record::Entry {
-                index,
-                offset,
-                value: fields.bytes(length)?,
-            })
+            Ok(Record::Entry { index, offset, value: fields.bytes(length)? })
         }
         TRUNCATION => fields.required().map(Record::Truncation),
         METADATA => fields.required().map(Record::Metadata),

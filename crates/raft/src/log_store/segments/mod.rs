@@ -92,20 +92,13 @@ impl Segments {
     ) -> Result<(Self, Window), OpenError> {
         let (mut contents, mut last) = (Contents::default(), None::<(Tail, Progress)>);
         for number in list(folder).map_err(|error| open_io_error(folder, error))? {
-            last = Some(replay(
-                folder,
-                number,
-                last.map(|(tail, _)| tail),
-                &mut contents,
-            )?);
+            last = Some(replay(folder, number, last.map(|(tail, _)| tail), &mut contents)?);
         }
         let missing = |number| corrupt_error(&path_of(folder, number), "the file is missing");
         let (mut tail, progress) = last.ok_or_else(|| missing(1))?;
         let oldest = tail.earlier.front().map_or(tail.header.number, |it| *it);
-        let has_all_entries = contents
-            .metadata
-            .purged
-            .map_or(oldest == 1, |it| contents.first == it.index + 1);
+        let has_all_entries =
+            contents.metadata.purged.map_or(oldest == 1, |it| contents.first == it.index + 1);
         if progress.has_successor {
             return Err(missing(tail.header.number + 1));
         } else if !has_all_entries {
@@ -114,27 +107,19 @@ impl Segments {
         let mut window = Window::new(contents.metadata.clone(), Some(max_recent_bytes));
         let mut unread = contents.first..contents.next();
         while !unread.is_empty() {
-            let entries = contents
-                .view(unread.clone(), READ_BYTES)
-                .and_then(SegmentView::entries);
+            let entries = contents.view(unread.clone(), READ_BYTES).and_then(SegmentView::entries);
             for entry in entries.map_err(|error| open_io_error(folder, error))? {
                 unread.start += 1;
                 visit(entry.log_id);
-                window
-                    .append(entry)
-                    .map_err(|error| corrupt_error(folder, &error.to_string()))?;
+                window.append(entry).map_err(|error| corrupt_error(folder, &error.to_string()))?;
             }
             // Everything read is durable, so the window may evict it.
             window.set_durable(u64::MAX);
         }
         let path = path_of(folder, tail.header.number);
-        tail.make_durable(folder, progress)
-            .map_err(|error| open_io_error(&path, error))?;
-        let segments = Self {
-            folder: folder.to_owned(),
-            tail: tail.into(),
-            contents: contents.into(),
-        };
+        tail.make_durable(folder, progress).map_err(|error| open_io_error(&path, error))?;
+        let segments =
+            Self { folder: folder.to_owned(), tail: tail.into(), contents: contents.into() };
         Ok((segments, window))
     }
 
@@ -158,18 +143,13 @@ impl Segments {
         let offset = tail.end;
         let batch = tail.header.encode_batch(offset, changes)?;
         let has = |wanted: fn(&MetadataUpdate) -> bool| {
-            changes
-                .iter()
-                .any(|it| matches!(it, LogChange::Metadata(update) if wanted(update)))
+            changes.iter().any(|it| matches!(it, LogChange::Metadata(update) if wanted(update)))
         };
         // The commit index is written ten times a second at most, and once after the last entry.
         let records_progress = has(|it| matches!(it, MetadataUpdate::Committed(_)));
         let written = tail.append(&batch, records_progress);
         written.map_err(|error| with_path(&path_of(&self.folder, tail.header.number), &error))?;
-        self.contents
-            .lock()
-            .apply(&tail.segment, offset, &batch)
-            .map_err(io::Error::other)?;
+        self.contents.lock().apply(&tail.segment, offset, &batch).map_err(io::Error::other)?;
         if has(|it| matches!(it, MetadataUpdate::Vote(_))) {
             // No commit index may follow for a long time. See `close`.
             drop(tail.write_progress(false));
@@ -208,10 +188,7 @@ impl Segments {
     pub(super) fn close(&self) {
         let tail = self.tail.lock();
         // A failure loses nothing but that distinction.
-        drop(
-            tail.write_progress(false)
-                .and_then(|()| tail.segment.file.sync_data()),
-        );
+        drop(tail.write_progress(false).and_then(|()| tail.segment.file.sync_data()));
     }
 
     /// Starts the next segment.
@@ -227,10 +204,7 @@ impl Segments {
                 tail.is_sealed = !matches!(path_of(&self.folder, number).try_exists(), Ok(false));
             })?;
         // This only helps to notice if the new file goes missing.
-        drop(
-            tail.write_progress(true)
-                .and_then(|()| tail.segment.file.sync_data()),
-        );
+        drop(tail.write_progress(true).and_then(|()| tail.segment.file.sync_data()));
         next.earlier = std::mem::take(&mut tail.earlier);
         next.earlier.push_back(tail.header.number);
         *tail = next;
@@ -242,10 +216,7 @@ impl Segments {
         let oldest_needed = {
             let contents = self.contents.lock();
             // A log that was never purged must start at segment 1.
-            contents
-                .metadata
-                .purged
-                .map(|_| contents.oldest_segment().unwrap_or(u64::MAX))
+            contents.metadata.purged.map(|_| contents.oldest_segment().unwrap_or(u64::MAX))
         };
         while let Some(&number) = tail.earlier.front().filter(|it| Some(**it) < oldest_needed) {
             // Sync after each removal, or a power failure could leave a gap in the numbers.
@@ -276,12 +247,7 @@ impl Tail {
         (number, previous_end, next_index): (u64, u64, u64),
         metadata: &[LogChange],
     ) -> io::Result<Self> {
-        let header = Header {
-            number,
-            salt: rand::random(),
-            previous_end,
-            next_index,
-        };
+        let header = Header { number, salt: rand::random(), previous_end, next_index };
         let mut bytes = header.encode();
         bytes.resize(FIRST_BATCH_OFFSET, 0);
         bytes.extend(header.encode_batch(bytes.len() as u64, metadata)?);
@@ -298,11 +264,7 @@ impl Tail {
         file.sync_all()?;
         fs::rename(&temporary, path_of(folder, number))?;
         opened_folder.sync_all()?;
-        Ok(Self::new(
-            SegmentFile { number, file }.into(),
-            header,
-            bytes.len() as u64,
-        ))
+        Ok(Self::new(SegmentFile { number, file }.into(), header, bytes.len() as u64))
     }
 
     fn new(segment: Arc<SegmentFile>, header: Header, end: u64) -> Self {
@@ -340,10 +302,7 @@ impl Tail {
         file.write_all_at(batch, self.end)?;
         if end > zeroed_end {
             zeroed_end = end.next_multiple_of(EXTENT_BYTES);
-            file.write_all_at(
-                &vec![0; usize::try_from(zeroed_end - end).unwrap_or(0)],
-                end,
-            )?;
+            file.write_all_at(&vec![0; usize::try_from(zeroed_end - end).unwrap_or(0)], end)?;
         }
         if records_progress {
             self.write_progress(false)?;
@@ -354,13 +313,8 @@ impl Tail {
     }
 
     fn write_progress(&self, has_successor: bool) -> io::Result<()> {
-        let progress = Progress {
-            synced_end: self.end,
-            has_successor,
-        };
-        self.segment
-            .file
-            .write_all_at(&progress.encode(), PROGRESS_OFFSET as u64)
+        let progress = Progress { synced_end: self.end, has_successor };
+        self.segment.file.write_all_at(&progress.encode(), PROGRESS_OFFSET as u64)
     }
 }
 
@@ -374,15 +328,12 @@ fn replay(
     let (path, mut content) = (path_of(folder, number), Vec::new());
     let opened = File::options().read(true).write(true).open(&path);
     let file = opened.and_then(|mut file| file.read_to_end(&mut content).map(|_| file));
-    let segment = Arc::new(SegmentFile {
-        number,
-        file: file.map_err(|error| open_io_error(&path, error))?,
-    });
+    let segment =
+        Arc::new(SegmentFile { number, file: file.map_err(|error| open_io_error(&path, error))? });
     let header = Header::decode(&content).map_err(|error| match error {
-        StoredError::Newer { number: found, .. } => OpenError::NewerFormat {
-            path: path.clone(),
-            found,
-        },
+        StoredError::Newer { number: found, .. } => {
+            OpenError::NewerFormat { path: path.clone(), found }
+        }
         error => corrupt_error(&path, &format!("the header: {error}")),
     })?;
     let damaged = |number, offset| {
@@ -394,16 +345,10 @@ fn replay(
     let mut earlier = VecDeque::new();
     match previous {
         _ if header.number != number => {
-            return Err(corrupt_error(
-                &path,
-                &format!("it is segment {}", header.number),
-            ));
+            return Err(corrupt_error(&path, &format!("it is segment {}", header.number)));
         }
         Some(it) if it.header.number + 1 != number => {
-            return Err(corrupt_error(
-                &path_of(folder, number - 1),
-                "the file is missing",
-            ));
+            return Err(corrupt_error(&path_of(folder, number - 1), "the file is missing"));
         }
         Some(it) if it.end != header.previous_end => return Err(damaged(number - 1, it.end)),
         Some(it) => {
@@ -428,18 +373,9 @@ fn replay(
         return Err(damaged(number, end as u64));
     }
     if content[end..].iter().any(|byte| *byte != 0) {
-        tracing::warn!(
-            "dropping the incomplete batch at byte {end} of {}",
-            path.display()
-        );
+        tracing::warn!("dropping the incomplete batch at byte {end} of {}", path.display());
     }
-    Ok((
-        Tail {
-            earlier,
-            ..Tail::new(segment, header, end as u64)
-        },
-        progress,
-    ))
+    Ok((Tail { earlier, ..Tail::new(segment, header, end as u64) }, progress))
 }
 
 /// Returns the numbers of the segments in `folder`, in order.
@@ -447,10 +383,7 @@ fn list(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();
-        numbers.extend(
-            name.to_str()
-                .and_then(|it| it.strip_suffix(".log")?.parse::<u64>().ok()),
-        );
+        numbers.extend(name.to_str().and_then(|it| it.strip_suffix(".log")?.parse::<u64>().ok()));
     }
     numbers.sort_unstable();
     Ok(numbers)

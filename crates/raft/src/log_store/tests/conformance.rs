@@ -22,10 +22,7 @@ impl From<u64> for ServerId {
 
 impl Default for Peer {
     fn default() -> Self {
-        Self {
-            name: String::new(),
-            address: ([127, 0, 0, 1], 8300).into(),
-        }
+        Self { name: String::new(), address: ([127, 0, 0, 1], 8300).into() }
     }
 }
 
@@ -118,10 +115,7 @@ impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Bu
 }
 
 async fn run_suite(storage: Storage, max_recent_bytes: usize) {
-    let builder = Builder {
-        storage,
-        max_recent_bytes,
-    };
+    let builder = Builder { storage, max_recent_bytes };
     Suite::test_all(builder).await.unwrap();
 }
 

@@ -97,10 +97,7 @@ async fn acknowledged_entries_survive_a_kill() {
         child.kill().unwrap();
         child.wait().unwrap();
         // Include the indexes that the child printed just before it was killed.
-        last = output_lines
-            .filter_map(|line| parse_acknowledged(&line))
-            .last()
-            .or(last);
+        last = output_lines.filter_map(|line| parse_acknowledged(&line)).last().or(last);
         let last = last.unwrap();
         let tasks = Tasks::new();
         let mut log = open(&directory, &tasks);
@@ -125,10 +122,7 @@ async fn failed_write_closes_the_log_without_loss() {
     let last = text.lines().filter_map(parse_acknowledged).next_back();
     // `run_as_child` prints "failed" and then the error, which starts with "log <path>".
     assert!(text.contains("failed log "), "{text}");
-    assert!(
-        text.contains("later the log accepts no more writes: "),
-        "{text}"
-    );
+    assert!(text.contains("later the log accepts no more writes: "), "{text}");
     // This fragment matches both "reopened" and "not reopened".
     assert!(text.contains("eopened "), "{text}");
     let after_failure = text.split_once("failed ").unwrap().1;
@@ -163,23 +157,15 @@ async fn flipped_bit_is_reported_with_the_remedy() {
     let mut bytes = create_log(&directory).await;
     // Find the payload of entry 77, which repeats its index, and flip one of its bits.
     let value = 77_u64.to_be_bytes().repeat(12);
-    let at = bytes
-        .windows(value.len())
-        .position(|window| window == value);
+    let at = bytes.windows(value.len()).position(|window| window == value);
     bytes[at.unwrap() + 5] ^= 4;
     fs::write(directory.file(), &bytes).unwrap();
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     let text = error.to_string();
     let path = directory.file().display().to_string();
-    assert!(
-        text.starts_with(&format!("the log {path} is damaged: ")),
-        "{text}"
-    );
-    let remedy = format!(
-        "move the directory {} away and start again",
-        directory.0.display()
-    );
+    assert!(text.starts_with(&format!("the log {path} is damaged: ")), "{text}");
+    let remedy = format!("move the directory {} away and start again", directory.0.display());
     assert!(text.contains(&remedy), "{text}");
 }
 
@@ -237,10 +223,7 @@ async fn newer_format_is_rejected_and_left_unchanged() {
     // The second attempt shows that the first one left the version unchanged.
     for _ in 0..2 {
         let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
-        assert!(
-            matches!(error, OpenError::NewerFormat { found: 99, .. }),
-            "{error}"
-        );
+        assert!(matches!(error, OpenError::NewerFormat { found: 99, .. }), "{error}");
     }
 }
 
@@ -251,10 +234,7 @@ async fn log_of_an_older_release_is_rejected_and_left_unchanged() {
     fs::write(directory.0.join("log.redb"), "").unwrap();
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
     assert!(matches!(error, OpenError::OlderFormat { .. }), "{error}");
-    assert!(
-        error.to_string().contains("herald snapshot save"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("herald snapshot save"), "{error}");
     assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 1);
 }
 

@@ -22,10 +22,7 @@ fn path() -> PathBuf {
 
 /// Returns the entries that were appended to the golden log.
 fn entries() -> Vec<EntryOf<Types>> {
-    let blank = EntryOf::<Types> {
-        log_id: make_log_id(2, 11),
-        payload: EntryPayload::Blank,
-    };
+    let blank = EntryOf::<Types> { log_id: make_log_id(2, 11), payload: EntryPayload::Blank };
     let mut entries: Vec<_> = (0..10).map(|index| command(1, index, 40)).collect();
     entries.extend([membership(10), blank, command(3, 12, 9_000)]);
     entries
@@ -49,9 +46,7 @@ async fn write_golden_log(directory: &TempDir) {
 fn compress(from: &Path, to: &Path) {
     let mut bytes = Vec::new();
     let file = File::open(from).unwrap();
-    GzEncoder::new(file, Compression::best())
-        .read_to_end(&mut bytes)
-        .unwrap();
+    GzEncoder::new(file, Compression::best()).read_to_end(&mut bytes).unwrap();
     fs::write(to, bytes).unwrap();
 }
 
@@ -77,10 +72,7 @@ async fn assert_golden(mut log: LogStore) {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote()));
     assert_eq!(log.cluster_id(), Some(0x0123_4567_89ab_cdef));
     assert_eq!(log.owner(), Some(ServerId(7)));
-    assert_eq!(
-        log.read_committed().await.unwrap(),
-        Some(make_log_id(2, 11))
-    );
+    assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(2, 11)));
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(make_log_id(1, 3)));
 }

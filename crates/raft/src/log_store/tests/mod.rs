@@ -89,10 +89,7 @@ fn membership(index: u64) -> EntryOf<Types> {
         (ServerId(2), peer("zwei \u{e4}", "[2001:db8::2]:8300")),
         (ServerId(u128::MAX), peer("learner", "[fe80::1%3]:1")),
     ]);
-    let sets = vec![
-        BTreeSet::from([ServerId(1)]),
-        BTreeSet::from([ServerId(1), ServerId(2)]),
-    ];
+    let sets = vec![BTreeSet::from([ServerId(1)]), BTreeSet::from([ServerId(1), ServerId(2)])];
     EntryOf::<Types> {
         log_id: make_log_id(2, index),
         payload: EntryPayload::Membership(Membership::new(sets, peers).unwrap()),
@@ -124,16 +121,8 @@ async fn read_all(log: &mut LogStore) -> Vec<EntryOf<Types>> {
 
 #[test]
 fn entries_round_trip_and_corruption_is_detected() {
-    let blank = EntryOf::<Types> {
-        log_id: make_log_id(u64::MAX, 0),
-        payload: EntryPayload::Blank,
-    };
-    for entry in [
-        blank,
-        command(3, u64::MAX, 0),
-        command(3, 9, 5_000),
-        membership(4),
-    ] {
+    let blank = EntryOf::<Types> { log_id: make_log_id(u64::MAX, 0), payload: EntryPayload::Blank };
+    for entry in [blank, command(3, u64::MAX, 0), command(3, 9, 5_000), membership(4)] {
         let bytes = encode_entry(&entry);
         let index = entry.log_id.index;
         assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
@@ -173,10 +162,7 @@ async fn everything_survives_a_restart() {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
     assert_eq!(log.cluster_id(), Some(99));
     assert_eq!(log.owner(), Some(ServerId(7)));
-    assert_eq!(
-        log.read_committed().await.unwrap(),
-        Some(make_log_id(1, 15))
-    );
+    assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 15)));
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(make_log_id(1, 4)));
     assert_eq!(state.last_log_id, Some(make_log_id(2, 20)));
@@ -189,9 +175,7 @@ async fn evicted_entries_are_read_from_disk() {
     // A cache of 10,000 bytes holds only the last few dozen of the 1,000 entries.
     let mut log = LogStore::open_with(Some(&directory.0), 10_000, &tasks).unwrap();
     for start in (0..1_000).step_by(100) {
-        append(&mut log, commands(start..start + 100))
-            .await
-            .unwrap();
+        append(&mut log, commands(start..start + 100)).await.unwrap();
     }
     assert_eq!(read_all(&mut log).await, commands(0..1_000));
     let read = log.try_get_log_entries(3..=990).await.unwrap();
@@ -216,9 +200,7 @@ async fn limited_read_returns_at_most_1_mib_but_at_least_one_entry() {
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
         assert_eq!(read, entries[..2], "a read is limited to 1 MiB");
         log.truncate_after(None).await.unwrap();
-        append(&mut log, vec![command(1, 0, 3_000_000)])
-            .await
-            .unwrap();
+        append(&mut log, vec![command(1, 0, 3_000_000)]).await.unwrap();
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
         assert_eq!(read.len(), 1, "a larger entry is returned alone");
     }
@@ -230,11 +212,7 @@ async fn non_contiguous_append_changes_nothing() {
     let mut log = LogStore::open(None, &tasks).unwrap();
     append(&mut log, commands(0..3)).await.unwrap();
     // A gap after the log, an overlap with the log, and a gap within the batch.
-    for entries in [
-        commands(4..5),
-        commands(2..3),
-        vec![command(1, 3, 1), command(1, 5, 1)],
-    ] {
+    for entries in [commands(4..5), commands(2..3), vec![command(1, 3, 1), command(1, 5, 1)]] {
         let error = append(&mut log, entries).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}");
         assert_eq!(read_all(&mut log).await, commands(0..3));
@@ -260,10 +238,7 @@ async fn log_is_private_and_exclusively_locked() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     let log = open(&directory, &tasks);
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
-    assert_eq!(
-        (mode(&directory.0), mode(&directory.file())),
-        (0o700, 0o600)
-    );
+    assert_eq!((mode(&directory.0), mode(&directory.file())), (0o700, 0o600));
     let error = LogStore::open(Some(&directory.0), &tasks).unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     let path = directory.0.display().to_string();
@@ -277,21 +252,13 @@ async fn agent_shutdown_closes_the_log_without_loss() {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
     let (sender, flushed) = Types::oneshot();
-    log.append(commands(0..500), IOFlushed::signal(sender))
-        .await
-        .unwrap();
+    log.append(commands(0..500), IOFlushed::signal(sender)).await.unwrap();
     assert!(tasks.stop(Duration::from_secs(10)).await);
     flushed.await.unwrap().unwrap();
     let error = append(&mut log, commands(500..501)).await.unwrap_err();
-    assert!(
-        error.to_string().contains("the agent is shutting down"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("the agent is shutting down"), "{error}");
     let tasks = Tasks::new();
-    assert_eq!(
-        read_all(&mut open(&directory, &tasks)).await,
-        commands(0..500)
-    );
+    assert_eq!(read_all(&mut open(&directory, &tasks)).await, commands(0..500));
 }
 
 #[tokio::test]
@@ -300,9 +267,7 @@ async fn log_stays_bounded_while_old_entries_are_purged() {
     let mut log = open(&directory, &tasks);
     let mut size_after_warmup = 0;
     for round in 0..60 {
-        append(&mut log, commands(round * 500..(round + 1) * 500))
-            .await
-            .unwrap();
+        append(&mut log, commands(round * 500..(round + 1) * 500)).await.unwrap();
         // Retain only about the last 1,500 entries.
         if let Some(purge_to) = (round * 500).checked_sub(1_000) {
             log.purge(make_log_id(1, purge_to)).await.unwrap();
@@ -313,10 +278,7 @@ async fn log_stays_bounded_while_old_entries_are_purged() {
     }
     close(log).await;
     let bytes = directory.size();
-    assert!(
-        bytes <= 2 * size_after_warmup,
-        "{bytes} bytes, {size_after_warmup} before"
-    );
+    assert!(bytes <= 2 * size_after_warmup, "{bytes} bytes, {size_after_warmup} before");
 }
 
 #[tokio::test]
@@ -332,9 +294,7 @@ async fn commit_index_is_clamped_to_the_end_of_the_log() {
     ] {
         let mut log = open(&directory, &tasks);
         log.truncate_after(None).await.unwrap();
-        append(&mut log, vec![membership(0), membership(1)])
-            .await
-            .unwrap();
+        append(&mut log, vec![membership(0), membership(1)]).await.unwrap();
         let last = log.get_log_state().await.unwrap().last_log_id;
         assert_eq!(last, Some(make_log_id(2, 1)));
         log.save_committed(Some(saved_commit)).await.unwrap();

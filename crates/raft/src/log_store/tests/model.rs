@@ -66,9 +66,7 @@ impl Model {
                 let range = self.next()..self.next() + count;
                 let entries = range.map(|index| command(self.term, index, bytes));
                 let entries: Vec<_> = entries.collect();
-                let added = entries
-                    .iter()
-                    .map(|entry| (entry.log_id.index, entry.clone()));
+                let added = entries.iter().map(|entry| (entry.log_id.index, entry.clone()));
                 self.entries.extend(added);
                 append(log, entries).await.unwrap();
             }

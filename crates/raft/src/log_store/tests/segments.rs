@@ -14,15 +14,10 @@ type Image = BTreeMap<PathBuf, Vec<u8>>;
 
 fn image_of(directory: &TempDir) -> Image {
     let folders = [directory.0.clone(), directory.0.join("segments")];
-    let paths = folders
-        .iter()
-        .flat_map(|it| fs::read_dir(it).unwrap())
-        .map(|it| it.unwrap().path());
+    let paths =
+        folders.iter().flat_map(|it| fs::read_dir(it).unwrap()).map(|it| it.unwrap().path());
     let read = |path: PathBuf| {
-        Some((
-            path.strip_prefix(&directory.0).ok()?.to_owned(),
-            fs::read(&path).ok()?,
-        ))
+        Some((path.strip_prefix(&directory.0).ok()?.to_owned(), fs::read(&path).ok()?))
     };
     paths.filter_map(read).collect()
 }
@@ -39,25 +34,15 @@ fn last_segment(image: &Image) -> PathBuf {
 async fn recover(image: &Image) -> Result<Vec<EntryOf<Types>>, OpenError> {
     let (directory, tasks) = (TempDir::new(), Tasks::new());
     fs::create_dir_all(directory.0.join("segments")).unwrap();
-    for (path, content) in image
-        .iter()
-        .filter(|(path, _)| path.starts_with("segments"))
-    {
+    for (path, content) in image.iter().filter(|(path, _)| path.starts_with("segments")) {
         fs::write(directory.0.join(path), content).unwrap();
     }
     let mut log = LogStore::open(Some(&directory.0), &tasks)?;
     let entries = read_all(&mut log).await;
-    let next = vec![command(
-        2,
-        log.last_log_id().map_or(0, |it| it.index + 1),
-        10,
-    )];
+    let next = vec![command(2, log.last_log_id().map_or(0, |it| it.index + 1), 10)];
     append(&mut log, next.clone()).await.unwrap();
     close(log).await;
-    assert_eq!(
-        read_all(&mut open(&directory, &tasks)).await,
-        [entries.clone(), next].concat()
-    );
+    assert_eq!(read_all(&mut open(&directory, &tasks)).await, [entries.clone(), next].concat());
     Ok(entries)
 }
 
@@ -93,26 +78,14 @@ async fn power_failure_loses_only_the_unacknowledged_batch() {
         // A new segment is durable up to the batch, which is the last one with its magic number.
         let written = &after[&path];
         let batch_start = written.windows(4).rposition(|it| it == b"btch").unwrap();
-        let durable = before
-            .get(&path)
-            .map_or(&written[..batch_start], Vec::as_slice);
+        let durable = before.get(&path).map_or(&written[..batch_start], Vec::as_slice);
         for _ in 0..4 {
             let mut torn = written.clone();
-            torn.truncate(
-                rng.random_range(durable.len()..=written.len() * 2)
-                    .min(written.len()),
-            );
-            for (sector, offset) in torn
-                .chunks_mut(SECTOR_BYTES)
-                .zip((0..).step_by(SECTOR_BYTES))
-            {
+            torn.truncate(rng.random_range(durable.len()..=written.len() * 2).min(written.len()));
+            for (sector, offset) in torn.chunks_mut(SECTOR_BYTES).zip((0..).step_by(SECTOR_BYTES)) {
                 // A sector is written completely, not at all, or up to some byte.
-                let kept = [
-                    SECTOR_BYTES,
-                    SECTOR_BYTES,
-                    0,
-                    rng.random_range(0..SECTOR_BYTES),
-                ][rng.random_range(0..4)];
+                let kept = [SECTOR_BYTES, SECTOR_BYTES, 0, rng.random_range(0..SECTOR_BYTES)]
+                    [rng.random_range(0..4)];
                 for (at, byte) in sector.iter_mut().enumerate().skip(kept) {
                     *byte = durable.get(offset + at).copied().unwrap_or(0);
                 }
@@ -135,20 +108,13 @@ async fn damage_to_any_acknowledged_batch_is_named() {
     let directory = TempDir::new();
     close(filled_log(&directory, 35).await).await;
     let intact = image_of(&directory);
-    for (path, content) in intact
-        .iter()
-        .filter(|(path, _)| path.starts_with("segments"))
-    {
+    for (path, content) in intact.iter().filter(|(path, _)| path.starts_with("segments")) {
         let end = content.iter().rposition(|byte| *byte != 0).unwrap();
         for at in (8_192..end).step_by(997).chain([0, 20, 8_192, end]) {
             let damages: [fn(&mut Vec<u8>, usize); 3] = [
                 |bytes, at| bytes[at] ^= 4,
                 |bytes, at| {
-                    bytes
-                        .iter_mut()
-                        .skip(at)
-                        .take(SECTOR_BYTES)
-                        .for_each(|it| *it = 0);
+                    bytes.iter_mut().skip(at).take(SECTOR_BYTES).for_each(|it| *it = 0);
                 },
                 |bytes, at| bytes.truncate(at),
             ];
@@ -162,10 +128,7 @@ async fn damage_to_any_acknowledged_batch_is_named() {
         image.remove(path);
         assert_named(&recover(&image).await.unwrap_err(), path);
     }
-    assert!(
-        intact.contains_key(&segment(3)),
-        "a first, a middle and a last segment were damaged"
-    );
+    assert!(intact.contains_key(&segment(3)), "a first, a middle and a last segment were damaged");
 }
 
 #[tokio::test]

@@ -20,15 +20,7 @@ impl AddressHints for Gossip {
 /// Returns a leader's network whose gossip reports the given address.
 fn network_with_hint(fixture: &Fixture, hinted: SocketAddr) -> Network {
     let (cluster, metrics) = (watch::channel(Some(SECRET)).1, Metrics::new());
-    Network::new(
-        LEADER,
-        cluster,
-        Arc::new(Gossip(hinted)),
-        None,
-        None,
-        &metrics,
-        &fixture.tasks,
-    )
+    Network::new(LEADER, cluster, Arc::new(Gossip(hinted)), None, None, &metrics, &fixture.tasks)
 }
 
 /// Returns an address that nothing listens on.
@@ -90,28 +82,13 @@ async fn identity_reports_the_cluster_relation() {
         (None, ClusterRelation::NoCluster),
     ] {
         let fixture = Fixture::new(Some(SECRET), follower_cluster).await;
-        let identity = fixture
-            .network
-            .peer_client()
-            .identify(FOLLOWER, fixture.address)
-            .await;
+        let identity = fixture.network.peer_client().identify(FOLLOWER, fixture.address).await;
         let peer = fixture.node.server_info().peer;
         let leaving = false;
-        let expected = Identity {
-            peer,
-            relation: expected,
-            leaving,
-        };
+        let expected = Identity { peer, relation: expected, leaving };
         assert_eq!(identity.unwrap(), expected);
-        let other = fixture
-            .network
-            .peer_client()
-            .identify(LEADER, fixture.address)
-            .await;
-        assert!(
-            other.is_err(),
-            "the server at this address has a different ID"
-        );
+        let other = fixture.network.peer_client().identify(LEADER, fixture.address).await;
+        assert!(other.is_err(), "the server at this address has a different ID");
     }
 }
 

@@ -12,21 +12,13 @@ use crate::network::message;
 /// Opens a connection and sends only its protocol byte.
 pub(super) async fn raw_connection(fixture: &Fixture) -> TcpStream {
     let mut connection = TcpStream::connect(fixture.address).await.unwrap();
-    connection
-        .write_u8(herald_rpc::protocol::RAFT)
-        .await
-        .unwrap();
+    connection.write_u8(herald_rpc::protocol::RAFT).await.unwrap();
     connection
 }
 
 /// Returns a valid handshake from `LEADER` to `FOLLOWER`.
 pub(super) fn hello(purpose: Purpose) -> Hello {
-    Hello {
-        cluster: Some(CLUSTER),
-        from: LEADER,
-        to: Some(FOLLOWER),
-        purpose,
-    }
+    Hello { cluster: Some(CLUSTER), from: LEADER, to: Some(FOLLOWER), purpose }
 }
 
 /// Sends a handshake and returns the follower's response.
@@ -53,16 +45,11 @@ pub(super) async fn wait_for_close(connection: &mut TcpStream) {
 async fn server_of_another_cluster_is_rejected() {
     let mut fixture = Fixture::new(Some(CLUSTER + 1), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
-    let voted = client
-        .vote(VoteRequest::new(candidate(1), None), option())
-        .await;
+    let voted = client.vote(VoteRequest::new(candidate(1), None), option()).await;
     let text = voted.unwrap_err().to_string();
     assert!(text.contains("in another cluster"), "{text}");
     let ours = format!("{CLUSTER:032x}");
-    assert!(
-        !text.contains(&ours),
-        "the rejection reveals the cluster id: {text}"
-    );
+    assert!(!text.contains(&ours), "the rejection reveals the cluster id: {text}");
     fixture.wait_for_rejection(RejectReason::Cluster).await;
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
@@ -117,10 +104,7 @@ async fn silent_peer_is_disconnected() {
     let mut sent_nothing = raw_connection(&fixture).await;
     let mut sent_partial_handshake = raw_connection(&fixture).await;
     // Announce a frame of nine bytes, but send only one.
-    sent_partial_handshake
-        .write_all(&[0, 0, 0, 9, 0])
-        .await
-        .unwrap();
+    sent_partial_handshake.write_all(&[0, 0, 0, 9, 0]).await.unwrap();
     wait_for_close(&mut sent_nothing).await;
     wait_for_close(&mut sent_partial_handshake).await;
     fixture.wait_for_rejection(RejectReason::Silent).await;
@@ -134,10 +118,7 @@ async fn partial_message_after_the_handshake_times_out() {
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { id: FOLLOWER, .. }));
     // Announce a frame of 7 MiB, but send only three bytes.
-    connection
-        .write_all(&[0, 0x70, 0, 0, 1, 2, 3])
-        .await
-        .unwrap();
+    connection.write_all(&[0, 0x70, 0, 0, 1, 2, 3]).await.unwrap();
     wait_for_close(&mut connection).await;
 }
 
@@ -155,15 +136,10 @@ async fn disconnect_during_a_snapshot_leaves_nothing_behind() {
     drop(connection);
     // The next snapshot arrives intact.
     let mut client = fixture.client().await;
-    let snapshot = Snapshot {
-        meta: meta(),
-        snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")),
-    };
+    let snapshot =
+        Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")) };
     let never = std::future::pending();
-    client
-        .full_snapshot(vote(1), snapshot, never, option())
-        .await
-        .unwrap();
+    client.full_snapshot(vote(1), snapshot, never, option()).await.unwrap();
     assert_eq!(fixture.node.installed.lock().take().unwrap(), b"whole");
 }
 
@@ -199,10 +175,7 @@ async fn non_contiguous_entries_are_rejected() {
 async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
     let fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut connection = raw_connection(&fixture).await;
-    let request = Hello {
-        cluster: Some(CLUSTER + 1),
-        ..hello(Purpose::Log)
-    };
+    let request = Hello { cluster: Some(CLUSTER + 1), ..hello(Purpose::Log) };
     let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { cluster: None, .. }));
@@ -229,14 +202,10 @@ async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
 async fn server_joins_the_cluster_by_installing_a_snapshot() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut client = fixture.client().await;
-    let snapshot = Snapshot {
-        meta: meta(),
-        snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")),
-    };
+    let snapshot =
+        Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")) };
     let never = std::future::pending();
-    let sent = client
-        .full_snapshot(vote(1), snapshot, never, option())
-        .await;
+    let sent = client.full_snapshot(vote(1), snapshot, never, option()).await;
     assert_eq!(sent.unwrap().vote, vote(1));
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
@@ -245,17 +214,10 @@ async fn server_joins_the_cluster_by_installing_a_snapshot() {
 async fn inquiry_does_not_reveal_the_cluster_id() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    let request = Hello {
-        cluster: None,
-        ..hello(Purpose::Inquiry)
-    };
+    let request = Hello { cluster: None, ..hello(Purpose::Inquiry) };
     let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
-    let expected = Welcome::Accepted {
-        id: FOLLOWER,
-        cluster: None,
-        initialized: true,
-    };
+    let expected = Welcome::Accepted { id: FOLLOWER, cluster: None, initialized: true };
     assert_eq!(welcome, expected);
 }
 
@@ -263,10 +225,7 @@ async fn inquiry_does_not_reveal_the_cluster_id() {
 async fn caller_that_claims_the_receivers_id_is_rejected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
-    let request = Hello {
-        from: FOLLOWER,
-        ..hello(Purpose::Log)
-    };
+    let request = Hello { from: FOLLOWER, ..hello(Purpose::Log) };
     let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Rejected(_)), "{welcome:?}");
@@ -279,10 +238,7 @@ async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for id in 100..400 {
         let mut connection = raw_connection(fixture).await;
-        let request = Hello {
-            from: ServerId(id),
-            ..hello(Purpose::Forwarding)
-        };
+        let request = Hello { from: ServerId(id), ..hello(Purpose::Forwarding) };
         let bytes = message::encode_handshake(VERSION, &request).unwrap();
         if let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await {
             assert!(text.contains("too many"), "{text}");
@@ -290,10 +246,7 @@ async fn fill_connection_limit(fixture: &Fixture) -> Vec<TcpStream> {
         }
         connections.push(connection);
     }
-    panic!(
-        "{} connections were accepted from one address",
-        connections.len()
-    );
+    panic!("{} connections were accepted from one address", connections.len());
 }
 
 #[tokio::test]
@@ -319,12 +272,7 @@ pub(super) async fn connect_in_memory(
 ) -> tokio::io::DuplexStream {
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
     let metrics = Metrics::new();
-    let handler = handler(
-        FOLLOWER,
-        Arc::clone(&fixture.node) as _,
-        &metrics,
-        &fixture.tasks,
-    );
+    let handler = handler(FOLLOWER, Arc::clone(&fixture.node) as _, &metrics, &fixture.tasks);
     fixture.tasks.spawn(async move {
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
         handler.serve(Box::new(theirs), peer).await;
@@ -341,12 +289,7 @@ pub(super) async fn connect_in_memory(
 #[tokio::test(start_paused = true)]
 async fn silence_after_the_handshake_times_out() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-    for purpose in [
-        Purpose::Log,
-        Purpose::Heartbeats,
-        Purpose::Snapshot,
-        Purpose::Forwarding,
-    ] {
+    for purpose in [Purpose::Log, Purpose::Heartbeats, Purpose::Snapshot, Purpose::Forwarding] {
         for pings in [0, 3] {
             let mut connection = connect_in_memory(&fixture, purpose).await;
             let start = herald_base::clock::now();

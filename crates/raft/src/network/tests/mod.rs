@@ -51,18 +51,12 @@ const CLUSTER: u128 = 77;
 
 /// Returns a peer named "follower" at `address`.
 fn follower(address: SocketAddr) -> Peer {
-    Peer {
-        name: "follower".to_owned(),
-        address,
-    }
+    Peer { name: "follower".to_owned(), address }
 }
 
 /// Returns the rejection of a request whose previous entry has this index.
 fn conflict_at(index: u64) -> AppendError<Types> {
-    AppendError::Conflict {
-        log_id: log_id::<Types>(1, LEADER, index),
-        hint: None,
-    }
+    AppendError::Conflict { log_id: log_id::<Types>(1, LEADER, index), hint: None }
 }
 
 /// A node that records what it receives. It answers an append request with a conflict if the
@@ -129,11 +123,7 @@ impl PeerService for MockNode {
         request: VoteRequest<Types>,
         pre_vote: bool,
     ) -> Result<VoteResponse<Types>, NodeFailure> {
-        Ok(VoteResponse::new(
-            request.vote,
-            request.last_log_id,
-            !pre_vote,
-        ))
+        Ok(VoteResponse::new(request.vote, request.last_log_id, !pre_vote))
     }
 
     async fn admit(&self, _: Admission) -> Result<(), NodeFailure> {
@@ -206,10 +196,7 @@ impl PeerService for MockNode {
     }
 
     fn server_info(&self) -> ServerInfo {
-        ServerInfo {
-            peer: self.peer.lock().clone(),
-            leaving: false,
-        }
+        ServerInfo { peer: self.peer.lock().clone(), leaving: false }
     }
 
     fn log_position(&self) -> LogPosition {
@@ -252,22 +239,9 @@ impl Fixture {
             Some(tls) => tls::listen(handler, tls, &tasks),
         };
         let cluster = watch::channel(leader_cluster).1;
-        let network = Network::new(
-            LEADER,
-            cluster,
-            Arc::new(()),
-            leader_tls,
-            None,
-            &metrics,
-            &tasks,
-        );
-        Self {
-            node,
-            address,
-            network,
-            metrics: NetworkMetrics::from_registry(&metrics),
-            tasks,
-        }
+        let network =
+            Network::new(LEADER, cluster, Arc::new(()), leader_tls, None, &metrics, &tasks);
+        Self { node, address, network, metrics: NetworkMetrics::from_registry(&metrics), tasks }
     }
 
     fn peer(&self) -> Peer {
@@ -286,9 +260,7 @@ impl Fixture {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), counted)
-            .await
-            .unwrap();
+        tokio::time::timeout(Duration::from_secs(20), counted).await.unwrap();
     }
 }
 
@@ -322,10 +294,7 @@ fn candidate(term: u64) -> VoteOf<Types> {
 
 /// Returns the metadata of a snapshot at index 9, with `LEADER` as the only voter.
 fn meta() -> SnapshotMetaOf<Types> {
-    let peer = Peer {
-        name: "leader".to_owned(),
-        address: ([127, 0, 0, 1], 8300).into(),
-    };
+    let peer = Peer { name: "leader".to_owned(), address: ([127, 0, 0, 1], 8300).into() };
     let voters = vec![BTreeSet::from([LEADER])];
     let servers = Membership::new(voters, BTreeMap::from([(LEADER, peer)])).unwrap();
     let at = |index| Some(log_id::<Types>(1, LEADER, index));
@@ -388,10 +357,7 @@ fn entries(indexes: std::ops::RangeInclusive<u64>, bytes: usize) -> AppendEntrie
 }
 
 fn heartbeat() -> AppendEntriesRequest<Types> {
-    AppendEntriesRequest {
-        entries: Vec::new(),
-        ..entries(1..=1, 0)
-    }
+    AppendEntriesRequest { entries: Vec::new(), ..entries(1..=1, 0) }
 }
 
 #[tokio::test]
@@ -401,10 +367,7 @@ async fn every_request_gets_its_response() {
     let request = VoteRequest::new(candidate(3), Some(log_id::<Types>(1, LEADER, 8)));
     let granted = client.vote(request.clone(), option()).await.unwrap();
     assert!(granted.vote_granted);
-    assert_eq!(
-        (granted.vote, granted.last_log_id),
-        (candidate(3), request.last_log_id)
-    );
+    assert_eq!((granted.vote, granted.last_log_id), (candidate(3), request.last_log_id));
     let pre_vote = client.pre_vote(request, option()).await.unwrap();
     assert!(!pre_vote.vote_granted);
     let transfer = |to| TransferLeaderRequest::new(vote(3), to, None);
@@ -431,20 +394,12 @@ async fn followers_forward_writes_and_reads() {
     let length = large.len() as u64;
     assert!(length > 800_000, "{length}");
     let commands = vec![command(1), busy_command(), large.clone(), large];
-    let outcomes = forwarder
-        .propose(FOLLOWER, fixture.address, commands)
-        .await
-        .unwrap();
+    let outcomes = forwarder.propose(FOLLOWER, fixture.address, commands).await.unwrap();
     let applied = |index| Ok(Outcome::applied(Index(index)));
     let busy = Err(ProposeError::Busy { limit: 3 });
     assert_eq!(
         outcomes,
-        [
-            applied(command(1).len() as u64),
-            busy,
-            applied(length),
-            applied(length)
-        ]
+        [applied(command(1).len() as u64), busy, applied(length), applied(length)]
     );
     // `MockNode` returns index 42 for a default read, and an error for a consistent one.
     let read = |consistency| forwarder.read_index(FOLLOWER, fixture.address, consistency);
@@ -453,13 +408,8 @@ async fn followers_forward_writes_and_reads() {
     assert_eq!(consistent, Ok(Err(FreshnessError::NotReady)));
     assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());
     fixture.tasks.stop(Duration::from_secs(5)).await;
-    let gone = forwarder
-        .propose(FOLLOWER, fixture.address, vec![command(1)])
-        .await;
-    assert!(
-        matches!(gone, Err(PeerError::NotSent(_) | PeerError::Unknown(_))),
-        "{gone:?}"
-    );
+    let gone = forwarder.propose(FOLLOWER, fixture.address, vec![command(1)]).await;
+    assert!(matches!(gone, Err(PeerError::NotSent(_) | PeerError::Unknown(_))), "{gone:?}");
 }
 
 #[tokio::test]
@@ -533,10 +483,7 @@ async fn blocked_appends_do_not_block_heartbeats() {
         drop(started.wait_for(|count| *count == 1).await);
         for _ in 0..20 {
             let input = futures_util::stream::iter([heartbeat()]);
-            let mut responses = heartbeat_client
-                .stream_append(input, option())
-                .await
-                .unwrap();
+            let mut responses = heartbeat_client.stream_append(input, option()).await.unwrap();
             assert!(responses.next().await.unwrap().unwrap().is_ok());
             assert!(responses.next().await.is_none());
         }
@@ -552,14 +499,9 @@ async fn snapshot_arrives_intact() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
     let bytes: Vec<u8> = (0..50_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
-    let snapshot = Snapshot {
-        meta: meta(),
-        snapshot: SnapshotImage::Memory(bytes.clone().into()),
-    };
+    let snapshot = Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(bytes.clone().into()) };
     let never = std::future::pending();
-    let sent = client
-        .full_snapshot(vote(1), snapshot, never, option())
-        .await;
+    let sent = client.full_snapshot(vote(1), snapshot, never, option()).await;
     assert_eq!(sent.unwrap().vote, vote(1));
     assert!(fixture.node.installed.lock().take() == Some(bytes));
 }
@@ -568,44 +510,26 @@ async fn snapshot_arrives_intact() {
 async fn snapshot_transfer_can_be_cancelled() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
-    let snapshot = || Snapshot {
-        meta: meta(),
-        snapshot: SnapshotImage::Memory(vec![1; 5_000_000].into()),
-    };
+    let snapshot =
+        || Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(vec![1; 5_000_000].into()) };
     let closed = openraft::errors::ReplicationClosed::new("enough");
     let now = std::future::ready(closed);
-    let cancelled = client
-        .full_snapshot(vote(1), snapshot(), now, option())
-        .await;
+    let cancelled = client.full_snapshot(vote(1), snapshot(), now, option()).await;
     assert!(cancelled.unwrap_err().to_string().contains("enough"));
     assert!(fixture.node.installed.lock().is_none());
     // The next transfer starts from the beginning.
     let never = std::future::pending();
-    client
-        .full_snapshot(vote(1), snapshot(), never, option())
-        .await
-        .unwrap();
+    client.full_snapshot(vote(1), snapshot(), never, option()).await.unwrap();
     assert!(fixture.node.installed.lock().is_some());
 }
 
 #[tokio::test]
 async fn server_joins_the_cluster_by_accepting_entries() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
-    assert!(
-        !fixture
-            .network
-            .peer_client()
-            .is_in_cluster(fixture.address)
-            .await
-            .unwrap()
-    );
+    assert!(!fixture.network.peer_client().is_in_cluster(fixture.address).await.unwrap());
     assert_eq!(fixture.node.cluster_id(), None);
     let mut client = fixture.client().await;
-    client
-        .append_entries(entries(1..=1, 1), option())
-        .await
-        .unwrap()
-        .unwrap();
+    client.append_entries(entries(1..=1, 1), option()).await.unwrap().unwrap();
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
 
@@ -626,10 +550,7 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
         &Metrics::new(),
         &fixture.tasks,
     );
-    let mut other = Fixture {
-        network: other,
-        ..fixture
-    };
+    let mut other = Fixture { network: other, ..fixture };
     // It also reports that it is in a cluster, so that no other cluster tries to add it.
     let forwarder = other.network.peer_client();
     assert!(forwarder.is_in_cluster(other.address).await.unwrap());
@@ -663,12 +584,7 @@ async fn server_is_reached_at_its_new_address() {
     // The follower restarts at a new address. In this test the leader learns the address from the
     // Raft log, not from gossip.
     let tasks = Tasks::new();
-    let handler = handler(
-        FOLLOWER,
-        Arc::clone(&fixture.node) as _,
-        &Metrics::new(),
-        &tasks,
-    );
+    let handler = handler(FOLLOWER, Arc::clone(&fixture.node) as _, &Metrics::new(), &tasks);
     fixture.address = listen(handler, &tasks).await;
     client.heartbeats.disconnect();
     let mut client = fixture.client().await;
@@ -683,10 +599,8 @@ async fn rejected_snapshot_is_reported_once() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let link = fixture.client().await.snapshot.link().await.unwrap();
     let chunk = Request::SnapshotChunk(ByteString("ab".into()));
-    let membership = Membership::new(
-        vec![[FOLLOWER].into()],
-        BTreeMap::from([(FOLLOWER, fixture.peer())]),
-    );
+    let membership =
+        Membership::new(vec![[FOLLOWER].into()], BTreeMap::from([(FOLLOWER, fixture.peer())]));
     let end = Request::SnapshotEnd {
         vote: vote(1),
         meta: SnapshotMetaOf::<Types> {
@@ -703,10 +617,7 @@ async fn rejected_snapshot_is_reported_once() {
         assert!(matches!(response, Response::Failed(_)), "{response:?}");
     }
     let rejections = fixture.node.rejections.lock();
-    assert!(
-        matches!(&rejections[..], [reason] if reason.contains("checksum")),
-        "{rejections:?}"
-    );
+    assert!(matches!(&rejections[..], [reason] if reason.contains("checksum")), "{rejections:?}");
 }
 
 #[test]
@@ -720,21 +631,12 @@ fn outcomes_keep_their_wire_format() {
     // prefix.
     for (outcome, bytes) in [
         (Outcome::applied(Index(7)), &b"\0\x07\0"[..]),
-        (
-            Outcome::Refused(CatalogError::MissingService { node }.into()),
-            b"\x01\0\0\x01n",
-        ),
+        (Outcome::Refused(CatalogError::MissingService { node }.into()), b"\x01\0\0\x01n"),
         (
             Outcome::Refused(CatalogError::NodeNameTaken { name, owner }.into()),
             b"\x01\0\x01\x01n\x01o",
         ),
-        (
-            Outcome::Applied {
-                index: Index(7),
-                replies,
-            },
-            b"\0\x07\x01\0\x01",
-        ),
+        (Outcome::Applied { index: Index(7), replies }, b"\0\x07\x01\0\x01"),
     ] {
         let read = |bytes| postcard::from_bytes::<Outcome>(bytes);
         assert_eq!(read(bytes).unwrap(), outcome);
@@ -762,23 +664,10 @@ fn errors_and_consistency_modes_keep_their_wire_format() {
     assert_eq!(encoded(&backlog), [4, 9]);
     assert_eq!(postcard::from_bytes(&[4, 9]), Ok(backlog));
     assert!(postcard::from_bytes::<ProposeError>(&[5]).is_err());
-    assert_eq!(
-        encoded(&[FreshnessError::NoLeader, FreshnessError::NotReady]),
-        [0, 1]
-    );
-    let all = [
-        Consistency::Default,
-        Consistency::Consistent,
-        Consistency::Stale,
-    ];
+    assert_eq!(encoded(&[FreshnessError::NoLeader, FreshnessError::NotReady]), [0, 1]);
+    let all = [Consistency::Default, Consistency::Consistent, Consistency::Stale];
     // 8, 5 and 7 below are the indexes of the variants of `Request`.
     assert_eq!(encoded(&all.map(Request::ReadIndex)), [8, 0, 8, 1, 8, 2]);
-    assert_eq!(
-        encoded(&Request::SnapshotChunk(ByteString("ab".into()))),
-        b"\x05\x02ab"
-    );
-    assert_eq!(
-        encoded(&Request::Propose(vec![Proposal("ab".into())])),
-        b"\x07\x01\x02ab"
-    );
+    assert_eq!(encoded(&Request::SnapshotChunk(ByteString("ab".into()))), b"\x05\x02ab");
+    assert_eq!(encoded(&Request::Propose(vec![Proposal("ab".into())])), b"\x07\x01\x02ab");
 }

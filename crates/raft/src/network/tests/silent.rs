@@ -21,9 +21,7 @@ async fn call(connection: &mut DuplexStream, number: u64, body: Request) -> Resp
     let mut bytes = Vec::new();
     message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
     connection.write_all(&bytes).await.unwrap();
-    let frame = FrameReader::new(connection, MAX_FRAME_BYTES)
-        .next_frame()
-        .await;
+    let frame = FrameReader::new(connection, MAX_FRAME_BYTES).next_frame().await;
     let response: Envelope<Response> = message::decode(&frame.unwrap().unwrap()).unwrap();
     assert_eq!(response.number, number);
     response.body
@@ -90,23 +88,15 @@ async fn unacknowledged_chunk_times_out() {
     let link = Link::start(reading, writing, Purpose::Snapshot, &metrics, &tasks);
     // One snapshot fits in a single chunk. The other has more chunks than may be in flight.
     for bytes in [1_000, 5_000_000] {
-        let snapshot = Snapshot {
-            meta: meta(),
-            snapshot: SnapshotImage::Memory(vec![1; bytes].into()),
-        };
+        let snapshot =
+            Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(vec![1; bytes].into()) };
         let start = clock::now();
         let sent = send::send_snapshot(&link, vote(1), snapshot);
         let sent = tokio::time::timeout(10 * CHUNK_TIMEOUT, sent).await;
         let error = sent.expect("the send times out").unwrap_err().to_string();
-        assert!(
-            error.contains("timed out waiting for a snapshot chunk"),
-            "{error}"
-        );
+        assert!(error.contains("timed out waiting for a snapshot chunk"), "{error}");
         let elapsed = start.elapsed();
-        assert!(
-            (CHUNK_TIMEOUT..CHUNK_TIMEOUT + SECOND).contains(&elapsed),
-            "{elapsed:?}"
-        );
+        assert!((CHUNK_TIMEOUT..CHUNK_TIMEOUT + SECOND).contains(&elapsed), "{elapsed:?}");
     }
     assert!(link.is_open(), "the server still answers pings");
 }

@@ -20,10 +20,7 @@ async fn unreachable_server_is_reported_on_the_first_request() {
     let requests = futures_util::stream::iter([heartbeat()]);
     let mut results = client.stream_append(requests, option()).await.unwrap();
     let result = results.next().await.unwrap();
-    assert!(
-        matches!(result, Err(RPCError::Unreachable(_))),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(RPCError::Unreachable(_))), "{result:?}");
     assert!(results.next().await.is_none());
 }
 
@@ -45,10 +42,7 @@ async fn request_with_only_a_commit_index_gets_its_own_response() {
     let commit_only = async move {
         // The first request is still unanswered when the second one is taken.
         node.unblocked.send_replace(true);
-        AppendEntriesRequest {
-            entries: Vec::new(),
-            ..entries(2..=2, 0)
-        }
+        AppendEntriesRequest { entries: Vec::new(), ..entries(2..=2, 0) }
     };
     let requests = futures_util::stream::iter([entries(1..=1, 0)])
         .chain(futures_util::stream::once(Box::pin(commit_only)));

@@ -59,9 +59,7 @@ impl Authority {
         fs::create_dir(&directory).unwrap();
         let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        parameters
-            .distinguished_name
-            .push(DnType::CommonName, "authority");
+        parameters.distinguished_name.push(DnType::CommonName, "authority");
         let key = KeyPair::generate().unwrap();
         let issuer = CertifiedIssuer::self_signed(parameters, key).unwrap();
         fs::write(directory.join("ca.pem"), issuer.pem()).unwrap();
@@ -103,32 +101,20 @@ async fn servers_communicate_over_tls() {
     let tls = [Some(authority.tls(SERVERS)), Some(authority.tls(SERVERS))];
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
-    let appended = client
-        .append_entries(entries(1..=3, 100_000), option())
-        .await;
+    let appended = client.append_entries(entries(1..=3, 100_000), option()).await;
     appended.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn client_certificate_cannot_use_raft() {
     let authority = Authority::new("client");
-    let tls = [
-        Some(authority.tls("client.dc1.consul")),
-        Some(authority.tls(SERVERS)),
-    ];
+    let tls = [Some(authority.tls("client.dc1.consul")), Some(authority.tls(SERVERS))];
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert!(appended.is_err());
     assert!(fixture.node.appended.lock().is_empty());
-    assert!(
-        fixture
-            .network
-            .peer_client()
-            .is_in_cluster(fixture.address)
-            .await
-            .is_err()
-    );
+    assert!(fixture.network.peer_client().is_in_cluster(fixture.address).await.is_err());
 }
 
 #[tokio::test]
@@ -137,8 +123,6 @@ async fn plaintext_cannot_use_raft_when_tls_is_required() {
     let tls = [None, Some(authority.tls(SERVERS))];
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
-    let voted = client
-        .vote(VoteRequest::new(candidate(1), None), option())
-        .await;
+    let voted = client.vote(VoteRequest::new(candidate(1), None), option()).await;
     assert!(voted.is_err());
 }

@@ -101,11 +101,8 @@ async fn commands_from_a_newer_release_are_not_proposed() {
 
 #[tokio::test]
 async fn entries_with_invalid_commands_are_rejected() {
-    let garbage = [
-        Bytes::from_static(&[0xff, 0xfe, 0xfd, 0xfc, 0xfb]),
-        Bytes::new(),
-        corrupt_command(),
-    ];
+    let garbage =
+        [Bytes::from_static(&[0xff, 0xfe, 0xfd, 0xfc, 0xfb]), Bytes::new(), corrupt_command()];
     let entries = garbage.map(|command| {
         append_with(|request| request.entries[1].payload = EntryPayload::Normal(Proposal(command)))
     });
@@ -148,12 +145,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
         }));
     }
     assert_rejected(Purpose::Heartbeats, requests).await;
-    let end = |vote, meta| Request::SnapshotEnd {
-        vote,
-        meta,
-        bytes: 0,
-        checksum: 0,
-    };
+    let end = |vote, meta| Request::SnapshotEnd { vote, meta, bytes: 0, checksum: 0 };
     let mut ends = Vec::new();
     for last in [at(1, u64::MAX), at(1, (1 << 48) + 1)] {
         let mut meta = meta();
@@ -173,10 +165,7 @@ async fn server_with_a_log_rejects_a_leader_that_is_too_many_terms_ahead() {
     let request = append_with(|request| {
         request.vote = VoteOf::<Types>::new_committed(term, LEADER);
     });
-    assert_eq!(
-        send_request(&fixture, Purpose::Heartbeats, request).await,
-        None
-    );
+    assert_eq!(send_request(&fixture, Purpose::Heartbeats, request).await, None);
     assert_eq!(fixture.metrics.violations.get(), 1);
 }
 
@@ -200,11 +189,7 @@ async fn response_with_an_implausible_term_is_rejected() {
 async fn server_far_behind_can_catch_up() {
     let (term, index) = (1 << 40, 1 << 50);
     for (local, term, index) in [
-        (
-            LogPosition { term, index },
-            term + (1 << 32),
-            index + (1 << 40),
-        ),
+        (LogPosition { term, index }, term + (1 << 32), index + (1 << 40)),
         // This leader is more than 2^32 terms ahead, which is normally rejected. But a server with
         // an empty log has no state to protect.
         (LogPosition::default(), term, 1 << 40),
@@ -226,10 +211,7 @@ async fn server_far_behind_can_catch_up() {
 async fn oversized_membership_is_rejected() {
     let append_with_members = |count: u128| {
         let ids: BTreeSet<_> = (1..=count).map(ServerId).collect();
-        let peer = Peer {
-            name: "s".to_owned(),
-            address: ([127, 0, 0, 1], 8300).into(),
-        };
+        let peer = Peer { name: "s".to_owned(), address: ([127, 0, 0, 1], 8300).into() };
         let peers = ids.iter().map(|id| (*id, peer.clone()));
         let peers: BTreeMap<_, _> = peers.collect();
         let servers = Membership::new(vec![ids], peers).unwrap();
@@ -240,21 +222,16 @@ async fn oversized_membership_is_rejected() {
     let response = send_request(&fixture, Purpose::Log, append_with_members(64)).await;
     let accepted = Response::Append(AppendResponse::Success);
     assert_eq!(response, Some(accepted));
-    assert_rejected(
-        Purpose::Log,
-        vec![append_with_members(65), append_with_members(100_000)],
-    )
-    .await;
+    assert_rejected(Purpose::Log, vec![append_with_members(65), append_with_members(100_000)])
+        .await;
 }
 
 #[tokio::test]
 async fn server_may_only_send_its_own_vote() {
     let other = ServerId(9);
     let other_leaders_vote = VoteOf::<Types>::new_committed(1, other);
-    let vote_request = |vote| Request::Vote {
-        request: VoteRequest::new(vote, None),
-        pre_vote: false,
-    };
+    let vote_request =
+        |vote| Request::Vote { request: VoteRequest::new(vote, None), pre_vote: false };
     let transfer = |vote| Request::Transfer(TransferLeaderRequest::new(vote, FOLLOWER, None));
     let requests = vec![
         append_with(|request| request.vote = other_leaders_vote),
@@ -319,12 +296,7 @@ async fn membership_without_voters_is_rejected() {
     let mut meta = meta();
     meta.last_membership = openraft::StoredMembership::new(*meta.last_membership.log_id(), empty());
     let (bytes, checksum) = (0, 0);
-    let end = Request::SnapshotEnd {
-        vote: vote(1),
-        meta,
-        bytes,
-        checksum,
-    };
+    let end = Request::SnapshotEnd { vote: vote(1), meta, bytes, checksum };
     assert_rejected(Purpose::Snapshot, vec![end]).await;
 }
 

@@ -75,20 +75,13 @@ impl Batch {
     /// on another server.
     fn drop_cancelled(&mut self) {
         self.local.retain(|queued| !queued.caller.is_cancelled());
-        self.forwarded
-            .retain(|forwarded| !forwarded.responder.is_closed());
+        self.forwarded.retain(|forwarded| !forwarded.responder.is_closed());
     }
 }
 
 impl Batcher {
     pub(super) fn new(core: Core, max_batch_length: usize) -> Self {
-        Self {
-            core,
-            max_batch_length,
-            leader: None,
-            epoch: 0,
-            in_flight: 0,
-        }
+        Self { core, max_batch_length, leader: None, epoch: 0, in_flight: 0 }
     }
 
     /// Runs until the last proposer is dropped.

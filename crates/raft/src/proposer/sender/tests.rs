@@ -79,34 +79,17 @@ async fn start_raft(tasks: &Tasks) -> Raft {
 
 fn command() -> Bytes {
     let gone = "gone".parse().unwrap();
-    stored::encode(&Command::new(
-        0,
-        vec![Operation::Deregister(Deregistration::Node(gone))],
-    ))
+    stored::encode(&Command::new(0, vec![Operation::Deregister(Deregistration::Node(gone))]))
 }
 
 /// Returns a command for the queue, and the receiver of its outcome.
-fn queued_command() -> (
-    QueuedCommand,
-    oneshot::Receiver<Result<Outcome, SubmitError>>,
-) {
+fn queued_command() -> (QueuedCommand, oneshot::Receiver<Result<Outcome, SubmitError>>) {
     let (responder, outcome) = oneshot::channel();
-    let caller = Caller {
-        leader_only: false,
-        responder: Some(responder),
-        sent: false,
-    };
+    let caller = Caller { leader_only: false, responder: Some(responder), sent: false };
     let command = command();
     // The reservation is empty, because these tests do not limit the memory of queued commands.
     let reservation = Quota::new(0).try_reserve(0).unwrap().into();
-    (
-        QueuedCommand {
-            command,
-            reservation,
-            caller,
-        },
-        outcome,
-    )
+    (QueuedCommand { command, reservation, caller }, outcome)
 }
 
 #[tokio::test]
@@ -162,19 +145,13 @@ async fn forwarded_commands_are_not_forwarded_again() {
     core.status = watch::channel(follower_status(2)).0;
     let (_queue, waiting) = mpsc::channel(1);
     let (inbox, forwarded) = mpsc::channel(1);
-    let inbox = ForwardInbox {
-        in_flight: TaskTracker::new(),
-        queue: inbox,
-        backlog: Quota::new(1 << 20),
-    };
+    let inbox =
+        ForwardInbox { in_flight: TaskTracker::new(), queue: inbox, backlog: Quota::new(1 << 20) };
     let results = tokio::select! {
         () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("the batcher exited"),
         results = inbox.submit(vec![command(); 2]) => results,
     };
-    assert_eq!(
-        results,
-        [Err(SubmitError::NotLeader), Err(SubmitError::NotLeader)]
-    );
+    assert_eq!(results, [Err(SubmitError::NotLeader), Err(SubmitError::NotLeader)]);
     assert!(batches.try_recv().is_err());
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
@@ -186,32 +163,20 @@ async fn each_caller_gets_its_own_outcomes() {
     let core = raft.node.core.clone();
     let (queue, waiting) = mpsc::channel(4);
     let (inbox, forwarded) = mpsc::channel(1);
-    let inbox = ForwardInbox {
-        in_flight: TaskTracker::new(),
-        queue: inbox,
-        backlog: Quota::new(1 << 20),
-    };
+    let inbox =
+        ForwardInbox { in_flight: TaskTracker::new(), queue: inbox, backlog: Quota::new(1 << 20) };
     let ((first, first_outcome), (second, second_outcome)) = (queued_command(), queued_command());
     assert!(queue.send(first).await.is_ok());
     assert!(queue.send(second).await.is_ok());
     let mut sender = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
-    let scenario = async {
-        tokio::join!(
-            inbox.submit(vec![command(); 3]),
-            first_outcome,
-            second_outcome
-        )
-    };
+    let scenario =
+        async { tokio::join!(inbox.submit(vec![command(); 3]), first_outcome, second_outcome) };
     let (forwarded_outcomes, first_outcome, second_outcome) = tokio::select! {
         () = &mut sender => panic!("the batcher exited"),
         scenario = scenario => scenario,
     };
     let local_outcomes = [first_outcome.unwrap(), second_outcome.unwrap()];
-    let mut all: Vec<_> = local_outcomes
-        .iter()
-        .chain(&forwarded_outcomes)
-        .cloned()
-        .collect();
+    let mut all: Vec<_> = local_outcomes.iter().chain(&forwarded_outcomes).cloned().collect();
     let index = |outcome: &Result<Outcome, SubmitError>| match outcome {
         Ok(Outcome::Applied { index, .. }) => index.0,
         other => panic!("{other:?}"),

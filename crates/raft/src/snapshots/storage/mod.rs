@@ -117,11 +117,8 @@ impl SnapshotStore {
                 ),
             }
         }
-        let store = Self(Arc::new(Shared {
-            directory,
-            files: Mutex::new(files),
-            ..Shared::default()
-        }));
+        let store =
+            Self(Arc::new(Shared { directory, files: Mutex::new(files), ..Shared::default() }));
         Ok((store, newest))
     }
 
@@ -199,12 +196,7 @@ impl SnapshotStore {
                 Sink::Disk(TempFile::create(path)?)
             }
         };
-        Ok(PartialSnapshot {
-            sink,
-            written: 0,
-            max_bytes,
-            slot,
-        })
+        Ok(PartialSnapshot { sink, written: 0, max_bytes, slot })
     }
 
     /// Reads and verifies a snapshot ahead of its installation, and caches the result until then.
@@ -223,10 +215,7 @@ impl SnapshotStore {
         if stored_meta != *meta || state.applied().0 > last {
             return Err(SnapshotError::Mismatch);
         }
-        *self.0.verified.lock() = Some(LoadedSnapshot {
-            meta: stored_meta,
-            state,
-        });
+        *self.0.verified.lock() = Some(LoadedSnapshot { meta: stored_meta, state });
         Ok(())
     }
 
@@ -297,8 +286,7 @@ impl Files {
     fn add(&mut self, meta: SnapshotMeta, image: SnapshotImage) {
         // A new snapshot with the same log id has the same file name, so it has overwritten the
         // older one.
-        self.images
-            .retain(|(other, _)| other.last_log_id != meta.last_log_id);
+        self.images.retain(|(other, _)| other.last_log_id != meta.last_log_id);
         self.images.push((meta, image));
         while self.images.len() > RETAINED_SNAPSHOTS {
             if let (_, SnapshotImage::Disk(path)) = self.images.remove(0) {

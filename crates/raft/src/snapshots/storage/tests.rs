@@ -92,10 +92,7 @@ fn unfinished_snapshot_leaves_nothing_behind() {
     // another transfer.
     let mut incoming = store.begin_receive(false).unwrap();
     incoming.write_all(b"half").unwrap();
-    assert!(
-        store.begin_receive(false).is_err(),
-        "only one transfer may run at a time"
-    );
+    assert!(store.begin_receive(false).is_err(), "only one transfer may run at a time");
     drop(incoming);
     assert!(directory.names().is_empty());
     // If the process is killed mid-write, the file stays until the next start.
@@ -127,10 +124,7 @@ fn transfer_from_the_leader_preempts_another_transfer() {
         let mut first = store.begin_receive(false).unwrap();
         first.write_all(b"half").unwrap();
         let mut second = store.begin_receive(true).unwrap();
-        assert!(
-            store.begin_receive(false).is_err(),
-            "only one transfer may run at a time"
-        );
+        assert!(store.begin_receive(false).is_err(), "only one transfer may run at a time");
         assert!(first.write_all(b"more").is_err());
         assert!(first.finish().is_err());
         second.write_all(b"whole").unwrap();
@@ -161,23 +155,14 @@ fn received_snapshot_has_a_size_limit() {
 #[test]
 fn verified_snapshot_is_cached_for_one_installation() {
     let (store, _) = SnapshotStore::open(None).unwrap();
-    let image = |index| {
-        write(
-            &meta(index),
-            &State::default(),
-            store.begin_write().unwrap(),
-        )
-        .unwrap()
-    };
+    let image =
+        |index| write(&meta(index), &State::default(), store.begin_write().unwrap()).unwrap();
     assert!(store.verify(&meta(9), &image(9)).is_ok());
     // Asking for a different snapshot returns nothing, but still empties the cache.
     assert!(store.take_verified(&meta(8)).is_none());
     store.verify(&meta(9), &image(9)).unwrap();
     assert_eq!(store.take_verified(&meta(9)).unwrap().meta, meta(9));
-    assert!(
-        store.take_verified(&meta(9)).is_none(),
-        "it can be taken only once"
-    );
+    assert!(store.take_verified(&meta(9)).is_none(), "it can be taken only once");
     let other = store.verify(&meta(9), &image(8));
     assert!(matches!(other, Err(SnapshotError::Mismatch)), "{other:?}");
     let garbage = SnapshotImage::Memory(b"none".as_slice().into());

@@ -40,13 +40,7 @@ async fn pipelined_requests_are_answered_in_order() {
         plain.write_all(&[*byte]).await.unwrap();
     }
     assert_eq!(read_bytes(&mut plain, responses.len()).await, responses);
-    assert_eq!(
-        (
-            listener.metrics.calls.get(),
-            listener.metrics.failures.get()
-        ),
-        (6, 2)
-    );
+    assert_eq!((listener.metrics.calls.get(), listener.metrics.failures.get()), (6, 2));
     plain.shutdown().await.unwrap();
     assert_eq!(read_until_closed(&mut plain).await, b"");
 }
@@ -57,14 +51,8 @@ async fn half_closed_caller_still_gets_its_response() {
     let call = request(1, "Test.Echo", b"\x05");
     let expected = response(1, "Test.Echo", "", b"\x05");
     let mut stream = listener.connect(&[protocol::MUX]).await;
-    stream
-        .write_all(&frame(0, SYN | FIN, 1, &call))
-        .await
-        .unwrap();
-    assert_eq!(
-        next_frame(&mut stream).await,
-        data_frame(1, expected.clone())
-    );
+    stream.write_all(&frame(0, SYN | FIN, 1, &call)).await.unwrap();
+    assert_eq!(next_frame(&mut stream).await, data_frame(1, expected.clone()));
     assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
     let mut plain = listener.connect(&[protocol::RPC]).await;
     plain.write_all(&call).await.unwrap();
@@ -82,10 +70,7 @@ async fn unknown_method_closes_only_its_stream() {
     calls.extend(request(2, "Test.Echo", b"\x80"));
     let expected = response(1, "No.No", error, b"\x80");
     let mut stream = open_mux(&listener, &calls).await;
-    assert_eq!(
-        next_frame(&mut stream).await,
-        data_frame(1, expected.clone())
-    );
+    assert_eq!(next_frame(&mut stream).await, data_frame(1, expected.clone()));
     assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
     let other = frame(0, SYN, 3, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&other).await.unwrap();
@@ -102,23 +87,14 @@ async fn malformed_or_oversized_request_is_reported_and_closes_its_stream() {
     for (body, reason) in [
         (&b"\xc1"[..], "byte 0xc1 does not begin a value"),
         // The headers of a string and of a map, each with a length of 2^32 - 1.
-        (
-            b"\xdb\xff\xff\xff\xff",
-            "value is longer than 1048576 bytes",
-        ),
-        (
-            b"\xdf\xff\xff\xff\xff",
-            "value is longer than 1048576 bytes",
-        ),
+        (b"\xdb\xff\xff\xff\xff", "value is longer than 1048576 bytes"),
+        (b"\xdf\xff\xff\xff\xff", "value is longer than 1048576 bytes"),
     ] {
         let call = request(3, "Test.Echo", body);
         let error = format!("codec.decoder: {reason}");
         let expected = response(3, "Test.Echo", &error, b"\x80");
         let mut stream = open_mux(&listener, &call).await;
-        assert_eq!(
-            next_frame(&mut stream).await,
-            data_frame(1, expected.clone())
-        );
+        assert_eq!(next_frame(&mut stream).await, data_frame(1, expected.clone()));
         assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
         let mut plain = listener.connect(&[protocol::RPC]).await;
         plain.write_all(&call).await.unwrap();
@@ -187,19 +163,13 @@ async fn snapshot_connection_is_answered_once_and_closed() {
     let mut stream = listener.connect(&[protocol::SNAPSHOT]).await;
     // The request is `{"Op": 0}`, and the test service responds with `[1, request]`.
     stream.write_all(b"\x81\xa2Op\x00").await.unwrap();
-    assert_eq!(
-        read_until_closed(&mut stream).await,
-        b"\x92\x01\x81\xa2Op\x00"
-    );
+    assert_eq!(read_until_closed(&mut stream).await, b"\x92\x01\x81\xa2Op\x00");
     // Data after the request does not cause the response to be lost.
     let mut stream = listener.connect(&[protocol::SNAPSHOT]).await;
     let archive = [&b"\x81\xa2Op\x01"[..], &vec![0; 1 << 18]].concat();
     stream.write_all(&archive).await.unwrap();
     stream.shutdown().await.unwrap();
-    assert_eq!(
-        read_until_closed(&mut stream).await,
-        b"\x92\x01\x81\xa2Op\x01"
-    );
+    assert_eq!(read_until_closed(&mut stream).await, b"\x92\x01\x81\xa2Op\x01");
 }
 
 #[tokio::test]
@@ -207,10 +177,7 @@ async fn large_responses_arrive_intact() {
     let listener = TestListener::start(config());
     let mut plain = listener.connect(&[protocol::RPC]).await;
     // `Test.Large` responds with as many MiB as its body says.
-    plain
-        .write_all(&request(1, "Test.Large", b"\x05"))
-        .await
-        .unwrap();
+    plain.write_all(&request(1, "Test.Large", b"\x05")).await.unwrap();
     let expected = response(1, "Test.Large", "", &large_value(b"\x05"));
     assert!(read_bytes(&mut plain, expected.len()).await == expected);
 }
@@ -232,11 +199,7 @@ async fn waiting_call_uses_little_memory() {
 #[tokio::test]
 async fn drain_keeps_calls_in_flight_and_refuses_new_ones_before_they_are_sent() {
     let mut listener = TestListener::start(config());
-    let pool = crate::Pool::new(
-        crate::PoolConfig::default(),
-        &Metrics::new(),
-        &listener.tasks,
-    );
+    let pool = crate::Pool::new(crate::PoolConfig::default(), &Metrics::new(), &listener.tasks);
     let (address, deadline) = (listener.address, crate::test_server::far_deadline());
     let call = |method| pool.call(address, method, &[0x80], deadline);
     let mut parked = Box::pin(call("Test.Park"));

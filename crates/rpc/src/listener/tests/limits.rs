@@ -31,11 +31,7 @@ async fn unsupported_protocols_are_closed_and_counted() {
         let before = rejected_count(&listener, reason);
         let mut stream = listener.connect(&[protocol_byte]).await;
         assert_eq!(read_until_closed(&mut stream).await, b"");
-        assert_eq!(
-            rejected_count(&listener, reason),
-            before + 1,
-            "{protocol_byte}"
-        );
+        assert_eq!(rejected_count(&listener, reason), before + 1, "{protocol_byte}");
     }
     let mut tls_only = config();
     tls_only.tls_only = true;
@@ -62,10 +58,7 @@ async fn per_client_connection_limit_is_enforced_and_reloadable() {
     }
     let mut excess = TcpStream::connect(listener.address).await.unwrap();
     assert_eq!(read_until_closed(&mut excess).await, b"");
-    assert_eq!(
-        rejected_count(&listener, RejectReason::ClientConnections),
-        1
-    );
+    assert_eq!(rejected_count(&listener, RejectReason::ClientConnections), 1);
     listener.max_conns_per_client.store(3, Ordering::Relaxed);
     listener.assert_responsive().await;
 }
@@ -98,10 +91,7 @@ async fn connection_without_protocol_byte_times_out() {
     // After the protocol byte, a connection may stay idle indefinitely.
     let mut stream = listener.duplex(&[protocol::RPC]).await;
     tokio::time::sleep(Duration::from_secs(100_000)).await;
-    stream
-        .write_all(&request(1, "Test.Echo", b"\x05"))
-        .await
-        .unwrap();
+    stream.write_all(&request(1, "Test.Echo", b"\x05")).await.unwrap();
     let expected = response(1, "Test.Echo", "", b"\x05");
     assert_eq!(read_bytes(&mut stream, expected.len()).await, expected);
     assert_eq!(rejected_count(&listener, RejectReason::Gone), 1);
@@ -142,16 +132,8 @@ async fn call_on_a_half_closed_connection_is_cancelled_after_60_s() {
     let call = request(1, "Test.Park", b"\x80");
     stream.write_all(&call).await.unwrap();
     stream.shutdown().await.unwrap();
-    listener
-        .parked
-        .wait_for(|parked| *parked == 1)
-        .await
-        .unwrap();
-    listener
-        .parked
-        .wait_for(|parked| *parked == 0)
-        .await
-        .unwrap();
+    listener.parked.wait_for(|parked| *parked == 1).await.unwrap();
+    listener.parked.wait_for(|parked| *parked == 0).await.unwrap();
     assert_eq!(started.elapsed().as_secs(), 60);
 }
 
@@ -169,19 +151,13 @@ async fn responses_over_the_per_peer_quota_become_errors() {
         read_bytes(&mut stream, 1).await;
         waiting.push(stream);
     }
-    plain
-        .write_all(&request(2, "Test.Large", b"\x10"))
-        .await
-        .unwrap();
+    plain.write_all(&request(2, "Test.Large", b"\x10")).await.unwrap();
     let error = "rpc: too many large responses are waiting to be sent, try again";
     let expected = response(2, "Test.Large", error, b"\x80");
     assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
     assert_eq!(listener.metrics.responses_rejected.get(), 1);
     // The connection stays open and serves other calls.
-    plain
-        .write_all(&request(3, "Test.Echo", b"\x05"))
-        .await
-        .unwrap();
+    plain.write_all(&request(3, "Test.Echo", b"\x05")).await.unwrap();
     let expected = response(3, "Test.Echo", "", b"\x05");
     assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
 }
@@ -231,11 +207,7 @@ async fn stream_over_the_per_peer_limit_is_reset() {
     server.streams = QuotaPool::new(0, 0);
     server.reserved_streams = QuotaPool::new(3, 1);
     // Only an agent's own query may wait on a reserved stream.
-    let header = RequestHeader {
-        method: "Test.Park".to_owned(),
-        sequence: 1,
-        is_own_query: true,
-    };
+    let header = RequestHeader { method: "Test.Park".to_owned(), sequence: 1, is_own_query: true };
     let mut park = Vec::new();
     header.write(&mut park);
     park.push(0x80);

@@ -59,9 +59,7 @@ impl Service for TestService {
                 "Test.Panic" => panic!("simulated bug in the service"),
                 "Test.Large" => Ok(large_value(call.body).into()),
                 "Status.Leader" => Ok(LEADER.to_vec().into()),
-                method => Err(ServiceError::BadRequest(format!(
-                    "rpc: can't find method {method}"
-                ))),
+                method => Err(ServiceError::BadRequest(format!("rpc: can't find method {method}"))),
             }
         })
     }
@@ -154,8 +152,7 @@ impl TestListener {
         let server = Arc::clone(&self.server);
         let peer = SocketAddr::from(([127, 0, 0, 9], 9));
         let admission = Limits::new(1, Arc::new(1.into())).admit(peer.ip()).unwrap();
-        self.tasks
-            .spawn(async move { server.serve(server_end, peer, admission).await });
+        self.tasks.spawn(async move { server.serve(server_end, peer, admission).await });
         let mut client_end = client_end;
         client_end.write_all(first).await.unwrap();
         client_end
@@ -164,21 +161,13 @@ impl TestListener {
     /// Waits until `count` calls are parked.
     async fn wait_for_parked(&mut self, count: usize) {
         let parked = self.parked.wait_for(|parked| *parked == count);
-        drop(
-            tokio::time::timeout(TIMEOUT, parked)
-                .await
-                .unwrap()
-                .unwrap(),
-        );
+        drop(tokio::time::timeout(TIMEOUT, parked).await.unwrap().unwrap());
     }
 
     /// Asserts that a call on a new connection succeeds.
     async fn assert_responsive(&self) {
         let mut plain = self.connect(&[protocol::RPC]).await;
-        plain
-            .write_all(&request(1, "Test.Echo", b"\x2a"))
-            .await
-            .unwrap();
+        plain.write_all(&request(1, "Test.Echo", b"\x2a")).await.unwrap();
         let expected = response(1, "Test.Echo", "", b"\x2a");
         assert_eq!(read_bytes(&mut plain, expected.len()).await, expected);
     }
@@ -186,11 +175,7 @@ impl TestListener {
 
 fn request(sequence: u64, method: &str, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let header = RequestHeader {
-        method: method.to_owned(),
-        sequence,
-        is_own_query: false,
-    };
+    let header = RequestHeader { method: method.to_owned(), sequence, is_own_query: false };
     header.write(&mut bytes);
     bytes.extend(body);
     bytes
@@ -198,11 +183,7 @@ fn request(sequence: u64, method: &str, body: &[u8]) -> Vec<u8> {
 
 fn response(sequence: u64, method: &str, error: &str, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let header = ResponseHeader {
-        error: error.to_owned(),
-        method: method.to_owned(),
-        sequence,
-    };
+    let header = ResponseHeader { error: error.to_owned(), method: method.to_owned(), sequence };
     header.write(&mut bytes);
     bytes.extend(body);
     bytes

@@ -14,12 +14,7 @@ fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
         any::<u8>(),
     ];
     // The type, flags, stream ID and payload of a yamux frame.
-    let frames = (
-        0_u8..4,
-        0_u16..16,
-        0_u32..6,
-        prop::collection::vec(any::<u8>(), 0..40),
-    );
+    let frames = (0_u8..4, 0_u16..16, 0_u32..6, prop::collection::vec(any::<u8>(), 0..40));
     let part = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..60),
         frames.prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),

@@ -155,10 +155,7 @@ async fn closing_the_connection_breaks_all_streams() {
     second.broken().await;
     let mut request = Vec::new();
     let error = first.read_to_end(&mut request).await.unwrap_err();
-    assert_eq!(
-        (request.as_slice(), error.to_string()),
-        (&b"request"[..], "EOF".to_owned())
-    );
+    assert_eq!((request.as_slice(), error.to_string()), (&b"request"[..], "EOF".to_owned()));
     first.write_all(b"answer").await.unwrap_err();
     first.shutdown().await.unwrap_err();
 }
@@ -173,10 +170,7 @@ async fn dropping_a_mux_breaks_its_streams() {
         sender.try_send(stream).unwrap();
     });
     let timeout = tokio::time::timeout(Duration::from_secs(1), serving);
-    assert!(
-        timeout.await.is_err(),
-        "the mux should run until it is dropped"
-    );
+    assert!(timeout.await.is_err(), "the mux should run until it is dropped");
     opened.recv().await.unwrap().broken().await;
 }
 
@@ -267,11 +261,7 @@ async fn go_away_keeps_open_streams_and_rejects_new_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn mux_closes_when_its_last_opener_and_stream_are_dropped() {
-    let OpeningMux {
-        mut peer,
-        opener,
-        _tasks,
-    } = OpeningMux::start();
+    let OpeningMux { mut peer, opener, _tasks } = OpeningMux::start();
     let mut stream = opener.clone().open().unwrap();
     drop(opener);
     stream.write_all(b"request").await.unwrap();
@@ -352,10 +342,7 @@ async fn idle_connections_have_no_buffers() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_streams_have_no_buffers() {
-    let settings = Settings {
-        max_streams: 10_000,
-        ..settings()
-    };
+    let settings = Settings { max_streams: 10_000, ..settings() };
     let mut mux = AcceptingMux::start(settings);
     let mut streams = Vec::new();
     for id in 0..10_000 {

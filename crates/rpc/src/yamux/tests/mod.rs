@@ -72,13 +72,7 @@ struct Frame {
 impl Frame {
     /// Creates a frame without a payload.
     fn bare(kind: u8, flags: u16, stream: u32, length: u32) -> Self {
-        Self {
-            kind,
-            flags,
-            stream,
-            length,
-            payload: Vec::new(),
-        }
+        Self { kind, flags, stream, length, payload: Vec::new() }
     }
 
     /// Creates a data frame.
@@ -95,12 +89,8 @@ fn parse_frames(mut bytes: &[u8]) -> Vec<Frame> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
         let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap());
-        let mut frame = Frame::bare(
-            bytes[1],
-            u16::from_be_bytes([bytes[2], bytes[3]]),
-            word(4),
-            word(8),
-        );
+        let mut frame =
+            Frame::bare(bytes[1], u16::from_be_bytes([bytes[2], bytes[3]]), word(4), word(8));
         let end = match frame.kind {
             DATA => 12 + usize::try_from(frame.length).unwrap(),
             _ => 12,
@@ -184,13 +174,7 @@ impl AcceptingMux {
             };
             let _ = ended.send(driver.run(accept).await);
         });
-        Self {
-            peer: Peer(peers),
-            shared,
-            opened,
-            end,
-            _tasks: tasks,
-        }
+        Self { peer: Peer(peers), shared, opened, end, _tasks: tasks }
     }
 
     async fn accept(&mut self) -> Stream {
@@ -202,10 +186,7 @@ impl AcceptingMux {
     async fn open(&mut self, number: u32) -> Stream {
         self.peer.send(&header(UPDATE, SYN, number, 0)).await;
         let stream = self.accept().await;
-        assert_eq!(
-            self.peer.frames().await,
-            [Frame::bare(UPDATE, ACK, number, 0)]
-        );
+        assert_eq!(self.peer.frames().await, [Frame::bare(UPDATE, ACK, number, 0)]);
         stream
     }
 
@@ -231,10 +212,6 @@ impl OpeningMux {
     fn start() -> Self {
         let (ours, peers) = duplex(1 << 20);
         let tasks = Tasks::new();
-        Self {
-            peer: Peer(peers),
-            opener: Opener::start(ours, settings(), &tasks),
-            _tasks: tasks,
-        }
+        Self { peer: Peer(peers), opener: Opener::start(ours, settings(), &tasks), _tasks: tasks }
     }
 }

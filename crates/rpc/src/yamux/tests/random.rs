@@ -64,9 +64,8 @@ fn step(state: &mut MuxState, handles: &mut Vec<u32>, action: Action, choice: us
         Action::Read(length) => {
             let mut space = vec![0; usize::from(length)];
             let mut buf = tokio::io::ReadBuf::new(&mut space);
-            let _ = state.with_stream(id, |entry, mux_closed| {
-                entry.poll_read(&cx, &mut buf, mux_closed)
-            });
+            let _ = state
+                .with_stream(id, |entry, mux_closed| entry.poll_read(&cx, &mut buf, mux_closed));
         }
         Action::Write(length) => {
             let _ = state.with_stream(id, |entry, mux_closed| {
@@ -164,9 +163,7 @@ async fn random_input_never_panics_the_driver() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     for _ in 0..200 {
-        let tree = prop::collection::vec(input(), 0..20)
-            .new_tree(&mut runner)
-            .unwrap();
+        let tree = prop::collection::vec(input(), 0..20).new_tree(&mut runner).unwrap();
         let mut mux = AcceptingMux::start(settings());
         let _ = mux.peer.0.write_all(&tree.current().concat()).await;
         let _ = mux.peer.read_until_idle().await;

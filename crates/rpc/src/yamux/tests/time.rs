@@ -47,10 +47,7 @@ async fn unanswered_ping_closes_the_mux() {
 
 #[tokio::test(start_paused = true)]
 async fn each_ping_has_its_own_timeout() {
-    let settings = Settings {
-        ping_interval: Duration::from_secs(4),
-        ..settings()
-    };
+    let settings = Settings { ping_interval: Duration::from_secs(4), ..settings() };
     let started = clock::now();
     let mut mux = AcceptingMux::start(settings);
     let mut bytes = [0; 12];
@@ -82,10 +79,7 @@ async fn blocked_write_times_out() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_reader_does_not_time_out() {
-    let settings = Settings {
-        ping_interval: Duration::from_secs(3_600),
-        ..settings()
-    };
+    let settings = Settings { ping_interval: Duration::from_secs(3_600), ..settings() };
     let mut mux = AcceptingMux::start_with_buffer(settings, 1_024);
     let mut stream = mux.open(1).await;
     stream.write_all(&[1; 10_000]).await.unwrap();

@@ -22,17 +22,10 @@ impl Pair {
         let (sender, opened) = mpsc::channel(1_000);
         tasks.spawn(async move {
             let accept = move |stream| sender.try_send(stream).unwrap();
-            let settings = Settings {
-                max_streams: 1_000,
-                ..settings()
-            };
+            let settings = Settings { max_streams: 1_000, ..settings() };
             let _ = serve(far, settings, accept).await;
         });
-        Self {
-            opener: Opener::start(near, settings(), &tasks),
-            opened,
-            tasks,
-        }
+        Self { opener: Opener::start(near, settings(), &tasks), opened, tasks }
     }
 
     /// Opens a stream and returns both ends.
@@ -47,9 +40,7 @@ impl Pair {
 
 /// Returns test data that varies with the seed and the position.
 fn test_data(seed: usize, length: usize) -> Vec<u8> {
-    (0..length)
-        .map(|at| u8::try_from((at * 31 + at / 251 + seed * 17) % 256).unwrap())
-        .collect()
+    (0..length).map(|at| u8::try_from((at * 31 + at / 251 + seed * 17) % 256).unwrap()).collect()
 }
 
 /// Writes the data in chunks of `piece` bytes, then shuts the stream down.
@@ -90,8 +81,7 @@ async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unre
         let (near, far) = pair.open().await;
         for (stream, seed) in [(near, 2 * seed), (far, 2 * seed + 1)] {
             let (read, write) = split(stream);
-            pair.tasks
-                .spawn(write_all(write, test_data(seed, *length), piece));
+            pair.tasks.spawn(write_all(write, test_data(seed, *length), piece));
             let (result, reader) = oneshot::channel();
             pair.tasks.spawn(async move {
                 let _ = result.send(read_all(read, piece).await);
@@ -101,10 +91,7 @@ async fn exchange(connection_bytes: usize, lengths: &[usize], piece: usize, unre
         }
     }
     for (seed, length, reader) in readers {
-        assert!(
-            reader.await.unwrap() == test_data(seed, length),
-            "{seed} {length}"
-        );
+        assert!(reader.await.unwrap() == test_data(seed, length), "{seed} {length}");
     }
 }
 

@@ -67,10 +67,7 @@ fn mux_transcripts() -> Vec<Transcript> {
 fn payloads(frames: &[Frame]) -> BTreeMap<u32, Vec<u8>> {
     let mut payloads = BTreeMap::<u32, Vec<u8>>::new();
     for frame in frames {
-        payloads
-            .entry(frame.stream)
-            .or_default()
-            .extend(&frame.payload);
+        payloads.entry(frame.stream).or_default().extend(&frame.payload);
     }
     payloads
 }
@@ -84,9 +81,7 @@ fn recorded_responses(muxes: &[Transcript]) -> Responses {
         let replies = parse_frames(&mux.bytes("<"));
         for stream in opening.map(|frame| frame.stream) {
             let first_payload = |all: &[Frame]| {
-                let first = all
-                    .iter()
-                    .find(|frame| frame.stream == stream && frame.kind == DATA);
+                let first = all.iter().find(|frame| frame.stream == stream && frame.kind == DATA);
                 first.map(|frame| frame.payload.clone())
             };
             if let (Some(request), Some(reply)) =
@@ -170,12 +165,7 @@ async fn responses_match_those_recorded_from_consul() {
         for length in [7, 24, 1 << 20] {
             let (received, closed) = replay(transcript, &responses, length).await;
             let recorded = parse_frames(&transcript.bytes("<"));
-            assert_eq!(
-                without_acks(&received),
-                without_acks(&recorded),
-                "{}",
-                transcript.name
-            );
+            assert_eq!(without_acks(&received), without_acks(&recorded), "{}", transcript.name);
             assert_eq!(payloads(&received), payloads(&recorded));
             assert!(!closed, "{}", transcript.name);
         }
@@ -189,10 +179,7 @@ async fn protocol_violations_close_the_mux_as_in_consul() {
     let mut seen = 0;
     for transcript in &muxes {
         let violation_names = ["bad yamux", "bad frame", "duplicate SYN", "data over"];
-        if !violation_names
-            .iter()
-            .any(|name| transcript.name.contains(name))
-        {
+        if !violation_names.iter().any(|name| transcript.name.contains(name)) {
             continue;
         }
         seen += 1;
@@ -214,10 +201,7 @@ async fn empty_streams_do_not_affect_others() {
     let responses = recorded_responses(&muxes);
     let mut seen = 0;
     for transcript in &muxes {
-        if !["RST from", "FINed without"]
-            .iter()
-            .any(|name| transcript.name.contains(name))
-        {
+        if !["RST from", "FINed without"].iter().any(|name| transcript.name.contains(name)) {
             continue;
         }
         seen += 1;

@@ -18,10 +18,7 @@ async fn exceeding_the_window_closes_the_mux() {
     mux.peer.send(&data(0, 1, &vec![7; window()])).await;
     assert_eq!(mux.peer.frames().await, []);
     mux.peer.send(&data(0, 1, &[7])).await;
-    assert_eq!(
-        mux.peer.last_frames().await,
-        [Frame::bare(GO_AWAY, 0, 0, 1)]
-    );
+    assert_eq!(mux.peer.last_frames().await, [Frame::bare(GO_AWAY, 0, 0, 1)]);
     assert!(matches!(mux.end.await.unwrap(), CloseReason::Protocol(_)));
     // Data received earlier can still be read.
     let mut bytes = vec![0; window()];
@@ -34,10 +31,7 @@ async fn exceeding_the_window_closes_the_mux() {
 async fn stream_zero_cannot_be_opened() {
     let mut mux = AcceptingMux::start(settings());
     mux.peer.send(&header(UPDATE, SYN, 0, 0)).await;
-    assert_eq!(
-        mux.peer.last_frames().await,
-        [Frame::bare(GO_AWAY, 0, 0, 1)]
-    );
+    assert_eq!(mux.peer.last_frames().await, [Frame::bare(GO_AWAY, 0, 0, 1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,10 +74,7 @@ async fn data_for_unknown_streams_is_discarded_without_buffering() {
 
 #[tokio::test(start_paused = true)]
 async fn new_streams_are_reset_while_the_stream_limit_is_reached() {
-    let settings = Settings {
-        max_streams: 2,
-        ..settings()
-    };
+    let settings = Settings { max_streams: 2, ..settings() };
     let mut mux = AcceptingMux::start(settings);
     let first = mux.open(1).await;
     let mut second = mux.open(3).await;
@@ -181,10 +172,7 @@ async fn reused_stream_id_does_not_accumulate_state() {
 
 #[tokio::test(start_paused = true)]
 async fn unread_bytes_are_bounded_across_streams() {
-    let settings = Settings {
-        max_unread_bytes: 100_000,
-        ..settings()
-    };
+    let settings = Settings { max_unread_bytes: 100_000, ..settings() };
     let overflows = settings.overflows.clone();
     let mut mux = AcceptingMux::start(settings);
     let mut first = mux.open(1).await;

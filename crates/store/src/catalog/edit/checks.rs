@@ -48,9 +48,7 @@ impl Editor<'_> {
         let new = Arc::new(CheckEntry {
             since: same_status.map_or(self.changes.time, |old| old.since),
             check,
-            create_index: old
-                .as_ref()
-                .map_or(self.create_index(), |old| old.create_index),
+            create_index: old.as_ref().map_or(self.create_index(), |old| old.create_index),
             modify_index: self.index,
         });
         self.replace_check(node, old.as_ref(), Some(&new))

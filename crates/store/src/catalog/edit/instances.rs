@@ -87,12 +87,7 @@ impl Editor<'_> {
         let to_entry = |mut check: Check| {
             // Share the ID's allocation.
             check.service_id = Some(service.id.clone());
-            Arc::new(CheckEntry {
-                check,
-                create_index,
-                modify_index: index,
-                since,
-            })
+            Arc::new(CheckEntry { check, create_index, modify_index: index, since })
         };
         let mut checks: Vec<_> = checks.into_iter().map(to_entry).collect();
         // `Instance::checks` is sorted by ID.
@@ -277,9 +272,7 @@ mod tests {
     #[test]
     fn many_tags_are_deduplicated_quickly() {
         // Each tag has 200 digits and occurs twice. A quadratic algorithm would take minutes.
-        let tags: Vec<Arc<str>> = (0..400_000)
-            .map(|n| format!("{:0200}", n / 2).into())
-            .collect();
+        let tags: Vec<Arc<str>> = (0..400_000).map(|n| format!("{:0200}", n / 2).into()).collect();
         assert_eq!(distinct_tags(&tags).len(), 200_000);
     }
 }

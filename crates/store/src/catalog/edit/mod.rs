@@ -201,22 +201,13 @@ impl Editor<'_> {
 }
 
 impl Affects {
-    const CHECKS: Self = Self {
-        instances: false,
-        checks: true,
-    };
+    const CHECKS: Self = Self { instances: false, checks: true };
     /// A change that only health reads see, such as one of a node check.
-    const HEALTH: Self = Self {
-        instances: false,
-        checks: false,
-    };
+    const HEALTH: Self = Self { instances: false, checks: false };
 
     /// A change of instances. Reads of their checks see it too if `checks` is set.
     fn instances(checks: bool) -> Self {
-        Self {
-            instances: true,
-            checks,
-        }
+        Self { instances: true, checks }
     }
 }
 

@@ -45,10 +45,7 @@ impl Editor<'_> {
         let affects_checks = |instance: &Instance| has_moved && !instance.checks.is_empty();
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
-        if node_instances
-            .iter()
-            .any(|instance| affects_checks(instance))
-        {
+        if node_instances.iter().any(|instance| affects_checks(instance)) {
             entry.checks_index = self.index;
             self.touch_check_keys(&name);
         }
@@ -85,10 +82,7 @@ impl Editor<'_> {
         if has_checks {
             self.touch_check_table();
         }
-        self.changes.events.push(NodeEvent::Renamed {
-            from: old.clone(),
-            to: name.clone(),
-        });
+        self.changes.events.push(NodeEvent::Renamed { from: old.clone(), to: name.clone() });
         entry.set_node(node, self.index);
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         // Instances store their node's name, which is also part of their key in the service.
@@ -227,10 +221,7 @@ impl Catalog {
 }
 
 fn with_node_name(old: &Instance, node: &NodeName) -> Arc<Instance> {
-    Arc::new(Instance {
-        node: node.clone(),
-        ..old.clone()
-    })
+    Arc::new(Instance { node: node.clone(), ..old.clone() })
 }
 
 /// Returns the name reversed and in ASCII lower case, if it contains a dot. Reversed names with a

@@ -102,15 +102,8 @@ impl Routing {
     ) -> Self {
         let mut routing = Self::default();
         // A cache has seen nothing of a service before it fetches it.
-        let at = if has_history {
-            *STARTED
-        } else {
-            clock::monotonic()
-        };
-        let unseen = Failure {
-            at,
-            had_warning: false,
-        };
+        let at = if has_history { *STARTED } else { clock::monotonic() };
+        let unseen = Failure { at, had_warning: false };
         for member in members {
             routing.restate(name, None, hints(Some(member)));
             routing.ports.replace(None, Some(member));
@@ -131,9 +124,7 @@ impl Routing {
         let has_new_ports = self.ports.replace(old, new);
         let before = self.excluded.remove(key);
         if let Some(member) = new {
-            let status = old
-                .map(|it| it.summary.worst)
-                .filter(|it| *it != Status::Critical);
+            let status = old.map(|it| it.summary.worst).filter(|it| *it != Status::Critical);
             let now = || {
                 status.map(|it| Failure {
                     at: clock::monotonic(),
@@ -153,21 +144,14 @@ impl Routing {
     /// Returns whether the guard may have added an instance with the address `ip`.
     pub fn may_guard(&self, ip: IpAddr) -> bool {
         self.hints.has_guard()
-            && self
-                .excluded
-                .values()
-                .any(|it| it.failure.is_some() && it.view.has_address(ip))
+            && self.excluded.values().any(|it| it.failure.is_some() && it.view.has_address(ip))
     }
 
     /// Logs that the guard is acting, at most once in [`LOG_INTERVAL_SECONDS`].
     pub(super) fn log_guard(&self, name: &ServiceName, reason: GuardReason) {
         let now = (clock::monotonic() - *STARTED).as_secs();
         let postpone = |next| (next <= now).then_some(now + LOG_INTERVAL_SECONDS);
-        if self
-            .next_log
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone)
-            .is_ok()
-        {
+        if self.next_log.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
             tracing::warn!(
                 "service {name}: {reason}, so dns-min-healthy keeps some of them in DNS answers"
             );
@@ -181,23 +165,15 @@ impl Routing {
         map: impl Fn(&Arc<InstanceView>) -> Option<Arc<InstanceView>>,
     ) -> Self {
         let kept = self.excluded.iter().filter_map(|(key, excluded)| {
-            let mapped = Excluded {
-                view: map(&excluded.view)?,
-                ..*excluded
-            };
+            let mapped = Excluded { view: map(&excluded.view)?, ..*excluded };
             Some((key.clone(), mapped))
         });
-        Self {
-            excluded: kept.collect(),
-            ..self.clone()
-        }
+        Self { excluded: kept.collect(), ..self.clone() }
     }
 
     /// Adds `member` unless it is healthy.
     fn exclude(&mut self, member: Member<'_>, failure: Option<Failure>) {
-        let Member {
-            instance, summary, ..
-        } = member;
+        let Member { instance, summary, .. } = member;
         if summary.worst == Status::Critical
             && let Ok(view) =
                 instance_view(member.node, member.is_unreachable, &instance.service, false)
@@ -232,18 +208,10 @@ impl Routing {
         if let Some(new) = new {
             self.stated.add(new);
         }
-        let merged = self
-            .stated
-            .keys()
-            .copied()
-            .reduce(RoutingHints::merge)
-            .unwrap_or_default();
+        let merged = self.stated.keys().copied().reduce(RoutingHints::merge).unwrap_or_default();
         let known = std::mem::replace(&mut self.hints, merged);
         // Many instances usually have the same mistake, so log it for the first one only.
-        for problem in merged
-            .problems()
-            .filter(|it| !known.problems().any(|known| known == *it))
-        {
+        for problem in merged.problems().filter(|it| !known.problems().any(|known| known == *it)) {
             tracing::warn!("service {name}: {problem}");
         }
         true

@@ -84,13 +84,7 @@ impl RouteKey {
     pub fn tags(tags: &[Box<[u8]>]) -> Self {
         // The secret key keeps clients from choosing tags that would get the routes of others.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self(
-            HASHER.hash_one(
-                tags.iter()
-                    .map(|it| it.to_ascii_lowercase())
-                    .collect::<Vec<_>>(),
-            ),
-        )
+        Self(HASHER.hash_one(tags.iter().map(|it| it.to_ascii_lowercase()).collect::<Vec<_>>()))
     }
 }
 
@@ -121,16 +115,10 @@ impl RouteCache {
 
     pub(crate) fn insert(&self, key: RouteKey, routes: &Arc<Routes>) {
         self.0.rcu(|old| {
-            let mut all = old
-                .as_deref()
-                .filter(|it| it.len() < MAX_SAVED)
-                .cloned()
-                .unwrap_or_default();
+            let mut all =
+                old.as_deref().filter(|it| it.len() < MAX_SAVED).cloned().unwrap_or_default();
             all.retain(|it| it.0 != key);
-            all.insert(
-                all.partition_point(|it| it.0 < key),
-                (key, Arc::clone(routes)),
-            );
+            all.insert(all.partition_point(|it| it.0 < key), (key, Arc::clone(routes)));
             Some(Arc::new(all))
         });
     }
@@ -145,26 +133,17 @@ impl Routes {
         policy: RoutePolicy,
     ) -> Self {
         let has_tag = |view: &InstanceView, tag| {
-            view.tags
-                .iter()
-                .any(|it| it.as_bytes().eq_ignore_ascii_case(tag))
+            view.tags.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(tag))
         };
         let has_tags = |view: &InstanceView| tags.iter().all(|tag| has_tag(view, tag));
         let eligible: Vec<_> = subset.views().filter(|it| has_tags(it)).collect();
-        let excluded: Vec<_> = routing
-            .excluded
-            .values()
-            .filter(|it| has_tags(&it.view))
-            .collect();
+        let excluded: Vec<_> = routing.excluded.values().filter(|it| has_tags(&it.view)).collect();
         let passes = |view: &InstanceView| !(policy.only_passing && view.warning);
 
         let critical = excluded.iter().filter(|it| !it.is_in_maintenance).count();
         let counts = [critical, eligible.len() + critical];
         let [critical, instances] = counts.map(|it| it.try_into().unwrap_or(u32::MAX));
-        let reason = GuardReason {
-            critical,
-            instances,
-        };
+        let reason = GuardReason { critical, instances };
         let healthy = eligible.iter().filter(|it| passes(it)).count();
         let mut held = held_instances(&excluded, policy);
         // A machine that is down cannot answer. But only its agent may have died, so its instances are still
@@ -173,10 +152,7 @@ impl Routes {
             held.retain(|held| !held.instance.is_node_down);
         }
         held.truncate(routing.hints.min_healthy(counts[1]).saturating_sub(healthy));
-        let added: Vec<_> = held
-            .iter()
-            .map(|held| Arc::clone(&held.instance.view))
-            .collect();
+        let added: Vec<_> = held.iter().map(|held| Arc::clone(&held.instance.view)).collect();
 
         let mut places = Places::new();
         for view in &eligible {
@@ -209,8 +185,7 @@ impl Routes {
 
     /// Returns the instances of the zone of `client`, if that serves its clients alone.
     pub fn zone(&self, client: &Locality) -> Option<&Subset> {
-        self.place(&client.region, &client.zone)
-            .filter(|_| !client.zone.is_empty())
+        self.place(&client.region, &client.zone).filter(|_| !client.zone.is_empty())
     }
 
     /// Like [`Routes::zone`], for the region.
@@ -225,9 +200,7 @@ impl Routes {
     fn place(&self, region: &str, zone: &str) -> Option<&Subset> {
         // There are few places, and most comparisons end at the length.
         let mut places = self.places.iter();
-        places
-            .find(|(it, _)| *it.zone == *zone && *it.region == *region)
-            .map(|(_, subset)| subset)
+        places.find(|(it, _)| *it.zone == *zone && *it.region == *region).map(|(_, subset)| subset)
     }
 }
 

@@ -48,11 +48,7 @@ pub(crate) struct DecodedNode {
 impl NodeBuilder {
     /// Starts a node without instances or checks.
     pub(super) fn new(entry: NodeEntry) -> Self {
-        Self {
-            entry,
-            instances: Vec::new(),
-            checks: Vec::new(),
-        }
+        Self { entry, instances: Vec::new(), checks: Vec::new() }
     }
 
     /// Adds an instance.
@@ -102,11 +98,7 @@ impl NodeBuilder {
             ..self.entry
         };
         let instances = self.instances.into_iter().zip(per_instance).collect();
-        Ok(DecodedNode {
-            entry,
-            instances,
-            totals,
-        })
+        Ok(DecodedNode { entry, instances, totals })
     }
 }
 

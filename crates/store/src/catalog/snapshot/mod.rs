@@ -44,10 +44,7 @@ pub(crate) fn write(
     state: &State,
     chunks: &mut ChunkWriter<'_, impl io::Write>,
 ) -> io::Result<EntryCounts> {
-    let header = SnapshotHeader {
-        applied: state.applied,
-        tables: state.catalog.indexes,
-    };
+    let header = SnapshotHeader { applied: state.applied, tables: state.catalog.indexes };
     let mut counts = EntryCounts::default();
     chunks.write_entry(TABLES, |fields| {
         header.encode(state.node_extension(), fields);
@@ -154,9 +151,7 @@ pub(crate) struct StateBuilder {
 
 impl StateBuilder {
     pub(crate) fn add(&mut self, batch: Vec<Entry>) -> Result<(), InvariantViolation> {
-        batch
-            .into_iter()
-            .try_for_each(|entry| self.add_entry(entry))
+        batch.into_iter().try_for_each(|entry| self.add_entry(entry))
     }
 
     fn add_entry(&mut self, entry: Entry) -> Result<(), InvariantViolation> {

@@ -49,11 +49,7 @@ impl ServiceBuilders {
         self.positions.insert(entry.name.clone(), self.all.len());
         // In the `count_*` methods of `Totals`, `true` means that the entry is added, not removed.
         self.totals.count_service(&entry.name, true);
-        self.all.push(ServiceBuilder {
-            entry,
-            instances: Vec::new(),
-            uncounted: 0,
-        });
+        self.all.push(ServiceBuilder { entry, instances: Vec::new(), uncounted: 0 });
         Ok(())
     }
 

@@ -68,12 +68,7 @@ fn instances_are_sorted_by_address_family_and_status() {
     assert_eq!(all.eligible(false).range(Family::V6, false), 4..5);
     assert_eq!(all.eligible(false).range(Family::Host, false), 5..6);
     assert_eq!(all.eligible(false).range(Family::Host, true), 6..6);
-    let weights: Vec<_> = all
-        .eligible(false)
-        .instances()
-        .iter()
-        .map(|view| view.weight)
-        .collect();
+    let weights: Vec<_> = all.eligible(false).instances().iter().map(|view| view.weight).collect();
     // The test services weigh 3 when passing and 2 with a warning.
     assert_eq!(weights, [3, 3, 2, 3, 3, 3]);
 }
@@ -86,11 +81,7 @@ fn excluded_instances_are_counted_once() {
         catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
     };
     register("ok", "", vec![]);
-    register(
-        "critical",
-        "",
-        vec![check("c1", Some("critical"), Status::Critical)],
-    );
+    register("critical", "", vec![check("c1", Some("critical"), Status::Critical)]);
     let maintenance = "_service_maintenance:m";
     register(
         "m",
@@ -199,10 +190,7 @@ fn tagged_addresses_override_the_address() {
     assert_eq!(instance.target, Target::V6("2001:db8::6".parse().unwrap()));
     assert_eq!(instance.v6, Some("2001:db8::6".parse().unwrap()));
     // With only `lan_ipv4` tagged, the instance's own IPv6 address remains.
-    let web = view(
-        &store_with_instance("2001:db8::1", &tagged[..1], "10.0.0.9"),
-        "web",
-    );
+    let web = view(&store_with_instance("2001:db8::1", &tagged[..1], "10.0.0.9"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.target, Target::V4([10, 0, 0, 4].into()));
     assert_eq!(instance.v6, Some("2001:db8::1".parse().unwrap()));
@@ -210,10 +198,7 @@ fn tagged_addresses_override_the_address() {
 
 #[test]
 fn ipv4_mapped_addresses_count_as_ipv4() {
-    let web = view(
-        &store_with_instance("::ffff:10.0.0.1", &[], "10.0.0.9"),
-        "web",
-    );
+    let web = view(&store_with_instance("::ffff:10.0.0.1", &[], "10.0.0.9"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     assert_eq!(instance.target, Target::V4([10, 0, 0, 1].into()));
     assert_eq!(instance.family(), Family::V4);
@@ -223,20 +208,12 @@ fn ipv4_mapped_addresses_count_as_ipv4() {
 fn slot_lives_until_its_name_is_removed() {
     let mut catalog = store_with_instance("", &[], "10.0.0.1");
     let slot = catalog.reader.dns().service(b"web").unwrap();
-    catalog.apply_ok([register_on(
-        "n1",
-        Some(service("b", "WEB", &[], "")),
-        vec![],
-    )]);
+    catalog.apply_ok([register_on("n1", Some(service("b", "WEB", &[], "")), vec![])]);
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 2);
     // The service is removed and added again within one command, so readers never see it missing.
     catalog.apply_ok([
         deregister_node("n1"),
-        registration(
-            node("n1", "10.0.0.2"),
-            Some(service("a", "web", &[], "")),
-            vec![],
-        ),
+        registration(node("n1", "10.0.0.2"), Some(service("a", "web", &[], "")), vec![]),
     ]);
     let current = catalog.reader.dns().service(b"web").unwrap();
     assert!(Arc::ptr_eq(&slot, &current));
@@ -244,11 +221,7 @@ fn slot_lives_until_its_name_is_removed() {
     catalog.apply_ok([deregister_service("n1", "a")]);
     assert!(slot.load().is_none());
     assert!(catalog.reader.dns().service(b"web").is_none());
-    catalog.apply_ok([register_on(
-        "n1",
-        Some(service("a", "web", &[], "")),
-        vec![],
-    )]);
+    catalog.apply_ok([register_on("n1", Some(service("a", "web", &[], "")), vec![])]);
     let new_slot = catalog.reader.dns().service(b"web").unwrap();
     assert!(!Arc::ptr_eq(&slot, &new_slot) && slot.load().is_none());
 }
@@ -271,14 +244,8 @@ fn node_view_includes_metadata_and_follows_changes_of_the_node() {
     let mut catalog = TestStore::new();
     let mut entry = node("N1", "10.0.0.1");
     entry.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
-    entry
-        .tagged_addresses
-        .insert("lan_ipv6".into(), Address::from_text("2001:db8::1"));
-    catalog.apply_ok([registration(
-        entry,
-        Some(service("a", "web", &[], "")),
-        vec![],
-    )]);
+    entry.tagged_addresses.insert("lan_ipv6".into(), Address::from_text("2001:db8::1"));
+    catalog.apply_ok([registration(entry, Some(service("a", "web", &[], "")), vec![])]);
     let slot = catalog.reader.dns().node(b"n1").unwrap();
     let first = slot.load().clone().unwrap();
     assert_eq!(first.labels.as_deref(), Some(&b"\x02N1"[..]));

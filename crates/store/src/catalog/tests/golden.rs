@@ -74,19 +74,11 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("register_small.command", vec![small]),
         ("register_several.command", vec![health, other]),
         ("deregister.command", deregistrations),
-        (
-            "locate.command",
-            vec![set_coordinate("n2", 3), set_coordinate("none", 4)],
-        ),
+        ("locate.command", vec![set_coordinate("n2", 3), set_coordinate("none", 4)]),
     ];
-    let command = |operations| Command {
-        request,
-        operations,
-    };
+    let command = |operations| Command { request, operations };
     let named = commands.into_iter();
-    named
-        .map(|(name, operations)| (name, command(operations)))
-        .collect()
+    named.map(|(name, operations)| (name, command(operations))).collect()
 }
 
 /// Like `commands`, for operations that were added to the format later.
@@ -97,10 +89,7 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     service.passthrough = PassthroughFields::new(*b"\x81\xa4Tags\x90");
     check.passthrough = PassthroughFields::new(*b"\x81\xa8Interval\xa310s");
     let registration = registration(full_node(), Some(service), vec![check]);
-    let command = Command {
-        request: 7,
-        operations: vec![registration],
-    };
+    let command = Command { request: 7, operations: vec![registration] };
     vec![("register_rest.command", command)]
 }
 
@@ -184,9 +173,8 @@ fn snapshot_without_health_history_round_trips() {
 #[test]
 fn all_golden_files_exist() {
     let commands = commands().into_iter().chain(later_commands());
-    let mut files: Vec<_> = commands
-        .map(|(file, command)| (file, encode(&command).to_vec()))
-        .collect();
+    let mut files: Vec<_> =
+        commands.map(|(file, command)| (file, encode(&command).to_vec())).collect();
     files.push(("catalog_with_health.snapshot", snapshot_bytes()));
     fs::create_dir_all(path("")).unwrap();
     files.retain(|(file, _)| !path(file).exists());

@@ -23,26 +23,14 @@ fn keys() -> Vec<(&'static str, Scope)> {
         ("checks n1", Scope::Catalog(Key::NodeChecks(name("n1")))),
         ("checks n2", Scope::Catalog(Key::NodeChecks(name("n2")))),
         ("web", Scope::Catalog(Key::ServiceInstances(name("web")))),
-        (
-            "checks web",
-            Scope::Catalog(Key::ServiceChecks(name("web"))),
-        ),
-        (
-            "health web",
-            Scope::Catalog(Key::ServiceHealth(name("web"))),
-        ),
+        ("checks web", Scope::Catalog(Key::ServiceChecks(name("web")))),
+        ("health web", Scope::Catalog(Key::ServiceHealth(name("web")))),
         ("db", Scope::Catalog(Key::ServiceInstances(name("db")))),
         ("checks db", Scope::Catalog(Key::ServiceChecks(name("db")))),
         ("health db", Scope::Catalog(Key::ServiceHealth(name("db")))),
         ("locations", Scope::from(Coordinates::prefix_scope(""))),
-        (
-            "location n1",
-            Scope::from(Coordinates::scope_of(&name("n1"))),
-        ),
-        (
-            "location n2",
-            Scope::from(Coordinates::scope_of(&name("n2"))),
-        ),
+        ("location n1", Scope::from(Coordinates::scope_of(&name("n1")))),
+        ("location n2", Scope::from(Coordinates::scope_of(&name("n2")))),
     ]
 }
 
@@ -63,10 +51,7 @@ fn catalog() -> TestStore {
 fn advanced_keys(catalog: &mut TestStore, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();
-    let mut watchers: Vec<_> = keys
-        .iter()
-        .map(|(_, key)| catalog.reader.watch(key))
-        .collect();
+    let mut watchers: Vec<_> = keys.iter().map(|(_, key)| catalog.reader.watch(key)).collect();
     let index = catalog.apply_ok([operation]);
     let after = catalog.reader.state();
     let mut advanced = Vec::new();
@@ -108,17 +93,10 @@ fn instance_change_advances_its_service_and_node() {
 fn changing_a_check_advances_indexes_of_its_own_service_only() {
     let mut catalog = catalog();
     let expected = ["checks", "checks n1", "checks web", "health web"];
-    let change = register_on(
-        "n1",
-        None,
-        vec![check("web", Some("web"), Status::Critical)],
-    );
+    let change = register_on("n1", None, vec![check("web", Some("web"), Status::Critical)]);
     assert_eq!(advanced_keys(&mut catalog, change.clone()), expected);
     assert_eq!(advanced_keys(&mut catalog, change), [""; 0]);
-    assert_eq!(
-        advanced_keys(&mut catalog, deregister_check("n1", "web")),
-        expected
-    );
+    assert_eq!(advanced_keys(&mut catalog, deregister_check("n1", "web")), expected);
 }
 
 #[test]
@@ -127,25 +105,14 @@ fn node_check_advances_health_of_all_its_services() {
     let change = register_on("n1", None, vec![check("node", None, Status::Passing)]);
     let expected = ["checks", "checks n1", "health web"];
     assert_eq!(advanced_keys(&mut catalog, change), expected);
-    assert_eq!(
-        advanced_keys(&mut catalog, deregister_check("n1", "node")),
-        expected
-    );
+    assert_eq!(advanced_keys(&mut catalog, deregister_check("n1", "node")), expected);
 }
 
 #[test]
 fn node_change_advances_all_its_instances() {
     let mut catalog = catalog();
     let change = registration(node("n1", "10.0.0.9"), None, vec![]);
-    let expected = [
-        "nodes",
-        "checks",
-        "node n1",
-        "checks n1",
-        "web",
-        "checks web",
-        "health web",
-    ];
+    let expected = ["nodes", "checks", "node n1", "checks n1", "web", "checks web", "health web"];
     assert_eq!(advanced_keys(&mut catalog, change), expected);
 }
 
@@ -156,60 +123,32 @@ fn new_endpoint_of_an_instance_with_checks_advances_check_indexes() {
         let mut moved = service("web", "web", &["x"], address);
         moved.port = port;
         let advanced = advanced_keys(&mut catalog, register_on("n1", Some(moved), vec![]));
-        assert!(
-            advanced.contains(&"checks") && advanced.contains(&"checks web"),
-            "{advanced:?}"
-        );
+        assert!(advanced.contains(&"checks") && advanced.contains(&"checks web"), "{advanced:?}");
     }
 }
 
 #[test]
 fn instance_removal_advances_check_indexes() {
     let mut catalog = catalog();
-    let expected = [
-        "services",
-        "checks",
-        "node n1",
-        "checks n1",
-        "web",
-        "checks web",
-        "health web",
-    ];
-    assert_eq!(
-        advanced_keys(&mut catalog, deregister_service("n1", "web")),
-        expected
-    );
+    let expected =
+        ["services", "checks", "node n1", "checks n1", "web", "checks web", "health web"];
+    assert_eq!(advanced_keys(&mut catalog, deregister_service("n1", "web")), expected);
 }
 
 #[test]
 fn tag_change_advances_check_indexes() {
     let mut catalog = catalog();
     let change = register_on("n1", Some(service("web", "web", &["y"], "")), vec![]);
-    let expected = [
-        "services",
-        "checks",
-        "node n1",
-        "checks n1",
-        "web",
-        "checks web",
-        "health web",
-    ];
+    let expected =
+        ["services", "checks", "node n1", "checks n1", "web", "checks web", "health web"];
     assert_eq!(advanced_keys(&mut catalog, change), expected);
 }
 
 #[test]
 fn node_removal_advances_everything_on_it() {
     let mut catalog = catalog();
-    let expected = [
-        "nodes",
-        "services",
-        "checks",
-        "node n1",
-        "checks n1",
-        "web",
-        "checks web",
-        "health web",
-    ];
+    let expected =
+        ["nodes", "services", "checks", "node n1", "checks n1", "web", "checks web", "health web"];
     assert_eq!(advanced_keys(&mut catalog, deregister_node("n1")), expected);
 }
 
@@ -217,33 +156,18 @@ fn node_removal_advances_everything_on_it() {
 fn coordinate_advances_only_coordinate_indexes() {
     let mut catalog = catalog();
     let expected = ["locations", "location n1"];
-    assert_eq!(
-        advanced_keys(&mut catalog, set_coordinate("n1", 1)),
-        expected
-    );
+    assert_eq!(advanced_keys(&mut catalog, set_coordinate("n1", 1)), expected);
     // This is the same coordinate again, because node names are case-insensitive.
-    assert_eq!(
-        advanced_keys(&mut catalog, set_coordinate("N1", 1)),
-        [""; 0]
-    );
-    assert_eq!(
-        advanced_keys(&mut catalog, set_coordinate("n1", 2)),
-        expected
-    );
+    assert_eq!(advanced_keys(&mut catalog, set_coordinate("N1", 1)), [""; 0]);
+    assert_eq!(advanced_keys(&mut catalog, set_coordinate("n1", 2)), expected);
     // The coordinate of an unknown node is ignored.
-    assert_eq!(
-        advanced_keys(&mut catalog, set_coordinate("n9", 2)),
-        [""; 0]
-    );
+    assert_eq!(advanced_keys(&mut catalog, set_coordinate("n9", 2)), [""; 0]);
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
     // The node itself is unchanged since its registration.
     assert_eq!(entry.modify_index, Index(1));
     let coordinate = &state.coordinates.for_node(&name("n1")).unwrap().value;
-    assert_eq!(
-        coordinate.coordinate,
-        coordinate_at(name("n1"), 2).coordinate
-    );
+    assert_eq!(coordinate.coordinate, coordinate_at(name("n1"), 2).coordinate);
 }
 
 #[test]
@@ -251,27 +175,12 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
     let mut catalog = TestStore::new();
     let coordinate = |catalog: &TestStore, node: &str| {
         let state = catalog.reader.state();
-        Some(
-            state
-                .coordinates
-                .for_node(&name(node))?
-                .value
-                .coordinate
-                .vector[0],
-        )
+        Some(state.coordinates.for_node(&name(node))?.value.coordinate.vector[0])
     };
-    catalog.apply_ok([registration(
-        node_with_id("n1", "10.0.0.1", 1),
-        None,
-        vec![],
-    )]);
+    catalog.apply_ok([registration(node_with_id("n1", "10.0.0.1", 1), None, vec![])]);
     catalog.apply_ok([set_coordinate("n1", 3)]);
     // The same ID under a new name renames the node.
-    let renamed = catalog.apply_ok([registration(
-        node_with_id("n2", "10.0.0.1", 1),
-        None,
-        vec![],
-    )]);
+    let renamed = catalog.apply_ok([registration(node_with_id("n2", "10.0.0.1", 1), None, vec![])]);
     assert_eq!(coordinate(&catalog, "n2"), Some(3.0));
     for key in [
         Scope::from(Coordinates::prefix_scope("")),
@@ -281,10 +190,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
         assert_eq!(catalog.index(&key), renamed);
     }
     let removed_at = catalog.apply_ok([deregister_node("n2")]);
-    assert_eq!(
-        catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))),
-        removed_at
-    );
+    assert_eq!(catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))), removed_at);
     catalog.apply_ok([registration(node("n2", "10.0.0.1"), None, vec![])]);
     assert_eq!(coordinate(&catalog, "n2"), None);
 }
@@ -295,20 +201,13 @@ fn missing_service_reports_index_of_last_service_removal_or_else_of_services_tab
     let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
     assert_eq!(catalog.index(&missing), Index(1));
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), None, vec![])]);
-    catalog.apply_ok([register_on(
-        "n1",
-        Some(service("a", "web", &[], "")),
-        vec![],
-    )]);
+    catalog.apply_ok([register_on("n1", Some(service("a", "web", &[], "")), vec![])]);
     // No service has been removed yet, so this is the index of the services table.
     assert_eq!(catalog.index(&missing), Index(2));
     let removed_at = catalog.apply_ok([deregister_service("n1", "a")]);
     catalog.apply_ok([register_on("n1", Some(service("b", "db", &[], "")), vec![])]);
     assert_eq!(catalog.index(&missing), removed_at);
-    assert_eq!(
-        catalog.index(&Scope::Catalog(Key::ServiceHealth(name("web")))),
-        removed_at
-    );
+    assert_eq!(catalog.index(&Scope::Catalog(Key::ServiceHealth(name("web")))), removed_at);
 }
 
 #[test]

@@ -35,10 +35,7 @@ impl TestStore {
 
     fn apply(&mut self, operations: Vec<Operation>) -> Outcome {
         let index = self.writer.applied().next();
-        let command = Command {
-            request: 0,
-            operations,
-        };
+        let command = Command { request: 0, operations };
         let mut outcomes = self.writer.apply(vec![(index, command)]).unwrap();
         outcomes.pop().unwrap()
     }
@@ -77,10 +74,7 @@ fn node(name: &str, address: &str) -> Node {
 /// Returns a node whose UUID ends in the byte `id`.
 fn node_with_id(name: &str, address: &str, id: u8) -> Node {
     let id = format!("00000000-0000-0000-0000-0000000000{id:02x}");
-    Node {
-        id: Some(id.parse::<NodeId>().unwrap()),
-        ..node(name, address)
-    }
+    Node { id: Some(id.parse::<NodeId>().unwrap()), ..node(name, address) }
 }
 
 /// Returns an instance on port 80, with the weights 3 (passing) and 2 (warning).
@@ -92,10 +86,7 @@ fn service(id: &str, name: &str, tags: &[&str], address: &str) -> Service {
         address: Address::from_text(address),
         port: 80,
         meta: Meta::default(),
-        weights: Weights {
-            passing: 3,
-            warning: 2,
-        },
+        weights: Weights { passing: 3, warning: 2 },
         enable_tag_override: false,
         tagged_addresses: None,
         passthrough: None,
@@ -104,10 +95,7 @@ fn service(id: &str, name: &str, tags: &[&str], address: &str) -> Service {
 
 /// Adds a tagged address to `service`.
 fn with_tagged(mut service: Service, label: &str, address: &str) -> Service {
-    let tagged = TaggedAddress {
-        address: Address::from_text(address),
-        port: 80,
-    };
+    let tagged = TaggedAddress { address: Address::from_text(address), port: 80 };
     let addresses = service.tagged_addresses.get_or_insert_default();
     addresses.insert(label.into(), tagged);
     service
@@ -164,15 +152,9 @@ fn deregister_node(node: &str) -> Operation {
 }
 
 fn deregister_service(node: &str, id: &str) -> Operation {
-    Operation::Catalog(Change::Deregister(Deregistration::Service(
-        name(node),
-        name(id),
-    )))
+    Operation::Catalog(Change::Deregister(Deregistration::Service(name(node), name(id))))
 }
 
 fn deregister_check(node: &str, id: &str) -> Operation {
-    Operation::Catalog(Change::Deregister(Deregistration::Check(
-        name(node),
-        name(id),
-    )))
+    Operation::Catalog(Change::Deregister(Deregistration::Check(name(node), name(id))))
 }

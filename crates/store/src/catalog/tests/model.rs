@@ -29,15 +29,8 @@ const NODES: [&str; 5] = ["n1", "N1", "n2", "a.n1", "n3"];
 const SERVICES: [&str; 3] = ["web", "WEB", "db"];
 const IDS: [&str; 4] = ["x", "X", "y", "z"];
 const TAGS: [&str; 5] = ["t", "T", "u.v", "w.V", "s"];
-const ADDRESSES: [&str; 7] = [
-    "",
-    "10.0.0.1",
-    "10.0.0.2",
-    "::ffff:10.0.0.2",
-    "2001:db8::1",
-    "h.example",
-    "bad..host",
-];
+const ADDRESSES: [&str; 7] =
+    ["", "10.0.0.1", "10.0.0.2", "::ffff:10.0.0.2", "2001:db8::1", "h.example", "bad..host"];
 const CHECKS: [&str; 5] = ["c1", "C1", "c2", "serfHealth", "_node_maintenance"];
 
 /// A catalog that is simple enough to be obviously correct.
@@ -125,13 +118,7 @@ impl Model {
         self.0.remove(&node.name);
         let existing = existing.map(|e| (e.services, e.checks, e.location, e.unreachable));
         let (services, checks, location, unreachable) = existing.unwrap_or_default();
-        let entry = ModelNode {
-            node: node.clone(),
-            services,
-            checks,
-            location,
-            unreachable,
-        };
+        let entry = ModelNode { node: node.clone(), services, checks, location, unreachable };
         self.0.insert(node.name.clone(), entry);
         true
     }
@@ -159,9 +146,7 @@ impl Model {
             Deregistration::Service(name, id) => {
                 if let Some(entry) = self.0.get_mut(name) {
                     entry.services.remove(id);
-                    entry
-                        .checks
-                        .retain(|_, check| check.service_id.as_ref() != Some(id));
+                    entry.checks.retain(|_, check| check.service_id.as_ref() != Some(id));
                 }
             }
             Deregistration::Check(name, id) => {
@@ -233,11 +218,8 @@ impl ModelNode {
             }
             Scope::Catalog(Key::NodeServices(_) | Key::NodeChecks(_)) => {}
             Scope::Names(names) => {
-                if [
-                    Coordinates::prefix_scope(""),
-                    Coordinates::scope_of(&self.node.name),
-                ]
-                .contains(names)
+                if [Coordinates::prefix_scope(""), Coordinates::scope_of(&self.node.name)]
+                    .contains(names)
                 {
                     self.location.iter().for_each(|l| show(l));
                 }
@@ -251,13 +233,7 @@ impl ModelNode {
             Scope::Catalog(Key::ServiceHealth(name)) => of_service(name).for_each(|service| {
                 let service_checks: Vec<_> = checks_of(Some(&service.id)).collect();
                 let node_checks: Vec<_> = checks_of(None).collect();
-                show(&(
-                    &self.node,
-                    self.unreachable,
-                    service,
-                    service_checks,
-                    node_checks,
-                ));
+                show(&(&self.node, self.unreachable, service, service_checks, node_checks));
             }),
         }
     }
@@ -296,11 +272,7 @@ fn exists(state: &State, key: &Scope) -> bool {
             Key::ServiceInstances(name) | Key::ServiceChecks(name) | Key::ServiceHealth(name),
         ) => state.catalog.service(name).is_some(),
         Scope::Names(names) => {
-            names.is_prefix
-                || state
-                    .coordinates
-                    .get(str::from_utf8(&names.name).unwrap())
-                    .is_some()
+            names.is_prefix || state.coordinates.get(str::from_utf8(&names.name).unwrap()).is_some()
         }
     }
 }
@@ -309,14 +281,7 @@ fn any_service() -> impl Strategy<Value = Service> {
     let tags = vec(select(&TAGS[..]), 0..4);
     let lan_v6 = prop::option::weighted(0.2, select(&["2001:db8::1", "2001:db8::2"][..]));
     let (id, service_name) = (select(&IDS[..]), select(&SERVICES[..]));
-    let parts = (
-        id,
-        service_name,
-        tags,
-        select(&ADDRESSES[..]),
-        80..82_u16,
-        lan_v6,
-    );
+    let parts = (id, service_name, tags, select(&ADDRESSES[..]), 80..82_u16, lan_v6);
     parts.prop_map(|(id, service_name, tags, address, port, lan_v6)| {
         let mut instance = service(id, service_name, &tags, address);
         instance.port = port;
@@ -360,12 +325,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             })))
         },
     );
-    let target = (
-        select(&NODES[..]),
-        select(&IDS[..]),
-        select(&CHECKS[..]),
-        0..5,
-    );
+    let target = (select(&NODES[..]), select(&IDS[..]), select(&CHECKS[..]), 0..5);
     let deregister = target.prop_map(|(node, id, check, kind)| match kind {
         0 => deregister_node(node),
         1 | 2 => deregister_service(node, id),
@@ -376,9 +336,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     let set_coordinates = positions.prop_map(|positions| {
         let positions = positions.into_iter();
         Operation::Coordinate(
-            positions
-                .map(|(node, position)| coordinate_at(node, position))
-                .collect(),
+            positions.map(|(node, position)| coordinate_at(node, position)).collect(),
         )
     });
     let set_unreachable = (select(&NODES[..]), any::<bool>());
@@ -410,10 +368,7 @@ fn check_contents(state: &State, model: &Model) {
         let of_node = entry.node_checks().map(|c| text(&c.check));
         let expected_rows = expected.checks.values().filter(|c| c.service_id.is_none());
         assert!(of_node.eq(expected_rows.map(|c| text(c))));
-        let location = state
-            .coordinates
-            .for_node(&entry.node.name)
-            .map(|row| &row.value);
+        let location = state.coordinates.for_node(&entry.node.name).map(|row| &row.value);
         assert_eq!(location.map(|found| found.coordinate), expected.location);
         assert_eq!(entry.unreachable, expected.unreachable);
         for instance in entry.instances() {
@@ -429,30 +384,17 @@ fn check_contents(state: &State, model: &Model) {
     }
     assert_eq!(
         state.catalog.ids.len(),
-        state
-            .catalog
-            .nodes()
-            .filter(|n| n.node.id.is_some())
-            .count()
+        state.catalog.nodes().filter(|n| n.node.id.is_some()).count()
     );
 }
 
 /// Checks the running totals against a full count.
 fn check_totals(state: &State, model: &Model) {
     assert_eq!(state.catalog.node_count(), model.0.len());
-    assert_eq!(
-        state.catalog.service_count(),
-        state.catalog.services().count()
-    );
-    assert_eq!(
-        state.catalog.instance_count(),
-        model.services().count() as u64
-    );
+    assert_eq!(state.catalog.service_count(), state.catalog.services().count());
+    assert_eq!(state.catalog.instance_count(), model.services().count() as u64);
     let unreachable = model.0.values().filter(|entry| entry.unreachable);
-    assert_eq!(
-        state.catalog.unreachable_count(),
-        unreachable.count() as u64
-    );
+    assert_eq!(state.catalog.unreachable_count(), unreachable.count() as u64);
     for status in [Status::Passing, Status::Warning, Status::Critical] {
         let checks = model.0.values().flat_map(|entry| entry.checks.values());
         let expected = checks.filter(|check| check.status == status).count() as u64;
@@ -486,16 +428,8 @@ fn check_services(state: &State, model: &Model) {
         let expected = all.filter(|instance| instance.service.name == entry.name);
         assert_eq!(actual, expected.map(Arc::as_ptr).collect::<Vec<_>>());
         assert_eq!(actual.len(), entry.len());
-        let tags: BTreeSet<_> = entry
-            .instances()
-            .flat_map(|i| i.service.tags.iter())
-            .collect();
-        assert!(
-            entry
-                .tags()
-                .into_iter()
-                .eq(tags.into_iter().map(|tag| &**tag))
-        );
+        let tags: BTreeSet<_> = entry.instances().flat_map(|i| i.service.tags.iter()).collect();
+        assert!(entry.tags().into_iter().eq(tags.into_iter().map(|tag| &**tag)));
     }
 }
 
@@ -508,10 +442,7 @@ fn check_index(catalog: &TestStore, model: &Model) {
     }
     let dotted = state.catalog.node(&name("a.n1")).is_some();
     assert_eq!(dns.is_node_suffix(b"n1"), dotted);
-    for ip in ADDRESSES
-        .iter()
-        .filter_map(|text| Address::from_text(text).ip())
-    {
+    for ip in ADDRESSES.iter().filter_map(|text| Address::from_text(text).ip()) {
         let has_ip = |service: &&Service| service.address.ip() == Some(ip);
         let owner = state.catalog.owner_of(ip);
         match model.owner_of(ip) {
@@ -533,10 +464,7 @@ pub(super) fn check_views(catalog: &TestStore) {
         let slot = dns.node(&entry.node.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let fresh = NodeView::new(&entry.node);
-        assert_eq!(
-            format!("{:?}", slot.load().as_ref().unwrap()),
-            format!("{fresh:?}")
-        );
+        assert_eq!(format!("{:?}", slot.load().as_ref().unwrap()), format!("{fresh:?}"));
     }
     for entry in state.catalog.services() {
         let slot = dns.service(&entry.name.folded()).unwrap();
@@ -550,17 +478,8 @@ pub(super) fn check_views(catalog: &TestStore) {
             assert!(subset.registered() > 0);
         }
         assert_eq!(view.all.registered(), entry.len());
-        for node in view
-            .all
-            .eligible(false)
-            .instances()
-            .iter()
-            .map(|instance| &instance.node)
-        {
-            assert!(Arc::ptr_eq(
-                node,
-                &state.catalog.node(&node.name).unwrap().view
-            ));
+        for node in view.all.eligible(false).instances().iter().map(|instance| &instance.node) {
+            assert!(Arc::ptr_eq(node, &state.catalog.node(&node.name).unwrap().view));
         }
     }
 }
@@ -586,9 +505,7 @@ fn check_subset(subset: &Subset) {
             || left.family() == Family::Host && host(left) == host(right)
     };
     let is_duplicate = |(position, view): &(usize, &&Arc<InstanceView>)| {
-        all.iter()
-            .take(*position)
-            .any(|before| share_address(before, view))
+        all.iter().take(*position).any(|before| share_address(before, view))
     };
     let duplicates = all.iter().enumerate().filter(is_duplicate).count();
     // With dual-stack instances, `duplicates()` is not exact, but it must be above zero if there
@@ -625,11 +542,7 @@ fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) 
         let (before, after) = (old.index_of(&key), new.index_of(&key));
         assert!(before <= after, "{key:?} goes backwards");
         if old_model.render(&key) != model.render(&key) {
-            assert_eq!(
-                after,
-                new.applied(),
-                "{key:?} changed but its index did not advance"
-            );
+            assert_eq!(after, new.applied(), "{key:?} changed but its index did not advance");
         } else if is_single_change && exists(&old, &key) && exists(&new, &key) {
             assert_eq!(before, after, "{key:?} advanced without a change");
         }

@@ -17,9 +17,7 @@ fn ids(catalog: &TestStore, service: &str) -> Vec<String> {
         return Vec::new();
     };
     let instances = entry.instances();
-    instances
-        .map(|instance| format!("{}/{}", instance.node, instance.service.id))
-        .collect()
+    instances.map(|instance| format!("{}/{}", instance.node, instance.service.id)).collect()
 }
 
 #[test]
@@ -27,11 +25,7 @@ fn instances_are_sorted_by_node_and_id() {
     let mut catalog = TestStore::new();
     for (node_name, id) in [("n2", "a"), ("N1", "b"), ("n1", "A"), ("n10", "c")] {
         let service = service(id, "web", &[], "");
-        catalog.apply_ok([registration(
-            node(node_name, "10.0.0.1"),
-            Some(service),
-            vec![],
-        )]);
+        catalog.apply_ok([registration(node(node_name, "10.0.0.1"), Some(service), vec![])]);
     }
     // Names sort case-insensitively. `N1` and `n1` are one node, which has the latest spelling.
     assert_eq!(ids(&catalog, "WEB"), ["n1/A", "n1/b", "n10/c", "n2/a"]);
@@ -43,24 +37,14 @@ fn node_is_replaced_unless_update_is_skipped() {
     let mut full = node("n1", "10.0.0.1");
     full.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
     catalog.apply_ok([registration(full, None, vec![])]);
-    catalog.apply_ok([register_on(
-        "n1",
-        Some(service("a", "web", &[], "")),
-        vec![],
-    )]);
+    catalog.apply_ok([register_on("n1", Some(service("a", "web", &[], "")), vec![])]);
     let state = catalog.reader.state();
-    assert_eq!(
-        state.catalog.node(&name("n1")).unwrap().node.meta.get("k"),
-        Some("v")
-    );
+    assert_eq!(state.catalog.node(&name("n1")).unwrap().node.meta.get("k"), Some("v"));
     catalog.apply_ok([registration(node("n1", "10.0.0.2"), None, vec![])]);
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
     assert!(entry.node.meta.is_empty());
-    assert_eq!(
-        (entry.create_index, entry.modify_index),
-        (Index(1), Index(3))
-    );
+    assert_eq!((entry.create_index, entry.modify_index), (Index(1), Index(3)));
     assert_eq!(entry.instances().count(), 1);
 }
 
@@ -80,18 +64,11 @@ fn known_id_with_new_name_renames_the_node() {
         Some(service("a", "web", &[], "")),
         checks,
     )]);
-    catalog.apply_ok([registration(
-        node_with_id("new", "10.0.0.1", 1),
-        None,
-        vec![],
-    )]);
+    catalog.apply_ok([registration(node_with_id("new", "10.0.0.1", 1), None, vec![])]);
     let state = catalog.reader.state();
     assert!(state.catalog.node(&name("old")).is_none());
     let entry = state.catalog.node(&name("new")).unwrap();
-    assert_eq!(
-        (entry.create_index, entry.modify_index),
-        (Index(1), Index(2))
-    );
+    assert_eq!((entry.create_index, entry.modify_index), (Index(1), Index(2)));
     assert_eq!(entry.checks().count(), 1);
     assert_eq!(ids(&catalog, "web"), ["new/a"]);
     let renamed = state.catalog.node_by_id(entry.node.id.unwrap()).unwrap();
@@ -109,19 +86,14 @@ fn name_of_live_node_cannot_be_taken() {
     let outcome = catalog.apply(vec![impostor.clone()]);
     assert!(matches!(
         outcome,
-        Outcome::Refused(crate::StoreError::Catalog(
-            CatalogError::NodeNameTaken { .. }
-        ))
+        Outcome::Refused(crate::StoreError::Catalog(CatalogError::NodeNameTaken { .. }))
     ));
     // Once its holder is dead, the name can be taken.
     let dead = vec![check("serfHealth", None, Status::Critical)];
     catalog.apply_ok([register_on("n1", None, dead)]);
     catalog.apply_ok([impostor]);
     let state = catalog.reader.state();
-    assert_eq!(
-        state.catalog.node(&name("n1")).unwrap().node.name.as_str(),
-        "N1"
-    );
+    assert_eq!(state.catalog.node(&name("n1")).unwrap().node.name.as_str(), "N1");
     assert_eq!(state.catalog.nodes().count(), 1);
 }
 
@@ -142,10 +114,7 @@ fn new_letter_case_of_a_name_is_stored() {
     let instance = state.catalog.node(&name("n1")).unwrap();
     let instance = instance.instance(&name("a")).unwrap();
     assert_eq!(instance.service.name.as_str(), "WEB");
-    assert_eq!(
-        (instance.create_index, instance.modify_index),
-        (Index(1), Index(2))
-    );
+    assert_eq!((instance.create_index, instance.modify_index), (Index(1), Index(2)));
 }
 
 #[test]
@@ -155,27 +124,17 @@ fn identical_registration_changes_nothing() {
         registration(
             node("n1", "10.0.0.1"),
             Some(service("a", "web", &["x"], "10.0.0.9")),
-            vec![
-                check("c1", Some("a"), Status::Passing),
-                check("c2", None, Status::Passing),
-            ],
+            vec![check("c1", Some("a"), Status::Passing), check("c2", None, Status::Passing)],
         )
     };
     catalog.apply_ok([same()]);
     assert_eq!(catalog.apply_ok([same()]), Index(2));
     let state = catalog.reader.state();
-    let instance = state
-        .catalog
-        .node(&name("n1"))
-        .unwrap()
-        .instance(&name("a"))
-        .unwrap();
+    let instance = state.catalog.node(&name("n1")).unwrap().instance(&name("a")).unwrap();
     assert_eq!(instance.modify_index, Index(1));
-    for key in [
-        Scope::Catalog(Key::Nodes),
-        Scope::Catalog(Key::Services),
-        Scope::Catalog(Key::Checks),
-    ] {
+    for key in
+        [Scope::Catalog(Key::Nodes), Scope::Catalog(Key::Services), Scope::Catalog(Key::Checks)]
+    {
         assert_eq!(catalog.index(&key), Index(1), "{key:?}");
     }
 }
@@ -202,10 +161,7 @@ fn whole_command_is_rejected_if_a_check_refers_to_a_missing_service() {
 #[test]
 fn deregistration_removes_dependent_checks() {
     let mut catalog = TestStore::new();
-    let checks = vec![
-        check("c1", Some("a"), Status::Passing),
-        check("c2", None, Status::Passing),
-    ];
+    let checks = vec![check("c1", Some("a"), Status::Passing), check("c2", None, Status::Passing)];
     let service = Some(service("a", "web", &[], "10.0.0.9"));
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), service, checks)]);
     catalog.apply_ok([deregister_service("N1", "A")]);
@@ -220,10 +176,7 @@ fn deregistration_removes_dependent_checks() {
     assert_eq!(catalog.reader.catalog().checks_in(None).count(), 0);
     catalog.apply_ok([deregister_node("n1")]);
     assert_eq!(catalog.reader.catalog().nodes().count(), 0);
-    assert_eq!(
-        catalog.reader.catalog().owner_of([10, 0, 0, 1].into()),
-        None
-    );
+    assert_eq!(catalog.reader.catalog().owner_of([10, 0, 0, 1].into()), None);
 }
 
 #[test]
@@ -244,20 +197,11 @@ fn instance_moves_to_new_service_name_with_its_checks() {
     let checks = vec![check("c", Some("a"), Status::Passing)];
     let web = Some(service("a", "web", &[], ""));
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), web, checks)]);
-    catalog.apply_ok([register_on(
-        "n1",
-        Some(service("a", "api", &[], "")),
-        vec![],
-    )]);
+    catalog.apply_ok([register_on("n1", Some(service("a", "api", &[], "")), vec![])]);
     assert!(ids(&catalog, "web").is_empty());
     assert_eq!(ids(&catalog, "api"), ["n1/a"]);
     let state = catalog.reader.state();
-    let instance = state
-        .catalog
-        .service(&name("api"))
-        .unwrap()
-        .instances()
-        .next();
+    let instance = state.catalog.service(&name("api")).unwrap().instances().next();
     assert_eq!(instance.unwrap().checks.len(), 1);
 }
 
@@ -274,23 +218,8 @@ fn check_can_move_to_another_service() {
     // Each item is (node, check, instance).
     let critical: Vec<_> = state.catalog.checks_in(Some(Status::Critical)).collect();
     assert_eq!(critical[0].2.unwrap().service.name.as_str(), "api");
-    assert_eq!(
-        state
-            .catalog
-            .node(&name("n1"))
-            .unwrap()
-            .node_checks()
-            .count(),
-        0
-    );
-    assert_eq!(
-        catalog
-            .reader
-            .catalog()
-            .checks_in(Some(Status::Passing))
-            .count(),
-        0
-    );
+    assert_eq!(state.catalog.node(&name("n1")).unwrap().node_checks().count(), 0);
+    assert_eq!(catalog.reader.catalog().checks_in(Some(Status::Passing)).count(), 0);
 }
 
 #[test]
@@ -302,17 +231,11 @@ fn address_lookup_finds_the_first_node_in_name_order_or_else_a_service() {
         catalog.apply_ok([registration(node(node_name, "10.0.0.1"), instance, vec![])]);
     }
     let owner = |catalog: &TestStore, ip| catalog.reader.catalog().owner_of(ip);
-    assert_eq!(
-        owner(&catalog, shared),
-        Some(AddressOwner::Node(name("n1")))
-    );
+    assert_eq!(owner(&catalog, shared), Some(AddressOwner::Node(name("n1"))));
     let web = Some(AddressOwner::Service(name("web")));
     assert_eq!(owner(&catalog, [10, 0, 0, 7].into()), web);
     catalog.apply_ok([deregister_node("n1")]);
-    assert_eq!(
-        owner(&catalog, shared),
-        Some(AddressOwner::Node(name("n2")))
-    );
+    assert_eq!(owner(&catalog, shared), Some(AddressOwner::Node(name("n2"))));
     assert_eq!(owner(&catalog, [10, 0, 0, 7].into()), web);
     catalog.apply_ok([deregister_service("n2", "a")]);
     assert_eq!(owner(&catalog, [10, 0, 0, 7].into()), None);
@@ -330,16 +253,9 @@ fn out_of_order_log_index_is_reported_as_corruption_and_publishes_nothing() {
     assert_eq!(corrupt.index, Index(5));
     assert_eq!(catalog.reader.applied(), Index::ZERO);
     assert_eq!(catalog.reader.catalog().nodes().count(), 0);
-    catalog
-        .writer
-        .apply(vec![(Index(5), register("n1"))])
-        .unwrap();
-    let names: Vec<NodeName> = catalog
-        .reader
-        .catalog()
-        .nodes()
-        .map(|n| n.node.name.clone())
-        .collect();
+    catalog.writer.apply(vec![(Index(5), register("n1"))]).unwrap();
+    let names: Vec<NodeName> =
+        catalog.reader.catalog().nodes().map(|n| n.node.name.clone()).collect();
     assert_eq!(names, [name("n1")]);
 }
 
@@ -351,11 +267,7 @@ fn equal_tags_share_memory() {
         let checks = vec![check(id, Some(id), Status::Passing)];
         catalog.apply_ok([registration(node("n1", "10.0.0.1"), web, checks)]);
     }
-    catalog.apply_ok([register_on(
-        "n1",
-        Some(service("c", "web", &["y"], "")),
-        vec![],
-    )]);
+    catalog.apply_ok([register_on("n1", Some(service("c", "web", &["y"], "")), vec![])]);
     let state = catalog.reader.state();
     let entry = state.catalog.service(&name("web")).unwrap();
     let tags: Vec<_> = entry.instances().map(|i| &i.service.tags).collect();
@@ -367,10 +279,7 @@ fn equal_tags_share_memory() {
 #[test]
 fn taken_name_is_explained_even_if_its_owner_has_no_id() {
     let message = |owner: &str| {
-        let error = CatalogError::NodeNameTaken {
-            name: "n2".to_owned(),
-            owner: owner.to_owned(),
-        };
+        let error = CatalogError::NodeNameTaken { name: "n2".to_owned(), owner: owner.to_owned() };
         error.to_string()
     };
     assert!(message("1234").ends_with("is reserved by node 1234 with that name"));

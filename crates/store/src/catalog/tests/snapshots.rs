@@ -236,10 +236,7 @@ fn errors_say_what_is_wrong() {
     assert!(matches!(error(b"PK"), SnapshotError::NotASnapshot));
     assert!(matches!(error(&[b'x'; 100]), SnapshotError::NotASnapshot));
     let cut = error(&original[..original.len() - 1]).to_string();
-    assert_eq!(
-        cut,
-        format!("the snapshot is cut off after {} bytes", original.len() - 1)
-    );
+    assert_eq!(cut, format!("the snapshot is cut off after {} bytes", original.len() - 1));
     // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
     let cut = error(&original[..original.len() - 17]);
     assert!(matches!(cut, SnapshotError::Truncated { .. }), "{cut}");
@@ -252,27 +249,15 @@ fn errors_say_what_is_wrong() {
         error(&changed)
     };
     let newer = change(8, 2).to_string();
-    assert_eq!(
-        newer,
-        "the snapshot needs a later release of herald: format of the snapshot (2)"
-    );
+    assert_eq!(newer, "the snapshot needs a later release of herald: format of the snapshot (2)");
     let newer = change(10, 7).to_string();
-    assert_eq!(
-        newer,
-        "the snapshot needs a later release of herald: section of the snapshot (7)"
-    );
+    assert_eq!(newer, "the snapshot needs a later release of herald: section of the snapshot (7)");
     let newer = change(12, 2).to_string();
-    assert_eq!(
-        newer,
-        "the snapshot needs a later release of herald: version of a section (2)"
-    );
+    assert_eq!(newer, "the snapshot needs a later release of herald: version of a section (2)");
     let mut damaged = original.clone();
     damaged[20] ^= 1;
     let damaged = error(&damaged).to_string();
-    assert!(
-        damaged.starts_with("the snapshot is damaged in the chunk at byte 10: "),
-        "{damaged}"
-    );
+    assert!(damaged.starts_with("the snapshot is damaged in the chunk at byte 10: "), "{damaged}");
     // The last byte before the checksum is the number of checks.
     let wrong_count = change(original.len() - 5, 1).to_string();
     assert_eq!(
@@ -287,10 +272,7 @@ fn oversized_chunk_is_rejected_before_it_is_read() {
     // Overwrite the length field of the first chunk, which starts at byte 10.
     bytes[14..18].copy_from_slice(&u32::MAX.to_le_bytes());
     let error = read(&mut &bytes[..]).unwrap_err();
-    assert!(
-        matches!(error, SnapshotError::Damaged { at: 10, .. }),
-        "{error}"
-    );
+    assert!(matches!(error, SnapshotError::Damaged { at: 10, .. }), "{error}");
 }
 
 #[test]
@@ -310,10 +292,7 @@ fn entries_longer_than_a_chunk_are_split_and_rejoined() {
         offset += 12 + length as usize;
     }
     assert_eq!(restored(&bytes).digest(), state.digest());
-    assert_eq!(
-        read(&mut ByteByByte(&bytes)).unwrap().digest(),
-        state.digest()
-    );
+    assert_eq!(read(&mut ByteByByte(&bytes)).unwrap().digest(), state.digest());
 }
 
 #[test]
@@ -338,11 +317,7 @@ fn cached_slots_see_an_installed_snapshot() {
     other.apply_ok([
         deregister_node("n1"),
         register_on("n2", None, vec![check("c", Some("n2"), Status::Passing)]),
-        registration(
-            node("n3", "10.0.0.3"),
-            Some(service("d", "db", &[], "")),
-            Vec::new(),
-        ),
+        registration(node("n3", "10.0.0.3"), Some(service("d", "db", &[], "")), Vec::new()),
     ]);
     let new = snapshot_bytes(&other.reader.state());
 
@@ -356,18 +331,10 @@ fn cached_slots_see_an_installed_snapshot() {
 
     // A DNS lookup of `web` still finds the same slot, and that slot holds the new view.
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
-    assert!(Arc::ptr_eq(
-        &slot,
-        &reader.catalog().service(&name("web")).unwrap().slot
-    ));
+    assert!(Arc::ptr_eq(&slot, &reader.catalog().service(&name("web")).unwrap().slot));
     let seen = slot.load().clone().unwrap();
-    let nodes: Vec<_> = seen
-        .all
-        .eligible(false)
-        .instances()
-        .iter()
-        .map(|i| i.node.name.clone())
-        .collect();
+    let nodes: Vec<_> =
+        seen.all.eligible(false).instances().iter().map(|i| i.node.name.clone()).collect();
     assert_eq!(nodes, [name::<NodeName>("n2")]);
     // The slot of a removed name is emptied, and lookups no longer find it. An added name gets a
     // slot.
@@ -383,21 +350,11 @@ fn cached_slots_see_an_installed_snapshot() {
 fn unchanged_service_keeps_its_view() {
     let mut other = web();
     let mut catalog = TestStore::new();
-    catalog
-        .writer
-        .install(restored(&snapshot_bytes(&other.reader.state())))
-        .unwrap();
+    catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
     let slot = catalog.reader.dns().service(b"web").unwrap();
     let view = slot.load().clone().unwrap();
-    other.apply_ok([registration(
-        node("n9", ""),
-        Some(service("d", "db", &[], "")),
-        Vec::new(),
-    )]);
-    catalog
-        .writer
-        .install(restored(&snapshot_bytes(&other.reader.state())))
-        .unwrap();
+    other.apply_ok([registration(node("n9", ""), Some(service("d", "db", &[], "")), Vec::new())]);
+    catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
     assert!(Arc::ptr_eq(&view, slot.load().as_ref().unwrap()));
     check_views(&catalog);
 }
@@ -405,16 +362,9 @@ fn unchanged_service_keeps_its_view() {
 #[tokio::test]
 async fn install_wakes_only_watchers_whose_index_advanced() {
     let mut other = web();
-    other.apply_ok([registration(
-        node("n3", ""),
-        Some(service("d", "db", &[], "")),
-        Vec::new(),
-    )]);
+    other.apply_ok([registration(node("n3", ""), Some(service("d", "db", &[], "")), Vec::new())]);
     let mut catalog = TestStore::new();
-    catalog
-        .writer
-        .install(restored(&snapshot_bytes(&other.reader.state())))
-        .unwrap();
+    catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
     other.apply_ok([deregister_node("n1"), deregister_node("n2")]);
     let watch = |key: &Scope| catalog.reader.watch(key);
     let mut vanished = watch(&Scope::Catalog(Key::ServiceHealth(name("web"))));
@@ -423,10 +373,7 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     let mut missing = watch(&Scope::Catalog(Key::ServiceHealth(name("none"))));
     let mut node = watch(&Scope::Catalog(Key::NodeServices(name("n1"))));
     let mut same = watch(&Scope::Catalog(Key::ServiceHealth(name("db"))));
-    catalog
-        .writer
-        .install(restored(&snapshot_bytes(&other.reader.state())))
-        .unwrap();
+    catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
     vanished.changed().await;
     missing.changed().await;
     node.changed().await;
@@ -458,10 +405,7 @@ fn older_or_conflicting_snapshot_is_rejected() {
     // Installing the same state at the same index changes nothing.
     let slot = catalog.reader.dns().service(b"web").unwrap();
     catalog.writer.install(restored(&same)).unwrap();
-    assert!(Arc::ptr_eq(
-        &slot,
-        &catalog.reader.dns().service(b"web").unwrap()
-    ));
+    assert!(Arc::ptr_eq(&slot, &catalog.reader.dns().service(b"web").unwrap()));
     assert_eq!(debug_string(&catalog), before);
 }
 

@@ -65,12 +65,7 @@ fn any_service() -> impl Strategy<Value = Service> {
     let tagged = btree_map(any_boxed(), tagged, 0..3);
     let names = (any_name(), any_name(), vec(any_text(), 0..4));
     let weights = prop_oneof![Just((1, 1)), any::<(u16, u16)>()];
-    let rest = (
-        weights,
-        any::<bool>(),
-        option::of(tagged),
-        any_passthrough(),
-    );
+    let rest = (weights, any::<bool>(), option::of(tagged), any_passthrough());
     (names, any_address(), any::<u16>(), any_meta(), rest).prop_map(
         // `rest` is ((passing weight, warning weight), tag override, tagged addresses, passthrough
         // fields).
@@ -81,10 +76,7 @@ fn any_service() -> impl Strategy<Value = Service> {
             address,
             port,
             meta,
-            weights: Weights {
-                passing: rest.0.0,
-                warning: rest.0.1,
-            },
+            weights: Weights { passing: rest.0.0, warning: rest.0.1 },
             enable_tag_override: rest.1,
             tagged_addresses: rest.2.map(Box::new),
             passthrough: rest.3,
@@ -101,18 +93,16 @@ fn any_definition() -> impl Strategy<Value = CheckDefinition> {
     let header = vec((any_boxed(), vec(any_boxed(), 0..3)), 0..3);
     let texts = (any_boxed(), any_boxed(), any_boxed());
     let parts = (time(), time(), time(), texts, header, any::<bool>());
-    parts.prop_map(
-        |(interval, timeout, after, texts, header, tls_skip_verify)| CheckDefinition {
-            interval,
-            timeout,
-            deregister_critical_service_after: after,
-            http: texts.0,
-            header,
-            method: texts.1,
-            tls_skip_verify,
-            tcp: texts.2,
-        },
-    )
+    parts.prop_map(|(interval, timeout, after, texts, header, tls_skip_verify)| CheckDefinition {
+        interval,
+        timeout,
+        deregister_critical_service_after: after,
+        http: texts.0,
+        header,
+        method: texts.1,
+        tls_skip_verify,
+        tcp: texts.2,
+    })
 }
 
 fn any_check() -> impl Strategy<Value = Check> {
@@ -162,12 +152,7 @@ fn any_coordinate() -> impl Strategy<Value = NodeCoordinate> {
     (any_name(), any::<[f64; 8]>(), any::<[f64; 3]>()).prop_map(
         |(node, vector, [error, adjustment, height])| NodeCoordinate {
             node,
-            coordinate: Coordinate {
-                vector,
-                error,
-                adjustment,
-                height,
-            },
+            coordinate: Coordinate { vector, error, adjustment, height },
         },
     )
 }
@@ -182,12 +167,7 @@ fn any_deregistration() -> impl Strategy<Value = Deregistration> {
 }
 
 fn any_operation() -> impl Strategy<Value = Operation> {
-    let parts = (
-        any_node(),
-        any::<bool>(),
-        option::of(any_service()),
-        vec(any_check(), 0..3),
-    );
+    let parts = (any_node(), any::<bool>(), option::of(any_service()), vec(any_check(), 0..3));
     let register = parts.prop_map(|(node, skip_node_update, service, checks)| {
         Operation::Catalog(Change::Register(Box::new(Registration {
             node,
@@ -206,10 +186,8 @@ fn any_operation() -> impl Strategy<Value = Operation> {
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    (any::<u128>(), vec(any_operation(), 0..4)).prop_map(|(request, operations)| Command {
-        request,
-        operations,
-    })
+    (any::<u128>(), vec(any_operation(), 0..4))
+        .prop_map(|(request, operations)| Command { request, operations })
 }
 
 /// Formats a value for comparison. Names compare case-insensitively, so a difference in letter case
@@ -302,10 +280,7 @@ proptest! {
 fn flip_is_detected(bytes: &[u8], position: usize, bit: u8) -> bool {
     let mut changed = bytes.to_vec();
     changed[position] ^= 1 << bit;
-    matches!(
-        decode(&changed),
-        Err(StoredError::Checksum { .. } | StoredError::Malformed { .. })
-    )
+    matches!(decode(&changed), Err(StoredError::Checksum { .. } | StoredError::Malformed { .. }))
 }
 
 #[test]
@@ -314,29 +289,19 @@ fn every_truncation_and_flipped_bit_is_an_error() {
     let checks = vec![check("c", Some("web-1"), Status::Passing)];
     let bytes = encode(&Command {
         request: 7,
-        operations: vec![registration(
-            node_with_id("n1", "", 1),
-            Some(instance),
-            checks,
-        )],
+        operations: vec![registration(node_with_id("n1", "", 1), Some(instance), checks)],
     });
     for position in 0..bytes.len() {
         assert!(decode(&bytes[..position]).is_err(), "{position} bytes");
         for bit in 0..8 {
-            assert!(
-                flip_is_detected(&bytes, position, bit),
-                "byte {position} bit {bit}"
-            );
+            assert!(flip_is_detected(&bytes, position, bit), "byte {position} bit {bit}");
         }
     }
 }
 
 #[test]
 fn frame_matches_documented_layout() {
-    let bytes = encode(&Command {
-        request: 0x0102,
-        operations: vec![deregister_node("web")],
-    });
+    let bytes = encode(&Command { request: 0x0102, operations: vec![deregister_node("web")] });
     // The body starts with the 16-byte request ID, little endian. Then come kind 2, the record's
     // length, variant number 0 (deregister a node), and the name with its length.
     let body = [&[2, 1], &[0; 14][..], &[2, 5, 0, 3, b'w', b'e', b'b']].concat();
@@ -372,10 +337,7 @@ fn data_from_a_later_release_is_rejected() {
     let kind = body(127, &[0, 1, b'a']);
     assert_eq!(newer(&framed(1, 3, &kind)), ("kind of an operation", 127));
     let variant = body(2, &[3, 1, b'a']);
-    assert_eq!(
-        newer(&framed(1, 2, &variant)),
-        ("kind of deregistration", 3)
-    );
+    assert_eq!(newer(&framed(1, 2, &variant)), ("kind of deregistration", 3));
     // Two unknown bytes follow the name.
     let longer = body(2, &[0, 1, b'a', 7, 7]);
     let beyond = "bytes after the last field of an operation";
@@ -393,20 +355,14 @@ fn declared_lengths_are_not_trusted() {
     // claims 256 MiB, and the third a name that claims one byte too many.
     for record in [&max_varint[..], &[0, 0xff, 0xff, 0xff, 0x7f], &[0, 2, b'a']] {
         let read = decode(&framed(1, 2, &body(2, record)));
-        assert!(
-            matches!(read, Err(StoredError::Malformed { .. })),
-            "{read:?}"
-        );
+        assert!(matches!(read, Err(StoredError::Malformed { .. })), "{read:?}");
     }
     // After the request ID, a 10-byte operation of kind 3 whose list claims `u64::MAX` coordinates.
     let mut list = vec![0; 16];
     list.extend([3, 10]);
     list.extend(max_varint);
     let read = decode(&framed(1, 3, &list));
-    assert!(
-        matches!(read, Err(StoredError::Malformed { .. })),
-        "{read:?}"
-    );
+    assert!(matches!(read, Err(StoredError::Malformed { .. })), "{read:?}");
 }
 
 #[test]
@@ -428,13 +384,7 @@ fn downgrade_drops_optional_operations_and_fails_on_required_ones() {
     // `downgrade_to(n)` adapts a command to servers that know only the kinds up to `n`.
     // `SetUnreachable` is kind 6 and optional. Setting coordinates is kind 3 and required.
     assert_eq!(command.clone().downgrade_to(6).as_ref(), Ok(&command));
-    assert_eq!(
-        command.clone().downgrade_to(3).unwrap().operations,
-        [set_coordinate("n1", 1)]
-    );
+    assert_eq!(command.clone().downgrade_to(3).unwrap().operations, [set_coordinate("n1", 1)]);
     let error = command.downgrade_to(2).unwrap_err().to_string();
-    assert!(
-        error.contains("kind 3") && error.ends_with("up to 2"),
-        "{error}"
-    );
+    assert!(error.contains("kind 3") && error.ends_with("up to 2"), "{error}");
 }

@@ -19,30 +19,17 @@ async fn register(fixture: &Fixture, node: &str) {
         meta: Meta::default(),
         locality: None,
     };
-    let registration = Registration {
-        node,
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    };
+    let registration =
+        Registration { node, skip_node_update: false, service: None, checks: Vec::new() };
     let operation = Operation::Register(Box::new(registration));
     fixture.write(operation).await;
 }
 
 async fn set_coordinate(fixture: &Fixture, node: &str, record: &CoordinateRecord) {
-    let coordinate = Coordinate::new(
-        record.vector.as_slice(),
-        record.error,
-        record.adjustment,
-        record.height,
-    );
-    let location = NodeCoordinate {
-        node: node.parse().unwrap(),
-        coordinate: coordinate.unwrap(),
-    };
-    fixture
-        .write(herald_store::Operation::Coordinate(vec![location]))
-        .await;
+    let coordinate =
+        Coordinate::new(record.vector.as_slice(), record.error, record.adjustment, record.height);
+    let location = NodeCoordinate { node: node.parse().unwrap(), coordinate: coordinate.unwrap() };
+    fixture.write(herald_store::Operation::Coordinate(vec![location])).await;
 }
 
 /// The recordings, in `tests/vectors/rpc`.
@@ -134,9 +121,8 @@ async fn update_is_visible_after_the_next_batch_write() {
         &herald_base::task::Tasks::new(),
     );
     register(&fixture, "n1").await;
-    let mut watcher = api
-        .reader()
-        .watch(&Scope::from(Coordinates::scope_of(&"n1".parse().unwrap())));
+    let mut watcher =
+        api.reader().watch(&Scope::from(Coordinates::scope_of(&"n1".parse().unwrap())));
     let request = update_request("n1", Some(&Coordinate::ORIGIN));
     // `0x80` is an empty map, the reply of a write that returns nothing.
     assert_eq!(fixture.call_ok("Coordinate.Update", &request).await, [0x80]);
@@ -144,11 +130,7 @@ async fn update_is_visible_after_the_next_batch_write() {
     let reply = fixture
         .call_ok(
             "Coordinate.Node",
-            &NodeRequest {
-                datacenter: "dc1".into(),
-                node: "N1".into(),
-                ..NodeRequest::default()
-            },
+            &NodeRequest { datacenter: "dc1".into(), node: "N1".into(), ..NodeRequest::default() },
         )
         .await;
     let reply: LocationsReply<'_> = from_msgpack(&reply);
@@ -174,32 +156,19 @@ async fn update_error(fixture: &Fixture, request: &impl Encode) -> ServiceError 
 async fn invalid_update_is_rejected() {
     let fixture = Fixture::new().await;
     let origin = Coordinate::ORIGIN;
-    let not_a_number = Coordinate {
-        error: f64::NAN,
-        ..origin
-    };
-    let no_datacenter = CoordinateUpdate {
-        datacenter: Text::default(),
-        ..update_request("n1", Some(&origin))
-    };
-    let remote = CoordinateUpdate {
-        datacenter: "dc2".into(),
-        ..update_request("n1", Some(&origin))
-    };
+    let not_a_number = Coordinate { error: f64::NAN, ..origin };
+    let no_datacenter =
+        CoordinateUpdate { datacenter: Text::default(), ..update_request("n1", Some(&origin)) };
+    let remote =
+        CoordinateUpdate { datacenter: "dc2".into(), ..update_request("n1", Some(&origin)) };
     for (request, text) in [
         (update_request("n1", None), "field Coord is missing"),
         (update_request("", Some(&origin)), "Must provide node"),
-        (
-            update_request("n1", Some(&not_a_number)),
-            "invalid coordinate",
-        ),
+        (update_request("n1", Some(&not_a_number)), "invalid coordinate"),
         (no_datacenter, "No path to datacenter"),
         (remote, "No path to datacenter"),
     ] {
-        assert_eq!(
-            update_error(&fixture, &request).await,
-            ServiceError::Method(text.to_owned())
-        );
+        assert_eq!(update_error(&fixture, &request).await, ServiceError::Method(text.to_owned()));
     }
 }
 
@@ -208,10 +177,7 @@ async fn filter_is_rejected() {
     let fixture = Fixture::new().await;
     let request = to_msgpack(&DatacenterRequest {
         datacenter: "dc1".into(),
-        options: QueryOptions {
-            filter: "Node == a".into(),
-            ..QueryOptions::default()
-        },
+        options: QueryOptions { filter: "Node == a".into(), ..QueryOptions::default() },
         ..DatacenterRequest::default()
     });
     for method in ["Coordinate.ListNodes", "Coordinate.Node"] {
@@ -231,16 +197,10 @@ async fn blocking_query_wakes_only_for_its_node() {
     let request = NodeRequest {
         datacenter: "dc1".into(),
         node: "b".into(),
-        options: QueryOptions {
-            min_query_index: index,
-            ..QueryOptions::default()
-        },
+        options: QueryOptions { min_query_index: index, ..QueryOptions::default() },
     };
     let mut read_b = std::pin::pin!(fixture.call_ok("Coordinate.Node", &request));
-    let moved = CoordinateRecord {
-        height: 1.0,
-        ..(&Coordinate::ORIGIN).into()
-    };
+    let moved = CoordinateRecord { height: 1.0, ..(&Coordinate::ORIGIN).into() };
     // Start the read, and move the other node while it waits.
     tokio::select! {
         biased;
@@ -309,19 +269,12 @@ fn servers_are_grouped_by_datacenter_and_named_without_its_suffix() {
     let datacenters: Vec<_> = datacenters
         .iter()
         .map(|datacenter| {
-            let nodes: Vec<_> = datacenter
-                .servers
-                .iter()
-                .map(|it| it.node.as_str())
-                .collect();
+            let nodes: Vec<_> = datacenter.servers.iter().map(|it| it.node.as_str()).collect();
             (datacenter.datacenter.as_str(), nodes.join(" "))
         })
         .collect();
     let expected = [("dc1", ""), ("dc3", ""), ("dc2", "a b odd")];
-    assert_eq!(
-        datacenters,
-        expected.map(|(name, nodes)| (name, nodes.to_owned()))
-    );
+    assert_eq!(datacenters, expected.map(|(name, nodes)| (name, nodes.to_owned())));
 }
 
 mod records;

@@ -72,45 +72,21 @@ fn valid_update_has_a_node_and_an_optional_datacenter() {
     let (datacenter, location) = valid_update().validate().unwrap();
     assert_eq!(datacenter, Some("dc1".parse().unwrap()));
     assert_eq!(location.node.as_str(), "n1");
-    let no_datacenter = CoordinateUpdate {
-        datacenter: "".into(),
-        ..valid_update()
-    };
+    let no_datacenter = CoordinateUpdate { datacenter: "".into(), ..valid_update() };
     assert_eq!(no_datacenter.validate().unwrap().0, None);
 }
 
 #[test]
 fn invalid_update_is_rejected() {
-    let no_node = CoordinateUpdate {
-        node: "".into(),
-        ..valid_update()
-    };
+    let no_node = CoordinateUpdate { node: "".into(), ..valid_update() };
     assert_eq!(no_node.validate(), Err(CoordinateUpdateError::NoNode));
-    let bad_datacenter = CoordinateUpdate {
-        datacenter: "a.b".into(),
-        ..valid_update()
-    };
-    assert_eq!(
-        bad_datacenter.validate(),
-        Err(CoordinateUpdateError::NoPathToDatacenter)
-    );
-    let segment = CoordinateUpdate {
-        segment: "x".repeat(100).into(),
-        ..valid_update()
-    };
+    let bad_datacenter = CoordinateUpdate { datacenter: "a.b".into(), ..valid_update() };
+    assert_eq!(bad_datacenter.validate(), Err(CoordinateUpdateError::NoPathToDatacenter));
+    let segment = CoordinateUpdate { segment: "x".repeat(100).into(), ..valid_update() };
     let truncated = "x".repeat(MAX_SEGMENT_CHARS);
-    assert_eq!(
-        segment.validate(),
-        Err(CoordinateUpdateError::Segment { segment: truncated })
-    );
-    let no_coordinate = CoordinateUpdate {
-        coordinate: None,
-        ..valid_update()
-    };
-    assert_eq!(
-        no_coordinate.validate(),
-        Err(CoordinateUpdateError::NoCoordinate)
-    );
+    assert_eq!(segment.validate(), Err(CoordinateUpdateError::Segment { segment: truncated }));
+    let no_coordinate = CoordinateUpdate { coordinate: None, ..valid_update() };
+    assert_eq!(no_coordinate.validate(), Err(CoordinateUpdateError::NoCoordinate));
     let dimensions = CoordinateError::Dimensions;
     for count in [0, Coordinate::DIMENSIONS - 1, Coordinate::DIMENSIONS + 1] {
         let wrong_length = update_with_coordinate(|record| {

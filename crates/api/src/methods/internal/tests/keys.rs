@@ -29,11 +29,7 @@ async fn key_list_matches_the_recordings() {
 }
 
 fn keyring_request<'a>(operation: &'a str, key: &'a str) -> KeyringRequest<'a> {
-    KeyringRequest {
-        operation: operation.into(),
-        key: key.into(),
-        ..KeyringRequest::default()
-    }
+    KeyringRequest { operation: operation.into(), key: key.into(), ..KeyringRequest::default() }
 }
 
 #[tokio::test]
@@ -43,32 +39,14 @@ async fn local_only_or_forwarded_request_queries_only_the_lan_pool() {
     let wan_flags = async |request: KeyringRequest<'_>| {
         let reply = fixture.call_ok("Internal.KeyringOperation", &request).await;
         let reply: KeyringReply<'_> = from_msgpack(&reply);
-        reply
-            .responses
-            .iter()
-            .map(|response| response.wan)
-            .collect::<Vec<_>>()
+        reply.responses.iter().map(|response| response.wan).collect::<Vec<_>>()
     };
     let list = || keyring_request("list", "");
     assert_eq!(wan_flags(list()).await, [true, false]);
     let local_only = true;
-    assert_eq!(
-        wan_flags(KeyringRequest {
-            local_only,
-            ..list()
-        })
-        .await,
-        [false]
-    );
+    assert_eq!(wan_flags(KeyringRequest { local_only, ..list() }).await, [false]);
     let forwarded = true;
-    assert_eq!(
-        wan_flags(KeyringRequest {
-            forwarded,
-            ..list()
-        })
-        .await,
-        [false]
-    );
+    assert_eq!(wan_flags(KeyringRequest { forwarded, ..list() }).await, [false]);
 }
 
 #[tokio::test]
@@ -98,25 +76,13 @@ async fn invalid_keyring_request_is_rejected_up_front() {
     let key = "YmJiYmJiYmJiYmJiYmJiYg==";
     let relay_factor_error = "Relay factor must be in range: [0, 5]";
     let local_only_error = "argument LocalOnly can only be used for list operations";
-    let relay_factor_too_high = KeyringRequest {
-        relay_factor: 6,
-        ..keyring_request("list", "")
-    };
-    let local_only_install = KeyringRequest {
-        local_only: true,
-        ..keyring_request("install", key)
-    };
+    let relay_factor_too_high = KeyringRequest { relay_factor: 6, ..keyring_request("list", "") };
+    let local_only_install = KeyringRequest { local_only: true, ..keyring_request("install", key) };
     for (request, text) in [
         (keyring_request("", key), "unknown keyring operation \"\""),
-        (
-            keyring_request("List", key),
-            "unknown keyring operation \"List\"",
-        ),
+        (keyring_request("List", key), "unknown keyring operation \"List\""),
         (keyring_request("use", "zz!"), "key is not base64 text"),
-        (
-            keyring_request("install", "AAAA"),
-            "key has 3 bytes, it must have 16, 24 or 32",
-        ),
+        (keyring_request("install", "AAAA"), "key has 3 bytes, it must have 16, 24 or 32"),
         (relay_factor_too_high, relay_factor_error),
         (local_only_install, local_only_error),
     ] {
@@ -130,12 +96,7 @@ async fn invalid_keyring_request_is_rejected_up_front() {
 async fn keyring_operations_require_a_verified_certificate() {
     let fixture = Fixture::new().await;
     let key = "YmJiYmJiYmJiYmJiYmJiYg==";
-    for (operation, key) in [
-        ("list", ""),
-        ("install", key),
-        ("use", key),
-        ("remove", key),
-    ] {
+    for (operation, key) in [("list", ""), ("install", key), ("use", key), ("remove", key)] {
         let body = to_msgpack(&keyring_request(operation, key));
         // `false`: the caller has no verified certificate.
         let pending = fixture.call_as(false, "Internal.KeyringOperation", &body);

@@ -24,9 +24,7 @@ const FILES: [&str; 2] = ["agent_internal.json", "check_internal.json"];
 /// Returns the recorded calls of one method that were made with ACLs disabled.
 fn calls(method: &str) -> Vec<RecordedCall> {
     let calls = FILES.into_iter().flat_map(recorded_calls);
-    calls
-        .filter(|call| call.method == method && !call.acl_enabled)
-        .collect()
+    calls.filter(|call| call.method == method && !call.acl_enabled).collect()
 }
 
 /// Builds a node with one instance and its check, as the test client registered it in the
@@ -133,10 +131,8 @@ async fn node_info_matches_the_recordings() {
 fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let positions = bytes.windows(part.len()).enumerate();
-    let positions: Vec<usize> = positions
-        .filter(|(_, window)| *window == part)
-        .map(|(position, _)| position)
-        .collect();
+    let positions: Vec<usize> =
+        positions.filter(|(_, window)| *window == part).map(|(position, _)| position).collect();
     assert_eq!(positions.len(), 1);
     let nil = part.iter().position(|byte| *byte == 0xc0).unwrap();
     bytes[positions[0] + nil] = 0x80;
@@ -146,19 +142,11 @@ fn replace_nil_with_map(bytes: &[u8], part: &[u8]) -> Vec<u8> {
 /// Builds a request for `node`. Here and in the builders below, a non-zero Raft `index` makes the
 /// request a blocking query.
 fn node_request(node: &str, index: u64) -> NodeRequest<'_> {
-    NodeRequest {
-        datacenter: "dc1".into(),
-        node: node.into(),
-        options: options(index, ""),
-    }
+    NodeRequest { datacenter: "dc1".into(), node: node.into(), options: options(index, "") }
 }
 
 fn options(index: u64, filter: &str) -> QueryOptions<'_> {
-    QueryOptions {
-        min_query_index: index,
-        filter: filter.into(),
-        ..QueryOptions::default()
-    }
+    QueryOptions { min_query_index: index, filter: filter.into(), ..QueryOptions::default() }
 }
 
 fn nodes_request(index: u64, filter: &str) -> DatacenterRequest<'_> {
@@ -195,11 +183,7 @@ fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
     let rows = reply.nodes.unwrap_or_default().into_iter();
     rows.map(|row| {
         let checks = row.checks.unwrap_or_default().len();
-        (
-            row.node.unwrap().node.into_owned(),
-            row.service.unwrap().id.into_owned(),
-            checks,
-        )
+        (row.node.unwrap().node.into_owned(), row.service.unwrap().id.into_owned(), checks)
     })
     .collect()
 }
@@ -209,20 +193,14 @@ async fn dumps_list_every_node_and_instance() {
     let fixture = Fixture::new().await;
     register(&fixture, full_registration("b")).await;
     register(&fixture, bare_registration("a")).await;
-    let reply = fixture
-        .call_ok("Internal.NodeDump", &nodes_request(0, ""))
-        .await;
+    let reply = fixture.call_ok("Internal.NodeDump", &nodes_request(0, "")).await;
     let expected = [("a", 0, 0), ("b", 1, 1)];
     let expected = expected.map(|(node, services, checks)| (node.to_owned(), services, checks));
     assert_eq!(nodes_of(&reply), expected);
-    let reply = fixture
-        .call_ok("Internal.ServiceDump", &services_request(0, ""))
-        .await;
+    let reply = fixture.call_ok("Internal.ServiceDump", &services_request(0, "")).await;
     let row = ("b".to_owned(), "rcsvc-x1".to_owned(), 1);
     assert_eq!(instances_of(&reply), [row]);
-    let reply = fixture
-        .call_ok("Internal.NodeInfo", &node_request("B", 0))
-        .await;
+    let reply = fixture.call_ok("Internal.NodeInfo", &node_request("B", 0)).await;
     assert_eq!(nodes_of(&reply), [("b".to_owned(), 1, 1)]);
 }
 
@@ -236,11 +214,7 @@ async fn empty_dumps_are_nil() {
         ("Internal.NodeInfo", to_msgpack(&node_request("no name", 0))),
     ] {
         let reply = fixture.call(method, &request).await.unwrap();
-        let field_name = if method == "Internal.ServiceDump" {
-            "Nodes"
-        } else {
-            "Dump"
-        };
+        let field_name = if method == "Internal.ServiceDump" { "Nodes" } else { "Dump" };
         let mut nil = Vec::new();
         let mut writer = Writer::old_dialect(&mut nil);
         writer.string(field_name);
@@ -260,11 +234,7 @@ async fn service_dump_for_a_mesh_or_unknown_kind_is_empty() {
         ("mesh-gateway", true, 0),
         ("nonsense", true, 0),
     ] {
-        let request = ServiceDumpRequest {
-            kind: kind.into(),
-            use_kind,
-            ..services_request(0, "")
-        };
+        let request = ServiceDumpRequest { kind: kind.into(), use_kind, ..services_request(0, "") };
         let reply = fixture.call_ok("Internal.ServiceDump", &request).await;
         assert_eq!(instances_of(&reply).len(), count, "{kind} {use_kind}");
     }
@@ -276,22 +246,14 @@ async fn filters_exclude_rows() {
     for node in ["a", "b"] {
         register(&fixture, full_registration(node)).await;
     }
-    let reply = fixture
-        .call_ok("Internal.NodeDump", &nodes_request(0, "Node == b"))
-        .await;
+    let reply = fixture.call_ok("Internal.NodeDump", &nodes_request(0, "Node == b")).await;
     assert_eq!(nodes_of(&reply), [("b".to_owned(), 1, 1)]);
     let request = services_request(0, "Node.Node == a and Service.Port == 8080");
     let reply = fixture.call_ok("Internal.ServiceDump", &request).await;
     assert_eq!(instances_of(&reply).len(), 1);
     for (method, request) in [
-        (
-            "Internal.NodeDump",
-            to_msgpack(&nodes_request(0, "Nope == b")),
-        ),
-        (
-            "Internal.ServiceDump",
-            to_msgpack(&services_request(0, "==")),
-        ),
+        ("Internal.NodeDump", to_msgpack(&nodes_request(0, "Nope == b"))),
+        ("Internal.ServiceDump", to_msgpack(&services_request(0, "=="))),
     ] {
         let error = fixture.call(method, &request).await.unwrap_err();
         assert!(matches!(error, ServiceError::Method(_)), "{error:?}");
@@ -306,11 +268,7 @@ async fn is_pending_after_poll<F: Future>(mut future: Pin<&mut F>) -> bool {
 #[tokio::test]
 async fn blocking_dumps_wake_on_changes_to_nodes_services_or_checks() {
     let fixture = Fixture::new().await;
-    let mut changes = vec![
-        bare_registration("a"),
-        bare_registration("b"),
-        full_registration("b"),
-    ];
+    let mut changes = vec![bare_registration("a"), bare_registration("b"), full_registration("b")];
     let mut failed = full_registration("b");
     failed.checks[0].status = Status::Critical;
     changes.push(failed);
@@ -365,10 +323,7 @@ async fn reads_and_events_require_a_known_datacenter() {
         for method in ["EventFire", "NodeInfo", "NodeDump", "ServiceDump"] {
             let method = format!("Internal.{method}");
             let error = fixture.call(&method, &request).await.unwrap_err();
-            assert_eq!(
-                error,
-                ServiceError::Method("No path to datacenter".to_owned())
-            );
+            assert_eq!(error, ServiceError::Method("No path to datacenter".to_owned()));
         }
     }
 }
@@ -412,13 +367,7 @@ async fn invalid_event_is_rejected() {
 }
 
 /// The `Internal` methods, without that prefix.
-const METHODS: [&str; 5] = [
-    "EventFire",
-    "NodeInfo",
-    "NodeDump",
-    "ServiceDump",
-    "KeyringOperation",
-];
+const METHODS: [&str; 5] = ["EventFire", "NodeInfo", "NodeDump", "ServiceDump", "KeyringOperation"];
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]

@@ -84,11 +84,7 @@ impl Spans {
             // Within a family, passing instances directly precede those in warning state.
             // The second argument of `range` selects the instances in warning state.
             let passing = eligible.range(*family, false);
-            let end = if only_passing {
-                passing.end
-            } else {
-                eligible.range(*family, true).end
-            };
+            let end = if only_passing { passing.end } else { eligible.range(*family, true).end };
             spans.add(slot, passing.start..end);
         }
         spans
@@ -214,11 +210,7 @@ impl<'v, 't> Selection<'v, 't> {
         scratch: &'t mut Scratch,
         random: &'t mut Random,
     ) -> Self {
-        let total = if is_listed {
-            scratch.listed.len()
-        } else {
-            spans.total()
-        };
+        let total = if is_listed { scratch.listed.len() } else { spans.total() };
         let may_repeat = total > 1 && eligible.duplicates() > 0;
         let draws = capacity.min(total);
         // Choose the method that is cheapest for this many draws; all give the same distribution.
@@ -333,17 +325,11 @@ impl<'v, 't> Selection<'v, 't> {
             number += length;
             intervals_below += 1;
         }
-        let run = if self.may_repeat {
-            self.run(number)?
-        } else {
-            number..number + 1
-        };
+        let run = if self.may_repeat { self.run(number)? } else { number..number + 1 };
         self.remaining -= run.len();
         // After the last draw the list is never read again.
         if self.remaining > 0 {
-            self.scratch
-                .drawn
-                .insert(intervals_below, (run.start, run.len()));
+            self.scratch.drawn.insert(intervals_below, (run.start, run.len()));
         }
         Some(number)
     }
@@ -355,11 +341,7 @@ impl<'v, 't> Selection<'v, 't> {
         // This is the swap of a Fisher-Yates shuffle; an index without an entry still holds itself.
         let current = moved.remove(&first).unwrap_or(first);
         self.remaining -= 1;
-        if chosen == first {
-            current
-        } else {
-            moved.insert(chosen, current).unwrap_or(chosen)
-        }
+        if chosen == first { current } else { moved.insert(chosen, current).unwrap_or(chosen) }
     }
 
     /// Orders the runs as their first members would appear in a shuffle of all instances: a run
@@ -481,9 +463,7 @@ fn key(kind: RecordKind, instance: &InstanceView) -> Option<Key> {
         RecordKind::V4 => instance.v4.map(|ip| Key::Address(ip.into())),
         RecordKind::V6 => instance.v6.map(|ip| Key::Address(ip.into())),
         RecordKind::Any => instance.any().map(Key::Address),
-        RecordKind::Host => instance
-            .host()
-            .map(|host| Key::HashedName(hash(1, host), 0)),
+        RecordKind::Host => instance.host().map(|host| Key::HashedName(hash(1, host), 0)),
         RecordKind::Target => Some(match &instance.target {
             Target::V4(ip) => Key::Endpoint((*ip).into(), instance.port),
             Target::V6(ip) => Key::Endpoint((*ip).into(), instance.port),

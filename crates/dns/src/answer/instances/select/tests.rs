@@ -31,20 +31,10 @@ fn with_eligible<R>(fixture: &Fixture, action: impl FnOnce(&Eligible) -> R) -> R
 fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (DrawMethod, Vec<IpAddr>) {
     let mut scratch = Scratch::default();
     let spans = Spans::for_kind(eligible, RecordKind::V4, false);
-    let selection = Selection::new(
-        eligible,
-        RecordKind::V4,
-        spans,
-        false,
-        capacity,
-        &mut scratch,
-        random,
-    );
+    let selection =
+        Selection::new(eligible, RecordKind::V4, spans, false, capacity, &mut scratch, random);
     let method = selection.method;
-    (
-        method,
-        selection.filter_map(|(_, view)| view.any()).collect(),
-    )
+    (method, selection.filter_map(|(_, view)| view.any()).collect())
 }
 
 #[test]
@@ -117,10 +107,7 @@ fn each_instance_is_first_about_equally_often() {
             }
             // Each instance is expected to come first 200 times.
             assert_eq!(counts.len(), 40);
-            assert!(
-                counts.values().all(|count| (130..270).contains(count)),
-                "{counts:?}"
-            );
+            assert!(counts.values().all(|count| (130..270).contains(count)), "{counts:?}");
         }
     });
 }
@@ -135,15 +122,8 @@ fn filtered_selection_draws_only_matching_instances() {
         let count = scratch.list(eligible, &spans, |view| view.v4.unwrap().octets()[3] < 10);
         assert_eq!(count, 10);
         // `true` makes the selection draw from the positions that `list` has just stored.
-        let selection = Selection::new(
-            eligible,
-            RecordKind::Target,
-            spans,
-            true,
-            3,
-            &mut scratch,
-            &mut random,
-        );
+        let selection =
+            Selection::new(eligible, RecordKind::Target, spans, true, 3, &mut scratch, &mut random);
         let drawn: BTreeSet<usize> = selection.map(|(position, _)| position).collect();
         assert_eq!(drawn, (0..10).collect());
     });

@@ -69,10 +69,8 @@ impl From<DefinitionError> for ApiError {
 
 impl ApiBody for UpdateBody {
     const DIALECT: Dialect = Dialect::StrictBody;
-    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
-        status: fields.get("Status"),
-        output: fields.get("Output"),
-    };
+    const READER: fn(&mut Fields<'_>) -> Self =
+        |fields| Self { status: fields.get("Status"), output: fields.get("Output") };
 }
 
 #[cfg(test)]

@@ -72,10 +72,7 @@ fn python_consul_sends_lowercase_keys() {
     )
     .unwrap();
     assert!(definition.service.enable_tag_override);
-    assert_eq!(
-        definition.service.weights,
-        Weights::validated(3, 1).unwrap()
-    );
+    assert_eq!(definition.service.weights, Weights::validated(3, 1).unwrap());
     // Checks from the `checks` list come before the single `check`.
     let [ttl, http] = &definition.checks[..] else {
         panic!("{:?}", definition.checks);
@@ -118,13 +115,7 @@ fn every_check_field_is_accepted_in_every_spelling() {
         assert_eq!((&*http.tls_server_name, &*http.method), ("x", "PUT"));
         assert_eq!(standalone.kind, embedded.kind);
         assert_eq!(standalone.service_id.unwrap().as_str(), "web");
-        assert_eq!(
-            (
-                embedded.success_before_passing,
-                embedded.failures_before_warning
-            ),
-            (2, 2)
-        );
+        assert_eq!((embedded.success_before_passing, embedded.failures_before_warning), (2, 2));
     }
 }
 
@@ -147,10 +138,7 @@ fn service_accepts_fields_of_newer_consul_versions() {
         r#""Namespace":"default","Partition":"","SocketPath":"/x","Locality":{"Region":"r"}"#;
     assert_eq!(port(rest), Ok(0));
     let error = port(r#""Partition":"other""#).unwrap_err();
-    assert!(
-        error.starts_with("400 ") && error.contains("Partition"),
-        "{error}"
-    );
+    assert!(error.starts_with("400 ") && error.contains("Partition"), "{error}");
 }
 
 #[test]
@@ -161,10 +149,7 @@ fn invalid_address_is_rejected_with_field_name() {
         r#""TaggedAddresses":{"lan_ipv4":{"Address":"${HOST_IP}","Port":1}}"#,
     ] {
         let error = service(&format!(r#"{{"Name":"web",{fields}}}"#)).unwrap_err();
-        assert!(
-            error.starts_with("400 ") && error.contains("Address: "),
-            "{error}"
-        );
+        assert!(error.starts_with("400 ") && error.contains("Address: "), "{error}");
     }
 }
 
@@ -214,11 +199,7 @@ fn empty_checks_are_ignored() {
 fn checks_list_precedes_single_check() {
     let definition =
         service(r#"{"Name":"a","Check":{"TTL":"1s"},"Checks":[{"TTL":"2s"}]}"#).unwrap();
-    let ttls: Vec<_> = definition
-        .checks
-        .iter()
-        .filter_map(|check| check.kind.ttl())
-        .collect();
+    let ttls: Vec<_> = definition.checks.iter().filter_map(|check| check.kind.ttl()).collect();
     assert_eq!(ttls, [seconds(2), seconds(1)]);
 }
 
@@ -240,10 +221,7 @@ fn undecodable_bodies_are_rejected() {
     assert_rejected(&[
         ("", "Request decode failed: EOF"),
         (r#"{"Name":"a""#, "Request decode failed: unexpected EOF"),
-        (
-            r#"{"Name":"a","Bogus":null}"#,
-            r#"Request decode failed: json: unknown field "Bogus""#,
-        ),
+        (r#"{"Name":"a","Bogus":null}"#, r#"Request decode failed: json: unknown field "Bogus""#),
         (
             r#"{"Name":"a","Datacenter":"dc1"}"#,
             r#"Request decode failed: json: unknown field "Datacenter""#,
@@ -334,10 +312,7 @@ fn invalid_service_checks_are_rejected() {
             r#"{"Name":"a","Check":{"TTL":"1s","Status":"PASSING"}}"#,
             "Status for checks must 'passing', 'warning', 'critical'",
         ),
-        (
-            r#"{"Name":"a","Check":{"Notes":"n"}}"#,
-            "Invalid check: TTL must be > 0 for TTL checks",
-        ),
+        (r#"{"Name":"a","Check":{"Notes":"n"}}"#, "Invalid check: TTL must be > 0 for TTL checks"),
         (
             r#"{"Name":"a","Check":{"HTTP":"http://a/"}}"#,
             "Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks",
@@ -379,20 +354,13 @@ fn invalid_checks_are_rejected_with_field_value_and_limit() {
             r#"{"Name":"a","CheckID":"x","TTL":"1s"}"#,
             r#"Request decode failed: json: unknown field "CheckID""#,
         ),
-        (
-            r#"{"Name":"a","TTL":"1s","Status":"bogus"}"#,
-            "Bad check status",
-        ),
+        (r#"{"Name":"a","TTL":"1s","Status":"bogus"}"#, "Bad check status"),
         (
             r#"{"Name":"a","TTL":"-1s"}"#,
             r#"Request decode failed: field TTL: duration "-1s" is below zero"#,
         ),
     ] {
-        assert_eq!(
-            check(body).unwrap_err(),
-            format!("400 {expected}"),
-            "{body}"
-        );
+        assert_eq!(check(body).unwrap_err(), format!("400 {expected}"), "{body}");
     }
 }
 
