@@ -112,7 +112,7 @@ impl JwtConfig {
             return Err(invalid("it is malformed".to_owned()));
         };
         self.validate_recipient(&claims).map_err(|error| invalid(error.to_string()))?;
-        self.validate_times(&claims).map_err(invalid)?;
+        self.validate_times(&claims, clock::since_epoch().as_secs_f64()).map_err(invalid)?;
         self.map_claims(&claims).map_err(invalid)
     }
 
@@ -183,7 +183,8 @@ impl JwtConfig {
         Err(RecipientError::Audience)
     }
 
-    fn validate_times(&self, claims: &Value) -> Result<(), String> {
+    /// `now` is in seconds since the Unix epoch.
+    fn validate_times(&self, claims: &Value, now: f64) -> Result<(), String> {
         let time = |name| match &claims[name] {
             Value::Null => Ok(None),
             value => value.as_f64().map(Some).ok_or(format!("its claim {name} is not a number")),
@@ -193,7 +194,6 @@ impl JwtConfig {
         let expiry = expiry.or(last_start.map(|it| it + self.expiration_leeway));
         let expiry = expiry.ok_or("it has none of the claims exp, nbf and iat")?;
         let start = last_start.unwrap_or(expiry - self.not_before_leeway);
-        let now = clock::since_epoch().as_secs_f64();
         if now - self.clock_skew_leeway > expiry {
             Err("it has expired (exp)".to_owned())
         } else if now + self.clock_skew_leeway < start && last_start.is_none() {
