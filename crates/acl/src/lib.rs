@@ -22,6 +22,8 @@ mod agent_tokens;
 mod audit;
 mod config;
 mod dry_run;
+#[cfg(test)]
+mod fixtures;
 pub mod login;
 pub mod object;
 mod permission;

@@ -177,3 +177,102 @@ impl Link {
         Ok(row.ok_or_else(missing)?.value.0.id.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::fixtures::{Objects, assert_error, links, policy, read};
+    use crate::object::Role;
+
+    /// Prepares the identities in the body of a role, and returns the body's `field`.
+    fn prepared(field: &str, identities: &Value) -> Value {
+        let mut role: Role = read(&json!({field: identities}));
+        prepare_identities(&mut role.services, &mut role.nodes, &mut role.templated).unwrap();
+        json!(role)[field].clone()
+    }
+
+    #[test]
+    fn service_identities_are_sorted_and_merged_without_losing_a_datacenter() {
+        let identities = json!([
+            {"ServiceName": "web", "Datacenters": ["dc2", "dc1"]},
+            {"ServiceName": "db", "Datacenters": ["dc1"]},
+            {"ServiceName": "web", "Datacenters": ["dc3", "dc1"]},
+            {"ServiceName": "db"},
+            {"ServiceName": "api"},
+            {"ServiceName": "api", "Datacenters": ["dc1"]},
+        ]);
+        let expected = json!([
+            {"ServiceName": "api"},
+            {"ServiceName": "db"},
+            {"ServiceName": "web", "Datacenters": ["dc1", "dc2", "dc3"]},
+        ]);
+        assert_eq!(prepared("ServiceIdentities", &identities), expected);
+    }
+
+    #[test]
+    fn node_identities_are_distinct_by_name_and_datacenter() {
+        let [one, two] = ["dc1", "dc2"].map(|name| json!({"NodeName": "n1", "Datacenter": name}));
+        assert_eq!(prepared("NodeIdentities", &json!([two, one, two])), json!([one, two]));
+    }
+
+    #[test]
+    fn templated_policies_are_merged_in_their_order() {
+        let node = |name: &str, datacenters: &[&str]| {
+            json!({
+                "TemplateID": template::NODE.id(), "TemplateName": "builtin/node",
+                "TemplateVariables": {"Name": name}, "Datacenters": datacenters,
+            })
+        };
+        let written = json!([node("b", &["dc1"]), node("a", &["dc1"]), node("b", &["dc2"])]);
+        let expected = json!([node("b", &["dc1", "dc2"]), node("a", &["dc1"])]);
+        assert_eq!(prepared("TemplatedPolicies", &written), expected);
+    }
+
+    #[test]
+    fn invalid_identities_are_refused() {
+        for (body, expected) in [
+            (json!({"ServiceIdentities": [{"ServiceName": "Web"}]}), "invalid name"),
+            (json!({"NodeIdentities": [{"NodeName": "n1", "Datacenter": "a b"}]}), "atacenter"),
+            (json!({"TemplatedPolicies": [{"TemplateName": "builtin/node"}]}), "invalid name"),
+            (json!({"TemplatedPolicies": [{"TemplateName": "x"}]}), "no templated policy"),
+        ] {
+            let mut role: Role = read(&body);
+            let result =
+                prepare_identities(&mut role.services, &mut role.nodes, &mut role.templated);
+            assert_error(result, expected);
+        }
+    }
+
+    #[test]
+    fn grant_applies_in_its_datacenters_or_else_in_all() {
+        let limited = ["dc1".to_owned(), "DC2".to_owned()];
+        assert!(applies_in(&[], "dc3"));
+        assert!(applies_in(&limited, "dc2"));
+        assert!(!applies_in(&limited, "dc3"));
+    }
+
+    #[test]
+    fn links_are_stored_once_by_id_and_shown_with_names() {
+        let mut objects = Objects::empty();
+        objects.put(policy("web", ""));
+        let by_name = Link { id: String::new(), name: "WEB".to_owned() };
+        let mut written = vec![by_name, Link::to("WEB-ID".to_owned())];
+        prepare_links(&mut written, Kind::Policy, &objects.acl).unwrap();
+        assert_eq!(written, links(&["web-id"]));
+
+        let mut stored = links(&["deleted", "web-id"]);
+        name_links(&mut stored, Kind::Policy, &objects.acl);
+        assert_eq!(json!(stored), json!([{"ID": "web-id", "Name": "web"}]));
+    }
+
+    #[test]
+    fn link_to_nothing_names_what_is_missing() {
+        let acl = Acl::default();
+        let by_name = Link { id: String::new(), name: "a".to_owned() };
+        assert_error(by_name.resolve(Kind::Policy, &acl), r#"No such ACL policy with name "a""#);
+        let by_id = Link::to("b".to_owned());
+        assert_error(by_id.resolve(Kind::Role, &acl), r#"No such ACL role with ID "b""#);
+    }
+}

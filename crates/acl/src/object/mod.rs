@@ -156,3 +156,81 @@ fn require_unique_name(acl: &Acl, kind: Kind, id: &str, name: &str) -> Result<()
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{Objects, assert_error, policy};
+
+    #[test]
+    fn name_is_limited_in_length_and_characters() {
+        for name in ["a", "A-1_b", "a/b"] {
+            validate_name(name, 5, 1).unwrap();
+        }
+        assert_error(validate_name("", 5, 1), "no Name is set");
+        assert_error(validate_name("abcdef", 5, 1), "must not exceed 5 characters");
+        assert_error(validate_name("a/b", 5, 0), "characters, '-' and '_' are allowed");
+        for name in ["a b", "ä", "/a", "a/", "a/b/c"] {
+            assert_error(validate_name(name, 5, 1), "characters, a single '/', '-' and '_'");
+        }
+    }
+
+    #[test]
+    fn new_id_is_a_uuid_with_hyphens_and_not_reserved() {
+        let id = new_id();
+        assert!(is_uuid(&id));
+        assert!(!is_uuid(&id.replace('-', "")));
+        assert!(!is_builtin(&id));
+        assert!(is_builtin(ANONYMOUS_ID));
+        assert_ne!(id, new_id());
+    }
+
+    #[test]
+    fn only_missing_builtins_are_created() {
+        let mut objects = Objects::empty();
+        for remaining in [3, 2, 1] {
+            let mut missing = missing_builtins(&objects.acl);
+            assert_eq!(missing.len(), remaining);
+            objects.apply(missing.remove(0));
+        }
+        assert!(missing_builtins(&objects.acl).is_empty());
+        assert_eq!(Token::find(&objects.acl, ANONYMOUS_ID).unwrap().secret, "anonymous");
+    }
+
+    #[test]
+    fn stored_object_is_found_in_any_case_with_its_indexes() {
+        let mut objects = Objects::empty();
+        objects.put(policy("Web", ""));
+        objects.put(policy("Web", "# changed"));
+        let found = Policy::find(&objects.acl, "WEB-ID").unwrap();
+        assert_eq!(found.rules.as_deref(), Some("# changed"));
+        assert_eq!([found.create_index, found.modify_index], [1, 2]);
+        assert!(!found.has_broken_link(&objects.acl));
+        assert!(Role::find(&objects.acl, "web-id").is_none());
+    }
+
+    #[test]
+    fn hash_depends_on_the_content_alone() {
+        let hash = |mut sealed: Policy| {
+            sealed.seal(Mode::Create);
+            sealed.hash
+        };
+        let original = hash(policy("p", ""));
+        let stored = Policy { modify_index: 7, hash: original.clone(), ..policy("p", "") };
+        assert_eq!(hash(stored), original);
+        assert_ne!(hash(policy("p", "# changed")), original);
+    }
+
+    #[test]
+    fn every_kind_of_object_takes_an_id() {
+        fn assert_takes_id(mut object: impl Object) {
+            object.set_id("id".to_owned());
+            assert_eq!(object.id(), "id");
+        }
+        assert_takes_id(Token::default());
+        assert_takes_id(Policy::default());
+        assert_takes_id(Role::default());
+        assert_takes_id(AuthMethod::default());
+        assert_takes_id(BindingRule::default());
+    }
+}

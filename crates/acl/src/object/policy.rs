@@ -193,3 +193,108 @@ impl Object for Role {
 fn named(name: &str) -> store::Object {
     store::Object { name: name.to_ascii_lowercase().into(), ..store::Object::default() }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixtures::{Objects, assert_error, links, policy, read, role, try_read};
+
+    #[test]
+    fn policy_that_was_read_can_be_sent_back() {
+        let body = json!({
+            "ID": "p-id", "Name": "p", "Description": "d", "Rules": "# none",
+            "Datacenters": ["dc1"], "Hash": "", "CreateIndex": 0, "ModifyIndex": 0,
+        });
+        assert_eq!(json!(read::<Policy>(&body)), body);
+        assert!(try_read::<Policy>(&json!({"Namespace": "team"})).is_err());
+    }
+
+    #[test]
+    fn invalid_policy_is_refused() {
+        for (mut invalid, expected) in [
+            (policy(&"p".repeat(129), ""), "must not exceed 128"),
+            (policy("builtin/mine", ""), "are reserved"),
+            (policy("p", "key {"), "Failed to parse ACL rules"),
+            (policy("p", r#"keys "a" { policy = "read" }"#), "unknown resource"),
+            (Policy { datacenters: vec!["a b".to_owned()], ..policy("p", "") }, "atacenter"),
+        ] {
+            assert_error(invalid.prepare(None, &Acl::default()), expected);
+        }
+        policy("team/p", r#"mesh = "read""#).prepare(None, &Acl::default()).unwrap();
+    }
+
+    #[test]
+    fn rules_have_at_most_256_kib() {
+        let acl = Acl::default();
+        policy("p", &" ".repeat(262_144)).prepare(None, &acl).unwrap();
+        assert_error(policy("p", &" ".repeat(262_145)).prepare(None, &acl), "has 262145 bytes");
+    }
+
+    #[test]
+    fn name_is_unique_within_a_kind_in_any_case() {
+        let mut objects = Objects::empty();
+        let old = policy("web", "");
+        objects.put(old.clone());
+        objects.put(role("ops", &[]));
+        let acl = &objects.acl;
+        policy("web", "# changed").prepare(Some(&old), acl).unwrap();
+        role("web", &[]).prepare(None, acl).unwrap();
+        assert_error(policy("WEB", "").prepare(None, acl), r#"Policy with Name "WEB" already"#);
+        assert_error(role("Ops", &[]).prepare(None, acl), r#"Role with Name "Ops" already"#);
+    }
+
+    #[test]
+    fn builtin_policies_cover_every_resource() {
+        for (builtin, access) in Policy::builtins().into_iter().zip([Access::Write, Access::Read]) {
+            assert!(!builtin.description.is_empty());
+            let rules = rule::parse(&builtin.rules.unwrap()).unwrap().rules;
+            let granted: Vec<_> = rules.iter().map(Rule::permission).collect();
+            let all = |resource: &Resource| resource.access(access, "").for_tree();
+            assert_eq!(granted, Resource::VARIANTS.iter().map(all).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn builtin_policy_may_be_renamed_but_grants_the_same() {
+        let [_, old] = Policy::builtins();
+        let update = |mut new: Policy| new.prepare(Some(&old), &Acl::default());
+        assert_eq!(old.name, "builtin/global-read-only");
+        update(old.clone()).unwrap();
+        update(Policy { name: "readers".to_owned(), ..old.clone() }).unwrap();
+        assert_error(update(Policy { name: "builtin/x".to_owned(), ..old.clone() }), "reserved");
+        assert_error(update(Policy { rules: None, ..old.clone() }), "not permitted");
+        let limited = Policy { datacenters: vec!["dc1".to_owned()], ..old.clone() };
+        assert_error(update(limited), "not permitted");
+    }
+
+    #[test]
+    fn list_omits_the_rules() {
+        let mut listed = policy("p", "# long");
+        listed.summarize();
+        assert_eq!(listed.rules, None);
+    }
+
+    #[test]
+    fn role_needs_a_name_without_slashes_and_existing_policies() {
+        let mut objects = Objects::empty();
+        objects.put(policy("p", ""));
+        let body =
+            json!({"ID": "r-id", "Name": "r", "Description": "d", "Policies": [{"Name": "p"}]});
+        let mut written: Role = read(&body);
+        written.prepare(None, &objects.acl).unwrap();
+        assert_eq!(written, Role { description: "d".to_owned(), ..role("r", &["p-id"]) });
+        assert_error(role("a/b", &[]).prepare(None, &objects.acl), "invalid Name");
+        assert_error(role("r", &["gone"]).prepare(None, &objects.acl), "No such ACL policy");
+    }
+
+    #[test]
+    fn stored_role_loses_links_to_deleted_policies() {
+        let mut objects = Objects::empty();
+        objects.put(role("r", &["gone"]));
+        let found = Role::find(&objects.acl, "r-id").unwrap();
+        assert_eq!(found.policies, links(&[]));
+        assert_eq!(found.create_index, 1);
+    }
+}

@@ -286,3 +286,206 @@ impl Object for Token {
         grants::name_links(&mut self.roles, Kind::Role, acl);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixtures::{Objects, assert_error, links, policy, read, role};
+
+    const SECOND: i64 = 1_000_000_000;
+
+    fn blank() -> Token {
+        Token::new("")
+    }
+
+    #[test]
+    fn request_sets_every_field_that_a_client_determines() {
+        let body = json!({
+            "AccessorID": "a", "SecretID": "s", "Name": "n", "Description": "d",
+            "Policies": [{"ID": "p", "Name": ""}], "Roles": [{"ID": "", "Name": "r"}],
+            "ServiceIdentities": [{"ServiceName": "web"}],
+            "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc1"}],
+            "TemplatedPolicies": [{"TemplateID": "", "TemplateName": "builtin/dns"}],
+            "Local": true, "AuthMethod": "m", "ExpirationTime": "2040-01-01T00:00:00Z",
+            "CreateTime": "0001-01-01T00:00:00Z", "Hash": "", "CreateIndex": 0, "ModifyIndex": 0,
+        });
+        assert_eq!(json!(read::<Token>(&body)), body);
+
+        let hidden: Token = read(&json!({
+            "ExpirationTTL": "2s", "Rules": "r", "ExpirationTime": "0001-01-01T00:00:00Z",
+            "ExpandedRoles": [], "CreateIndex": 7,
+        }));
+        let legacy_rules = "r".to_owned();
+        assert_eq!(hidden, Token { ttl: 2 * SECOND, legacy_rules, ..Token::default() });
+    }
+
+    #[test]
+    fn management_token_links_to_the_builtin_policy() {
+        let token = Token::management("root");
+        assert_eq!(token.description, "root");
+        assert_eq!(token.policy_ids(&[]), [MANAGEMENT_POLICY_ID]);
+        assert!(token.created.timestamp().known().is_some());
+    }
+
+    #[test]
+    fn new_token_gets_a_secret_and_turns_its_ttl_into_an_expiry() {
+        let mut token = Token { accessor: new_id(), ttl: 60 * SECOND, ..Token::default() };
+        token.prepare(None, &Acl::default()).unwrap();
+        assert!(is_uuid(&token.secret));
+        assert_eq!(token.ttl, 0);
+        assert_eq!(token.expires.unwrap().timestamp().0, token.created.timestamp().0 + 60_000);
+    }
+
+    #[test]
+    fn new_token_has_the_requested_expiry_and_the_zero_time_means_none() {
+        let future = Time::from(Timestamp(clock::timestamp().0 + 3_600_000));
+        for (requested, expected) in [(future, Some(future)), (Time::default(), None)] {
+            let mut token = Token { expires: Some(requested), ..blank() };
+            token.prepare(None, &Acl::default()).unwrap();
+            assert_eq!(token.expires, expected);
+        }
+    }
+
+    #[test]
+    fn invalid_new_token_is_refused() {
+        let id = new_id();
+        let past = Some(Time::from(Timestamp(1_000)));
+        for (mut token, expected) in [
+            (Token { accessor: "a".to_owned(), ..blank() }, "AccessorID is not a valid UUID"),
+            (Token { secret: ANONYMOUS_ID.to_owned(), ..blank() }, "SecretID is not a valid UUID"),
+            (Token { secret: id.to_uppercase(), accessor: id, ..blank() }, "must differ"),
+            (Token { auth_method: "m".to_owned(), ..blank() }, "disallowed outside of login"),
+            (Token { legacy_rules: "r".to_owned(), ..blank() }, "Rules cannot be specified"),
+            (Token { ttl: 60 * SECOND, expires: past, ..blank() }, "cannot both be set"),
+            (Token { ttl: 59 * SECOND, ..blank() }, "less than 1m0s in the future (was 59s)"),
+            (Token { ttl: i64::MIN, ..blank() }, "less than 1m0s"),
+            (Token { expires: past, ..blank() }, "less than 1m0s"),
+            (Token { policies: links(&["gone"]), ..blank() }, "No such ACL policy"),
+            (Token { roles: links(&["gone"]), ..blank() }, "No such ACL role"),
+        ] {
+            assert_error(token.prepare(None, &Acl::default()), expected);
+        }
+    }
+
+    #[test]
+    fn accessor_or_secret_of_another_token_cannot_be_used_as_either() {
+        let mut objects = Objects::empty();
+        let other = blank();
+        objects.put(other.clone());
+        for id in [other.accessor, other.secret] {
+            let mut as_accessor = Token { accessor: id.clone(), ..blank() };
+            assert_error(as_accessor.prepare(None, &objects.acl), "AccessorID is already in use");
+            let mut as_secret = Token { secret: id, ..blank() };
+            assert_error(as_secret.prepare(None, &objects.acl), "SecretID is already in use");
+        }
+    }
+
+    #[test]
+    fn service_identity_of_a_local_token_has_no_datacenters() {
+        let prepare = |is_local, datacenters: &[&str]| {
+            let identity = json!({"ServiceName": "web", "Datacenters": datacenters});
+            let token: Token = read(&json!({"ServiceIdentities": [identity]}));
+            Token { is_local, ..token }.prepare_grants(&Acl::default())
+        };
+        prepare(true, &[]).unwrap();
+        prepare(false, &["dc1"]).unwrap();
+        assert_error(prepare(true, &["dc1"]), "cannot list Datacenters");
+    }
+
+    fn from_login() -> Token {
+        Token { auth_method: "m".to_owned(), expires: Some(Timestamp(1_000).into()), ..blank() }
+    }
+
+    #[test]
+    fn update_may_repeat_or_omit_what_it_cannot_change() {
+        let old = from_login();
+        let sparse = Token { accessor: old.accessor.clone(), ..Token::default() };
+        for mut update in [old.clone(), sparse] {
+            update.prepare(Some(&old), &Acl::default()).unwrap();
+            assert_eq!(update, old);
+        }
+    }
+
+    #[test]
+    fn update_cannot_change_secret_locality_expiry_or_auth_method() {
+        let old = from_login();
+        for (mut update, expected) in [
+            (Token { secret: new_id(), ..old.clone() }, "Changing a token's SecretID"),
+            (Token { is_local: true, ..old.clone() }, "cannot toggle local mode"),
+            (Token { ttl: 60 * SECOND, ..old.clone() }, "Cannot change expiration time"),
+            (Token { expires: Some(Timestamp(1_001).into()), ..old.clone() }, "expiration time"),
+            (Token { auth_method: "n".to_owned(), ..old.clone() }, "Cannot change AuthMethod"),
+        ] {
+            assert_error(update.prepare(Some(&old), &Acl::default()), expected);
+        }
+    }
+
+    #[test]
+    fn store_knows_a_token_by_the_digest_of_its_secret() {
+        let token = Token { auth_method: "M".to_owned(), is_local: true, ..from_login() };
+        let keys = token.keys();
+        assert_eq!(&*keys.name, Digest::of(&token.secret).to_string());
+        assert_eq!(&*keys.auth_method, "m");
+        assert!(keys.is_local);
+        assert!(Token::has_expired(&keys));
+        assert!(!Token::has_expired(&blank().keys()));
+        assert!(!Token::has_expired(&store::Object { expires: Timestamp(u64::MAX), ..keys }));
+    }
+
+    #[test]
+    fn policies_of_roles_count_once() {
+        let token = Token { policies: links(&["c", "a"]), ..blank() };
+        assert_eq!(token.policy_ids(&[role("r", &["b", "c"])]), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn effective_policies_are_those_of_the_datacenter() {
+        let token: Token = read(&json!({
+            "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc1"}],
+            "TemplatedPolicies": [{"TemplateName": "builtin/of-a-later-consul"}],
+        }));
+        let roles: [Role; 1] =
+            [read(&json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}))];
+        let policies = [Policy { datacenters: vec!["dc2".to_owned()], ..policy("p", "") }];
+        for (datacenter, expected) in
+            [("dc1", ["builtin/node", "builtin/dns"]), ("dc2", ["p", "builtin/dns"])]
+        {
+            let effective = token.effective_policies(&roles, &policies, datacenter).unwrap();
+            let names: Vec<_> = effective.into_iter().map(|granted| granted.name).collect();
+            assert_eq!(names, expected);
+        }
+    }
+
+    #[test]
+    fn service_identity_may_also_be_a_templated_policy() {
+        let token: Token = read(&json!({
+            "ServiceIdentities": [{"ServiceName": "a"}],
+            "TemplatedPolicies": [
+                {"TemplateName": "builtin/service", "TemplateVariables": {"Name": "b"}},
+                {"TemplateName": "builtin/node", "TemplateVariables": {"Name": "c"}},
+            ],
+        }));
+        let found = ["a", "b", "c", "d"].map(|name| token.has_service_identity(name));
+        assert_eq!(found, [true, true, false, false]);
+    }
+
+    #[test]
+    fn broken_links_are_detected_and_not_shown() {
+        let mut objects = Objects::empty();
+        objects.put(policy("p", ""));
+        objects.put(role("r", &[]));
+        for (policy_id, role_id, is_broken) in
+            [("p-id", "r-id", false), ("gone", "r-id", true), ("p-id", "gone", true)]
+        {
+            let token =
+                Token { policies: links(&[policy_id]), roles: links(&[role_id]), ..blank() };
+            assert_eq!(token.has_broken_link(&objects.acl), is_broken);
+            objects.put(token.clone());
+            let shown = Token::find(&objects.acl, &token.accessor).unwrap();
+            assert!(!shown.has_broken_link(&objects.acl));
+            assert_ne!(shown.create_index, 0);
+        }
+    }
+}

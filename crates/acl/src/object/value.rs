@@ -236,4 +236,40 @@ mod tests {
             assert_eq!(serde_json::json!(time), text);
         }
     }
+
+    #[test]
+    fn zero_time_is_the_year_one_in_both_encodings() {
+        assert_eq!(serde_json::json!(Time::default()), "0001-01-01T00:00:00Z");
+        assert_eq!(decode(&encode(&Time::default())), Ok(Time::default()));
+    }
+
+    #[test]
+    fn instant_is_independent_of_the_zone() {
+        let zoned = Time::parse("1970-01-01T01:00:01.5+01:00").unwrap();
+        assert_eq!(zoned.timestamp(), Timestamp(1_500));
+        assert!(zoned.is_same_instant(Timestamp(1_500).into()));
+        assert!(!zoned.is_same_instant(Timestamp(1_501).into()));
+        assert_eq!(Time::parse("tomorrow"), None);
+    }
+
+    #[test]
+    fn digest_is_sha_256() {
+        // The example of FIPS 180-2, appendix B.1.
+        let expected = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(Digest::of("abc").to_string(), expected);
+        assert_eq!(HEXLOWER.encode(Digest::of("abc").as_bytes()), expected);
+    }
+
+    #[test]
+    fn hash_is_bytes_in_the_rpc_and_base64_in_json() {
+        let hash = ContentHash(vec![0xff, 0xfe]);
+        assert_eq!(serde_json::json!(hash), "//4=");
+        assert_eq!(decode(&encode(&hash)), Ok(hash));
+    }
+
+    #[test]
+    fn any_value_survives_the_rpc_encoding() {
+        let value = AnyValue(serde_json::json!({"a": [1, "b", true], "c": {"d": null}}));
+        assert_eq!(decode(&encode(&value)), Ok(value));
+    }
 }
