@@ -130,6 +130,7 @@ pub fn suggest_rules(lacking: &[Rule]) -> Vec<Rule> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rule::parse;
 
     #[test]
     fn suggestion_is_short_and_grants_what_was_used() {
@@ -159,5 +160,71 @@ service_prefix "" { policy = "read" }
 service "s1" { policy = "write" }"#
         );
         assert!(dry_run.take().is_empty());
+    }
+
+    fn suggested(text: &str) -> Vec<Rule> {
+        suggest_rules(&parse(text).unwrap().rules)
+    }
+
+    #[test]
+    fn recorded_rule_is_as_wide_as_the_use_suggests() {
+        for (permission, expected) in [
+            (Resource::Service.read("a").for_tree(), r#"service_prefix "a" { policy = "read" }"#),
+            (Resource::Session.read("n1"), r#"session_prefix "" { policy = "read" }"#),
+            (Resource::Node.write("n1"), r#"node "n1" { policy = "write" }"#),
+            (Resource::Key.access(Access::List, "a"), r#"key_prefix "a" { policy = "list" }"#),
+            (Resource::Query.read("a/b"), r#"query "a/b" { policy = "read" }"#),
+            (Resource::Keyring.write(""), r#"keyring = "write""#),
+        ] {
+            let dry_run = DryRun::default();
+            dry_run.recorder(Some("secret".into())).record(permission);
+            let rules = BTreeSet::from_iter(parse(expected).unwrap().rules);
+            assert_eq!(dry_run.take(), [(Some(TokenSecret::from("secret")), rules)]);
+        }
+    }
+
+    #[test]
+    fn rule_beyond_the_limit_is_recorded_after_the_next_report() {
+        let dry_run = DryRun::default();
+        let recorder = dry_run.recorder(None);
+        for number in 0..=MAX_RULES_PER_REPORT {
+            recorder.record(Resource::Service.write(&number.to_string()));
+        }
+        assert_eq!(dry_run.take()[0].1.len(), MAX_RULES_PER_REPORT);
+        recorder.record(Resource::Service.write("late"));
+        assert_eq!(dry_run.take()[0].1.len(), 1);
+    }
+
+    #[test]
+    fn number_of_tokens_in_a_report_is_limited() {
+        let dry_run = DryRun::default();
+        for _ in 0..=MAX_PENDING_TOKENS {
+            dry_run.recorder(None).record(Resource::Service.write("web"));
+        }
+        assert_eq!(dry_run.take().len(), MAX_PENDING_TOKENS);
+    }
+
+    #[test]
+    fn names_up_to_the_limit_are_suggested_one_by_one() {
+        let rule = |number| format!(r#"service "s{number}" {{ policy = "read" }}"#);
+        assert_eq!(suggested(&(0..MAX_NAMES_READ).map(rule).join("\n")).len(), MAX_NAMES_READ);
+    }
+
+    #[test]
+    fn rule_is_dropped_only_below_a_prefix_that_grants_as_much() {
+        let prefix = r#"key_prefix "a" { policy = "list" }"#;
+        for (other, count) in [
+            (r#"key "ab" { policy = "read" }"#, 1),
+            (r#"key "ab" { policy = "list" }"#, 1),
+            (r#"key_prefix "a" { policy = "read" }"#, 1),
+            (r#"key "ab" { policy = "write" }"#, 2),
+            (r#"key "a" { policy = "write" }"#, 2),
+            (r#"key "b" { policy = "read" }"#, 2),
+            (r#"service "ab" { policy = "read" }"#, 2),
+        ] {
+            let rules = suggested(&format!("{prefix} {other}"));
+            assert_eq!(rules.len(), count, "{other}");
+            assert!(rules.iter().any(|rule| rule.to_string() == prefix), "{other}");
+        }
     }
 }

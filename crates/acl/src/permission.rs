@@ -194,3 +194,47 @@ impl fmt::Display for Permission<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_level_includes_the_lower_ones_and_deny_grants_nothing() {
+        for (level, expected) in [
+            (Access::Read, [true, false, false]),
+            (Access::List, [true, true, false]),
+            (Access::Write, [true, true, true]),
+            (Access::Deny, [false, false, false]),
+        ] {
+            let needed = [Access::Read, Access::List, Access::Write];
+            assert_eq!(needed.map(|access| level.grants(access)), expected, "{level}");
+        }
+    }
+
+    #[test]
+    fn permission_displays_as_in_the_errors_of_consul() {
+        for (permission, expected) in [
+            (Resource::Key.read("a/1"), r#"'key:read' on "a/1""#),
+            (Resource::Node.write_all(), r#"'node:write' on "" and all names with that prefix"#),
+            (Resource::Acl.write(""), "'acl:write'"),
+            (Resource::Keyring.read(""), "'keyring:read'"),
+            (Resource::Operator.read_all(), "'operator:read'"),
+        ] {
+            assert_eq!(permission.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn long_name_is_truncated_in_a_refusal() {
+        let shown = Resource::Key.read(&"x".repeat(513)).to_string();
+        assert_eq!(shown.matches('x').count(), 512);
+    }
+
+    #[test]
+    fn only_the_write_level_is_a_write() {
+        assert!(Resource::Key.write("a").is_write());
+        assert!(!Resource::Key.read("a").is_write());
+        assert!(!Resource::Key.access(Access::List, "a").is_write());
+    }
+}

@@ -292,6 +292,7 @@ impl Viewer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dry_run::DryRun;
     use crate::rule::parse;
 
     fn permissions(policies: &[&str]) -> Permissions {
@@ -379,5 +380,186 @@ mod tests {
         assert_eq!(["Pay", "pay", "PAY", "shop"].map(observes), [false, false, false, true]);
         assert!(token.may_observe(Resource::Node, "web"));
         assert!(!token.may_observe(Resource::Node, "db"));
+    }
+
+    const READ_WEB: &str = r#"service "web" { policy = "read" }"#;
+    const READ_SERVICES: &str = r#"service_prefix "" { policy = "read" }"#;
+    const READ_NODES: &str = r#"node_prefix "" { policy = "read" }"#;
+    const DENY_DB: &str = r#"service "db" { policy = "deny" }"#;
+
+    fn in_dry_run(dry_run: &DryRun, policies: &[&str]) -> Permissions {
+        let recorder = Some(dry_run.recorder(None));
+        Permissions { allows_by_default: true, recorder, ..permissions(policies) }
+    }
+
+    fn recorded(dry_run: &DryRun) -> Vec<String> {
+        let rules = dry_run.take().into_iter().flat_map(|(_, rules)| rules);
+        rules.map(|rule| rule.to_string()).collect()
+    }
+
+    #[test]
+    fn everything_is_allowed_while_access_is_not_controlled() {
+        let caller = Permissions::unrestricted();
+        assert!(caller.allows(Resource::Acl.write("")));
+        assert!(caller.reads_all(Resource::VARIANTS));
+        assert!(!caller.is_anonymous());
+        assert_eq!(caller.visibility(), None);
+    }
+
+    #[test]
+    fn first_of_two_equal_rules_is_named_as_the_source() {
+        let rule = parse(READ_WEB).unwrap().rules.remove(0);
+        let rules = ["first", "second"].map(|source| (rule.clone(), Arc::from(source)));
+        let token = Permissions::new("a1", rules);
+        let (_, source) = token.deciding_rule(Resource::Service.read("web")).unwrap();
+        assert_eq!(&**source, "first");
+        assert!(token.deciding_rule(Resource::Service.read("db")).is_none());
+    }
+
+    #[test]
+    fn rules_are_counted_after_merging() {
+        assert_eq!(permissions(&[READ_WEB, READ_WEB, DENY_DB, READ_SERVICES]).rule_count(), 3);
+    }
+
+    #[test]
+    fn token_expires_at_its_time_and_zero_means_never() {
+        let now = clock::timestamp().0;
+        for (expires, expected) in [(0, false), (now, true), (now + 3_600_000, false)] {
+            let token = Permissions { expires: Timestamp(expires), ..permissions(&[]) };
+            assert_eq!(token.has_expired(), expected, "{expires}");
+        }
+    }
+
+    #[test]
+    fn one_denied_name_ends_reading_all() {
+        let token = permissions(&[READ_SERVICES, READ_NODES, DENY_DB]);
+        assert!(token.reads_all(&[Resource::Node]));
+        assert!(!token.reads_all(&[Resource::Node, Resource::Service]));
+        assert!(!token.allows(Resource::Service.read("db")));
+        assert!(!token.allows(Resource::Node.write("n1")));
+    }
+
+    #[test]
+    fn reading_any_name_takes_a_rule_or_the_default_policy() {
+        assert!(permissions(&[READ_WEB]).reads_any(Resource::Service));
+        assert!(!permissions(&[DENY_DB, READ_NODES]).reads_any(Resource::Service));
+        assert!(in_dry_run(&DryRun::default(), &[]).reads_any(Resource::Service));
+    }
+
+    #[test]
+    fn listing_keys_needs_a_rule_only_with_the_key_list_policy() {
+        let rules = r#"key_prefix "a" { policy = "list" } key_prefix "b" { policy = "read" }"#;
+        for (checks_key_lists, expected) in [(false, [true, true]), (true, [true, false])] {
+            let token = Permissions { checks_key_lists, ..permissions(&[rules]) };
+            let lists = |name| token.allows(Resource::Key.access(Access::List, name));
+            assert_eq!(["a", "b"].map(lists), expected);
+        }
+    }
+
+    #[test]
+    fn node_stands_in_only_if_a_rule_lets_the_token_write_it() {
+        let node_rule = r#"node "a" { policy = "write" }"#;
+        let token = in_dry_run(&DryRun::default(), &[node_rule, DENY_DB]);
+        assert!(token.allows(Resource::Service.write("db").or_node("a")));
+        assert!(!token.allows(Resource::Service.write("db").or_node("b")));
+    }
+
+    #[test]
+    fn upper_case_is_no_way_around_a_denied_write() {
+        let token = permissions(&[
+            r#"service_prefix "" { policy = "write" } service "db" { policy = "deny" }"#,
+            r#"key_prefix "" { policy = "write" } key "db" { policy = "deny" }"#,
+            r#"node_prefix "" { policy = "deny" } node "N1" { policy = "write" }"#,
+            READ_WEB,
+        ]);
+        assert!(!token.allows(Resource::Service.write("DB")));
+        assert!(token.allows(Resource::Service.read("DB")));
+        assert!(token.allows(Resource::Service.write("Web")));
+        assert!(token.allows(Resource::Key.write("DB")));
+        assert!(token.allows(Resource::Node.write("N1")));
+    }
+
+    #[test]
+    fn spellings_with_different_rules_hide_the_name() {
+        let token = permissions(&[READ_WEB, r#"service "Web" { policy = "deny" }"#]);
+        assert!(!token.may_observe(Resource::Service, "web"));
+        assert!(in_dry_run(&DryRun::default(), &[]).may_observe(Resource::Service, "web"));
+    }
+
+    #[test]
+    fn anonymous_caller_is_not_told_of_filtering() {
+        let needed = [Resource::Service.read_all()];
+        assert!(permissions(&[READ_WEB]).marks_filtered(&needed));
+        assert!(!permissions(&[READ_SERVICES]).marks_filtered(&needed));
+        assert!(!Permissions::new(ANONYMOUS_ID, []).marks_filtered(&needed));
+    }
+
+    #[test]
+    fn refusal_explains_the_anonymous_token() {
+        let refusal = Permissions::new(ANONYMOUS_ID, []).require(&[Resource::Acl.read("")]);
+        assert_eq!(
+            refusal.unwrap_err().to_string(),
+            "Permission denied: anonymous token lacks permission 'acl:read'. The anonymous token \
+             is used implicitly when a request does not specify a token."
+        );
+        assert_eq!(permissions(&[READ_WEB]).require(&[Resource::Service.read("web")]), Ok(()));
+    }
+
+    #[test]
+    fn refusal_hides_a_name_that_is_readable_only_in_another_spelling() {
+        let token = permissions(&[READ_WEB, r#"node "a" { policy = "write" }"#]);
+        let hidden = "'service:write' on a name that it may not read";
+        assert_eq!(token.describe_missing(Resource::Service.write("Web").stored()), hidden);
+        assert_eq!(token.describe_missing(Resource::Service.write("db").stored_on("a")), hidden);
+    }
+
+    #[test]
+    fn tokens_that_read_the_same_share_a_digest() {
+        let reader = permissions(&[READ_WEB]);
+        let writer = Permissions {
+            accessor: Some("a2".into()),
+            ..permissions(&[r#"service "web" { policy = "write" }"#])
+        };
+        assert_eq!(reader.read_digest(), writer.read_digest());
+        let others = [
+            permissions(&[READ_SERVICES]),
+            Permissions { accessor: Some(ANONYMOUS_ID.into()), ..permissions(&[READ_WEB]) },
+            Permissions { allows_by_default: true, ..permissions(&[READ_WEB]) },
+        ];
+        for other in others {
+            assert_ne!(reader.read_digest(), other.read_digest());
+        }
+        assert_ne!(permissions(&[]).read_digest(), Permissions::unrestricted().read_digest());
+    }
+
+    #[test]
+    fn dry_run_records_only_what_the_default_policy_grants_to_a_call() {
+        let dry_run = DryRun::default();
+        let token = in_dry_run(&dry_run, &[READ_WEB, DENY_DB]);
+        assert!(token.allows(Resource::Service.read("web")));
+        assert!(!token.allows(Resource::Service.read("db")));
+        assert!(!token.allows(Resource::Acl.read("")));
+        assert!(token.would_allow(Resource::Service.read("other")));
+        assert!(token.allows(Resource::Event.write("deploy")));
+        assert_eq!(token.dry_run_period(), 0);
+
+        assert_eq!(recorded(&dry_run), [r#"event "deploy" { policy = "write" }"#]);
+        assert_eq!(token.dry_run_period(), 1);
+    }
+
+    #[test]
+    fn visibility_is_limited_unless_all_services_and_nodes_are_readable() {
+        assert_eq!(permissions(&[READ_SERVICES, READ_NODES]).visibility(), None);
+        let visibility = permissions(&[READ_WEB, READ_NODES]).visibility().unwrap();
+        assert!(visibility.services.allows("web"));
+        assert!(!visibility.services.allows("db"));
+        assert!(visibility.nodes.allows_all());
+    }
+
+    #[test]
+    fn dry_run_assumes_that_dns_needs_every_name_of_a_type_without_rules() {
+        let dry_run = DryRun::default();
+        assert_eq!(in_dry_run(&dry_run, &[READ_WEB]).visibility(), None);
+        assert_eq!(recorded(&dry_run), [READ_NODES]);
     }
 }

@@ -224,4 +224,34 @@ mod tests {
         assert_eq!(unknown, r#"rules:1: unknown resource "keys", did you mean key?"#);
         assert_eq!(parsed.ignored, ["mesh"]);
     }
+
+    #[test]
+    fn prefix_rule_grants_a_tree() {
+        let parsed = parse(r#"key "a" { policy = "read" } key_prefix "b" { policy = "write" }"#);
+        let rules = parsed.unwrap().rules;
+        assert_eq!(rules[0].permission(), Resource::Key.read("a"));
+        assert_eq!(rules[1].permission(), Resource::Key.write("b").for_tree());
+    }
+
+    #[test]
+    fn only_a_service_may_have_intentions() {
+        let text = r#"service "a" { policy = "read" intentions = "write" }"#;
+        assert_eq!(shown(text), [r#"service "a" { policy = "read" }"#]);
+        let error = parse(&text.replace("service", "node")).unwrap_err();
+        assert_eq!(error.to_string(), r#"rules:1: unknown field "intentions""#);
+    }
+
+    #[test]
+    fn resource_without_names_has_no_prefix_form() {
+        let parsed = parse(r#"operator_prefix = "read""#).unwrap();
+        assert!(parsed.rules.is_empty());
+        assert_eq!(parsed.unknown.len(), 1);
+    }
+
+    #[test]
+    fn resources_of_the_enterprise_edition_grant_nothing() {
+        let parsed = parse(r#"namespace_prefix "" { acl = "write" } peering = "read""#).unwrap();
+        assert!(parsed.rules.is_empty());
+        assert_eq!(parsed.ignored, ["namespace_prefix", "peering"]);
+    }
 }

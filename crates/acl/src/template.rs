@@ -122,3 +122,47 @@ impl Template {
         Ok(self.rules.replace(VARIABLE, name))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::assert_error;
+    use crate::rule;
+
+    #[test]
+    fn templates_have_the_ids_of_consul_and_valid_rules() {
+        for (name, number, needs_name) in [
+            ("builtin/service", 3, true),
+            ("builtin/node", 4, true),
+            ("builtin/dns", 5, false),
+            ("builtin/nomad-server", 6, false),
+            ("builtin/api-gateway", 8, true),
+            ("builtin/nomad-client", 9, false),
+        ] {
+            let template = Template::find(name).unwrap();
+            assert_eq!(template.id(), format!("00000000-0000-0000-0000-{number:012}"));
+            assert_eq!(template.needs_name(), needs_name, "{name}");
+            assert_eq!(template.render("").is_err(), needs_name, "{name}");
+            let parsed = rule::parse(&template.render("web").unwrap()).unwrap();
+            assert!(parsed.unknown.is_empty(), "{name}");
+        }
+    }
+
+    #[test]
+    fn unknown_template_is_refused_with_the_known_names() {
+        assert_error(Template::find("dns"), r#""dns", expected one of builtin/service, builtin/"#);
+    }
+
+    #[test]
+    fn name_replaces_the_variable() {
+        assert!(NODE.render("n-1_a").unwrap().starts_with(r#"node "n-1_a" { policy = "write" }"#));
+    }
+
+    #[test]
+    fn name_cannot_carry_the_syntax_of_rules() {
+        assert!(SERVICE.render(&"a".repeat(256)).is_ok());
+        for name in ["", "Web", "a b", "a\"", "a.b", &"a".repeat(257)] {
+            assert_error(SERVICE.render(name), "builtin/service has an invalid name");
+        }
+    }
+}
