@@ -265,7 +265,14 @@ fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, String>
 
 #[cfg(test)]
 mod tests {
+    use herald_base::log::FileConfig;
+    use herald_store::acl::Operation;
+    use herald_types::Timestamp;
+
     use super::*;
+    use crate::fixtures::{Directory, Objects, assert_error, links, policy, role};
+    use crate::object::{ContentHash, ServiceIdentity};
+    use crate::permission::{Access, Resource};
 
     #[test]
     fn legacy_token_is_refused_rather_than_losing_its_rules() {
@@ -274,5 +281,207 @@ mod tests {
         token.legacy_rules = r#"key "" { policy = "deny" }"#.to_owned();
         let refusal = AccessControl::default().compile(&token, &[], &[]).unwrap_err();
         assert!(refusal.to_string().contains("legacy Rules"), "{refusal}");
+    }
+
+    const WRITE_WEB: &str = r#"service "web" { policy = "write" }"#;
+
+    fn denying() -> Config {
+        Config { enabled: true, default_policy: DefaultPolicy::Deny, ..Config::default() }
+    }
+
+    /// Starts the access control of the node `n1` in `dc1`.
+    fn start_in(config: Config, directory: &Path) -> Result<Arc<AccessControl>, StartError> {
+        let place = (&"dc1".parse().unwrap(), &"n1".parse().unwrap());
+        let operator_dirs = [directory.to_owned()];
+        let metrics = Metrics::new();
+        AccessControl::start(
+            config,
+            place,
+            Some(directory),
+            &operator_dirs,
+            &metrics,
+            &Tasks::new(),
+        )
+    }
+
+    fn start(config: Config) -> Arc<AccessControl> {
+        start_in(config, Path::new("unused")).unwrap()
+    }
+
+    /// Stores `token`, and returns its secret.
+    fn put_token(objects: &mut Objects, token: Token) -> TokenSecret {
+        let secret = token.secret.as_str().into();
+        objects.put(token);
+        secret
+    }
+
+    #[test]
+    fn tokens_are_persisted_only_if_that_is_enabled() {
+        let directory = Directory::create();
+        for is_enabled in [false, true] {
+            let config = Config { enable_token_persistence: is_enabled, ..denying() };
+            let control = start_in(config, &directory.0).unwrap();
+            control.tokens.set(TokenKind::Dns, Some("d".into())).unwrap();
+            assert_eq!(directory.0.join("acl-tokens.json").exists(), is_enabled);
+            assert_eq!(control.bootstrap_reset_files, [directory.0.join("acl-bootstrap-reset")]);
+        }
+    }
+
+    #[tokio::test]
+    async fn enabled_audit_log_must_be_writable() {
+        let directory = Directory::create();
+        let config = |audit_enabled, name: &str| {
+            let file = FileConfig { path: directory.0.join(name), ..FileConfig::default() };
+            Config { audit_enabled, audit_file: Some(file), ..denying() }
+        };
+        assert!(start(config(false, "audit.json")).audit.is_none());
+        assert!(start(config(true, "audit.json")).audit.is_some());
+        let result = start_in(config(true, "missing/audit.json"), &directory.0);
+        assert_error(result, "audit.sink: cannot write");
+    }
+
+    #[test]
+    fn dry_run_takes_enabled_acls_that_allow_by_default() {
+        assert!(start(Config { enabled: true, ..Config::default() }).is_dry_run());
+        assert!(!start(Config::default()).is_dry_run());
+        assert!(!start(denying()).is_dry_run());
+    }
+
+    #[test]
+    fn primary_is_remote_only_in_another_datacenter_with_acls() {
+        for (enabled, primary, expected) in
+            [(true, "dc2", Some("dc2")), (true, "dc1", None), (false, "dc2", None)]
+        {
+            let primary_datacenter = Some(primary.parse().unwrap());
+            let control = start(Config { enabled, primary_datacenter, ..denying() });
+            assert_eq!(control.remote_primary().map(Datacenter::as_str), expected);
+        }
+    }
+
+    #[test]
+    fn recovery_token_reaches_its_own_agent_alone() {
+        let control = start(Config { recovery_token: Some("r".into()), ..denying() });
+        assert!(control.resolve_recovery(None).is_none());
+        assert!(control.resolve_recovery(Some(&"other".into())).is_none());
+        let recovery = control.resolve_recovery(Some(&"r".into())).unwrap();
+        assert!(recovery.allows(Resource::Agent.write("n1")));
+        assert!(recovery.allows(Resource::Node.read("n1")));
+        assert!(!recovery.allows(Resource::Node.write("n1")));
+        assert!(!recovery.allows(Resource::Agent.read("n2")));
+    }
+
+    #[test]
+    fn unknown_token_points_to_the_bootstrap_while_that_is_possible() {
+        let mut objects = Objects::empty();
+        let refusal =
+            |config, acl: &Acl| start(config).resolve(acl, Some(&"x".into())).unwrap_err();
+        assert_eq!(refusal(denying(), &objects.acl), AccessDenied::NotBootstrapped);
+        let secondary = Config { primary_datacenter: Some("dc2".parse().unwrap()), ..denying() };
+        assert_eq!(refusal(secondary, &objects.acl), AccessDenied::UnknownToken);
+        objects.apply(Operation::Bootstrap(None));
+        assert_eq!(refusal(denying(), &objects.acl), AccessDenied::UnknownToken);
+    }
+
+    #[test]
+    fn anonymous_token_exists_before_it_is_stored() {
+        for secret in [None, Some(TokenSecret::from("anonymous"))] {
+            let permissions = start(denying()).resolve(&Acl::default(), secret.as_ref()).unwrap();
+            assert!(permissions.is_anonymous());
+            assert!(permissions.is_watched);
+            assert!(!permissions.allows(Resource::Service.read("web")));
+        }
+    }
+
+    #[test]
+    fn expired_token_counts_as_unknown() {
+        let mut objects = Objects::empty();
+        let token = Token { expires: Some(Timestamp(1_000).into()), ..Token::new("") };
+        let secret = put_token(&mut objects, token);
+        let refusal = start(denying()).resolve(&objects.acl, Some(&secret)).unwrap_err();
+        assert_eq!(refusal, AccessDenied::UnknownToken);
+    }
+
+    #[test]
+    fn token_is_local_only_if_it_says_so_and_acls_are_enabled() {
+        let mut objects = Objects::empty();
+        let local = put_token(&mut objects, Token { is_local: true, ..Token::new("") });
+        let global = put_token(&mut objects, Token::new(""));
+        assert!(start(denying()).is_local_token(&objects.acl, Some(&local)));
+        assert!(!start(denying()).is_local_token(&objects.acl, Some(&global)));
+        assert!(!start(Config::default()).is_local_token(&objects.acl, Some(&local)));
+    }
+
+    #[test]
+    fn cached_token_outlives_other_tokens_but_follows_its_policies_and_deletion() {
+        let control = start(denying());
+        let mut objects = Objects::empty();
+        objects.put(policy("p", WRITE_WEB));
+        objects.put(role("r", &["p-id"]));
+        let token = Token { roles: links(&["r-id"]), ..Token::new("") };
+        let secret = put_token(&mut objects, token.clone());
+        let resolve = |objects: &Objects| control.resolve(&objects.acl, Some(&secret));
+        let first = resolve(&objects).unwrap();
+        assert!(first.allows(Resource::Service.write("web")));
+
+        objects.put(Token::new("another"));
+        assert!(Arc::ptr_eq(&first, &resolve(&objects).unwrap()));
+
+        objects.put(policy("p", ""));
+        assert!(!resolve(&objects).unwrap().allows(Resource::Service.write("web")));
+
+        objects.apply(Operation::Delete(Kind::Token, token.accessor.into()));
+        assert_error(resolve(&objects), "ACL not found");
+    }
+
+    #[test]
+    fn cache_is_emptied_beyond_its_limit() {
+        let control = start(denying());
+        let mut objects = Objects::empty();
+        objects.put(policy("p", WRITE_WEB));
+        let secret =
+            put_token(&mut objects, Token { policies: links(&["p-id"]), ..Token::new("") });
+        control.cache.write().weight = MAX_CACHED_RULES - TOKEN_WEIGHT - 1;
+
+        control.resolve(&objects.acl, Some(&secret)).unwrap();
+        assert_eq!(control.cache.read().weight, MAX_CACHED_RULES);
+
+        control.resolve(&objects.acl, None).unwrap();
+        assert_eq!(control.cache.read().by_digest.len(), 1);
+    }
+
+    #[test]
+    fn compiled_token_knows_its_links_and_the_source_of_each_rule() {
+        let identity = ServiceIdentity { name: "db".to_owned(), datacenters: Vec::new() };
+        let token =
+            Token { services: vec![identity], hash: ContentHash(vec![1]), ..Token::new("") };
+        let roles = [Role { hash: ContentHash(vec![2]), ..role("r", &[]) }];
+        let policies = [Policy { hash: ContentHash(vec![3]), ..policy("p", WRITE_WEB) }];
+
+        let permissions = start(denying()).compile(&token, &roles, &policies).unwrap();
+
+        assert_eq!(permissions.links, ["r-id", "p-id"]);
+        assert_eq!(permissions.fingerprint, [1, 2, 3]);
+        for (name, expected) in [("web", r#"policy "p""#), ("db", "template builtin/service db")] {
+            let (_, source) = permissions.deciding_rule(Resource::Service.write(name)).unwrap();
+            assert_eq!(&**source, expected);
+        }
+    }
+
+    #[test]
+    fn compiled_token_follows_the_settings() {
+        let token = Token::new("");
+        let allowing = start(Config { enabled: true, ..Config::default() });
+        assert!(allowing.compile(&token, &[], &[]).unwrap().allows(Resource::Key.write("a")));
+        assert_eq!(allowing.dry_run.take()[0].0.as_deref(), Some(token.secret.as_str()));
+
+        let strict = start(Config { enable_key_list_policy: true, ..denying() });
+        let listing = Resource::Key.access(Access::List, "a");
+        assert!(!strict.compile(&token, &[], &[]).unwrap().allows(listing));
+    }
+
+    #[test]
+    fn token_with_an_unparsable_policy_is_refused() {
+        let result = start(denying()).compile(&Token::new(""), &[], &[policy("p", "key {")]);
+        assert_error(result, r#"the token cannot be resolved: policy "p": rules:1"#);
     }
 }

@@ -177,3 +177,103 @@ fn read(path: &std::path::Path) -> io::Result<Tokens> {
     }
     Ok(tokens)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{Directory, assert_error};
+
+    fn with_agent_token(token: &str) -> Config {
+        Config { agent_token: Some(token.into()), ..Config::default() }
+    }
+
+    #[test]
+    fn each_kind_has_its_own_setting() {
+        let config = Config {
+            default_token: Some("default".into()),
+            agent_token: Some("agent".into()),
+            recovery_token: Some("agent_recovery".into()),
+            replication_token: Some("replication".into()),
+            registration_token: Some("config_file_service_registration".into()),
+            dns_token: Some("dns".into()),
+            ..Config::default()
+        };
+        let tokens = AgentTokens::load(&config, None).unwrap();
+        for &kind in TokenKind::VARIANTS {
+            assert_eq!(tokens.get(kind).as_deref(), Some(kind.to_string().as_str()));
+        }
+    }
+
+    #[test]
+    fn recovery_and_replication_do_not_fall_back_to_the_default_token() {
+        let tokens = AgentTokens::default();
+        tokens.set(TokenKind::Default, Some("default".into())).unwrap();
+        for kind in [TokenKind::Agent, TokenKind::Registration, TokenKind::Dns] {
+            assert_eq!(tokens.get(kind).as_deref(), Some("default"));
+        }
+        assert_eq!(tokens.get(TokenKind::Recovery), None);
+        assert_eq!(tokens.get(TokenKind::Replication), None);
+    }
+
+    #[test]
+    fn token_set_over_http_lasts_until_its_setting_changes() {
+        let tokens = AgentTokens::load(&with_agent_token("old"), None).unwrap();
+        tokens.set(TokenKind::Agent, Some("http".into())).unwrap();
+        let changes = tokens.subscribe();
+
+        tokens.reload(&with_agent_token("old"));
+        assert_eq!(tokens.get(TokenKind::Agent).as_deref(), Some("http"));
+        assert!(!changes.has_changed().unwrap());
+
+        tokens.reload(&with_agent_token("new"));
+        assert_eq!(tokens.get(TokenKind::Agent).as_deref(), Some("new"));
+        assert!(changes.has_changed().unwrap());
+    }
+
+    #[test]
+    fn persisted_token_overrides_the_setting_until_it_is_cleared() {
+        let directory = Directory::create();
+        let path = directory.0.join("tokens.json");
+        let start = || AgentTokens::load(&with_agent_token("setting"), Some(path.clone())).unwrap();
+        let first = start();
+        first.set(TokenKind::Agent, Some("a".into())).unwrap();
+        first.set(TokenKind::Dns, Some("d".into())).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), r#"{"agent":"a","dns":"d"}"#);
+
+        let second = start();
+        assert_eq!(second.get(TokenKind::Agent).as_deref(), Some("a"));
+        second.set(TokenKind::Agent, None).unwrap();
+        assert_eq!(start().get(TokenKind::Agent).as_deref(), Some("setting"));
+    }
+
+    #[test]
+    fn file_of_consul_may_have_earlier_names_unknown_ones_and_empty_tokens() {
+        let directory = Directory::create();
+        let path = directory.0.join("tokens.json");
+        fs::write(&path, r#"{"agent_master": "m", "default": "", "other": "o"}"#).unwrap();
+        let tokens = AgentTokens::load(&Config::default(), Some(path)).unwrap();
+        assert_eq!(tokens.get(TokenKind::Recovery).as_deref(), Some("m"));
+        assert_eq!(tokens.get(TokenKind::Default), None);
+    }
+
+    #[test]
+    fn file_may_be_missing_but_not_unreadable_or_invalid() {
+        let directory = Directory::create();
+        let path = directory.0.join("tokens.json");
+        AgentTokens::check_file(&path).unwrap();
+        assert!(AgentTokens::check_file(&directory.0).is_err());
+        fs::write(&path, r#""secret""#).unwrap();
+        let error = AgentTokens::check_file(&path).unwrap_err();
+        assert_eq!(error.to_string(), "it is not a JSON object of strings");
+    }
+
+    #[test]
+    fn token_that_cannot_be_persisted_is_not_used() {
+        let directory = Directory::create();
+        let path = directory.0.join("tokens.json");
+        let tokens = AgentTokens::load(&with_agent_token("old"), Some(path.clone())).unwrap();
+        fs::create_dir(path).unwrap();
+        assert_error(tokens.set(TokenKind::Agent, Some("new".into())), "cannot use the token file");
+        assert_eq!(tokens.get(TokenKind::Agent).as_deref(), Some("old"));
+    }
+}

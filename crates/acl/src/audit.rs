@@ -129,7 +129,10 @@ fn encode_line(event: &AuditEvent<'_>) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::fixtures::Directory;
 
     #[test]
     fn every_text_of_a_line_is_truncated() {
@@ -147,5 +150,47 @@ mod tests {
             let text = line.pointer(field).and_then(serde_json::Value::as_str);
             assert_eq!(text.map(str::len), Some(MAX_TEXT_BYTES), "{field}");
         }
+    }
+
+    #[tokio::test]
+    async fn queued_events_reach_the_file_while_the_agent_stops() {
+        let directory = Directory::create();
+        let config = FileConfig { path: directory.0.join("audit.json"), ..FileConfig::default() };
+        let tasks = Tasks::new();
+        let log = AuditLog::start(config, &Metrics::new(), &tasks).unwrap();
+        for subject in ["/v1/kv/a", "/v1/kv/b"] {
+            log.record(AuditEvent { operation: "PUT", subject, ..AuditEvent::default() }).await;
+        }
+        assert!(tasks.stop(Duration::from_secs(30)).await);
+
+        let file = directory.0.read_dir().unwrap().next().unwrap().unwrap();
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        let subject = |line| serde_json::from_str::<Value>(line).unwrap()["subject"].clone();
+        assert_eq!(text.lines().map(subject).collect::<Vec<_>>(), ["/v1/kv/a", "/v1/kv/b"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn event_is_dropped_and_counted_after_a_second_without_space() {
+        let (lines, _queue) = mpsc::channel(1);
+        let log = AuditLog { lines, dropped: Counter::default() };
+        log.record(AuditEvent::default()).await;
+        assert_eq!(log.dropped.get(), 0);
+
+        let start = clock::now();
+        log.record(AuditEvent::default()).await;
+        assert_eq!(log.dropped.get(), 1);
+        assert_eq!((clock::now() - start).as_secs(), 1);
+    }
+
+    #[test]
+    fn line_has_a_time_and_omits_what_does_not_apply() {
+        let event = AuditEvent { operation: "PUT", status: Some(403), ..AuditEvent::default() };
+        let mut line: Value = serde_json::from_slice(&encode_line(&event)).unwrap();
+        let time = line.as_object_mut().unwrap().remove("time").unwrap();
+        assert!(Utc::parse(time.as_str().unwrap()).is_some());
+        let expected = json!({
+            "accessor": null, "client": null, "operation": "PUT", "subject": "", "status": 403,
+        });
+        assert_eq!(line, expected);
     }
 }

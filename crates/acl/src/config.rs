@@ -167,3 +167,85 @@ fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
         _ => field.reject("expected one sink, with a path"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_base::document::keys::{Keys as _, Source};
+    use herald_base::document::{self, Dialect, Problem, hcl};
+
+    use super::*;
+    use crate::fixtures::assert_error;
+
+    fn read(text: &str) -> Result<Config, Problem> {
+        let node = hcl::parse("test.hcl", text).unwrap();
+        let result = document::read(node, Dialect::File, |fields| {
+            Config::read(&mut Source { fields, is_wan: false, reloadable: Vec::new() })
+        });
+        let (apply, _) = result.map_err(|mut problems| problems.remove(0))?;
+        let mut config = Config::default();
+        apply(&mut config);
+        Ok(config)
+    }
+
+    fn sink(settings: &str) -> String {
+        format!("audit {{ sink \"main\" {{\npath = \"audit.json\"\n{settings}\n}} }}")
+    }
+
+    #[test]
+    fn earlier_name_sets_only_its_own_setting() {
+        let config = read(r#"acl_token = "a""#).unwrap();
+        assert_eq!(config.default_token.as_deref(), Some("a"));
+        assert_eq!(config.agent_token, None);
+    }
+
+    #[test]
+    fn current_name_takes_precedence() {
+        let config = read("acl_ttl = \"1s\"\nacl { token_ttl = \"2s\" }").unwrap();
+        assert_eq!(config.token_ttl, Duration::from_secs(2));
+    }
+
+    #[test]
+    fn policies_take_the_values_of_consul() {
+        for (text, expected) in [
+            ("", DownPolicy::ExtendCache),
+            ("async-cache", DownPolicy::ExtendCache),
+            ("deny", DownPolicy::Deny),
+            ("allow", DownPolicy::Allow),
+        ] {
+            let config = read(&format!("acl {{ down_policy = \"{text}\" }}")).unwrap();
+            assert_eq!(config.down_policy, expected);
+        }
+        let config = read(r#"acl { default_policy = "deny" }"#).unwrap();
+        assert_eq!(config.default_policy, DefaultPolicy::Deny);
+        assert_error(read(r#"acl { default_policy = "x" }"#), "expected allow or deny");
+    }
+
+    #[test]
+    fn audit_sink_rotates_daily_and_retains_all_files_by_default() {
+        let file = read(&sink("")).unwrap().audit_file.unwrap();
+        assert_eq!(file.path.to_str(), Some("audit.json"));
+        assert_eq!(file.max_age, Duration::from_secs(86_400));
+        assert_eq!(file.max_bytes, None);
+        assert_eq!(file.max_rotated_files, None);
+    }
+
+    #[test]
+    fn audit_sink_takes_limits_for_rotation() {
+        let settings = "rotate_bytes = 1\nrotate_duration = \"5s\"\nrotate_max_files = 2";
+        let file = read(&sink(settings)).unwrap().audit_file.unwrap();
+        assert_eq!(file.max_age, Duration::from_secs(5));
+        assert_eq!(file.max_bytes, Some(1));
+        assert_eq!(file.max_rotated_files, Some(2));
+    }
+
+    #[test]
+    fn audit_log_has_one_sink_which_is_a_file_of_json() {
+        assert!(read(&sink("type = \"file\"\nformat = \"json\"")).is_ok());
+        assert!(read("audit { sink {} }").unwrap().audit_file.is_none());
+        assert_error(read(&sink(r#"type = "syslog""#)), "expected file");
+        assert_error(read(&sink(r#"mode = "0600""#)), "is not supported");
+        for sinks in [r#"sink "a" {}"#, r#"sink { a { path = "a" } b { path = "b" } }"#] {
+            assert_error(read(&format!("audit {{ {sinks} }}")), "expected one sink, with a path");
+        }
+    }
+}

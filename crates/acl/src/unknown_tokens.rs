@@ -91,6 +91,8 @@ fn put_once(digests: &mut NegativeCache<Digest>, digest: Digest) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
 
     #[test]
@@ -112,5 +114,28 @@ mod tests {
         assert!(!tokens.contains(&"0".into()));
         tokens.remove(&deleted);
         assert!(!tokens.contains(&deleted));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn token_is_forgotten_72_hours_after_its_first_deletion() {
+        let tokens = UnknownTokens::default();
+        let token = TokenSecret::from("deleted");
+        tokens.insert_deleted(&token);
+        advance(Duration::from_secs(259_199)).await;
+        tokens.insert_deleted(&token);
+        assert!(tokens.contains(&token));
+        advance(Duration::from_secs(1)).await;
+        assert!(!tokens.contains(&token));
+    }
+
+    #[test]
+    fn only_the_leader_makes_an_unknown_token_valid() {
+        let tokens = UnknownTokens::default();
+        let token = TokenSecret::from("unknown");
+        tokens.insert(&token);
+        tokens.note_accepted(&token);
+        assert!(tokens.contains(&token));
+        tokens.remove(&token);
+        assert!(!tokens.contains(&token));
     }
 }
