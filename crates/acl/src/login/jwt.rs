@@ -256,6 +256,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::assert_error;
+    use crate::login::fixtures::{Issuer, KeyServer};
 
     fn config(mut settings: Value) -> JwtConfig {
         settings["JWKSURL"] = "https://issuer.example/keys".into();
@@ -291,5 +293,190 @@ mod tests {
         ] {
             assert_eq!(method.validate_recipient(&claims), expected, "{claims}");
         }
+    }
+
+    fn trusting(issuer: &Issuer) -> JwtConfig {
+        let settings = json!({
+            "JWTValidationPubKeys": [issuer.pem()], "JWTSupportedAlgs": ["EdDSA"],
+            "ClaimMappings": {"sub": "name"},
+        });
+        JwtConfig::new(&AnyValue(settings)).unwrap()
+    }
+
+    fn fetching_from(server: &KeyServer) -> JwtConfig {
+        let settings = json!({"JWKSURL": server.url("/keys"), "JWTSupportedAlgs": ["EdDSA"]});
+        JwtConfig::new(&AnyValue(settings)).unwrap()
+    }
+
+    fn current_claims() -> Value {
+        json!({"sub": "web", "iat": clock::since_epoch().as_secs()})
+    }
+
+    #[test]
+    fn configuration_has_exactly_one_source_of_keys() {
+        let url = "https://issuer.example";
+        let pem = Issuer::generate().pem();
+        for settings in [
+            json!({"JWKSURL": "", "OIDCDiscoveryURL": url}),
+            json!({"JWTValidationPubKeys": vec![&pem; 64]}),
+        ] {
+            JwtConfig::new(&AnyValue(settings)).unwrap();
+        }
+        for settings in [
+            json!({}),
+            json!({"JWKSURL": url, "OIDCDiscoveryURL": url}),
+            json!({"JWKSURL": url, "JWTValidationPubKeys": pem}),
+            json!({"JWTValidationPubKeys": vec![&pem; 65]}),
+        ] {
+            assert_error(JwtConfig::new(&AnyValue(settings)), "exactly one of JWKSURL");
+        }
+    }
+
+    #[test]
+    fn invalid_setting_is_named() {
+        for (settings, expected) in [
+            (json!({"JWKSURL": "file:///keys"}), "expected an http or https URL"),
+            (json!({"JWTValidationPubKeys": ["x"]}), "expected a public key in PEM format"),
+            (json!({"JWTSupportedAlgs": ["HS256"]}), "expected RS, PS or ES"),
+            (json!({"ClockSkewLeeway": true}), "expected a duration"),
+            (json!({"ClockSkewLeeway": "soon"}), "ClockSkewLeeway"),
+            (json!({"BoundAudience": "a"}), "unknown field"),
+        ] {
+            assert_error(JwtConfig::new(&AnyValue(settings)), expected);
+        }
+    }
+
+    #[test]
+    fn booleans_and_empty_objects_are_converted_as_in_consul() {
+        let read = config(json!({"BoundAudiences": [true, false], "JWTSupportedAlgs": {}}));
+        assert_eq!(read.audiences, ["1", "0"]);
+        assert_eq!(read.algorithms, [Algorithm::Rs256]);
+    }
+
+    #[test]
+    fn leeway_of_zero_is_the_default_and_a_negative_one_is_none() {
+        for (written, seconds) in [
+            (json!(""), 60.0),
+            (json!(0), 60.0),
+            (json!("0s"), 60.0),
+            (json!("2m"), 120.0),
+            (json!(3_000_000_000_u64), 3.0),
+            (json!("-5s"), 0.0),
+            (json!(-1), 0.0),
+        ] {
+            let read = config(json!({"ClockSkewLeeway": written}));
+            assert!((read.clock_skew_leeway - seconds).abs() < 1e-9, "{written}");
+        }
+    }
+
+    #[test]
+    fn jwt_is_valid_between_its_times_with_a_minute_of_clock_skew() {
+        let method = config(json!({"ExpirationLeeway": "100s", "NotBeforeLeeway": "200s"}));
+        for (claims, first, last, too_early) in [
+            (json!({"nbf": 1000, "exp": 2000}), 940.0, 2060.0, "not valid yet"),
+            (json!({"nbf": 900, "iat": 1000}), 940.0, 1160.0, "not valid yet"),
+            (json!({"nbf": 1000, "iat": 900}), 940.0, 1160.0, "not valid yet"),
+            (json!({"exp": 2000}), 1740.0, 2060.0, "further away than NotBeforeLeeway"),
+        ] {
+            assert_error(method.validate_times(&claims, first - 1.0), too_early);
+            method.validate_times(&claims, first).unwrap();
+            method.validate_times(&claims, last).unwrap();
+            assert_error(method.validate_times(&claims, last + 1.0), "it has expired");
+        }
+    }
+
+    #[test]
+    fn jwt_needs_a_time_that_is_a_number() {
+        let method = config(json!({}));
+        assert_error(method.validate_times(&json!({}), 0.0), "none of the claims");
+        assert_error(method.validate_times(&json!({"exp": "1"}), 0.0), "exp is not a number");
+    }
+
+    #[test]
+    fn claims_are_mapped_by_name_or_pointer() {
+        let method = config(json!({
+            "ClaimMappings": {"a/b": "text", "/c/d": "number", "e": "flag", "f": "null", "z": "z"},
+            "ListClaimMappings": {"g": "many", "a/b": "one", "z": "none"},
+        }));
+        let claims = json!({"a/b": "x", "c": {"d": 7}, "e": true, "f": null, "g": ["y", 1]});
+        let mapped = method.map_claims(&claims).unwrap();
+        assert_eq!(json!(mapped.values), json!({"text": "x", "number": "7", "flag": "true"}));
+        assert_eq!(mapped.lists["many"].join(","), "y,1");
+        assert_eq!(mapped.lists["one"].join(","), "x");
+        assert!(mapped.lists["none"].is_empty());
+        for nested in [json!({"e": ["x"]}), json!({"g": [{}]})] {
+            assert_error(method.map_claims(&nested), "is not a string, number or boolean");
+        }
+    }
+
+    #[tokio::test]
+    async fn jwt_of_a_configured_key_yields_its_claims() {
+        let issuer = Issuer::generate();
+        let jwt = issuer.sign("", &current_claims());
+        let claims = trusting(&issuer).verify(&jwt, &KeyCache::default()).await.unwrap();
+        assert_eq!(claims.values["name"], "web");
+    }
+
+    #[tokio::test]
+    async fn each_step_of_the_verification_can_refuse_a_jwt() {
+        let issuer = Issuer::generate();
+        let cache = KeyCache::default();
+        for (jwt, expected) in [
+            ("x".repeat(65_537), "at most 65536 bytes"),
+            ("x".repeat(65_536), "it is not a signed JWT"),
+            (Issuer::generate().sign("", &current_claims()), "no known key has signed it"),
+            (issuer.sign("", &json!([])), "it is malformed"),
+            (issuer.sign("", &json!({"aud": "other"})), "is not in BoundAudiences"),
+            (issuer.sign("", &json!({"exp": 1})), "it has expired"),
+        ] {
+            assert_error(trusting(&issuer).verify(&jwt, &cache).await, expected);
+        }
+        let rsa_only = JwtConfig { algorithms: vec![Algorithm::Rs256], ..trusting(&issuer) };
+        let jwt = issuer.sign("", &current_claims());
+        assert_error(rsa_only.verify(&jwt, &cache).await, r#""EdDSA" is not in JWTSupportedAlgs"#);
+    }
+
+    #[tokio::test]
+    async fn source_is_checked_by_fetching_it() {
+        let server = KeyServer::start().await;
+        let issuer = Issuer::generate();
+        trusting(&issuer).check_source().await.unwrap();
+        assert_error(fetching_from(&server).check_source().await, "error checking JWKSURL");
+        server.publish(&[issuer.jwk("k")]);
+        fetching_from(&server).check_source().await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unknown_signature_causes_a_fetch_at_most_once_a_second() {
+        let server = KeyServer::start().await;
+        let method = fetching_from(&server);
+        let cache = KeyCache::default();
+        let issuer = Issuer::generate();
+        let jwt = issuer.sign("k", &current_claims());
+        server.publish(&[Issuer::generate().jwk("k")]);
+        assert_error(method.verify(&jwt, &cache).await, "no known key");
+
+        server.publish(&[issuer.jwk("k")]);
+        assert_error(method.verify(&jwt, &cache).await, "no known key");
+        tokio::time::advance(std::time::Duration::from_secs(1)).await;
+        method.verify(&jwt, &cache).await.unwrap();
+        assert_eq!(server.request_count(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn withdrawn_key_stops_working_after_five_minutes() {
+        let server = KeyServer::start().await;
+        let method = fetching_from(&server);
+        let cache = KeyCache::default();
+        let issuer = Issuer::generate();
+        let jwt = issuer.sign("k", &current_claims());
+        server.publish(&[issuer.jwk("k")]);
+        method.verify(&jwt, &cache).await.unwrap();
+
+        server.publish(&[Issuer::generate().jwk("new")]);
+        tokio::time::advance(std::time::Duration::from_secs(299)).await;
+        method.verify(&jwt, &cache).await.unwrap();
+        tokio::time::advance(std::time::Duration::from_secs(1)).await;
+        assert_error(method.verify(&jwt, &cache).await, "no known key");
     }
 }

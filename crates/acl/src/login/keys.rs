@@ -235,6 +235,8 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::fixtures::assert_error;
+    use crate::login::fixtures::{Issuer, KeyServer};
 
     /// Serves a key set at `/keys`, redirects `/moved` to it and any other path to `/loop`, and
     /// counts the requests.
@@ -292,5 +294,125 @@ mod tests {
         assert_eq!(target("//b.example/k").unwrap(), "https://b.example/k");
         assert_eq!(target("http://a.example/"), Err(FetchError::InsecureRedirect));
         assert_eq!(target("file:///keys"), Err(FetchError::InvalidRedirect));
+    }
+
+    fn source_at(url: &str) -> KeySource {
+        KeySource { url: parse_url(url).unwrap(), is_discovery: false, ca: String::new() }
+    }
+
+    #[tokio::test]
+    async fn failed_fetch_names_the_setting_and_the_reason() {
+        let server = KeyServer::start().await;
+        server.respond("/html", "200 OK", "<html>");
+        server.respond("/nowhere", "301 Moved Permanently", "");
+        server.publish(&[serde_json::json!({"kty": "oct"})]);
+        for (path, reason) in [
+            ("/missing", "the response has status 404"),
+            ("/html", "the response is not JSON"),
+            ("/nowhere", "a redirect does not lead to an http or https URL"),
+            ("/keys", "the response has no usable key"),
+        ] {
+            let result = source_at(&server.url(path)).fetch().await;
+            assert_error(result, &format!("error checking JWKSURL: {reason}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn discovery_follows_the_metadata_of_the_issuer() {
+        let server = KeyServer::start().await;
+        let source = KeySource { is_discovery: true, ..source_at(&server.url("/realm/")) };
+        let path = "/realm/.well-known/openid-configuration";
+        server.respond(path, "200 OK", "{}");
+        assert_error(source.fetch().await, "OIDCDiscoveryURL: the issuer's metadata has no valid");
+
+        let metadata = serde_json::json!({"jwks_uri": server.url("/keys")});
+        server.respond(path, "200 OK", &metadata.to_string());
+        server.publish(&[Issuer::generate().jwk("k")]);
+        assert_eq!(source.fetch().await.unwrap()[0].id.as_deref(), Some("k"));
+    }
+
+    #[tokio::test]
+    async fn key_set_is_cut_to_its_first_usable_keys() {
+        let server = KeyServer::start().await;
+        let mut published = vec![Issuer::generate().jwk(""); MAX_KEYS + 2];
+        published[0]["kty"] = "oct".into();
+        server.publish(&published);
+        let keys = source_at(&server.url("/keys")).fetch().await.unwrap();
+        assert_eq!(keys.len(), MAX_KEYS);
+        assert_eq!(keys[0].id, None);
+    }
+
+    #[tokio::test]
+    async fn document_has_at_most_one_mib() {
+        let server = KeyServer::start().await;
+        let source = source_at(&server.url("/large?secret"));
+        server.respond("/large?secret", "200 OK", &"x".repeat(1_048_576));
+        assert_eq!(source.fetch_keys().await.unwrap_err(), FetchError::NotJson);
+        server.respond("/large?secret", "200 OK", &"x".repeat(1_048_577));
+        let error = source.fetch_keys().await.unwrap_err();
+        assert!(matches!(error, FetchError::Request(_)), "{error}");
+        assert!(!error.to_string().contains("secret"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failure_is_retried_after_a_second_and_old_keys_outlast_one() {
+        let server = KeyServer::start().await;
+        let source = source_at(&server.url("/keys"));
+        let cache = KeyCache::default();
+        assert_error(cache.get(&source, MAX_AGE).await, "status 404");
+        server.publish(&[Issuer::generate().jwk("k")]);
+        assert_error(cache.get(&source, MAX_AGE).await, "status 404");
+
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let keys = cache.get(&source, MAX_AGE).await.unwrap();
+
+        server.respond("/keys", "503 Service Unavailable", "");
+        tokio::time::advance(MAX_AGE).await;
+        assert!(Arc::ptr_eq(&keys, &cache.get(&source, MAX_AGE).await.unwrap()));
+        assert_eq!(server.request_count(), 3);
+    }
+
+    #[tokio::test]
+    async fn concurrent_logins_share_one_fetch() {
+        let server = KeyServer::start().await;
+        server.publish(&[Issuer::generate().jwk("k")]);
+        let source = source_at(&server.url("/keys"));
+        let cache = KeyCache::default();
+        let (first, second) =
+            tokio::join!(cache.get(&source, MAX_AGE), cache.get(&source, MAX_AGE));
+        assert!(Arc::ptr_eq(&first.unwrap(), &second.unwrap()));
+        assert_eq!(server.request_count(), 1);
+    }
+
+    #[tokio::test]
+    async fn cache_is_emptied_beyond_its_limit() {
+        let server = KeyServer::start().await;
+        let numbered = |number: usize| source_at(&server.url(&format!("/{number}")));
+        let cache = KeyCache::default();
+        for number in 0..MAX_CACHED_SOURCES {
+            let fetched = Fetched { keys: Ok(Vec::new().into()), attempted_at: None };
+            cache.0.lock().insert(numbered(number), Arc::new(Mutex::new(fetched)));
+        }
+        for expected in [MAX_CACHED_SOURCES + 1, 1] {
+            assert!(cache.get(&numbered(MAX_CACHED_SOURCES), MAX_AGE).await.is_err());
+            assert_eq!(cache.0.lock().len(), expected);
+        }
+    }
+
+    #[test]
+    fn key_is_tried_unless_both_sides_have_different_ids() {
+        let issuer = Issuer::generate();
+        for (id, id_in_jwt, expected) in [
+            (Some("a"), "a", true),
+            (Some("a"), "", true),
+            (None, "a", true),
+            (Some("a"), "b", false),
+        ] {
+            let public = PublicKey::from_pem(&issuer.pem()).unwrap();
+            let keys = [Key { id: id.map(str::to_owned), public }];
+            let text = issuer.sign(id_in_jwt, &Value::Null);
+            let jwt = SignedJwt::parse(&text).unwrap();
+            assert_eq!(verify(&keys, &jwt, Algorithm::EdDsa).is_some(), expected, "{id:?}");
+        }
     }
 }

@@ -4,6 +4,8 @@
 //! `signature` has the algorithms, and `weak` reads the values of the configuration.
 //! [`bind`] then applies the auth method's binding rules to those claims.
 
+#[cfg(test)]
+mod fixtures;
 mod jwt;
 mod keys;
 mod signature;
@@ -169,4 +171,128 @@ fn interpolate(
         rest = after;
     }
     Ok(name + rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::fixtures::{Objects, assert_error, auth_method, links, policy, read, role};
+
+    fn claims() -> Claims {
+        Claims {
+            values: [("name".to_owned(), "web".to_owned())].into(),
+            lists: [("groups".to_owned(), vec!["ops".into()])].into(),
+        }
+    }
+
+    /// Stores the auth method `m` with these binding rules, whose IDs are their positions.
+    fn with_rules(rules: &[Value]) -> Objects {
+        let mut objects = Objects::empty();
+        objects.put(auth_method("m"));
+        for (position, body) in rules.iter().enumerate() {
+            let id = position.to_string();
+            objects.put(BindingRule { id, auth_method: "M".to_owned(), ..read(body) });
+        }
+        objects
+    }
+
+    fn rule(bind_type: &str, name: &str) -> Value {
+        json!({"BindType": bind_type, "BindName": name})
+    }
+
+    #[test]
+    fn each_variable_is_replaced_with_its_claim() {
+        let name = interpolate("F", "a-${value.name}-${ value.name }$}", &claims().values);
+        assert_eq!(name.unwrap(), "a-web-web$}");
+    }
+
+    #[test]
+    fn value_of_a_claim_is_not_interpolated_again() {
+        let values = [("name".to_owned(), "${value.name}".to_owned())].into();
+        assert_eq!(interpolate("F", "${value.name}", &values).unwrap(), "${value.name}");
+    }
+
+    #[test]
+    fn rule_must_bind_a_valid_name() {
+        for (body, expected) in [
+            (rule("token", "a"), r#"BindType is "token", expected service"#),
+            (rule("service", "${value.name"), "BindName has an unclosed ${"),
+            (rule("service", "${list.groups}"), "which is not a mapped claim"),
+            (rule("service", "Web"), "builtin/service has an invalid name"),
+            (rule("node", ""), "builtin/node has an invalid name"),
+            (rule("role", ""), "no BindName is set"),
+            (rule("policy", ""), "no BindName is set"),
+            (rule("templated-policy", "x"), "no templated policy is named"),
+            (rule("templated-policy", "builtin/node"), "builtin/node has an invalid name"),
+        ] {
+            assert_error(bound_name(&read(&body), &claims().values), expected);
+        }
+    }
+
+    #[test]
+    fn login_gets_what_each_rule_binds() {
+        let mut templated = rule("templated-policy", "builtin/node");
+        templated["BindVars"] = json!({"Name": "${value.name}-2"});
+        let mut objects = with_rules(&[
+            rule("service", "${value.name}"),
+            rule("node", "${value.name}-1"),
+            rule("role", "Ops"),
+            rule("policy", "${value.name}"),
+            rule("policy", "missing"),
+            rule("templated-policy", "builtin/dns"),
+            templated,
+        ]);
+        objects.put(role("ops", &[]));
+        objects.put(policy("web", ""));
+
+        let token = bind(&objects.acl, &auth_method("m"), &claims(), "dc1").unwrap();
+
+        assert_eq!(json!(token.services), json!([{"ServiceName": "web"}]));
+        assert_eq!(json!(token.nodes), json!([{"NodeName": "web-1", "Datacenter": "dc1"}]));
+        assert_eq!(token.roles, links(&["ops-id"]));
+        assert_eq!(token.policies, links(&["web-id"]));
+        assert_eq!(token.templated[0].template, "builtin/dns");
+        assert_eq!(token.templated[0].variables, None);
+        assert_eq!(json!(token.templated[1].variables), json!({"Name": "web-2"}));
+    }
+
+    #[test]
+    fn selector_decides_whether_a_rule_applies() {
+        let objects = with_rules(&[
+            json!({"BindType": "service", "BindName": "a", "Selector": "ops in list.groups"}),
+            json!({"BindType": "service", "BindName": "b", "Selector": "value.name == db"}),
+        ]);
+        let token = bind(&objects.acl, &auth_method("m"), &claims(), "dc1").unwrap();
+        assert_eq!(json!(token.services), json!([{"ServiceName": "a"}]));
+    }
+
+    #[test]
+    fn method_determines_locality_and_lifetime() {
+        let objects = with_rules(&[rule("service", "web")]);
+        let local = bind(&objects.acl, &auth_method("m"), &claims(), "dc1").unwrap();
+        assert_eq!(local.auth_method, "m");
+        assert!(local.is_local);
+        assert_eq!(local.expires, None);
+
+        let method = read(&json!({"Name": "m", "TokenLocality": "global", "MaxTokenTTL": "1m"}));
+        let global = bind(&objects.acl, &method, &claims(), "dc1").unwrap();
+        assert!(!global.is_local);
+        assert_eq!(global.expires.unwrap().timestamp().0, global.created.timestamp().0 + 60_000);
+    }
+
+    #[test]
+    fn login_that_would_get_nothing_is_refused_with_the_reason() {
+        let objects = with_rules(&[rule("role", "a"), rule("policy", "b")]);
+        let log_in = |method| bind(&objects.acl, &auth_method(method), &claims(), "dc1");
+        assert_error(log_in("m"), r#"role "a" does not exist, policy "b" does not exist"#);
+        assert_error(log_in("other"), "no binding rule matches its claims");
+    }
+
+    #[test]
+    fn one_invalid_name_refuses_the_whole_login() {
+        let objects = with_rules(&[rule("service", "web"), rule("service", "${value.other}")]);
+        assert_error(bind(&objects.acl, &auth_method("m"), &claims(), "dc1"), "binding rule 1: ");
+    }
 }

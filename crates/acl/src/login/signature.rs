@@ -181,6 +181,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::login::fixtures::{Issuer, public_key_pem};
 
     fn encode(bytes: &[u8]) -> String {
         BASE64URL_NOPAD.encode(bytes)
@@ -248,5 +249,75 @@ mod tests {
         assert!(parses(json!({"alg": "RS256"})));
         assert!(!parses(json!({"alg": "RS256", "crit": ["b64"]})));
         assert!(!parses(json!([])));
+    }
+
+    #[test]
+    fn eddsa_is_verified_with_a_pem_or_a_jwk() {
+        let issuer = Issuer::generate();
+        let text = issuer.sign("k", &json!({}));
+        let jwt = SignedJwt::parse(&text).unwrap();
+        for key in [PublicKey::from_pem(&issuer.pem()), PublicKey::from_jwk(&issuer.jwk("k"))] {
+            assert_eq!(jwt.verify(Algorithm::EdDsa, &key.unwrap()), Some(&b"{}"[..]));
+        }
+        let other = PublicKey::from_pem(&Issuer::generate().pem()).unwrap();
+        assert_eq!(jwt.verify(Algorithm::EdDsa, &other), None);
+    }
+
+    /// ring cannot generate RSA keys, so this derives a public key from the signature s = 2^688: with
+    /// the exponent 3 and the modulus s^3 - m, it is valid for the padded hash m.
+    #[test]
+    fn rs256_is_verified_with_a_pem_or_a_jwk() {
+        const DIGEST_INFO: &[u8] =
+            b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
+        const BEFORE_MODULUS: &[u8] = b"\x30\x82\x01\x22\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\
+            \x01\x01\x01\x05\x00\x03\x82\x01\x0f\x00\x30\x82\x01\x0a\x02\x82\x01\x03\x00";
+        // The SHA-256 of this message is odd, as the modulus must be.
+        let message = b"abc";
+        let hash = digest(&ring::digest::SHA256, message);
+        let padded = [&[0, 1][..], &[0xff; 204], &[0], DIGEST_INFO, hash.as_ref()].concat();
+        let mut modulus: Vec<u8> = padded.iter().map(|byte| !byte).collect();
+        modulus[257] += 1;
+        let mut signed = [0; 258];
+        signed[171] = 1;
+
+        let pem = public_key_pem(&[BEFORE_MODULUS, &modulus[..], &[2, 1, 3]].concat());
+        let with_zero = [&[0][..], &modulus[..]].concat();
+        let jwk = json!({"kty": "RSA", "n": encode(&with_zero), "e": encode(&[0, 3])});
+        for key in [PublicKey::from_pem(&pem).unwrap(), PublicKey::from_jwk(&jwk).unwrap()] {
+            assert!(key.verifies(Algorithm::Rs256, message, &signed));
+            assert!(!key.verifies(Algorithm::Rs256, b"abd", &signed));
+            for algorithm in [Algorithm::Rs384, Algorithm::Ps256, Algorithm::Es256] {
+                assert!(!key.verifies(algorithm, message, &signed), "{algorithm:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn type_of_a_pem_key_is_that_of_its_algorithm_identifier() {
+        let elliptic = b"\x30\x0f\x30\x09\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x03\x02\x00\x04";
+        let key = PublicKey::from_pem(&public_key_pem(elliptic));
+        assert!(matches!(key, Some(PublicKey::Ecdsa(_))));
+        let x25519 = b"\x30\x0b\x30\x05\x06\x03\x2b\x65\x6e\x03\x02\x00\x04";
+        assert!(PublicKey::from_pem(&public_key_pem(x25519)).is_none());
+        assert!(PublicKey::from_pem("no key").is_none());
+    }
+
+    #[test]
+    fn jwk_must_be_complete_and_on_a_curve_for_signatures() {
+        for jwk in [
+            json!({"kty": "OKP", "crv": "X25519", "x": "AAAA"}),
+            json!({"kty": "EC", "x": "AAAA"}),
+            json!({"kty": "RSA", "n": "!", "e": "AQAB"}),
+        ] {
+            assert!(PublicKey::from_jwk(&jwk).is_none(), "{jwk}");
+        }
+    }
+
+    #[test]
+    fn jwt_has_three_parts_which_may_be_padded() {
+        let signed = message(&json!({"alg": "RS256", "kid": ""}));
+        assert_eq!(SignedJwt::parse(&format!("{signed}.AA==")).unwrap().key_id, None);
+        assert!(SignedJwt::parse(&signed).is_none());
+        assert!(SignedJwt::parse(&format!("{signed}.AA.AA")).is_none());
     }
 }
