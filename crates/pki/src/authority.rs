@@ -216,3 +216,106 @@ pub(crate) fn read_pem<T: PemObject>(kind: &str, path: &Path) -> Result<T, PkiEr
 pub fn generate_key() -> Result<rcgen::KeyPair, rcgen::Error> {
     rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
+
+#[cfg(test)]
+mod tests {
+    use x509_parser::extensions::GeneralName;
+
+    use super::*;
+    use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse};
+
+    fn read_pair(certificate: &str, key: &str) -> Result<Authority, PkiError> {
+        let agent = Agent::empty();
+        Authority::read(&agent.write("ca.pem", certificate), &agent.write("key.pem", key))
+    }
+
+    #[test]
+    fn authority_signs_with_each_type_of_key() {
+        for algorithm in
+            [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519]
+        {
+            let key = KeyPair::generate_for(algorithm).unwrap();
+            let params = ca_params(None, None);
+            let ca = params.self_signed(&key).unwrap();
+            let authority = read_pair(&ca.pem(), &key.serialize_pem()).unwrap();
+            assert_eq!(authority.expiry(), params.not_after.unix_timestamp());
+            assert_eq!(authority.issuer.key().der_bytes(), key.public_key_raw());
+
+            let issued = authority.sign(&common_params("a", None), &generate_key().unwrap());
+            assert_signed_by(issued.unwrap().der(), ca.der());
+        }
+    }
+
+    #[test]
+    fn authority_must_be_a_current_ca_with_its_own_key() {
+        let key = generate_key().unwrap();
+        let own = key_pem(&key).unwrap();
+        let other = key_pem(&generate_key().unwrap()).unwrap();
+        let signed = |params: CertificateParams| params.self_signed(&key).unwrap().pem();
+        let ca = signed(ca_params(None, None));
+        for (certificate, private_key, expected) in [
+            (String::new(), &own, "ca.pem contains no certificate in PEM format"),
+            (pem("CERTIFICATE", b"x"), &own, "ca.pem contains an invalid certificate"),
+            (signed(common_params("a", None)), &own, "ca.pem is not the certificate of a CA"),
+            (signed(ca_params(None, Some(Duration::ZERO))), &own, "ca.pem has expired"),
+            (ca.clone(), &ca, "key.pem contains no key in PEM format"),
+            (ca.clone(), &pem("PRIVATE KEY", b"x"), "key.pem is not "),
+            (ca.clone(), &other, "key.pem does not belong to the certificate"),
+        ] {
+            assert_error(read_pair(&certificate, private_key), expected);
+        }
+    }
+
+    #[test]
+    fn certificate_is_valid_from_five_minutes_ago_for_its_lifetime() {
+        let before = clock::since_epoch().as_secs().cast_signed();
+        let params = common_params("a", Some(Duration::from_secs(1_000)));
+        let after = clock::since_epoch().as_secs().cast_signed();
+        assert!((before..=after).contains(&(params.not_before.unix_timestamp() + 300)));
+        assert!((before..=after).contains(&(params.not_after.unix_timestamp() - 1_000)));
+    }
+
+    #[test]
+    fn certificate_without_a_lifetime_suits_any_clock() {
+        let params = common_params("a", None);
+        assert_eq!([params.not_before.year(), params.not_after.year()], [1975, 4096]);
+    }
+
+    #[test]
+    fn ca_has_a_unique_name_unless_one_is_given() {
+        let name =
+            |given: Option<&str>| ca_params(given.map(str::to_owned), None).distinguished_name;
+        assert_ne!(name(None), name(None));
+        assert_eq!(name(Some("a")), common_params("a", None).distinguished_name);
+    }
+
+    #[test]
+    fn agent_certificate_has_the_name_of_its_role_and_serves_only_clients() {
+        let params = agent_params("n1", "client.dc1.consul.", None).unwrap();
+        let signed = params.self_signed(&generate_key().unwrap()).unwrap();
+        let certificate = parse(signed.der());
+        assert_eq!(certificate.subject().to_string(), "CN=node n1");
+        let names = certificate.subject_alternative_name().unwrap().unwrap();
+        assert_eq!(names.value.general_names, [GeneralName::DNSName("client.dc1.consul")]);
+        assert_eq!(params.extended_key_usages, [ExtendedKeyUsagePurpose::ClientAuth]);
+        assert!(!certificate.is_ca());
+    }
+
+    #[test]
+    fn only_a_p256_key_is_written_as_an_ec_private_key() {
+        let text = key_pem(&generate_key().unwrap()).unwrap();
+        let der = PrivateKeyDer::from_pem_slice(text.as_bytes()).unwrap();
+        assert!(matches!(der, PrivateKeyDer::Sec1(_)));
+        assert!(load_key(&der).is_some());
+        let larger = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+        assert!(key_pem(&larger).is_err());
+    }
+
+    #[test]
+    fn pem_has_lines_of_64_characters() {
+        let der = CertificateDer::from(vec![7; 49]);
+        let text = certificate_pem(&der);
+        assert_eq!(text.lines().map(str::len).collect::<Vec<_>>(), [27, 64, 4, 25]);
+        assert_eq!(certificates(&text), [der]);
+    }
+}

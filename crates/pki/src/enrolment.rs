@@ -281,3 +281,226 @@ async fn receive<T: DeserializeOwned>(
     // The parser's error is left out, because it can quote a secret.
     serde_json::from_slice(&line).map_err(|_| io::Error::other("invalid enrolment message"))
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_base::clock;
+    use herald_base::tls::TlsConfig;
+    use tokio::io::duplex;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse};
+
+    const SERVER_NAME: &str = "server.dc1.consul";
+
+    /// Lets a token act as the node whose name it is.
+    struct OwnName;
+
+    impl Permit for OwnName {
+        fn check<'a>(
+            &'a self,
+            token: Option<&'a str>,
+            node: &'a NodeName,
+        ) -> BoxFuture<'a, Result<(), String>> {
+            let verdict = if token == Some(node.as_str()) { Ok(()) } else { Err("denied".into()) };
+            Box::pin(std::future::ready(verdict))
+        }
+    }
+
+    /// A server that has created a cluster and its own certificate.
+    struct Server {
+        agent: Agent,
+        tls: Tls,
+    }
+
+    impl Server {
+        fn create() -> Self {
+            let agent = Agent::first_server();
+            agent.store.issue_own_certificate("s1", SERVER_NAME).unwrap();
+            let config = TlsConfig {
+                cert_file: Some(agent.store.identity_file()),
+                key_file: Some(agent.store.identity_file()),
+                ca_file: Some(agent.store.ca_file()),
+                ..TlsConfig::default()
+            };
+            Self { tls: Tls::load(&config, SERVER_NAME).unwrap(), agent }
+        }
+
+        fn proof(&self, role: Role, generation: u32) -> Credential {
+            Credential::Proof(self.agent.store.root_key().unwrap().proof(role, generation))
+        }
+
+        fn issuer(&self) -> Issuer {
+            Issuer {
+                store: Some(self.agent.store.clone()),
+                delegation: Some(Delegation { tls: self.tls.clone(), permit: Box::new(OwnName) }),
+                ..idle_issuer()
+            }
+        }
+
+        /// Enrols a new agent over loopback, and returns its files.
+        async fn admit(&self, node: &str, credential: Credential) -> Result<Agent, EnrolError> {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let address = listener.local_addr()?;
+            let serve = async {
+                let (mut plain, peer) = listener.accept().await.unwrap();
+                assert_eq!(plain.read_u8().await.unwrap(), protocol::ENROLMENT);
+                let mut secure = self.tls.for_enrolment().accept(plain).await.unwrap();
+                assert_eq!(secure.read_u8().await.unwrap(), protocol::ENROLMENT);
+                let handler = self.issuer().into_handler();
+                handler.serve(Box::new(secure), peer).await;
+                std::future::pending::<()>().await;
+            };
+            let config = TlsConfig {
+                ca_file: Some(self.agent.store.ca_file()),
+                verify_server_hostname: true,
+                ..TlsConfig::default()
+            };
+            let tls = Tls::load(&config, SERVER_NAME).unwrap();
+            let agent = Agent::empty();
+            tokio::select! {
+                () = serve => unreachable!(),
+                result = enrol(address, &tls, node, credential, agent.store.clone()) => result?,
+            }
+            Ok(agent)
+        }
+    }
+
+    /// Returns an issuer that accepts neither join secrets nor tokens.
+    fn idle_issuer() -> Issuer {
+        Issuer { client_name: "client.dc1.consul".to_owned(), store: None, delegation: None }
+    }
+
+    fn token(secret: &str) -> Credential {
+        Credential::Token(Some(secret.to_owned()))
+    }
+
+    fn keyless_request(credential: Credential) -> Request {
+        Request { node: "n1".to_owned(), public_key: String::new(), credential }
+    }
+
+    #[tokio::test]
+    async fn client_secret_gets_a_client_certificate_and_not_the_ca_key() {
+        let server = Server::create();
+        let client = server.admit("n1", server.proof(Role::Client, 0)).await.unwrap();
+
+        let chain = certificates(&client.read("agent.pem"));
+        assert_signed_by(&chain[0], &certificates(&server.agent.read("ca.pem"))[0]);
+        let certificate = parse(&chain[0]);
+        let names = certificate.subject_alternative_name().unwrap().unwrap();
+        let expected = x509_parser::extensions::GeneralName::DNSName("client.dc1.consul");
+        assert_eq!(names.value.general_names, [expected]);
+        assert!(!client.store.ca_key_file().exists());
+    }
+
+    #[tokio::test]
+    async fn server_secret_gets_the_ca_key_and_may_be_ahead_of_the_server() {
+        let server = Server::create();
+        let joined = server.admit("s2", server.proof(Role::Server, 3)).await.unwrap();
+        assert_eq!(joined.read("ca-key.pem"), server.agent.read("ca-key.pem"));
+        assert_eq!(joined.store.generation().unwrap(), 3);
+    }
+
+    #[tokio::test]
+    async fn rotated_or_foreign_secret_is_refused_for_good() {
+        let server = Server::create();
+        server.agent.store.advance_to(1).unwrap();
+        for (credential, expected) in [
+            (server.proof(Role::Server, 0), "the join secret has been rotated"),
+            (Server::create().proof(Role::Server, 1), "the join secret is not valid"),
+        ] {
+            let result = server.admit("s2", credential).await;
+            assert!(matches!(result, Err(EnrolError::Refused(_))), "{expected}");
+            assert_error(result, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn token_gets_a_certificate_for_30_days_that_the_server_has_signed() {
+        let server = Server::create();
+        let client = server.admit("n1", token("n1")).await.unwrap();
+
+        let chain = certificates(&client.read("agent.pem"));
+        assert_eq!(chain[1..], certificates(&server.agent.read("agent.pem"))[..]);
+        assert_signed_by(&chain[0], &chain[1]);
+        let validity = parse(&chain[0]).validity().clone();
+        let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+        assert_eq!(seconds, 30 * 86_400 + 300);
+    }
+
+    #[tokio::test]
+    async fn token_needs_permission_for_a_valid_node_name() {
+        let server = Server::create();
+        for (node, credential, expected) in [
+            ("n1", token("n2"), "denied"),
+            ("n1", Credential::Token(None), "denied"),
+            ("", token(""), "the node name is not valid"),
+        ] {
+            let result = server.admit(node, credential).await;
+            assert!(matches!(result, Err(EnrolError::Failed(_))), "{expected}");
+            assert_error(result, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn no_secret_is_accepted_without_the_generation() {
+        let server = Server::create();
+        std::fs::remove_file(server.agent.store.ca_file().with_file_name("generation")).unwrap();
+        assert_error(server.admit("s2", server.proof(Role::Server, 0)).await, "cannot read");
+    }
+
+    #[test]
+    fn server_says_what_it_lacks_for_a_credential() {
+        let proof = crate::RootKey::derive(b"one").proof(Role::Client, 0);
+        let tls = Tls::load(&TlsConfig::default(), SERVER_NAME).unwrap();
+        let delegation = Some(Delegation { tls, permit: Box::new(OwnName) });
+        for (issuer, credential, expected) in [
+            (idle_issuer(), Credential::Proof(proof), "the server has no join secret"),
+            (idle_issuer(), token("n1"), "the server does not set auto_encrypt.allow_tls"),
+            (
+                Issuer { delegation, ..idle_issuer() },
+                token("n1"),
+                "the server has no certificate yet",
+            ),
+        ] {
+            let response = issuer.issue(&keyless_request(credential)).unwrap();
+            assert!(
+                matches!(response, Response::Failed(reason) if reason == expected),
+                "{expected}"
+            );
+        }
+    }
+
+    #[test]
+    fn client_needs_a_public_key() {
+        let server = Server::create();
+        let request = keyless_request(server.proof(Role::Client, 0));
+        assert_error(server.issuer().issue(&request), "cannot create a certificate");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_peer_is_dropped_after_five_seconds() {
+        let (_client, connection) = duplex(64);
+        let handler = idle_issuer().into_handler();
+        let start = clock::now();
+        handler.serve(Box::new(connection), SocketAddr::from(([127, 0, 0, 1], 1))).await;
+        assert_eq!((clock::now() - start).as_secs(), 5);
+    }
+
+    #[tokio::test]
+    async fn message_is_limited_in_size_and_never_quoted() {
+        for (max_bytes, expected) in [(8, "secret"), (7, "invalid enrolment message")] {
+            let (mut sender, mut receiver) = duplex(64);
+            send(&mut sender, &"secret").await.unwrap();
+            drop(sender);
+            let result = receive::<String>(&mut receiver, max_bytes).await;
+            assert_eq!(result.unwrap_or_else(|error| error.to_string()), expected);
+        }
+    }
+
+    #[test]
+    fn debug_output_hides_a_token() {
+        assert!(!format!("{:?}", token("secret")).contains("secret"));
+    }
+}

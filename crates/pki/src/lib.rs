@@ -28,6 +28,8 @@ pub mod agent_ca;
 mod authority;
 pub mod enrolment;
 mod error;
+#[cfg(test)]
+mod fixtures;
 mod secret;
 mod store;
 

@@ -207,4 +207,19 @@ mod tests {
         }
         assert!(!format!("{secret:?}").contains(&secret.proof.mac));
     }
+
+    #[test]
+    fn gossip_key_depends_on_the_ca_key_alone() {
+        let gossip_key = |ca_key: &[u8]| RootKey::derive(ca_key).gossip_key();
+        assert_eq!(gossip_key(b"one"), gossip_key(b"one"));
+        assert_ne!(gossip_key(b"one"), gossip_key(b"other"));
+    }
+
+    #[test]
+    fn malformed_announcement_is_ignored() {
+        let root = RootKey::derive(b"one");
+        for text in ["", "3", "3.", "3.!", "x.AAAA", &RootKey::derive(b"other").announce(3)] {
+            assert_eq!(root.read_announcement(text), None, "{text}");
+        }
+    }
 }

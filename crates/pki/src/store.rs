@@ -233,3 +233,135 @@ impl Store {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{Agent, assert_error, assert_signed_by, certificates, parse};
+
+    fn secret(server: &Agent, role: Role) -> JoinSecret {
+        server.read(&format!("{role}.secret")).trim_end().parse().unwrap()
+    }
+
+    #[test]
+    fn only_the_owner_can_read_the_files() {
+        let server = Agent::first_server();
+        let store = &server.store;
+        store.write_secrets().unwrap();
+        assert_eq!(store.directory.metadata().unwrap().mode() & 0o777, 0o700);
+        let mut names = Vec::new();
+        for entry in store.directory.read_dir().unwrap().map(Result::unwrap) {
+            assert_eq!(entry.metadata().unwrap().mode() & 0o777, 0o600);
+            names.push(entry.file_name());
+        }
+        names.sort();
+        assert_eq!(names, ["ca-key.pem", "ca.pem", "client.secret", "generation", "server.secret"]);
+    }
+
+    #[test]
+    fn failed_write_leaves_no_temporary_file() {
+        let agent = Agent::empty();
+        let store = &agent.store;
+        fs::create_dir_all(store.ca_file()).unwrap();
+        assert_error(store.write(&store.ca_file(), "text"), "cannot write");
+        assert_eq!(store.directory.read_dir().unwrap().count(), 1);
+    }
+
+    #[test]
+    fn server_has_joined_with_the_ca_and_its_key_and_a_client_with_a_certificate() {
+        let joined =
+            |store: &Store| [Role::Server, Role::Client].map(|role| store.has_joined(role));
+        let agent = Agent::empty();
+        let store = &agent.store;
+        assert_eq!(joined(store), [false, false]);
+        store.create_authority().unwrap();
+        assert_eq!(joined(store), [true, false]);
+        store.issue_own_certificate("n1", "server.dc1.consul").unwrap();
+        fs::remove_file(store.ca_key_file()).unwrap();
+        assert_eq!(joined(store), [false, true]);
+    }
+
+    #[test]
+    fn own_certificate_is_signed_by_the_ca_for_both_ends_of_a_connection() {
+        let server = Agent::first_server();
+        server.store.issue_own_certificate("n1", "server.dc1.consul").unwrap();
+        let chain = certificates(&server.read("agent.pem"));
+        assert_signed_by(&chain[0], &server.store.ca_certificate().unwrap());
+        let certificate = parse(&chain[0]);
+        let usage = certificate.extended_key_usage().unwrap().unwrap().value;
+        assert!(usage.server_auth && usage.client_auth);
+    }
+
+    #[test]
+    fn ca_is_adopted_only_with_its_own_key() {
+        let [origin, other] = [Agent::first_server(), Agent::first_server()];
+        let agent = Agent::empty();
+        let ca_file = origin.store.ca_file();
+        let result = agent.store.adopt_authority(&ca_file, &other.store.ca_key_file());
+        assert_error(result, "does not belong to the certificate");
+        assert!(!agent.store.directory.exists());
+
+        agent.store.adopt_authority(&ca_file, &origin.store.ca_key_file()).unwrap();
+        assert_eq!(agent.store.ca_certificate().unwrap(), origin.store.ca_certificate().unwrap());
+        assert_eq!(agent.read("ca-key.pem"), origin.read("ca-key.pem"));
+        assert_eq!(agent.store.generation().unwrap(), 0);
+    }
+
+    #[test]
+    fn agent_trusts_the_secrets_of_one_cluster_only() {
+        let [own, foreign] = [Agent::first_server(), Agent::first_server()].map(|server| {
+            server.store.write_secrets().unwrap();
+            secret(&server, Role::Client)
+        });
+        let agent = Agent::empty();
+        agent.store.trust(&own).unwrap();
+        agent.store.trust(&own).unwrap();
+        assert_error(agent.store.trust(&foreign), "belongs to another cluster");
+        assert_eq!(agent.store.ca_certificate().unwrap(), own.authority);
+    }
+
+    #[test]
+    fn generation_only_advances_and_the_secrets_follow_it() {
+        let server = Agent::first_server();
+        let root = server.store.root_key().unwrap();
+        for (announced, expected) in [(0, 0), (2, 2), (1, 2)] {
+            server.store.advance_to(announced).unwrap();
+            assert_eq!(server.store.generation().unwrap(), expected);
+            for role in [Role::Client, Role::Server] {
+                assert_eq!(secret(&server, role).proof, root.proof(role, expected));
+            }
+        }
+    }
+
+    #[test]
+    fn missing_or_invalid_generation_is_an_error() {
+        assert_error(Agent::empty().store.generation(), "cannot read");
+        let server = Agent::first_server();
+        fs::write(server.store.generation_file(), "-1").unwrap();
+        assert_error(server.store.generation(), "generation does not contain a number");
+    }
+
+    #[test]
+    fn secrets_carry_the_saved_primary_gossip_key_or_else_the_derived_one() {
+        let server = Agent::first_server();
+        server.write("keyring", "invalid");
+        server.store.write_secrets().unwrap();
+        let derived = server.store.root_key().unwrap().gossip_key();
+        assert_eq!(secret(&server, Role::Client).gossip_key, derived);
+
+        let keys: [[u8; 32]; 2] = rand::random();
+        let encoded = keys.map(|key| data_encoding::BASE64.encode(&key));
+        server.write("keyring", &serde_json::to_string(&encoded).unwrap());
+        server.store.write_secrets().unwrap();
+        assert_eq!(secret(&server, Role::Client).gossip_key.as_bytes(), &keys[0][..]);
+    }
+
+    #[test]
+    fn https_certificate_is_saved_with_its_key_and_beside_its_roots() {
+        let agent = Agent::empty();
+        let key = crate::generate_key().unwrap();
+        agent.store.save_https("chain\n", &key, "roots\n").unwrap();
+        assert_eq!(agent.read("https.pem"), format!("chain\n{}", key_pem(&key).unwrap()));
+        assert_eq!(agent.read("https-ca.pem"), "roots\n");
+    }
+}

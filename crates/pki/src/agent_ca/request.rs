@@ -147,3 +147,64 @@ fn is_reserved(name: &str, domain: &str) -> bool {
     let domain = domain.trim_matches('.').to_ascii_lowercase();
     name.ends_with(&domain) && name.split('.').any(|label| label == "server")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::assert_error;
+    use crate::generate_key;
+
+    fn request_for(addresses: &[IpAddr]) -> String {
+        create_request(&"n1".parse().unwrap(), &[], addresses, &generate_key().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn request_has_at_most_16_kib() {
+        let pem = request_for(&[]);
+        let padded = |length: usize| format!("{pem}{}", "\n".repeat(length - pem.len()));
+        assert!(SigningRequest::parse(&padded(16_384)).is_ok());
+        let error = SigningRequest::parse(&padded(16_385)).err();
+        assert_eq!(error, Some(RequestError::TooLarge(16_385)));
+    }
+
+    #[test]
+    fn request_must_be_well_formed_and_signed_by_its_key() {
+        let error_of = |der: &[u8]| {
+            let body = data_encoding::BASE64.encode(der);
+            let label = "CERTIFICATE REQUEST";
+            let pem = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
+            SigningRequest::parse(&pem).err()
+        };
+        let valid = CertificateSigningRequestDer::from_pem_slice(request_for(&[]).as_bytes());
+        let mut der = valid.unwrap().to_vec();
+        assert_eq!(error_of(&der), None);
+        *der.last_mut().unwrap() ^= 1;
+        assert_eq!(error_of(&der), Some(RequestError::Key));
+        assert_eq!(error_of(b"text"), Some(RequestError::Malformed));
+        assert_eq!(SigningRequest::parse("text").err(), Some(RequestError::Malformed));
+    }
+
+    #[test]
+    fn address_is_of_ipv4_or_ipv6() {
+        let addresses = ["10.0.0.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(SigningRequest::parse(&request_for(&addresses)).unwrap().addresses, addresses);
+        assert_eq!(parse_address(&[0; 8]), Err(RequestError::Malformed));
+    }
+
+    #[test]
+    fn dns_name_must_be_ascii() {
+        let key = generate_key().unwrap();
+        let result = create_request(&"n1".parse().unwrap(), &["ä".to_owned()], &[], &key);
+        assert_error(result, "cannot create a certificate");
+    }
+
+    #[test]
+    fn name_is_reserved_with_the_label_server_in_the_domain() {
+        for name in ["", ".", "a b", "server.dc1.example", "a.Server.dc2.example."] {
+            assert!(is_reserved(name, "Example."), "{name}");
+        }
+        for name in ["localhost", "a-b_c.example", "servers.dc1.example", "server.dc1.consul"] {
+            assert!(!is_reserved(name, "Example."), "{name}");
+        }
+    }
+}

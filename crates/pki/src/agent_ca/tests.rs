@@ -4,6 +4,7 @@ use rcgen::{CertificateParams, SanType};
 use x509_parser::extensions::GeneralName;
 
 use super::*;
+use crate::fixtures::{Agent, assert_signed_by, certificates};
 
 const REALM: Realm<'static> =
     Realm { trust_domain: "trust.consul", datacenter: "dc1", dns_domain: "consul." };
@@ -102,4 +103,66 @@ fn chain_has_no_intermediate_that_expires_before_the_certificate() {
 
     assert!(!chain.contains(intermediates[0].trim_end()));
     assert!(chain.contains(intermediates[1].trim_end()));
+}
+
+#[test]
+fn summary_has_the_identifiers_and_the_validity() {
+    let mut params = ca_params(None, None);
+    params.serial_number = Some(vec![0x0a, 0x1b].into());
+    params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![1, 0xff]);
+    params.not_before = rcgen::date_time_ymd(1969, 1, 1);
+    params.not_after = rcgen::date_time_ymd(1970, 1, 2);
+    let certificate = params.self_signed(&generate_key().unwrap()).unwrap();
+
+    let expected = Summary {
+        fingerprint: colon_hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, certificate.der()).as_ref()),
+        serial_number: "0a:1b".to_owned(),
+        key_id: "01:ff".to_owned(),
+        not_before: Timestamp(0),
+        not_after: Timestamp(86_400_000),
+    };
+    assert_eq!(Summary::of(&certificate.pem()), Some(expected));
+    assert_eq!(Summary::of("text"), None);
+}
+
+#[test]
+fn root_lasts_ten_years_and_what_it_signs_30_days() {
+    let days = |pem: &str| {
+        let summary = Summary::of(pem).unwrap();
+        (summary.not_after.0 - summary.not_before.0) / 86_400_000
+    };
+    let root = NewRoot::create().unwrap();
+    let signer = Signer::load(&root.certificate, &[], &root.key).unwrap();
+    let node = "a-b.c_d".parse().unwrap();
+    let pem = create_request(&node, &[], &[], &generate_key().unwrap()).unwrap();
+
+    let issued = signer.sign(SigningRequest::parse(&pem).unwrap(), REALM).unwrap();
+
+    assert_eq!(days(&root.certificate), 3_650);
+    assert_eq!(days(&issued.chain), 30);
+    assert_eq!(issued.spiffe_id, "spiffe://trust.consul/agent/client/dc/dc1/id/a-b.c_d");
+    assert_signed_by(&certificates(&issued.chain)[0], &certificates(&root.certificate)[0]);
+}
+
+#[test]
+fn signer_needs_a_key_identifier() {
+    let key = generate_key().unwrap();
+    let mut params = ca_params(None, None);
+    params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(Vec::new());
+    let root = params.self_signed(&key).unwrap().pem();
+    assert!(Signer::load(&root, &[], &key_pem(&key).unwrap()).is_none());
+}
+
+#[test]
+fn joined_pem_texts_each_end_with_one_newline() {
+    assert_eq!(join_pem(["a", "b\n", "c\n\n"]), "a\nb\nc\n");
+}
+
+#[test]
+fn configured_roots_are_those_of_the_ca_file() {
+    let server = Agent::first_server();
+    let ca_file = Some(server.store.ca_file());
+    let config = herald_base::tls::TlsConfig { ca_file, ..Default::default() };
+    let roots = configured_roots(&Tls::load(&config, "server.dc1.consul").unwrap());
+    assert_eq!(certificates(&roots.concat()), certificates(&server.read("ca.pem")));
 }
