@@ -1,0 +1,26 @@
+//! Fuzzes the rules of a policy: their parser, their printer and the suggestions of a dry run.
+
+#![no_main]
+
+use herald_acl::object::{Policy, Token};
+use herald_acl::rule::{self, Rule};
+use herald_acl::{Access, AccessControl, suggest_rules};
+
+libfuzzer_sys::fuzz_target!(|text: &str| {
+    let Ok(parsed) = rule::parse(text) else {
+        return;
+    };
+    let mut rules = parsed.rules;
+    assert_eq!(rule::parse(&print(&rules)).unwrap().rules, rules);
+
+    rules.retain(|rule| rule.access != Access::Deny);
+    let policy = Policy { rules: Some(print(&suggest_rules(&rules))), ..Policy::default() };
+    let permissions = AccessControl::default().compile(&Token::default(), &[], &[policy]).unwrap();
+    for rule in &rules {
+        assert!(permissions.grants(rule.permission()), "{rule}");
+    }
+});
+
+fn print(rules: &[Rule]) -> String {
+    rules.iter().map(|rule| format!("{rule}\n")).collect()
+}
