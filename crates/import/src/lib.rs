@@ -67,3 +67,6 @@ pub fn convert_for_restore(contents: &Contents) -> Result<State, ArchiveError> {
     tracing::info!("the snapshot is Consul's, with {imported}");
     Ok(imported.state)
 }
+
+#[cfg(test)]
+mod tests;
