@@ -1,9 +1,14 @@
 //! Tests that read files in Consul's formats. `files` and `records` build those.
 
+mod auth_methods;
 mod bolt;
+mod commands;
+mod connect_ca;
 mod files;
+mod left_out;
 mod log;
 mod records;
+mod rows;
 mod server;
 
 #[track_caller]
