@@ -1,9 +1,11 @@
 //! Tests that read files in Consul's formats. `files` and `records` build those.
 
+mod agent;
 mod auth_methods;
 mod bolt;
 mod commands;
 mod connect_ca;
+mod directory;
 mod files;
 mod left_out;
 mod log;
