@@ -75,3 +75,166 @@ fn unusable_archive_is_rejected_with_the_reason() {
         assert!(error(&bytes).contains(reason), "{reason}: {}", error(&bytes));
     }
 }
+
+/// Fails every read and write.
+struct Broken;
+
+impl Read for Broken {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::Error::other("the disk is broken"))
+    }
+}
+
+impl Write for Broken {
+    fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+        Err(io::Error::other("the disk is broken"))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn check_in_pieces(bytes: &[u8]) -> io::Result<()> {
+    let mut check = CompletenessCheck::default();
+    for piece in bytes.chunks(64) {
+        check.update(piece)?;
+    }
+    check.finish()
+}
+
+#[test]
+fn meta_file_describes_the_state() {
+    let mut bytes = Vec::new();
+    let meta = write(&State::default(), 3, &mut bytes).unwrap();
+    assert_eq!(read(&*bytes, 1_000).unwrap().meta, meta);
+    assert!(meta.id.starts_with(&format!("3-{}-", meta.index)), "{}", meta.id);
+    assert_eq!(meta.version, 1);
+    assert_eq!(meta.release, env!("CARGO_PKG_VERSION"));
+}
+
+#[test]
+fn meta_file_of_consul_is_read() {
+    let json = br#"{"Version": 1, "ID": "2-47-9", "Index": 47, "Term": 2, "Peers": "", "Size": 1}"#;
+    let bytes = archive(&[(STATE, b"x"), (META, json)], true);
+    let id = "2-47-9".to_owned();
+    let expected = Meta { id, size: 1, index: 47, term: 2, version: 1, ..Meta::default() };
+    assert_eq!(read(&*bytes, 1_000).unwrap().meta, expected);
+}
+
+#[test]
+fn files_have_consuls_names_and_are_private() {
+    let bytes = saved();
+    let mut tar = tar::Archive::new(GzDecoder::new(&*bytes));
+    let mut names = Vec::new();
+    for entry in tar.entries().unwrap() {
+        let header = entry.unwrap().header().clone();
+        assert_eq!(header.mode().unwrap(), 0o600);
+        names.push(header.path().unwrap().display().to_string());
+    }
+    assert_eq!(names, ["meta.json", "state.bin", "SHA256SUMS"]);
+}
+
+#[test]
+fn state_of_any_size_up_to_the_limit_is_read() {
+    for size in [0, 1, 511, 512, 513, 1_000] {
+        let state = vec![7; size];
+        let bytes = archive(&[(META, b"{}"), (STATE, &state)], true);
+        assert_eq!(read(&*bytes, 1_000).unwrap().state, state);
+    }
+}
+
+#[test]
+fn meta_file_has_at_most_one_mebibyte() {
+    let mut json = b"{}".to_vec();
+    json.resize(1_048_576, b' ');
+    read(&*archive(&[(META, &json), (STATE, b"")], true), 0).unwrap();
+    json.push(b' ');
+    let result = read(&*archive(&[(META, &json)], false), MAX_STATE_BYTES);
+    assert!(matches!(result, Err(ArchiveError::TooLarge(META, 1_048_577, 1_048_576))));
+}
+
+#[test]
+fn missing_file_is_named() {
+    for (present, missing) in [(META, STATE), (STATE, META)] {
+        let bytes = archive(&[(present, b"{}")], true);
+        assert!(error(&bytes).ends_with(&format!("file missing for {missing:?}")));
+    }
+}
+
+#[test]
+fn state_must_match_the_checksum_under_its_own_name() {
+    let sum = HEXLOWER.encode(digest(&SHA256, b"{}").as_ref());
+    let sums = format!("{sum}  {META}\n");
+    let bytes = archive(&[(META, b"{}"), (STATE, b"{}"), (SUMS, sums.as_bytes())], false);
+    assert!(error(&bytes).ends_with(r#"hash check failed for "state.bin""#));
+}
+
+#[test]
+fn meta_file_must_be_json() {
+    let bytes = archive(&[(META, b"text"), (STATE, b"")], true);
+    assert!(matches!(read(&*bytes, 1_000), Err(ArchiveError::Read(_))));
+}
+
+#[test]
+fn latest_format_is_decoded_and_the_next_is_not() {
+    let mut contents = read(&*saved(), 1_000).unwrap();
+    contents.meta.format = LATEST_KIND;
+    contents.decode().unwrap();
+    contents.meta.format += 1;
+    assert!(matches!(contents.decode(), Err(ArchiveError::Newer(..))));
+}
+
+#[test]
+fn first_read_may_return_a_single_byte() {
+    let bytes = saved();
+    let (first, rest) = bytes.split_at(1);
+    assert_eq!(read(first.chain(rest), 1_000).unwrap().meta.term, 3);
+}
+
+#[test]
+fn early_end_is_reported_in_consuls_words() {
+    let cut = ArchiveError::from(io::Error::from(io::ErrorKind::UnexpectedEof));
+    assert_eq!(cut.to_string(), "failed to read snapshot file: unexpected EOF");
+}
+
+#[test]
+fn errors_of_the_input_and_the_output_are_returned() {
+    let reading = read(Broken, 1_000).unwrap_err();
+    assert_eq!(reading.to_string(), "failed to read snapshot file: the disk is broken");
+    let writing = write(&State::default(), 3, Broken).unwrap_err();
+    assert_eq!(writing.to_string(), "the disk is broken");
+}
+
+#[test]
+fn checks_of_the_compression_accept_only_a_complete_archive() {
+    let bytes = saved();
+    check_in_pieces(&bytes).unwrap();
+    verify_compression(&*bytes).unwrap();
+    let mut wrong_checksum = bytes.clone();
+    // RFC 1952 §2.3: a stream ends with its CRC-32 and its length.
+    wrong_checksum[bytes.len() - 8] ^= 1;
+    let damaged: [&[u8]; 5] = [
+        b"",
+        b"this is not a gzip stream",
+        &bytes[..bytes.len() / 2],
+        &bytes[..bytes.len() - 1],
+        &wrong_checksum,
+    ];
+    for input in damaged {
+        assert!(check_in_pieces(input).is_err(), "{} bytes", input.len());
+        assert!(verify_compression(input).is_err(), "{} bytes", input.len());
+    }
+}
+
+#[tokio::test]
+async fn work_runs_on_a_thread_of_its_own() {
+    let work = spawn(|| std::thread::current().name().map(str::to_owned)).unwrap();
+    assert_eq!(work.await.unwrap().as_deref(), Some("herald-archive"));
+}
+
+#[tokio::test]
+async fn work_that_panics_is_an_error() {
+    let result: io::Result<()> = spawn(|| panic!("the work fails")).unwrap().await;
+    assert!(result.is_err());
+}
