@@ -1,5 +1,7 @@
 //! Fixtures and properties that several fuzz targets share.
 
+pub mod consul;
+
 use std::sync::LazyLock;
 
 use herald_store::catalog::{Operation, Registration};
