@@ -15,6 +15,10 @@
 //! - A packet that is not answered continues unchanged.
 
 #[cfg(feature = "bpf")]
+mod dependencies;
+#[cfg(feature = "bpf")]
+mod frequent;
+#[cfg(feature = "bpf")]
 mod maps;
 #[cfg(feature = "bpf")]
 mod table;

@@ -105,22 +105,33 @@ fn describe(mut error: &dyn Error) -> String {
     }
 }
 
+/// Returns the IP addresses of all interfaces.
+pub(crate) fn host_addresses() -> Vec<IpAddr> {
+    let mut ips = Vec::new();
+    for address in getifaddrs().into_iter().flatten().filter_map(|interface| interface.address) {
+        if let Some(ipv4) = address.as_sockaddr_in() {
+            ips.push(IpAddr::from(ipv4.ip()));
+        } else if let Some(ipv6) = address.as_sockaddr_in6() {
+            ips.push(IpAddr::from(ipv6.ip()));
+        }
+    }
+    ips
+}
+
 /// Returns the keys for the DNS server at `addresses`. A wildcard stands for the host's own addresses,
 /// since a packet on its way to another host must not be answered.
-pub(crate) fn listeners(addresses: &[SocketAddr]) -> Vec<Listener> {
+pub(crate) fn listeners(
+    addresses: &[SocketAddr],
+    host_addresses: impl Fn() -> Vec<IpAddr>,
+) -> Vec<Listener> {
     let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
     let mut keys = Vec::new();
     for address in addresses {
         let mut ips = vec![address.ip()];
         if address.ip().is_unspecified() {
-            let own = getifaddrs().into_iter().flatten().filter_map(|it| it.address);
-            let own = own.filter_map(|it| {
-                it.as_sockaddr_in()
-                    .map(|it| IpAddr::from(it.ip()))
-                    .or_else(|| Some(it.as_sockaddr_in6()?.ip().into()))
-            });
             // `::` covers IPv4 too, unless that has an address of its own.
-            ips = own.filter(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4).collect();
+            ips = host_addresses();
+            ips.retain(|ip| ip.is_ipv4() == address.is_ipv4() || !has_ipv4);
         }
         for ip in ips {
             let mapped = match ip {

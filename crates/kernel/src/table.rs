@@ -1,6 +1,5 @@
 //! Keeps the kernel's table filled with the current answers to the frequent questions.
 
-use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,17 +17,16 @@ use herald_dns::{Handle, Responder, Sources};
 use herald_store::catalog::index::AnswerCopies;
 
 use crate::StartError;
-use crate::maps::{Answers, Listener, ORDERS, Program, QUERY_TYPES, Query, Question, listeners};
+use crate::dependencies::DependencyIndex;
+use crate::frequent::FrequentQuestions;
+use crate::maps::{
+    Answers, Listener, ORDERS, Program, QUERY_TYPES, Query, Question, host_addresses, listeners,
+};
 
 /// The interval at which the answers are renewed, in new orders.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the kernel uses an answer that is not renewed.
 const LIFETIME: Duration = Duration::from_millis(900);
-/// Queries per interval from which a question is answered in the kernel. Rarer ones are not worth the
-/// renewals.
-const MIN_QUERIES: u32 = 4;
-/// Intervals without a query after which a question is dropped.
-const MAX_IDLE_INTERVALS: u32 = 8;
 
 metrics! {
     struct KernelMetrics {
@@ -43,9 +41,7 @@ struct Table(Mutex<Entries>);
 
 struct Entries {
     answers: maps::HashMap<MapData, Question, Answers>,
-    dependencies: HashMap<Question, Dependencies>,
-    /// The reverse of `dependencies`.
-    by_name: HashMap<Box<[u8]>, HashSet<Question>>,
+    dependencies: DependencyIndex,
 }
 
 /// The thread that renews the table.
@@ -59,8 +55,7 @@ struct Refresher {
     answered: PerCpuArray<MapData, u64>,
     /// The answers of each query type that the metrics have counted.
     counted: [u64; QUERY_TYPES.len()],
-    /// The frequent questions, each with the intervals since it was last asked.
-    frequent: HashMap<Question, u32>,
+    frequent: FrequentQuestions,
     metrics: KernelMetrics,
 }
 
@@ -72,8 +67,7 @@ pub(crate) fn start(
     tasks: &Tasks,
 ) -> Result<(), StartError> {
     let program = Program::attach(interfaces)?;
-    let entries =
-        Entries { answers: program.answers, dependencies: HashMap::new(), by_name: HashMap::new() };
+    let entries = Entries { answers: program.answers, dependencies: DependencyIndex::default() };
     let table = Arc::new(Table(Mutex::new(entries)));
     for copies in [&sources.catalog.dns().copies, &sources.freshness.copies] {
         copies.get_or_init(|| Arc::<Table>::clone(&table));
@@ -88,7 +82,7 @@ pub(crate) fn start(
         listeners: program.listeners,
         answered: program.answered,
         counted: [0; _],
-        frequent: HashMap::new(),
+        frequent: FrequentQuestions::default(),
         metrics: KernelMetrics::new(metrics),
     };
     let (attached, stopping) = (program.attached, tasks.stopping());
@@ -107,8 +101,7 @@ impl Refresher {
     fn refresh(&mut self) {
         self.take_demand();
         let table = Arc::clone(&self.table);
-        let questions = self.frequent.keys().copied().collect::<Vec<_>>();
-        for question in questions {
+        for question in self.frequent.questions() {
             // Lock for one question at a time, so that a write waits for microseconds.
             let mut entries = table.0.lock();
             if self.store(&question, &mut entries).is_none() {
@@ -122,14 +115,12 @@ impl Refresher {
 
     /// Updates the frequent questions from the kernel's counts, and resets those.
     fn take_demand(&mut self) {
-        self.frequent.values_mut().for_each(|idle| *idle += 1);
+        self.frequent.end_interval();
         // Changing the map restarts an iteration, so read it first.
         for (question, count) in self.demand.iter().map_while(Result::ok).collect::<Vec<_>>() {
-            if count >= MIN_QUERIES || (count > 0 && self.frequent.contains_key(&question)) {
-                self.frequent.insert(question, 0);
-            }
+            let is_frequent = self.frequent.record(&question, count);
             // A frequent question keeps its place, even if a flood of random names fills the map.
-            drop(if self.frequent.contains_key(&question) {
+            drop(if is_frequent {
                 self.demand.insert(question, 0, 0)
             } else {
                 self.demand.remove(&question)
@@ -139,8 +130,10 @@ impl Refresher {
 
     /// Computes and stores the answers to `question`. Returns `None` if the socket should answer it.
     fn store(&mut self, question: &Question, entries: &mut Entries) -> Option<()> {
-        let query =
-            Query::new(question).filter(|_| self.frequent[question] < MAX_IDLE_INTERVALS)?;
+        if !self.frequent.is_in_use(question) {
+            return None;
+        }
+        let query = Query::new(question)?;
         // This clock also advances while the machine is suspended.
         let now = Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
         let (mut answers, mut names) = (query.empty_answers(now + LIFETIME), Dependencies::new());
@@ -155,12 +148,12 @@ impl Refresher {
         names.dedup();
         // This fails if the table is full.
         entries.answers.insert(question, answers, 0).ok()?;
-        entries.set_dependencies(question, names);
+        entries.dependencies.set(question, names);
         Some(())
     }
 
     fn update_listeners(&mut self) {
-        let wanted = listeners(self.dns.addresses());
+        let wanted = listeners(self.dns.addresses(), host_addresses);
         let known: Vec<_> = self.listeners.keys().map_while(Result::ok).collect();
         for gone in known.iter().filter(|it| !wanted.contains(it)) {
             drop(self.listeners.remove(gone));
@@ -180,34 +173,18 @@ impl Refresher {
             self.dns.record_kernel_answers(query_type, added);
             self.metrics.answers.inc_by(added);
         }
-        set_count(&self.metrics.questions, self.frequent.len());
+        set_count(&self.metrics.questions, self.frequent.count());
     }
 }
 
 impl Entries {
     fn remove(&mut self, question: &Question) {
-        if self.dependencies.contains_key(question) {
-            if let Err(error) = self.answers.remove(question) {
-                tracing::error!(
-                    "cannot remove a DNS answer from the kernel, where it expires within a second: {error}"
-                );
-            }
-            self.set_dependencies(question, Dependencies::new());
-        }
-    }
-
-    /// Records the names that `question` depends on. Without names, it is forgotten.
-    fn set_dependencies(&mut self, question: &Question, names: Dependencies) {
-        for name in self.dependencies.remove(question).unwrap_or_default() {
-            if self.by_name.get_mut(&name).is_some_and(|it| it.remove(question) && it.is_empty()) {
-                self.by_name.remove(&name);
-            }
-        }
-        for name in &names {
-            self.by_name.entry(name.clone()).or_default().insert(*question);
-        }
-        if !names.is_empty() {
-            self.dependencies.insert(*question, names);
+        if self.dependencies.remove(question)
+            && let Err(error) = self.answers.remove(question)
+        {
+            tracing::error!(
+                "cannot remove a DNS answer from the kernel, where it expires within a second: {error}"
+            );
         }
     }
 }
@@ -215,12 +192,7 @@ impl Entries {
 impl AnswerCopies for Table {
     fn invalidate(&self, names: Option<&[Box<[u8]>]>, change: Box<dyn FnOnce() + '_>) {
         let mut entries = self.0.lock();
-        let outdated: Vec<Question> = match names {
-            Some(names) => {
-                names.iter().filter_map(|it| entries.by_name.get(it)).flatten().copied().collect()
-            }
-            None => entries.dependencies.keys().copied().collect(),
-        };
+        let outdated = entries.dependencies.dependents(names);
         for question in &outdated {
             entries.remove(question);
         }
