@@ -1,5 +1,5 @@
 // Answers DNS queries from a table, on the ingress of a network interface. Whatever it cannot answer
-// exactly as the socket would, it leaves untouched. maps.rs has the same layouts.
+// exactly as the socket would, it leaves untouched. layout.rs has the same layouts.
 //
 // The program includes no kernel header: the few definitions below belong to the kernel's stable ABI
 // (include/uapi/linux/bpf.h). It touches packets only through helpers and initialises every

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use herald_dns::answer::precompute::Dependencies;
 
-use crate::maps::Question;
+use crate::layout::Question;
 
 /// The names of the services and nodes from which the answers to each question were computed.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::maps::Question;
+use crate::layout::Question;
 
 /// Queries per interval from which a question is answered in the kernel. Rarer ones are not worth the
 /// renewals.

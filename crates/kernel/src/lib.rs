@@ -19,6 +19,8 @@ mod dependencies;
 #[cfg(feature = "bpf")]
 mod frequent;
 #[cfg(feature = "bpf")]
+mod layout;
+#[cfg(feature = "bpf")]
 mod maps;
 #[cfg(feature = "bpf")]
 mod table;

@@ -19,9 +19,8 @@ use herald_store::catalog::index::AnswerCopies;
 use crate::StartError;
 use crate::dependencies::DependencyIndex;
 use crate::frequent::FrequentQuestions;
-use crate::maps::{
-    Answers, Listener, ORDERS, Program, QUERY_TYPES, Query, Question, host_addresses, listeners,
-};
+use crate::layout::{Answers, Listener, ORDERS, QUERY_TYPES, Query, Question, listeners};
+use crate::maps::{Program, host_addresses};
 
 /// The interval at which the answers are renewed, in new orders.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
