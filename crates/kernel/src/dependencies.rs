@@ -50,3 +50,71 @@ impl DependencyIndex {
         names.iter().filter_map(|name| self.by_name.get(name)).flatten().copied().collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WEB: Question = [1; _];
+    const DB: Question = [2; _];
+
+    fn names(texts: &[&str]) -> Dependencies {
+        texts.iter().map(|text| Box::from(text.as_bytes())).collect()
+    }
+
+    /// Returns an index of two services that share the node `n1`.
+    fn index() -> DependencyIndex {
+        let mut index = DependencyIndex::default();
+        index.set(&WEB, names(&["web", "n1"]));
+        index.set(&DB, names(&["db", "n1"]));
+        index
+    }
+
+    fn outdated_by(index: &DependencyIndex, changed: &[&str]) -> Vec<Question> {
+        let mut questions = index.dependents(Some(&names(changed)));
+        questions.sort_unstable();
+        questions
+    }
+
+    #[test]
+    fn change_outdates_only_the_questions_that_depend_on_its_names() {
+        let index = index();
+        assert_eq!(outdated_by(&index, &["web"]), [WEB]);
+        assert_eq!(outdated_by(&index, &["n1"]), [WEB, DB]);
+        assert_eq!(outdated_by(&index, &["other", "db"]), [DB]);
+        assert!(outdated_by(&index, &[]).is_empty());
+    }
+
+    #[test]
+    fn change_of_everything_outdates_every_question() {
+        let mut questions = index().dependents(None);
+        questions.sort_unstable();
+        assert_eq!(questions, [WEB, DB]);
+    }
+
+    #[test]
+    fn renewed_answer_depends_only_on_its_new_names() {
+        let mut index = index();
+        index.set(&WEB, names(&["web", "n2"]));
+        assert_eq!(outdated_by(&index, &["n1"]), [DB]);
+        assert_eq!(outdated_by(&index, &["n2"]), [WEB]);
+        assert_eq!(outdated_by(&index, &["web"]), [WEB]);
+    }
+
+    #[test]
+    fn question_without_names_is_forgotten() {
+        let mut index = index();
+        index.set(&WEB, Dependencies::new());
+        assert_eq!(index.dependents(None), [DB]);
+    }
+
+    #[test]
+    fn removal_tells_whether_the_question_was_known_and_leaves_no_name_behind() {
+        let mut index = index();
+        assert!(index.remove(&WEB));
+        assert!(!index.remove(&WEB));
+        assert_eq!(outdated_by(&index, &["web", "n1"]), [DB]);
+        assert!(index.remove(&DB));
+        assert!(index.by_name.is_empty());
+    }
+}

@@ -51,3 +51,71 @@ impl FrequentQuestions {
         self.idle_intervals.len()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WEB: Question = [1; _];
+    const DB: Question = [2; _];
+
+    fn with_web() -> FrequentQuestions {
+        let mut frequent = FrequentQuestions::default();
+        frequent.record(&WEB, 4);
+        frequent
+    }
+
+    fn pass_idle_intervals(frequent: &mut FrequentQuestions, count: u32) {
+        for _ in 0..count {
+            frequent.end_interval();
+            assert!(frequent.record(&WEB, 0));
+        }
+    }
+
+    #[test]
+    fn question_is_admitted_from_four_queries_in_an_interval() {
+        for (queries, is_admitted) in [(0, false), (3, false), (4, true), (255, true)] {
+            let mut frequent = FrequentQuestions::default();
+            assert_eq!(frequent.record(&WEB, queries), is_admitted, "{queries}");
+            assert_eq!(frequent.is_in_use(&WEB), is_admitted, "{queries}");
+            assert_eq!(frequent.count(), usize::from(is_admitted), "{queries}");
+        }
+    }
+
+    #[test]
+    fn queries_of_different_intervals_do_not_add_up() {
+        let mut frequent = FrequentQuestions::default();
+        for _ in 0..3 {
+            frequent.end_interval();
+            assert!(!frequent.record(&WEB, 3));
+        }
+    }
+
+    #[test]
+    fn question_is_out_of_use_after_eight_idle_intervals() {
+        let mut frequent = with_web();
+        pass_idle_intervals(&mut frequent, 7);
+        assert!(frequent.is_in_use(&WEB));
+        pass_idle_intervals(&mut frequent, 1);
+        assert!(!frequent.is_in_use(&WEB));
+    }
+
+    #[test]
+    fn one_query_keeps_an_admitted_question_in_use() {
+        let mut frequent = with_web();
+        pass_idle_intervals(&mut frequent, 7);
+        frequent.end_interval();
+        assert!(frequent.record(&WEB, 1));
+        pass_idle_intervals(&mut frequent, 7);
+        assert!(frequent.is_in_use(&WEB));
+    }
+
+    #[test]
+    fn removed_question_must_be_admitted_again() {
+        let mut frequent = with_web();
+        frequent.record(&DB, 4);
+        frequent.remove(&WEB);
+        assert!(!frequent.record(&WEB, 3));
+        assert_eq!(frequent.questions(), [DB]);
+    }
+}

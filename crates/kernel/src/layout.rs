@@ -122,3 +122,191 @@ impl Query {
         Some(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use super::*;
+
+    const WEB: &[u8] = b"\x03web\x06consul\0";
+
+    /// Builds a `struct question` of the class IN, with the flag RD and without EDNS.
+    fn question(name: &[u8], query_type: u8) -> Question {
+        let mut key = [0; 128];
+        key[..name.len()].copy_from_slice(name);
+        key[120..].copy_from_slice(&[0, query_type, 0, 1, 1, 0, 0, 0]);
+        key
+    }
+
+    /// Builds a name of two labels. It has 63 bytes more than the second label, with the root label.
+    fn long_name(second_label_bytes: u8) -> Vec<u8> {
+        let mut name = Vec::new();
+        for length in [60, second_label_bytes] {
+            name.push(length);
+            name.extend(std::iter::repeat_n(b'a', length.into()));
+        }
+        name
+    }
+
+    /// Returns an answer to `query` of `bytes` in total, whose records consist of the byte 7.
+    fn answer(query: &Query, bytes: usize) -> Vec<u8> {
+        let mut message = query.message.clone();
+        message[2] = 0x85;
+        message.resize(bytes, 7);
+        message
+    }
+
+    /// Returns the keys for `addresses` as text, on a host with one address of each family.
+    fn listener_keys(addresses: &[&str]) -> Vec<String> {
+        let parsed: Vec<SocketAddr> = addresses.iter().map(|text| text.parse().unwrap()).collect();
+        let host_addresses = || vec!["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()];
+        let describe = |key: &Listener| {
+            let address = Ipv6Addr::from(<[u8; 16]>::try_from(&key[..16]).unwrap());
+            let port = u32::from_ne_bytes(key[16..20].try_into().unwrap());
+            let is_via_loopback = u32::from_ne_bytes(key[20..].try_into().unwrap());
+            format!("{address} {port} {is_via_loopback}")
+        };
+        listeners(&parsed, host_addresses).iter().map(describe).collect()
+    }
+
+    #[test]
+    fn sizes_are_those_of_the_program() {
+        let program = include_str!("answer.bpf.c");
+        for definition in [
+            format!("MAX_NAME_BYTES = {MAX_NAME_BYTES},"),
+            format!("MAX_ANSWER_BYTES = {MAX_ANSWER_BYTES},"),
+            format!("HEADER_BYTES = {HEADER_BYTES},"),
+            format!("ORDERS = {ORDERS},"),
+            format!("QUERY_TYPES = {} ", QUERY_TYPES.len()),
+        ] {
+            assert!(program.contains(&definition), "{definition}");
+        }
+        assert_eq!(size_of::<Answers>(), 8 + 4 + 4 + 16 * 2 + 16 * 512);
+    }
+
+    #[test]
+    fn address_is_answered_on_loopback_and_on_other_interfaces() {
+        assert_eq!(
+            listener_keys(&["10.0.0.9:8600"]),
+            ["::ffff:10.0.0.9 8600 0", "::ffff:10.0.0.9 8600 1"]
+        );
+    }
+
+    #[test]
+    fn loopback_address_is_answered_only_on_loopback() {
+        assert_eq!(
+            listener_keys(&["127.0.0.1:53", "[::1]:54"]),
+            ["::ffff:127.0.0.1 53 1", "::1 54 1"]
+        );
+    }
+
+    #[test]
+    fn ipv4_wildcard_stands_for_the_ipv4_addresses_of_the_host() {
+        assert_eq!(
+            listener_keys(&["0.0.0.0:53"]),
+            ["::ffff:10.0.0.1 53 0", "::ffff:10.0.0.1 53 1"]
+        );
+    }
+
+    #[test]
+    fn ipv6_wildcard_covers_ipv4_unless_that_has_an_address_of_its_own() {
+        assert_eq!(
+            listener_keys(&["[::]:53"]),
+            ["::ffff:10.0.0.1 53 0", "::ffff:10.0.0.1 53 1", "fd00::1 53 0", "fd00::1 53 1"]
+        );
+        assert_eq!(
+            listener_keys(&["[::]:53", "127.0.0.1:53"]),
+            ["fd00::1 53 0", "fd00::1 53 1", "::ffff:127.0.0.1 53 1"]
+        );
+    }
+
+    #[test]
+    fn query_has_the_flags_of_the_question_and_its_name_in_upper_case() {
+        let query = Query::new(&question(WEB, 33)).unwrap();
+        assert_eq!(query.message, b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x03WEB\x06CONSUL\0\0\x21\0\x01");
+    }
+
+    #[test]
+    fn query_with_edns_offers_the_largest_size_and_keeps_the_flag_do() {
+        let mut key = question(WEB, 1);
+        key[126..].copy_from_slice(&[1, 0x80]);
+        let query = Query::new(&key).unwrap();
+        assert_eq!(query.message[10..12], [0, 1]);
+        assert_eq!(query.message[28..], [0, 0, 41, 0xff, 0xff, 0, 0, 0x80, 0, 0, 0]);
+
+        // The OPT record of the answer is stored, unlike its question.
+        let mut answers = query.empty_answers(Duration::ZERO);
+        query.set_answer(&mut answers, 0, &query.message).unwrap();
+        assert_eq!(answers[60..71], query.message[28..]);
+    }
+
+    #[test]
+    fn only_a_aaaa_and_srv_are_answered() {
+        let is_answered = |query_type: &u8| Query::new(&question(WEB, *query_type)).is_some();
+        assert_eq!((0..=u8::MAX).filter(is_answered).collect::<Vec<_>>(), [1, 28, 33]);
+        let mut caa = question(WEB, 1);
+        caa[120] = 1;
+        assert!(Query::new(&caa).is_none());
+    }
+
+    #[test]
+    fn label_has_at_most_63_bytes() {
+        for (length, is_valid) in [(63, true), (64, false)] {
+            let mut name = vec![b'a'; usize::from(length) + 1];
+            name[0] = length;
+            assert_eq!(Query::new(&question(&name, 1)).is_some(), is_valid, "{length}");
+        }
+    }
+
+    #[test]
+    fn name_has_at_most_120_bytes() {
+        assert!(Query::new(&question(&long_name(57), 1)).is_some());
+        assert!(Query::new(&question(&long_name(58), 1)).is_none());
+    }
+
+    #[test]
+    fn name_with_a_pointer_or_a_zero_in_a_label_is_refused() {
+        assert!(Query::new(&question(b"\x03web\xc0\x0c", 1)).is_none());
+        assert!(Query::new(&question(b"\x03w\0b\0", 1)).is_none());
+    }
+
+    #[test]
+    fn empty_value_has_only_the_expiry_in_nanoseconds_and_the_position_of_the_type() {
+        for (position, query_type) in [(0_u32, 1), (1, 28), (2, 33)] {
+            let query = Query::new(&question(WEB, query_type)).unwrap();
+            let answers = query.empty_answers(Duration::new(5, 7));
+            assert_eq!(answers[..8], 5_000_000_007_u64.to_ne_bytes());
+            assert_eq!(answers[8..12], position.to_ne_bytes());
+            assert!(answers[12..].iter().all(|byte| *byte == 0));
+        }
+    }
+
+    #[test]
+    fn answer_is_stored_at_its_order_without_the_question() {
+        let query = Query::new(&question(WEB, 1)).unwrap();
+        let message = answer(&query, 28 + 5);
+        for order in [0, 3, 15] {
+            let mut answers = query.empty_answers(Duration::ZERO);
+            let mut expected = answers;
+            query.set_answer(&mut answers, order, &message).unwrap();
+
+            expected[16 + 2 * order..][..2].copy_from_slice(&17_u16.to_ne_bytes());
+            let stored = &mut expected[48 + 512 * order..];
+            stored[..12].copy_from_slice(&message[..12]);
+            stored[12..17].fill(7);
+            assert_eq!(answers, expected, "{order}");
+        }
+    }
+
+    #[test]
+    fn answer_needs_its_question_and_at_most_512_bytes() {
+        let query = Query::new(&question(WEB, 1)).unwrap();
+        for (bytes, is_stored) in [(11, false), (27, false), (28, true), (512, true), (513, false)]
+        {
+            let mut answers = query.empty_answers(Duration::ZERO);
+            let stored = query.set_answer(&mut answers, 15, &answer(&query, bytes));
+            assert_eq!(stored.is_some(), is_stored, "{bytes}");
+        }
+    }
+}

@@ -14,11 +14,11 @@
 //!   when the process ends, however it ends.
 //! - A packet that is not answered continues unchanged.
 
-#[cfg(feature = "bpf")]
+#[cfg(any(feature = "bpf", test))]
 mod dependencies;
-#[cfg(feature = "bpf")]
+#[cfg(any(feature = "bpf", test))]
 mod frequent;
-#[cfg(feature = "bpf")]
+#[cfg(any(feature = "bpf", test))]
 mod layout;
 #[cfg(feature = "bpf")]
 mod maps;
