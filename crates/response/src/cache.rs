@@ -377,3 +377,359 @@ impl<K, V> Weighter<K, (V, usize)> for BySize {
         *size as u64
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Poll, Waker};
+    use std::time::Duration;
+
+    use herald_acl::Viewer;
+    use herald_acl::object::ANONYMOUS_ID;
+    use herald_store::catalog::WatchKey;
+    use herald_store::open_server;
+    use herald_wire::decode;
+
+    use super::*;
+    use crate::encode_limiter::EncodeLimitError;
+
+    const FORM: &[u8] = b"nodes";
+
+    type Body = &'static str;
+    type Served = Result<(Arc<Body>, ReadMeta), EncodeError>;
+
+    impl Cacheable for Body {
+        fn size(&self) -> usize {
+            self.len()
+        }
+    }
+
+    /// A cache in front of an empty state, whose index is 1.
+    struct Fixture {
+        cache: ResponseCache<Body>,
+        reader: Reader,
+        limiter: EncodeLimiter,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let cache = ResponseCache::new("test", &Metrics::new());
+            Self { cache, reader: open_server().1, limiter: EncodeLimiter::default() }
+        }
+
+        fn local(&self, permissions: Permissions, needed: &[Permission<'_>]) -> Identity {
+            let rows = rows(RowSource::State(self.reader.state()), permissions);
+            let origin = Origin::Local(vec![Scope::from(WatchKey::Nodes)]);
+            Identity::new(FORM, origin, &rows, ("Nodes", &[Resource::Node], needed)).unwrap()
+        }
+
+        fn unrestricted(&self) -> Identity {
+            self.local(Permissions::unrestricted(), &[])
+        }
+
+        /// Serves a read whose own encoding would be `body`.
+        async fn serve(&self, identity: Identity, meta: ReadMeta, body: Body) -> Served {
+            self.cache.get_or_encode(Some(identity), meta, encoding(body), &self.limiter).await
+        }
+
+        async fn body(&self, identity: Identity, index: u64, body: Body) -> Body {
+            *self.serve(identity, meta_at(index), body).await.unwrap().0
+        }
+
+        fn get(&self, permissions: &Permissions, seen: Option<Index>) -> Option<Body> {
+            let found = self.cache.get(FORM, permissions, &self.reader, seen, ReadMeta::FRESH);
+            found.map(|(body, _)| *body)
+        }
+    }
+
+    fn rows(source: RowSource, permissions: Permissions) -> Rows {
+        let viewer = Viewer::new(Arc::new(permissions));
+        Rows { source, origin: None, datacenter: "dc1".parse().unwrap(), viewer }
+    }
+
+    fn encoding(body: Body) -> Encoding<Body> {
+        Encoding { estimated_rows: 1, forwarded_bytes: 0, encode: Box::new(move || Ok(body)) }
+    }
+
+    fn meta_at(index: u64) -> ReadMeta {
+        ReadMeta { index: Index(index), ..ReadMeta::FRESH }
+    }
+
+    /// Returns the permissions of a token without rules, to which everything is denied.
+    fn token(accessor: &str) -> Permissions {
+        let mut permissions = Permissions::default();
+        permissions.accessor = Some(accessor.into());
+        permissions
+    }
+
+    /// Returns a server's response in msgpack, with a number below 128 in place of the rows.
+    fn response(last_contact: u8, nodes: u8) -> Bytes {
+        [b"\x82\xabLastContact".as_slice(), &[last_contact], b"\xa5Nodes", &[nodes]].concat().into()
+    }
+
+    fn forwarded(response: Bytes, secret: &str, is_shared: bool) -> Option<Identity> {
+        let rows = rows(RowSource::Forwarded(response), Permissions::unrestricted());
+        let origin = Origin::Remote { token: Some(secret.into()), is_shared };
+        Identity::new(FORM, origin, &rows, ("Nodes", &[], &[]))
+    }
+
+    fn local_version(acl_index: u64, dry_run_period: u64) -> Version {
+        Version::Local(LocalRead {
+            scopes: Vec::new(),
+            needed: Vec::new(),
+            resources: &[],
+            dry_run_period,
+            acl_index: Index(acl_index),
+        })
+    }
+
+    /// Returns an entry at index 5.
+    fn entry(version: Version, stored_at: Instant) -> Entry<()> {
+        Entry { response: Arc::new(()), index: Index(5), is_filtered: true, version, stored_at }
+    }
+
+    fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
+        future.poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    /// Acts as a caller who has begun to encode for `slot`.
+    fn take_turn(slot: &Slot<Body>) -> Turn<'_, Body> {
+        assert!(!slot.is_encoding.swap(true, Ordering::AcqRel));
+        Turn(slot)
+    }
+
+    #[tokio::test]
+    async fn equal_reads_share_one_encoding_until_the_index_rises() {
+        let fixture = Fixture::new();
+        assert_eq!(fixture.body(fixture.unrestricted(), 1, "first").await, "first");
+        assert_eq!(fixture.body(fixture.unrestricted(), 1, "second").await, "first");
+        assert_eq!(fixture.body(fixture.unrestricted(), 2, "third").await, "third");
+        assert_eq!(fixture.cache.hits.get(), 1);
+        assert_eq!(fixture.cache.misses.get(), 2);
+    }
+
+    #[tokio::test]
+    async fn read_without_an_identity_is_encoded_every_time() {
+        let Fixture { cache, limiter, .. } = Fixture::new();
+        for body in ["first", "second"] {
+            let served = cache.get_or_encode(None, meta_at(1), encoding(body), &limiter).await;
+            assert_eq!(served.unwrap(), (Arc::new(body), meta_at(1)));
+        }
+    }
+
+    #[tokio::test]
+    async fn restricted_callers_share_a_response_only_if_they_read_alike() {
+        let fixture = Fixture::new();
+        fixture.body(fixture.unrestricted(), 1, "all").await;
+        assert_eq!(fixture.get(&token("a"), None), None);
+        assert_eq!(fixture.body(fixture.local(token("a"), &[]), 1, "none").await, "none");
+        assert_eq!(fixture.get(&token("b"), None), Some("none"));
+        assert_eq!(fixture.get(&token(ANONYMOUS_ID), None), None);
+        assert_eq!(fixture.get(&Permissions::unrestricted(), None), Some("all"));
+    }
+
+    #[tokio::test]
+    async fn lookup_checks_the_permissions_that_the_read_needs() {
+        let fixture = Fixture::new();
+        let identity = fixture.local(Permissions::unrestricted(), &[Resource::Key.write("a")]);
+        fixture.body(identity, 1, "all").await;
+        let mut read_only = Permissions::unrestricted();
+        read_only.accessor = Some("a".into());
+        assert_eq!(fixture.get(&read_only, None), None);
+        assert_eq!(fixture.get(&Permissions::unrestricted(), None), Some("all"));
+    }
+
+    #[test]
+    fn identity_keeps_the_name_and_extent_of_a_needed_permission() {
+        let needed = [Resource::Key.read("a/").for_tree()];
+        let Version::Local(read) = Fixture::new().local(token("a"), &needed).version else {
+            panic!("the read is local");
+        };
+        assert_eq!(read.needed, [(Resource::Key.read("").for_tree(), Box::from("a/"))]);
+    }
+
+    #[tokio::test]
+    async fn lookup_finds_only_a_response_that_is_newer_than_the_caller_has_seen() {
+        let fixture = Fixture::new();
+        fixture.body(fixture.unrestricted(), 1, "all").await;
+        let get = |seen| fixture.get(&Permissions::unrestricted(), Some(Index(seen)));
+        assert_eq!([0, 1, 2].map(get), [Some("all"), None, None]);
+    }
+
+    #[tokio::test]
+    async fn lookup_ignores_a_response_at_another_index_than_the_state() {
+        let fixture = Fixture::new();
+        fixture.body(fixture.unrestricted(), 2, "all").await;
+        assert_eq!(fixture.get(&Permissions::unrestricted(), None), None);
+    }
+
+    #[tokio::test]
+    async fn lookup_ignores_a_response_of_another_dry_run_period() {
+        let fixture = Fixture::new();
+        let identity = Identity { version: local_version(0, 1), ..fixture.unrestricted() };
+        fixture.body(identity, 1, "all").await;
+        assert_eq!(fixture.get(&Permissions::unrestricted(), None), None);
+    }
+
+    #[tokio::test]
+    async fn lookup_reports_the_index_of_the_response_and_the_freshness_of_the_read() {
+        let fixture = Fixture::new();
+        let stored = ReadMeta { is_filtered: true, ..ReadMeta::FRESH };
+        fixture.serve(fixture.unrestricted(), stored, "all").await.unwrap();
+        let read = ReadMeta { index: Index(9), ..ReadMeta::NEVER_CONTACTED };
+        let found =
+            fixture.cache.get(FORM, &Permissions::unrestricted(), &fixture.reader, None, read);
+        assert_eq!(found.unwrap().1, ReadMeta { is_filtered: true, ..ReadMeta::NEVER_CONTACTED });
+        assert_eq!(fixture.cache.hits.get(), 1);
+    }
+
+    #[test]
+    fn newer_local_response_serves_a_read_only_under_the_same_tokens_and_policies() {
+        let now = clock::monotonic();
+        let cached = entry(local_version(2, 0), now);
+        let answered = Some(ReadMeta { is_filtered: true, ..meta_at(5) });
+        for (index, acl_index, dry_run_period, expected) in [
+            (5, 2, 0, answered),
+            (5, 1, 0, answered),
+            (4, 2, 0, answered),
+            (4, 1, 0, None),
+            (6, 2, 0, None),
+            (5, 2, 1, None),
+        ] {
+            let answer =
+                cached.answer(&local_version(acl_index, dry_run_period), meta_at(index), now);
+            assert_eq!(answer, expected, "{index} {acl_index} {dry_run_period}");
+        }
+    }
+
+    #[test]
+    fn other_forwarded_rows_serve_a_read_only_if_they_are_newer_and_were_stored_after_it() {
+        let before = clock::monotonic();
+        let stored_at = before + Duration::from_secs(1);
+        let cached = entry(Version::Forwarded(response(0, 1), 0), stored_at);
+        let read = Version::Forwarded(response(0, 2), 0);
+        let answer = |index, read_at| cached.answer(&read, meta_at(index), read_at);
+        assert_eq!(answer(4, before), Some(ReadMeta { is_filtered: true, ..meta_at(5) }));
+        assert_eq!(answer(4, stored_at), None);
+        assert_eq!(answer(5, before), None);
+        assert_eq!(answer(6, before), None);
+        assert_eq!(cached.answer(&local_version(0, 0), meta_at(5), before), None);
+    }
+
+    #[tokio::test]
+    async fn equal_forwarded_rows_share_an_encoding_whatever_precedes_them() {
+        let fixture = Fixture::new();
+        let identity =
+            |last_contact, nodes| forwarded(response(last_contact, nodes), "a", false).unwrap();
+        fixture.body(identity(1, 7), 5, "first").await;
+        let served = fixture.serve(identity(2, 7), meta_at(6), "second").await;
+        assert_eq!(served.unwrap(), (Arc::new("first"), meta_at(6)));
+        assert_eq!(fixture.body(identity(2, 8), 5, "third").await, "third");
+    }
+
+    #[tokio::test]
+    async fn forwarded_response_is_not_shared_between_tokens() {
+        let fixture = Fixture::new();
+        for secret in ["a", "b"] {
+            let identity = forwarded(response(0, 7), secret, true).unwrap();
+            assert_eq!(fixture.body(identity, 5, secret).await, secret);
+        }
+    }
+
+    #[test]
+    fn keys_tell_the_kind_of_audience_its_name_and_the_form_apart() {
+        assert_ne!(Audience::Token("ab").key(b"c"), Audience::Token("a").key(b"bc"));
+        assert_ne!(Audience::Token("").key(FORM), Audience::Unrestricted.key(FORM));
+        assert_ne!(Audience::Unrestricted.key(b"a"), Audience::Unrestricted.key(b"b"));
+    }
+
+    #[test]
+    fn malformed_response_and_rows_of_another_origin_have_no_identity() {
+        assert!(forwarded(Bytes::from_static(b"\x81"), "a", false).is_none());
+        let rows = rows(RowSource::Forwarded(response(0, 7)), Permissions::unrestricted());
+        assert!(
+            Identity::new(FORM, Origin::Local(Vec::new()), &rows, ("Nodes", &[], &[])).is_none()
+        );
+    }
+
+    #[test]
+    fn only_an_unshared_response_counts_as_the_memory_of_its_caller() {
+        let own_bytes = |is_shared| forwarded(response(0, 7), "a", is_shared).unwrap().own_bytes;
+        assert_eq!([false, true].map(own_bytes), [response(0, 7).len(), 0]);
+    }
+
+    #[tokio::test]
+    async fn size_of_an_entry_includes_what_it_retains() {
+        let local = Fixture::new();
+        let key_bytes = local.unrestricted().key.len();
+        local.body(local.unrestricted(), 1, "body").await;
+        assert_eq!(usize::try_from(local.cache.bytes.get()), Ok(2_560 + 3 * key_bytes + 4));
+
+        let remote = Fixture::new();
+        let identity = forwarded(response(0, 7), "a", true).unwrap();
+        let expected = 2_560 + identity.key.len() + response(0, 7).len() + 4;
+        remote.body(identity, 1, "body").await;
+        assert_eq!(usize::try_from(remote.cache.bytes.get()), Ok(expected));
+        assert_eq!(SharedBytes::new(vec![0_u8; 9]).size(), 9);
+    }
+
+    #[tokio::test]
+    async fn response_that_is_larger_than_the_cache_is_not_kept() {
+        let cache = ResponseCache::with_capacity(4_096, "test", &Metrics::new());
+        let fixture = Fixture { cache, ..Fixture::new() };
+        let large: Body = "x".repeat(4_096).leak();
+        assert_eq!(fixture.body(fixture.unrestricted(), 1, large).await, large);
+        assert_eq!(fixture.get(&Permissions::unrestricted(), None), None);
+    }
+
+    #[tokio::test]
+    async fn failed_encoding_is_not_cached() {
+        let fixture = Fixture::new();
+        let error = decode::<u64>(&[]).unwrap_err();
+        let failing = Encoding { encode: Box::new(move || Err(error)), ..encoding("") };
+        let identity = Some(fixture.unrestricted());
+        let failed = fixture.cache.get_or_encode(identity, meta_at(1), failing, &fixture.limiter);
+        assert!(matches!(failed.await, Err(EncodeError::Decode(_))));
+        assert_eq!(fixture.body(fixture.unrestricted(), 1, "next").await, "next");
+    }
+
+    #[tokio::test]
+    async fn waiting_callers_share_the_encoding_of_the_one_that_takes_over() {
+        let fixture = Fixture::new();
+        let slot = fixture.cache.slot(&fixture.unrestricted().key);
+        let cancelled = take_turn(&slot);
+        let mut first = pin!(fixture.body(fixture.unrestricted(), 1, "first"));
+        let mut second = pin!(fixture.body(fixture.unrestricted(), 1, "second"));
+        assert!(poll_once(first.as_mut()).is_pending());
+        assert!(poll_once(second.as_mut()).is_pending());
+        drop(cancelled);
+        assert_eq!(poll_once(first), Poll::Ready("first"));
+        assert_eq!(poll_once(second), Poll::Ready("first"));
+    }
+
+    #[tokio::test]
+    async fn caller_encodes_alongside_after_waiting_for_three_others() {
+        let fixture = Fixture::new();
+        let slot = fixture.cache.slot(&fixture.unrestricted().key);
+        let mut caller = pin!(fixture.body(fixture.unrestricted(), 1, "own"));
+        for _ in 0..3 {
+            let _other = take_turn(&slot);
+            assert!(poll_once(caller.as_mut()).is_pending());
+        }
+        let _other = take_turn(&slot);
+        assert_eq!(poll_once(caller), Poll::Ready("own"));
+        assert_eq!(fixture.get(&Permissions::unrestricted(), None), None);
+    }
+
+    #[tokio::test]
+    async fn caller_does_not_wait_with_a_response_that_exceeds_the_backlog() {
+        let fixture = Fixture::new();
+        let reserve_half = || fixture.limiter.reserve(usize::MAX).unwrap();
+        let _full = [reserve_half(), reserve_half()];
+        let identity = Identity { own_bytes: 1 << 20, ..fixture.unrestricted() };
+        let slot = fixture.cache.slot(&identity.key);
+        let _other = take_turn(&slot);
+        let served = poll_once(pin!(fixture.serve(identity, meta_at(1), "own")));
+        assert!(matches!(served, Poll::Ready(Err(EncodeError::Limit(EncodeLimitError::Busy)))));
+    }
+}

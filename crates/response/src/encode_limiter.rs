@@ -141,4 +141,26 @@ mod tests {
         let limiter = EncodeLimiter::new(0);
         assert_eq!(limiter.run(|| ()).await.unwrap_err(), EncodeLimitError::Busy);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn up_to_200_rows_need_no_permit() {
+        let limiter = EncodeLimiter::new(0);
+        assert_eq!(limiter.run_sized(200, || 7).await, Ok(7));
+        assert_eq!(limiter.run_sized(201, || 7).await, Err(EncodeLimitError::Busy));
+    }
+
+    #[test]
+    fn backlog_counts_the_bytes_above_200_typical_rows_up_to_128_mebibytes() {
+        let limiter = EncodeLimiter::default();
+        for (bytes, counted) in [(200_000, 0), (200_001, 1), (usize::MAX, 128 << 20)] {
+            assert_eq!(limiter.reserve(bytes).unwrap().units(), counted, "{bytes}");
+        }
+    }
+
+    #[tokio::test]
+    async fn closed_limiter_reports_that_the_agent_is_stopping() {
+        let limiter = EncodeLimiter::default();
+        limiter.permits.close();
+        assert_eq!(limiter.run(|| 7).await, Err(EncodeLimitError::Stopping));
+    }
 }

@@ -121,3 +121,129 @@ impl ForwardedResponses {
         (by_read.len(), sizes.sum())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns a read whose request has two bytes.
+    fn read(number: u16) -> CachedRead {
+        let request = number.to_be_bytes().to_vec();
+        CachedRead { method: "Catalog.ListNodes", request, token: None, is_polled: false }
+    }
+
+    fn response(index: u64, bytes: usize) -> CachedResponse {
+        CachedResponse {
+            body: vec![0; bytes].into(),
+            index: Index(index),
+            current_at: clock::now(),
+        }
+    }
+
+    #[test]
+    fn subscriber_gets_the_current_response_and_later_ones() {
+        let responses = ForwardedResponses::default();
+        assert!(responses.subscribe(&read(1)).is_none());
+        responses.put(&Arc::new(read(1)), response(5, 0));
+        let subscriber = responses.subscribe(&read(1)).unwrap();
+        assert_eq!(subscriber.borrow().index, Index(5));
+        responses.put(&Arc::new(read(1)), response(6, 0));
+        assert!(subscriber.has_changed().unwrap());
+        assert_eq!(subscriber.borrow().index, Index(6));
+    }
+
+    #[test]
+    fn removal_ends_the_subscriptions() {
+        let responses = ForwardedResponses::default();
+        responses.put(&Arc::new(read(1)), response(5, 0));
+        let subscriber = responses.subscribe(&read(1)).unwrap();
+        responses.remove(&read(1));
+        assert!(subscriber.has_changed().is_err());
+        assert!(responses.subscribe(&read(1)).is_none());
+    }
+
+    #[test]
+    fn response_is_not_shared_with_another_token() {
+        let responses = ForwardedResponses::default();
+        responses.put(&Arc::new(read(1)), response(5, 0));
+        let with_token = CachedRead { token: Some("secret".into()), ..read(1) };
+        assert!(responses.subscribe(&with_token).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn response_is_current_for_three_seconds_after_a_contact() {
+        let responses = ForwardedResponses::default();
+        let cached = response(5, 0);
+        advance(60 * SECOND).await;
+        assert_eq!(responses.age(&read(1), &cached), 60 * SECOND);
+        responses.record_contact(SECOND);
+        advance(2 * SECOND).await;
+        assert_eq!(responses.age(&read(1), &cached), Duration::ZERO);
+        advance(Duration::from_millis(1)).await;
+        assert_eq!(responses.age(&read(1), &cached), Duration::from_millis(3_001));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn response_that_is_newer_than_the_last_contact_has_its_own_age() {
+        let responses = ForwardedResponses::default();
+        responses.record_contact(Duration::ZERO);
+        advance(10 * SECOND).await;
+        let cached = response(5, 0);
+        advance(SECOND).await;
+        assert_eq!(responses.age(&read(1), &cached), SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn polled_response_ages_despite_contact() {
+        let responses = ForwardedResponses::default();
+        let cached = response(5, 0);
+        advance(2 * SECOND).await;
+        responses.record_contact(Duration::ZERO);
+        let polled = CachedRead { is_polled: true, ..read(1) };
+        assert_eq!(responses.age(&polled, &cached), 2 * SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lagging_server_does_not_move_the_last_contact_back() {
+        let responses = ForwardedResponses::default();
+        let cached = response(5, 0);
+        advance(60 * SECOND).await;
+        responses.record_contact(Duration::ZERO);
+        responses.record_contact(30 * SECOND);
+        responses.record_contact(Duration::MAX);
+        assert_eq!(responses.age(&read(1), &cached), Duration::ZERO);
+    }
+
+    #[test]
+    fn cache_holds_500_responses() {
+        for (count, has_capacity, is_full) in
+            [(499, true, false), (500, false, false), (501, false, true)]
+        {
+            let responses = ForwardedResponses::default();
+            for number in 0..count {
+                responses.put(&Arc::new(read(number)), response(1, 0));
+            }
+            assert_eq!(responses.has_capacity(), has_capacity, "{count}");
+            assert_eq!(responses.is_full(), is_full, "{count}");
+        }
+    }
+
+    #[test]
+    fn cache_has_capacity_below_32_mebibytes_and_is_full_above_64() {
+        for (bytes, has_capacity, is_full) in [
+            ((32 << 20) - 1, true, false),
+            (32 << 20, false, false),
+            (64 << 20, false, false),
+            ((64 << 20) + 1, false, true),
+        ] {
+            let responses = ForwardedResponses::default();
+            responses.put(&Arc::new(read(1)), response(1, bytes - 2));
+            assert_eq!(responses.has_capacity(), has_capacity, "{bytes}");
+            assert_eq!(responses.is_full(), is_full, "{bytes}");
+        }
+    }
+}

@@ -63,3 +63,44 @@ impl From<ReadMeta> for QueryMeta<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_of_a_server_is_at_least_one() {
+        for (sent, expected) in [(0, 1), (1, 1), (2, 2)] {
+            let meta = ReadMeta::from(QueryMeta { index: sent, ..QueryMeta::default() });
+            assert_eq!(meta.index, Index(expected));
+        }
+    }
+
+    #[test]
+    fn negative_last_contact_counts_as_zero() {
+        let meta = ReadMeta::from(QueryMeta { last_contact: -1, ..QueryMeta::default() });
+        assert_eq!(meta.last_contact, Duration::ZERO);
+    }
+
+    #[test]
+    fn metadata_is_passed_on_without_the_mark_of_filtering() {
+        let received = QueryMeta {
+            index: 7,
+            known_leader: true,
+            last_contact: 1_500,
+            is_filtered: true,
+            ..QueryMeta::default()
+        };
+        let meta = ReadMeta::from(received.clone());
+        assert_eq!(meta.last_contact, Duration::from_nanos(1_500));
+        assert!(meta.is_filtered);
+        assert_eq!(QueryMeta::from(meta), QueryMeta { is_filtered: false, ..received });
+    }
+
+    #[test]
+    fn last_contact_is_capped_at_the_longest_duration_of_go() {
+        let beyond = ReadMeta { last_contact: Duration::MAX, ..ReadMeta::FRESH };
+        assert_eq!(QueryMeta::from(beyond).last_contact, i64::MAX);
+        assert_eq!(QueryMeta::from(ReadMeta::NEVER_CONTACTED).last_contact, i64::MAX);
+    }
+}

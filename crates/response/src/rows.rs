@@ -76,3 +76,34 @@ impl<T: Send + 'static> Encoding<T> {
         Ok(limiter.run_sized(self.estimated_rows, self.encode).await??)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn forwarded_response_counts_towards_the_backlog_while_it_is_encoded() {
+        let limiter = EncodeLimiter::default();
+        let _first_half = limiter.reserve(usize::MAX).unwrap();
+        let observer = limiter.clone();
+        let has_space = move || Ok(observer.reserve(usize::MAX).is_ok());
+        let encoding = Encoding {
+            estimated_rows: 1,
+            forwarded_bytes: usize::MAX,
+            encode: Box::new(has_space),
+        };
+        let was_admitted = encoding.run(&limiter).await.unwrap();
+        assert!(!was_admitted);
+        assert!(limiter.reserve(usize::MAX).is_ok());
+    }
+
+    #[tokio::test]
+    async fn full_backlog_refuses_a_large_forwarded_response() {
+        let limiter = EncodeLimiter::default();
+        let _full = [limiter.reserve(usize::MAX).unwrap(), limiter.reserve(usize::MAX).unwrap()];
+        let encoding =
+            Encoding { estimated_rows: 1, forwarded_bytes: 1 << 20, encode: Box::new(|| Ok(())) };
+        let error = encoding.run(&limiter).await.unwrap_err();
+        assert!(matches!(error, EncodeError::Limit(EncodeLimitError::Busy)));
+    }
+}
