@@ -70,8 +70,6 @@ pub(crate) fn frame(message: &impl Message, out: &mut Vec<u8>) {
 
 /// Reads the only message of a request.
 pub(crate) async fn read_request<T: Message + Default>(mut body: RecvStream) -> Result<T, Status> {
-    let invalid =
-        |reason: &str| Status::new(Code::InvalidArgument, format!("the request {reason}"));
     let read = async {
         let mut bytes = Vec::new();
         while let Some(data) = body.data().await.transpose()? {
@@ -88,10 +86,19 @@ pub(crate) async fn read_request<T: Message + Default>(mut body: RecvStream) -> 
     let bytes = tokio::time::timeout(REQUEST_TIMEOUT, read)
         .await
         .map_err(|_| invalid("did not arrive in time"))??;
-    match bytes.split_at_checked(PREFIX_BYTES) {
+    unframe(&bytes)
+}
+
+/// Decodes a request's body, which is one message with its prefix.
+pub(crate) fn unframe<T: Message + Default>(body: &[u8]) -> Result<T, Status> {
+    match body.split_at_checked(PREFIX_BYTES) {
         Some(([0, ..], message)) => T::decode(message).map_err(|_| invalid("is malformed")),
         _ => Err(invalid("is compressed or incomplete")),
     }
+}
+
+fn invalid(reason: &str) -> Status {
+    Status::new(Code::InvalidArgument, format!("the request {reason}"))
 }
 
 /// The sending side of a stream.

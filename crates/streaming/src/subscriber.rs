@@ -18,10 +18,10 @@ use herald_rpc::BoxFuture;
 use herald_types::{Consistency, Index, RequestContext, ServiceName};
 use herald_wire::{ServiceRequest, parse_non_empty};
 
-use crate::Server;
 use crate::grpc::{self, Code, Responder, Status};
 use crate::messages::{Event, SubscribeRequest, TOPIC_HEALTH, TOPIC_MESH};
-use crate::topic::{Key, Subscription, Update, Version, frame_change};
+use crate::topic::{Change, Key, Subscription, Update, Version, frame_change};
+use crate::{Server, StreamingMetrics};
 
 /// The size from which the messages of a snapshot are sent, instead of collecting more.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -42,6 +42,39 @@ struct Subscriber {
     permissions_changed: BoxFuture<'static, ()>,
 }
 
+/// What a request subscribes to.
+#[derive(Debug)]
+pub(crate) struct Target {
+    context: RequestContext,
+    /// `None` if there can never be an instance.
+    service: Option<ServiceName>,
+}
+
+impl Target {
+    /// Validates the request of the agent at `peer`.
+    pub(crate) fn new(request: &SubscribeRequest, peer: IpAddr) -> Result<Self, Status> {
+        let (name, peer_cluster) = request.subject();
+        if !matches!(request.topic, TOPIC_HEALTH | TOPIC_MESH) || name.is_empty() {
+            return Err(Status::new(
+                Code::InvalidArgument,
+                "only the instances of a named service can be subscribed to",
+            ));
+        }
+        let context = RequestContext {
+            datacenter: parse_non_empty(&request.datacenter)
+                .map_err(|_| MethodError::NoPathToDatacenter)?,
+            token: (!request.token.is_empty()).then(|| request.token.as_str().into()),
+            consistency: Consistency::Stale,
+            source: Some(peer),
+            ..RequestContext::default()
+        };
+        // herald has neither proxies nor peered clusters, and no service has an invalid name.
+        let can_exist = request.topic == TOPIC_HEALTH && peer_cluster.is_empty();
+        let service = if can_exist { name.parse().ok() } else { None };
+        Ok(Self { context, service })
+    }
+}
+
 /// Serves a subscription until it ends.
 pub(crate) async fn serve(
     server: Arc<Server>,
@@ -56,7 +89,7 @@ pub(crate) async fn serve(
         Box::pin(tokio::time::timeout(START_TIMEOUT, start(&server, body, &mut responder, peer)))
             .await;
     let status = match started {
-        Ok(Ok(mut subscriber)) => subscriber.follow(&server, &mut responder).await,
+        Ok(Ok(mut subscriber)) => subscriber.follow(&server.metrics, &mut responder).await,
         Ok(Err(status)) => status,
         // A status would wait behind the data that the peer does not take. This resets the stream.
         Err(_) => return,
@@ -81,26 +114,7 @@ async fn start(
     let buffers = server.snapshot_bytes.for_address(peer).try_reserve(2 * CHUNK_BYTES);
     let _buffers = buffers.ok_or_else(|| busy(&"too many snapshots are being sent"))?;
     let request: SubscribeRequest = grpc::read_request(body).await?;
-    let (name, peer_cluster) = request.subject();
-    if !matches!(request.topic, TOPIC_HEALTH | TOPIC_MESH) || name.is_empty() {
-        return Err(Status::new(
-            Code::InvalidArgument,
-            "only the instances of a named service can be subscribed to",
-        ));
-    }
-    let context = RequestContext {
-        datacenter: parse_non_empty(&request.datacenter)
-            .map_err(|_| MethodError::NoPathToDatacenter)?,
-        token: Some(request.token.clone()).filter(|it| !it.is_empty()).map(Into::into),
-        consistency: Consistency::Stale,
-        source: Some(peer),
-        ..RequestContext::default()
-    };
-    // herald has neither proxies nor peered clusters, and no service has an invalid name.
-    let service = name
-        .parse::<ServiceName>()
-        .ok()
-        .filter(|_| request.topic == TOPIC_HEALTH && peer_cluster.is_empty());
+    let Target { context, service } = Target::new(&request, peer)?;
     let (mut subscriber, service) = admit(server, context, service).await?;
 
     let mut messages = Vec::new();
@@ -197,8 +211,16 @@ impl Subscriber {
             && self.permissions.allows(Resource::Service.read(&update.service))
     }
 
+    /// Returns the message with the part of `change` that the subscriber may see, or no bytes.
+    fn visible_messages(&self, change: &Change) -> Bytes {
+        if change.updates.iter().all(|update| self.may_see(update)) {
+            return change.frame.clone();
+        }
+        frame_change(change.index, change.updates.iter().filter(|update| self.may_see(update)))
+    }
+
     /// Sends each change, and returns why that has ended.
-    async fn follow(&mut self, server: &Server, responder: &mut Responder) -> Status {
+    async fn follow(&mut self, metrics: &StreamingMetrics, responder: &mut Responder) -> Status {
         loop {
             let next = async {
                 match &mut self.topic {
@@ -222,14 +244,10 @@ impl Subscriber {
                 }
                 Err(RecvError::Closed) => return Subscription::end(self.topic.as_ref()),
             };
-            let messages: Bytes = if change.updates.iter().all(|it| self.may_see(it)) {
-                change.frame.clone()
-            } else {
-                frame_change(change.index, change.updates.iter().filter(|it| self.may_see(it)))
-            };
+            let messages = self.visible_messages(&change);
             drop(change);
             if !messages.is_empty() {
-                server.metrics.events.inc();
+                metrics.events.inc();
                 if let Err(status) = responder.send(messages).await {
                     return status;
                 }

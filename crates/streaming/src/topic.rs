@@ -78,7 +78,7 @@ pub(crate) struct Change {
 
 /// The sending side of a topic. It has an error once it has ended.
 #[derive(Clone)]
-struct Topic {
+pub(crate) struct Topic {
     current: watch::Sender<Result<Arc<Version>, Status>>,
     changes: broadcast::Sender<Arc<Change>>,
 }
@@ -147,14 +147,11 @@ impl Topics {
     pub(crate) fn subscribe(self: &Arc<Self>, key: Key) -> Subscription {
         let mut running = self.running.lock();
         let topic = running.entry(key).or_insert_with_key(|key| {
-            let topic = Topic {
-                current: watch::Sender::new(Ok(Arc::default())),
-                changes: broadcast::Sender::new(MAX_LAG),
-            };
+            let topic = Topic::new();
             self.tasks.spawn(Box::pin(Arc::clone(self).run(key.clone(), topic.clone())));
             topic
         });
-        Subscription { current: topic.current.subscribe(), changes: topic.changes.subscribe() }
+        topic.subscribe()
     }
 
     async fn run(self: Arc<Self>, key: Key, topic: Topic) {
@@ -235,8 +232,20 @@ impl Topics {
 }
 
 impl Topic {
+    /// Creates a topic that has no version yet.
+    pub(crate) fn new() -> Self {
+        Self {
+            current: watch::Sender::new(Ok(Arc::default())),
+            changes: broadcast::Sender::new(MAX_LAG),
+        }
+    }
+
+    pub(crate) fn subscribe(&self) -> Subscription {
+        Subscription { current: self.current.subscribe(), changes: self.changes.subscribe() }
+    }
+
     /// Makes `rows` the version after `old`, and broadcasts how they differ.
-    fn publish(&self, old: &Version, index: Index, rows: Vec<Arc<Row>>) -> Arc<Version> {
+    pub(crate) fn publish(&self, old: &Version, index: Index, rows: Vec<Arc<Row>>) -> Arc<Version> {
         let new = Arc::new(Version { number: old.number + 1, index, rows });
         // This comes first, so that a subscriber that has missed the broadcast finds the new version.
         self.current.send_modify(|it| *it = Ok(Arc::clone(&new)));
@@ -274,7 +283,7 @@ impl Topic {
 }
 
 impl Row {
-    fn new(row: CheckServiceNode<'_>) -> Self {
+    pub(crate) fn new(row: CheckServiceNode<'_>) -> Self {
         let node = row.node.as_ref().map_or("", |it| &it.node).into();
         let id = row.service.as_ref().map_or("", |it| &it.id).into();
         let service = row.service.as_ref().map_or("", |it| &it.service).into();
