@@ -204,3 +204,152 @@ impl From<Answer<'_>> for Line {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::{any, proptest};
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixtures::{CLIENT, FOUND, MISSING, RECURSED, answer, response, wire_name};
+
+    #[test]
+    fn rcode_and_authority_are_read_from_their_own_bits() {
+        assert_eq!(
+            [[0xff, 0xff, 0xff, 0xf0], [0, 0, 0, 0x0f]].map(|header| rcode(&header)),
+            [0, 15]
+        );
+        assert!(is_authoritative(&[0, 0, 0x04, 0]));
+        assert!(!is_authoritative(&[0xff, 0xff, 0xfb, 0xff]));
+        assert_eq!(rcode(&[]), 0);
+        assert!(!is_authoritative(&[]));
+    }
+
+    #[test]
+    fn question_name_is_empty_unless_there_is_a_whole_one() {
+        let mut message = response(FOUND, "web.consul");
+        assert_eq!(question_name(&message), b"\x03web\x06consul\0");
+        assert_eq!(question_name(&message[..24]), b"\x03web\x06consul\0");
+        for length in 0..24 {
+            assert!(question_name(&message[..length]).is_empty(), "{length}");
+        }
+        message[5] = 0;
+        assert!(question_name(&message).is_empty());
+    }
+
+    #[test]
+    fn name_is_written_in_lower_case_with_decimal_escapes() {
+        assert_eq!(escape_name(b"\x01*\x06_Web-1\0"), "*._web-1");
+        assert_eq!(escape_name(b"\x06a.\\\n\"\xff\0"), r"a\046\092\010\034\255");
+        assert_eq!(escape_name(b"\0"), "");
+        assert_eq!(escape_name(b"\x01a\0\x01b"), "a");
+        assert_eq!(escape_name(b"\x01a\x05cut"), "a");
+    }
+
+    #[test]
+    fn name_pattern_has_wildcards_and_ignores_case_and_the_final_dot() {
+        let message = response(FOUND, "Web.service.consul");
+        for (pattern, is_selected) in [
+            ("", true),
+            ("web.service.consul", true),
+            ("WEB.service.consul.", true),
+            ("*.consul", true),
+            ("w?b.*", true),
+            ("web", false),
+            ("db.*", false),
+        ] {
+            let filter = Filter::parse(pattern, "", "").unwrap();
+            assert_eq!(filter.selects(&message, CLIENT.ip()), is_selected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn byte_outside_ascii_matches_one_wildcard() {
+        assert!(matches_name(&WildMatch::new("a?b"), b"\x03a\xffb\0"));
+        assert!(matches_name(&WildMatch::new("a??b"), &wire_name("aäb")));
+    }
+
+    #[test]
+    fn client_is_selected_by_its_address_or_network() {
+        let message = response(FOUND, "web");
+        for (wanted, client, is_selected) in [
+            ("10.0.0.2", "10.0.0.2", true),
+            ("10.0.0.2", "10.0.0.3", false),
+            ("10.0.0.2", "::ffff:10.0.0.2", true),
+            ("10.0.0.0/8", "10.9.9.9", true),
+            ("10.0.0.0/8", "11.0.0.0", false),
+            ("fd00::2", "fd00::2", true),
+            ("fd00::2", "fd00::3", false),
+        ] {
+            let filter = Filter::parse("", wanted, "").unwrap();
+            let selects = filter.selects(&message, client.parse().unwrap());
+            assert_eq!(selects, is_selected, "{wanted} {client}");
+        }
+    }
+
+    #[test]
+    fn answer_must_meet_every_condition_of_a_filter() {
+        let filter = Filter::parse("web", "10.0.0.1", "NxDomain").unwrap();
+        assert!(filter.selects(&response(MISSING, "web"), CLIENT.ip()));
+        assert!(!filter.selects(&response(FOUND, "web"), CLIENT.ip()));
+        assert!(!filter.selects(&response(MISSING, "db"), CLIENT.ip()));
+        assert!(!filter.selects(&response(MISSING, "web"), IpAddr::from([10, 0, 0, 2])));
+    }
+
+    #[test]
+    fn invalid_filter_is_refused_with_the_part_at_fault() {
+        assert!(Filter::parse(&"a".repeat(255), "", "").is_ok());
+        for (parsed, expected) in [
+            (Filter::parse(&"a".repeat(256), "", ""), "name is longer than 255 bytes"),
+            (Filter::parse("", "10.0.0.0/33", ""), "client is neither an address nor a network"),
+            (Filter::parse("", "", "fine"), "status is not one such as noerror"),
+        ] {
+            let message = parsed.unwrap_err().to_string();
+            assert!(message.starts_with(expected), "{message}");
+        }
+    }
+
+    #[test]
+    fn line_describes_the_answer_and_its_client() {
+        let message = response(FOUND, "Web.consul");
+        let client = "[::ffff:10.0.0.1]:5353".parse().unwrap();
+        let line = Line::from(Answer { client, ..answer(&message) });
+        let expected = json!({
+            "Time": "1970-01-01T00:00:01.500Z", "Client": "10.0.0.1", "Transport": "udp",
+            "Name": "web.consul", "Type": "A", "Status": "NOERROR", "Records": 1, "Bytes": 44,
+            "Truncated": false, "Microseconds": 42,
+        });
+        assert_eq!(serde_json::to_value(line).unwrap(), expected);
+    }
+
+    #[test]
+    fn line_shows_truncation_the_status_and_extended_errors() {
+        let mut message = response(RECURSED | 0x0202, "web");
+        // An OPT record with the extended error 3, "Stale Answer" (RFC 8914 §2).
+        message[11] = 1;
+        message.extend(b"\0\0\x29\x04\xd0\0\0\0\0\0\x09\0\x0f\0\x05\0\x03old");
+        let line = Line::from(answer(&message));
+        assert!(line.truncated);
+        assert_eq!(line.status, "SERVFAIL");
+        assert_eq!(line.errors, [(3, "old".to_owned())]);
+    }
+
+    #[test]
+    fn unknown_type_is_shown_by_number_and_a_missing_question_has_none() {
+        let mut message = response(FOUND, "web");
+        message[17..19].copy_from_slice(&65_280_u16.to_be_bytes());
+        assert_eq!(Line::from(answer(&message)).record_type, "TYPE65280");
+        assert_eq!(Line::from(answer(&message[..12])).record_type, "");
+    }
+
+    proptest! {
+        #[test]
+        fn label_never_yields_a_separator_or_a_control_character(label in vec(any::<u8>(), 1..64)) {
+            let mut wire = vec![u8::try_from(label.len()).unwrap()];
+            wire.extend(label);
+            let is_plain = |byte: u8| byte.is_ascii_graphic() && !b".\"".contains(&byte);
+            assert!(escape_name(&wire).bytes().all(is_plain));
+        }
+    }
+}

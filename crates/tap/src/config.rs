@@ -38,3 +38,27 @@ fn socket(field: &mut Field<'_>) -> Option<String> {
         valid.ok_or_else(|| format!("{text:?} is neither an absolute path nor host:port"))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_base::document::{self, Dialect, json};
+
+    use super::socket;
+
+    fn read_socket(text: &str) -> Option<String> {
+        let body = serde_json::json!({ "socket": text }).to_string();
+        let node = json::parse_body(body.as_bytes()).unwrap();
+        let read = document::read(node, Dialect::File, |fields| fields.get_with("socket", socket));
+        read.ok().map(|(value, _)| value)
+    }
+
+    #[test]
+    fn dnstap_socket_is_an_absolute_path_or_a_host_and_port() {
+        for text in ["/run/dnstap.sock", "collector:6000", "[::1]:65535"] {
+            assert_eq!(read_socket(text).as_deref(), Some(text));
+        }
+        for text in ["dnstap.sock", ":6000", "collector:", "collector:65536"] {
+            assert_eq!(read_socket(text), None, "{text}");
+        }
+    }
+}

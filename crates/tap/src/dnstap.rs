@@ -155,3 +155,143 @@ async fn forward(tail: &mut Tail, stream: &mut Box<dyn Stream>) -> io::Result<In
 fn control_frame(kind: u32) -> Vec<u8> {
     [[0, 12 + 22, kind, 1, 22].map(u32::to_be_bytes).as_flattened(), CONTENT_TYPE].concat()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::iter::once;
+
+    use prometheus_client::metrics::counter::Counter;
+    use tokio::net::{TcpListener, UnixListener};
+
+    use herald_testkit::Directory;
+
+    use super::*;
+    use crate::fixtures::{FOUND, RECURSED, answer, response};
+    use crate::outlet::{Format, Outlet};
+    use crate::{Filter, Tap};
+
+    const READY_FRAME: &[u8] =
+        b"\0\0\0\0\0\0\0\x22\0\0\0\x04\0\0\0\x01\0\0\0\x16protobuf:dnstap.Dnstap";
+    const START_FRAME: &[u8] =
+        b"\0\0\0\0\0\0\0\x22\0\0\0\x02\0\0\0\x01\0\0\0\x16protobuf:dnstap.Dnstap";
+
+    fn frame(sent: Answer<'_>) -> Vec<u8> {
+        let mut out = Vec::new();
+        Encoder::default().write("n1", sent, &mut out);
+        out
+    }
+
+    fn decoded(sent: Answer<'_>) -> Message {
+        Encoder::decode(&frame(sent)[4..]).unwrap().message
+    }
+
+    async fn expect_bytes(stream: &mut impl Stream, expected: &[u8]) {
+        let mut received = vec![0; expected.len()];
+        stream.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, expected);
+    }
+
+    /// Reads READY, and replies with a control frame that has this escape, length and type.
+    async fn reply(stream: &mut impl Stream, header: [u32; 3]) {
+        expect_bytes(stream, READY_FRAME).await;
+        let mut bytes = header.map(u32::to_be_bytes).concat();
+        bytes.resize(bytes.len().max(8 + header[1] as usize), 0);
+        stream.write_all(&bytes).await.unwrap();
+    }
+
+    #[test]
+    fn frame_has_its_length_and_the_fields_of_dnstap() {
+        let expected: &[&[u8]] = &[
+            b"\0\0\0\x24",
+            b"\x0a\x02n1",
+            b"\x72\x1c",
+            // AUTH_RESPONSE, INET and UDP.
+            b"\x08\x02\x10\x01\x18\x01",
+            // 10.0.0.1 and 5353.
+            b"\x22\x04\x0a\0\0\x01\x30\xe9\x29",
+            // One second, and 500,000,000 nanoseconds.
+            b"\x60\x01\x6d\x00\x65\xcd\x1d",
+            b"\x72\x04\0\0\x84\0",
+            b"\x78\x01",
+        ];
+        assert_eq!(frame(answer(b"\0\0\x84\0")), expected.concat());
+    }
+
+    #[test]
+    fn only_an_answer_of_a_recursor_is_a_client_response() {
+        for (flags, kind) in [(RECURSED, 6), (FOUND, 2), (FOUND | RECURSED, 2), (0x8005, 2)] {
+            assert_eq!(decoded(answer(&response(flags, "web"))).kind, kind, "{flags:#x}");
+        }
+    }
+
+    #[test]
+    fn family_and_protocol_follow_the_client() {
+        for (address, family, address_bytes) in
+            [("[fd00::1]:1", 2, 16), ("[::ffff:10.0.0.1]:1", 1, 4)]
+        {
+            let client = address.parse().unwrap();
+            let message = decoded(Answer { client, transport: Transport::Tcp, ..answer(&[]) });
+            assert_eq!(message.family, family);
+            assert_eq!(message.client_address.len(), address_bytes);
+            assert_eq!(message.protocol, 2);
+        }
+    }
+
+    #[test]
+    fn reused_encoder_appends_a_frame_without_traces_of_the_previous_one() {
+        let message = response(RECURSED, "example.com");
+        let long = Answer { client: "[fd00::1]:1".parse().unwrap(), ..answer(&message) };
+        let mut encoder = Encoder::default();
+        let mut out = Vec::new();
+        encoder.write("n1", long, &mut out);
+        encoder.write("n1", answer(&[]), &mut out);
+        assert_eq!(out, [frame(long), frame(answer(&[]))].concat());
+    }
+
+    #[tokio::test]
+    async fn reader_must_accept_with_a_control_frame_of_4_to_512_bytes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let refused = Some("the reader has not accepted the stream");
+        for (header, expected) in [
+            ([0, 4, 1], None),
+            ([0, 512, 1], None),
+            ([0, 3, 1], refused),
+            ([0, 513, 1], refused),
+            ([1, 4, 1], refused),
+            ([0, 4, 5], refused),
+        ] {
+            let reader = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                reply(&mut stream, header).await;
+                stream
+            };
+            let (connected, _stream) = tokio::join!(connect(&address), reader);
+            let failure = connected.err().map(|error| error.to_string());
+            assert_eq!(failure.as_deref(), expected, "{header:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn writer_connects_again_after_the_reader_has_closed() {
+        let directory = Directory::new();
+        let path = directory.0.join("dnstap");
+        let listener = UnixListener::bind(&path).unwrap();
+        let format = Format::Dnstap("n1".into());
+        let (outlet, tail) = Outlet::new(Tap::default(), Filter::default(), format, 1);
+        let reader = async {
+            for name in ["web", "db"] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                reply(&mut stream, [0, 34, 1]).await;
+                expect_bytes(&mut stream, START_FRAME).await;
+                let message = response(FOUND, name);
+                outlet.send(once(answer(&message)), 0, &Counter::default());
+                expect_bytes(&mut stream, &frame(answer(&message))).await;
+            }
+        };
+        tokio::select! {
+            () = send(tail, path.display().to_string()) => panic!("the writer has ended"),
+            read = timeout(Duration::from_secs(10), reader) => read.unwrap(),
+        }
+    }
+}

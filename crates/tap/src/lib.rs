@@ -20,6 +20,8 @@ mod buffer;
 pub mod callers;
 mod config;
 mod dnstap;
+#[cfg(test)]
+mod fixtures;
 mod outlet;
 
 use std::net::SocketAddr;
@@ -246,5 +248,111 @@ impl Tap {
         };
         // This fails only while the agent is stopping.
         drop(spawn_blocking(drain).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use herald_store::catalog::index::AnswerCopies;
+    use herald_store::open_server;
+
+    use super::*;
+    use crate::fixtures::{CLIENT, FOUND, response, take_chunks, take_names};
+
+    /// Stands for the kernel's table, and records whether each invalidation was of all answers.
+    #[derive(Debug, Default)]
+    struct Invalidations(Mutex<Vec<bool>>);
+
+    impl AnswerCopies for Invalidations {
+        fn invalidate(&self, names: Option<&[Box<[u8]>]>, change: Box<dyn FnOnce() + '_>) {
+            self.0.lock().push(names.is_none());
+            change();
+        }
+    }
+
+    fn record(tap: &Tap, name: &str) {
+        tap.record(&response(FOUND, name), CLIENT, Transport::Tcp, Duration::from_micros(7));
+    }
+
+    #[test]
+    fn tap_is_active_until_its_last_tail_is_dropped() {
+        let tap = Tap::default();
+        let producer = tap.producer();
+        assert!(producer.batch().is_none());
+        let [first, second] = [tap.tail(Filter::default()), tap.tail(Filter::default())];
+        drop(first);
+        assert!(producer.batch().is_some());
+        drop(second);
+        assert!(!tap.is_active());
+    }
+
+    #[test]
+    fn counting_keeps_the_tap_active_without_a_tail() {
+        let tap = Tap::default();
+        tap.count_callers();
+        drop(tap.tail(Filter::default()));
+        assert!(tap.is_active());
+    }
+
+    #[test]
+    fn opening_a_tail_removes_all_answers_from_the_kernel() {
+        let (_writer, reader) = open_server();
+        let invalidations = Arc::<Invalidations>::default();
+        reader.dns().copies.get_or_init(|| Arc::<Invalidations>::clone(&invalidations));
+        let tap = Tap(Arc::new(Shared { catalog: Some(reader), ..Shared::default() }));
+        let _tail = tap.tail(Filter::default());
+        assert_eq!(*invalidations.0.lock(), [true]);
+        assert!(tap.is_active());
+    }
+
+    #[tokio::test]
+    async fn each_tail_gets_its_selection_from_workers_and_tasks_once() {
+        let tap = Tap::default();
+        record(&tap, "before");
+        let mut all = tap.tail(Filter::default());
+        let mut web = tap.tail(Filter::parse("web", "", "").unwrap());
+        let message = response(FOUND, "web");
+        tap.producer().batch().unwrap().record((&message, &CLIENT, Duration::ZERO), Duration::ZERO);
+        record(&tap, "db");
+        for _ in 0..3 {
+            tap.drain().await;
+        }
+        assert_eq!(take_names(&mut all), ["web", "db"]);
+        assert_eq!(take_names(&mut web), ["web"]);
+    }
+
+    #[tokio::test]
+    async fn answer_of_a_task_keeps_its_transport_and_latency() {
+        let tap = Tap::default();
+        let mut tail = tap.tail(Filter::default());
+        record(&tap, "web");
+        tap.drain().await;
+        let line: Line = serde_json::from_slice(&take_chunks(&mut tail).concat()).unwrap();
+        assert_eq!(line.transport, "tcp");
+        assert_eq!(line.microseconds, 7);
+    }
+
+    #[tokio::test]
+    async fn overflow_of_a_buffer_is_counted_and_reported_in_the_same_drain() {
+        let tap = Tap::default();
+        let mut tail = tap.tail(Filter::default());
+        record(&tap, "web");
+        tap.record(&vec![0; 2 << 20], CLIENT, Transport::Tcp, Duration::ZERO);
+        tap.drain().await;
+        assert_eq!(take_names(&mut tail), ["web", r#"{"Lost":1}"#]);
+        assert_eq!(tap.0.dropped.get(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_passes_an_answer_on_within_100_milliseconds() {
+        let tasks = Tasks::new();
+        let tap = Tap::new(open_server().1, &Metrics::new(), &tasks);
+        let mut tail = tap.tail(Filter::default());
+        // The second answer arrives when the wake-up for the new tail has been used.
+        for name in ["web", "db"] {
+            record(&tap, name);
+            let chunk = tokio::time::timeout(Duration::from_millis(110), tail.next()).await;
+            assert_eq!(chunk.unwrap().answers, 1);
+        }
     }
 }

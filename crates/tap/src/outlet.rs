@@ -157,3 +157,116 @@ pub(crate) async fn write_log(mut tail: Tail, path: PathBuf) {
         has_failed = written.is_err();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::iter::{empty, once, repeat_n};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use herald_testkit::Directory;
+
+    use super::*;
+    use crate::fixtures::{FOUND, answer, response, take_chunks, take_names};
+
+    fn unfiltered(format: Format) -> (Arc<Outlet>, Tail) {
+        Outlet::new(Tap::default(), Filter::default(), format, 1)
+    }
+
+    fn send(outlet: &Outlet, name: &str, dropped: &Counter) {
+        outlet.send(once(answer(&response(FOUND, name))), 0, dropped);
+    }
+
+    /// Runs the writer of the log at `path` until `is_done` holds.
+    async fn write_until(tail: Tail, path: PathBuf, is_done: impl Fn() -> bool) {
+        let done = async {
+            while !is_done() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            () = write_log(tail, path) => panic!("the writer has ended"),
+            waited = tokio::time::timeout(std::time::Duration::from_secs(10), done) => waited.unwrap(),
+        }
+    }
+
+    #[test]
+    fn sample_is_taken_from_the_selected_answers_across_buffers() {
+        let filter = Filter::parse("web*", "", "").unwrap();
+        let (outlet, mut tail) = Outlet::new(Tap::default(), filter, Format::Json, 3);
+        let dropped = Counter::default();
+        for name in ["web1", "db", "web2", "web3", "db", "web4", "web5"] {
+            send(&outlet, name, &dropped);
+        }
+        assert_eq!(take_names(&mut tail), ["web1", "web4"]);
+        assert_eq!(dropped.get(), 0);
+    }
+
+    #[test]
+    fn full_queue_drops_answers_and_reports_them_once_before_the_next() {
+        let (outlet, mut tail) = unfiltered(Format::Json);
+        let dropped = Counter::default();
+        for _ in 0..66 {
+            send(&outlet, "web", &dropped);
+        }
+        assert_eq!(take_names(&mut tail), ["web"; 64]);
+        send(&outlet, "db", &dropped);
+        send(&outlet, "cache", &dropped);
+        assert_eq!(take_names(&mut tail), [r#"{"Lost":2}"#, "db", "cache"]);
+        assert_eq!(dropped.get(), 2);
+    }
+
+    #[test]
+    fn loss_is_reported_without_a_later_answer_but_not_in_dnstap() {
+        for (format, expected) in
+            [(Format::Json, "{\"Lost\":5}\n"), (Format::Dnstap("n1".into()), "")]
+        {
+            let (outlet, mut tail) = unfiltered(format);
+            let dropped = Counter::default();
+            outlet.send(empty(), 5, &dropped);
+            outlet.send(empty(), 0, &dropped);
+            let chunks = take_chunks(&mut tail);
+            assert_eq!(chunks.len(), expected.lines().count());
+            assert_eq!(chunks.concat(), expected.as_bytes());
+            assert_eq!(dropped.get(), 5);
+        }
+    }
+
+    #[test]
+    fn chunk_ends_with_the_answer_that_reaches_64_kibibytes() {
+        let (outlet, mut tail) = unfiltered(Format::Dnstap("n1".into()));
+        let message = vec![0; 20_000];
+        outlet.send(repeat_n(answer(&message), 5), 0, &Counter::default());
+        assert_eq!(tail.queue.try_recv().unwrap().answers, 4);
+        assert_eq!(tail.queue.try_recv().unwrap().answers, 1);
+        assert!(tail.queue.is_empty());
+    }
+
+    #[test]
+    fn new_log_is_readable_only_by_its_owner() {
+        let directory = Directory::new();
+        let file = open_log(&directory.0.join("log")).unwrap();
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[tokio::test]
+    async fn log_is_appended_to() {
+        let directory = Directory::new();
+        let path = directory.write("log", "earlier\n");
+        let (outlet, tail) = unfiltered(Format::Json);
+        send(&outlet, "web", &Counter::default());
+        write_until(tail, path, || directory.lines("log").len() == 2).await;
+        let lines = directory.lines("log");
+        assert_eq!(lines[0], "earlier");
+        assert_eq!(serde_json::from_str::<Line>(&lines[1]).unwrap().name, "web");
+    }
+
+    #[tokio::test]
+    async fn answers_that_cannot_be_written_count_as_dropped() {
+        let directory = Directory::new();
+        let (outlet, tail) = unfiltered(Format::Json);
+        let dropped = tail.tap.0.dropped.clone();
+        outlet.send(repeat_n(answer(&response(FOUND, "web")), 3), 0, &dropped);
+        write_until(tail, directory.0.join("missing/log"), || dropped.get() > 0).await;
+        assert_eq!(dropped.get(), 3);
+    }
+}

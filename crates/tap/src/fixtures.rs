@@ -1,0 +1,59 @@
+//! Answers for the tests, and a reader of outlets.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use crate::answer::Answer;
+use crate::{Line, Tail, Transport};
+
+// The flags of a response (RFC 1035 §4.1.1).
+pub(crate) const FOUND: u16 = 0x8400;
+pub(crate) const MISSING: u16 = 0x8403;
+pub(crate) const RECURSED: u16 = 0x8080;
+
+pub(crate) const CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 5353);
+
+/// Returns a name in wire format.
+pub(crate) fn wire_name(name: &str) -> Vec<u8> {
+    let mut wire = Vec::new();
+    for label in name.split('.') {
+        wire.push(label.len().try_into().unwrap());
+        wire.extend(label.bytes());
+    }
+    wire.push(0);
+    wire
+}
+
+/// Returns a response to a question of the type A, with one record.
+pub(crate) fn response(flags: u16, name: &str) -> Vec<u8> {
+    let mut message = [0, flags, 1, 1, 0, 0].map(u16::to_be_bytes).concat();
+    message.extend(wire_name(name));
+    message.extend([0, 1, 0, 1]);
+    message.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 192, 0, 2, 1]);
+    message
+}
+
+/// Returns `message` as sent to [`CLIENT`] over UDP, 1.5 s after the epoch.
+pub(crate) fn answer(message: &[u8]) -> Answer<'_> {
+    let time = Duration::from_millis(1_500);
+    Answer { message, client: CLIENT, transport: Transport::Udp, time, micros: 42 }
+}
+
+/// Takes the chunks that are queued for `tail`.
+pub(crate) fn take_chunks(tail: &mut Tail) -> Vec<Vec<u8>> {
+    let mut chunks = Vec::new();
+    while let Poll::Ready(Some(chunk)) = tail.poll_lines(&mut Context::from_waker(Waker::noop())) {
+        chunks.push(chunk);
+    }
+    chunks
+}
+
+/// Takes the queued lines. An answer is shown as its name, and any other line as it is.
+pub(crate) fn take_names(tail: &mut Tail) -> Vec<String> {
+    let text = String::from_utf8(take_chunks(tail).concat()).unwrap();
+    let name = |json: &str| {
+        serde_json::from_str::<Line>(json).map_or_else(|_| json.to_owned(), |line| line.name)
+    };
+    text.lines().map(name).collect()
+}
