@@ -169,3 +169,148 @@ fn response(mut headers: HeaderMap) -> Response<()> {
     *response.headers_mut() = headers;
     response
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::prelude::{any, proptest};
+    use tokio::time::timeout;
+
+    use herald_api::AccessDenied;
+    use herald_base::clock;
+
+    use super::*;
+    use crate::fixtures::{open_call, read_to_end};
+    use crate::messages::SubscribeRequest;
+
+    /// A request for the topic 1 and the key `web`.
+    const WEB: &[u8] = b"\0\0\0\0\x07\x08\x01\x12\x03web";
+
+    /// Sends a request's body in `parts`, and reads it as the server.
+    async fn read_parts(parts: &[&[u8]]) -> Result<SubscribeRequest, Status> {
+        let mut call = open_call().await;
+        for part in parts {
+            call.client_request.send_data(Bytes::copy_from_slice(part), false).unwrap();
+        }
+        call.client_request.send_data(Bytes::new(), true).unwrap();
+        read_request(call.body).await
+    }
+
+    fn assert_invalid(read: Result<SubscribeRequest, Status>, message: &str) {
+        let status = read.unwrap_err();
+        assert_eq!(status.code, Code::InvalidArgument);
+        assert_eq!(&*status.message, message);
+    }
+
+    #[test]
+    fn frame_is_appended_with_no_compression_and_its_length() {
+        let mut out = vec![9];
+        frame(
+            &SubscribeRequest { topic: 1, key: "web".into(), ..SubscribeRequest::default() },
+            &mut out,
+        );
+        assert_eq!(out, [&[9][..], WEB].concat());
+    }
+
+    #[test]
+    fn compressed_message_and_incomplete_prefix_are_refused() {
+        for body in [&b""[..], b"\0\0\0\0", b"\x01\0\0\0\0"] {
+            assert_invalid(unframe(body), "the request is compressed or incomplete");
+        }
+        assert!(unframe::<SubscribeRequest>(&[0; 5]).is_ok());
+    }
+
+    #[test]
+    fn cut_message_and_invalid_text_are_malformed() {
+        for body in [&WEB[..WEB.len() - 1], b"\0\0\0\0\x03\x12\x01\xff"] {
+            assert_invalid(unframe(body), "the request is malformed");
+        }
+    }
+
+    #[test]
+    fn denial_has_the_code_unknown_and_any_other_error_unavailable() {
+        let denied = Status::from(MethodError::Denied(AccessDenied::UnknownToken));
+        assert_eq!(denied.code as u8, 2);
+        assert_eq!(&*denied.message, "ACL not found");
+        assert_eq!(Status::from(MethodError::NoPathToDatacenter).code as u8, 14);
+    }
+
+    #[tokio::test]
+    async fn request_may_arrive_in_parts() {
+        let request = read_parts(&[&WEB[..3], &WEB[3..9], &WEB[9..]]).await.unwrap();
+        assert_eq!(request.key, "web");
+    }
+
+    #[tokio::test]
+    async fn request_has_at_most_8192_bytes() {
+        let body = |bytes: usize| {
+            // The key's tag and length take three bytes.
+            let key = "a".repeat(bytes - PREFIX_BYTES - 3);
+            let mut out = Vec::new();
+            frame(&SubscribeRequest { key, ..SubscribeRequest::default() }, &mut out);
+            out
+        };
+        assert!(read_parts(&[&body(8_192)]).await.is_ok());
+        assert_invalid(read_parts(&[&body(8_193)]).await, "the request is too large");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_must_end_within_ten_seconds() {
+        let call = open_call().await;
+        let started = clock::now();
+        assert_invalid(read_request(call.body).await, "the request did not arrive in time");
+        assert_eq!((clock::now() - started).as_secs(), 10);
+    }
+
+    #[tokio::test]
+    async fn request_that_the_peer_resets_is_cancelled() {
+        let mut call = open_call().await;
+        call.client_request.send_reset(h2::Reason::CANCEL);
+        let status = read_request::<SubscribeRequest>(call.body).await.unwrap_err();
+        assert_eq!(status.code, Code::Cancelled);
+    }
+
+    #[tokio::test]
+    async fn status_before_any_message_is_in_the_headers_and_escaped() {
+        let call = open_call().await;
+        call.responder.finish(&Status::new(Code::Unimplemented, "100% ä\n"));
+        let response = call.client_response.await.unwrap();
+        assert_eq!(response.headers()["content-type"], "application/grpc");
+        assert_eq!(response.headers()["grpc-status"], "12");
+        assert_eq!(response.headers()["grpc-message"], "100%25 %C3%A4%0A");
+    }
+
+    #[tokio::test]
+    async fn status_after_messages_is_in_the_trailers() {
+        let mut call = open_call().await;
+        for message in ["one", "two"] {
+            call.responder.send(message.into()).await.unwrap();
+        }
+        call.responder.finish(&Status::new(Code::Aborted, "again"));
+        let mut response = call.client_response.await.unwrap();
+        assert!(!response.headers().contains_key("grpc-status"));
+        assert_eq!(read_to_end(response.body_mut()).await, b"onetwo");
+        let trailers = response.body_mut().trailers().await.unwrap().unwrap();
+        assert_eq!(trailers["grpc-status"], "10");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_more_is_queued_for_a_peer_that_does_not_read() {
+        let mut call = open_call().await;
+        // This exceeds the initial window of 65,535 bytes (RFC 9113 §6.9.2).
+        call.responder.send(vec![0; 70_000].into()).await.unwrap();
+        let next = call.responder.send(Bytes::from_static(b"next"));
+        assert!(timeout(Duration::from_secs(60), next).await.is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn framed_request_is_read_back(token in any::<String>(), index in any::<u64>()) {
+            let request = SubscribeRequest { token, index, ..SubscribeRequest::default() };
+            let mut body = Vec::new();
+            frame(&request, &mut body);
+            assert_eq!(unframe::<SubscribeRequest>(&body).unwrap(), request);
+        }
+    }
+}

@@ -20,6 +20,8 @@
 //!
 //! Source: the recorded connections in `tests/vectors/streaming`.
 
+#[cfg(test)]
+mod fixtures;
 mod grpc;
 pub mod messages;
 mod subscriber;

@@ -438,3 +438,110 @@ fn map<T, U>(pairs: Option<Map<'_, T>>, convert: impl Fn(T) -> U) -> BTreeMap<St
     let pairs = pairs.into_iter().flat_map(|it| it.0);
     pairs.map(|(key, value)| (key.into(), convert(value))).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pairs<T>(key: &'static str, value: T) -> Map<'static, T> {
+        Map(vec![(key.into(), value)])
+    }
+
+    #[test]
+    fn subject_is_the_key_of_consul_1_10() {
+        let request = SubscribeRequest::decode(&b"\x08\x01\x12\x03web\x2a\x03dc1"[..]).unwrap();
+        assert_eq!(request.subject(), ("web", ""));
+    }
+
+    #[test]
+    fn named_subject_takes_precedence_over_the_key() {
+        let request =
+            SubscribeRequest::decode(&b"\x12\x02db\x52\x0a\x0a\x03web\x22\x03far"[..]).unwrap();
+        assert_eq!(request.subject(), ("web", "far"));
+    }
+
+    #[test]
+    fn removal_has_only_the_names_of_the_instance() {
+        let encoded = InstanceUpdate::removal("n1", "w1", "web").encode_to_vec();
+        assert_eq!(encoded, b"\x08\x01\x12\x11\x0a\x04\x12\x02n1\x12\x09\x12\x02w1\x1a\x03web");
+    }
+
+    #[test]
+    fn node_keeps_its_maps_indexes_and_locality() {
+        let node = Node::from(wire::Node {
+            node: "n1".into(),
+            tagged_addresses: Some(pairs("wan", "192.0.2.1".into())),
+            meta: Some(pairs("rack", "7".into())),
+            locality: Some(wire::Locality { region: "eu".into(), zone: "a".into() }),
+            create_index: 3,
+            modify_index: 4,
+            ..wire::Node::default()
+        });
+        let expected = Node {
+            name: "n1".into(),
+            tagged_addresses: [("wan".into(), "192.0.2.1".into())].into(),
+            meta: [("rack".into(), "7".into())].into(),
+            locality: Some(Locality { region: "eu".into(), zone: "a".into() }),
+            indexes: Some(Indexes { create: 3, modify: 4 }),
+            ..Node::default()
+        };
+        assert_eq!(node, expected);
+    }
+
+    #[test]
+    fn service_keeps_its_ports_and_weights_and_has_an_empty_proxy() {
+        let service = Service::from(wire::NodeService {
+            service: "web".into(),
+            tags: Some(vec!["v1".into()]),
+            ports: vec![wire::ServicePort { name: "http".into(), port: 80, is_default: true }],
+            weights: Some(wire::Weights { passing: 5, warning: 1 }),
+            tagged_addresses: Some(pairs(
+                "wan",
+                wire::ServiceAddress { address: "gate".into(), port: 81 },
+            )),
+            ..wire::NodeService::default()
+        });
+        let expected = Service {
+            name: "web".into(),
+            tags: vec!["v1".into()],
+            ports: vec![ServicePort { name: "http".into(), port: 80, is_default: true }],
+            weights: Some(Pair { first: 5, second: 1 }),
+            tagged_addresses: [("wan".into(), Address { address: "gate".into(), port: 81 })].into(),
+            proxy: Some(Bytes::new()),
+            connect: Some(Connect { native: false }),
+            indexes: Some(Indexes::default()),
+            ..Service::default()
+        };
+        assert_eq!(service, expected);
+    }
+
+    #[test]
+    fn check_has_its_durations_in_seconds_and_nanoseconds() {
+        let definition = wire::HealthCheckDefinition {
+            interval: 10_000_000_001,
+            timeout: 999_999_999,
+            header: Some(pairs("Accept", vec!["a".into(), "b".into()])),
+            ..wire::HealthCheckDefinition::default()
+        };
+        let check = Check::from(wire::HealthCheck { definition, ..wire::HealthCheck::default() });
+        let converted = check.definition.unwrap();
+        assert_eq!(converted.interval, Some(Pair { first: 10, second: 1 }));
+        assert_eq!(converted.timeout, Some(Pair { first: 0, second: 999_999_999 }));
+        assert_eq!(converted.header["Accept"].values, ["a", "b"]);
+    }
+
+    #[test]
+    fn row_keeps_its_checks_in_order() {
+        let check =
+            |id: &'static str| wire::HealthCheck { id: id.into(), ..wire::HealthCheck::default() };
+        let checks = Some(vec![check("serfHealth"), check("http")]);
+        let update = InstanceUpdate::from(wire::CheckServiceNode {
+            checks,
+            ..wire::CheckServiceNode::default()
+        });
+        assert!(!update.is_removed);
+        let ids: Vec<_> =
+            update.row.unwrap().checks.into_iter().map(|converted| converted.id).collect();
+        assert_eq!(ids, ["serfHealth", "http"]);
+    }
+}

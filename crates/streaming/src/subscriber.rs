@@ -255,3 +255,188 @@ impl Subscriber {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::net::Ipv4Addr;
+
+    use herald_acl::AccessControl;
+    use herald_acl::object::{Policy, Token};
+    use herald_base::metrics::Metrics;
+
+    use super::*;
+    use crate::fixtures::{describe, open_call, read_to_end, row};
+    use crate::messages::Subject;
+    use crate::topic::Topic;
+
+    const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+
+    /// Rules that hide the node `secret` and the service `Web`, but not `web`.
+    const RULES: &str = r#"
+        node_prefix "" { policy = "read" }
+        node "secret" { policy = "deny" }
+        service_prefix "" { policy = "read" }
+        service "Web" { policy = "deny" }
+    "#;
+
+    fn request(topic: u64, key: &str) -> SubscribeRequest {
+        SubscribeRequest { topic, key: key.into(), ..SubscribeRequest::default() }
+    }
+
+    /// Returns a subscriber with [`RULES`] that has been sent the version `version` of `topic`.
+    fn subscriber_of(topic: &Topic, version: u64) -> Subscriber {
+        let policy = Policy { rules: Some(RULES.into()), ..Policy::default() };
+        let permissions = AccessControl::default().compile(&Token::default(), &[], &[policy]);
+        Subscriber {
+            topic: Some(topic.subscribe()),
+            version,
+            concealing_index: None,
+            permissions: Arc::new(permissions.unwrap()),
+            permissions_changed: Box::pin(pending()),
+        }
+    }
+
+    /// Publishes `count` versions of one instance on `node`, whose index and port are their number.
+    fn publish_versions(topic: &Topic, node: &str, count: u32) {
+        let mut version = Arc::new(Version::default());
+        for number in 1..=count {
+            let rows = vec![row(node, "web", number.into())];
+            version = topic.publish(&version, Index(number.into()), rows);
+        }
+    }
+
+    /// What the agent has received when its subscription ends.
+    struct Followed {
+        messages: Vec<String>,
+        code: Code,
+    }
+
+    /// Ends `topic`, and lets `subscriber` send what has been published.
+    async fn follow_to_end(topic: Topic, mut subscriber: Subscriber) -> Followed {
+        drop(topic);
+        let metrics = StreamingMetrics::new(&Metrics::new());
+        let mut call = open_call().await;
+        let status = subscriber.follow(&metrics, &mut call.responder).await;
+        call.responder.finish(&status);
+        let mut response = call.client_response.await.unwrap();
+        let messages = describe(&read_to_end(response.body_mut()).await);
+        assert_eq!(metrics.events.get(), messages.len() as u64);
+        Followed { messages, code: status.code }
+    }
+
+    #[test]
+    fn request_is_a_stale_read_with_its_token_and_datacenter() {
+        let full = SubscribeRequest {
+            token: "secret".into(),
+            datacenter: "dc2".into(),
+            ..request(1, "web")
+        };
+        let Target { context, service } = Target::new(&full, PEER).unwrap();
+        assert_eq!(service.unwrap().as_str(), "web");
+        assert_eq!(context.token.as_deref(), Some("secret"));
+        assert_eq!(context.datacenter.unwrap().as_str(), "dc2");
+        assert_eq!(context.consistency, Consistency::Stale);
+        assert_eq!(context.source, Some(PEER));
+    }
+
+    #[test]
+    fn empty_token_and_datacenter_are_unset() {
+        let context = Target::new(&request(1, "web"), PEER).unwrap().context;
+        assert!(context.token.is_none());
+        assert!(context.datacenter.is_none());
+    }
+
+    #[test]
+    fn other_topics_and_unnamed_services_are_invalid() {
+        for refused in [request(0, "web"), request(3, "web"), request(1, ""), request(2, "")] {
+            let status = Target::new(&refused, PEER).unwrap_err();
+            assert_eq!(status.code, Code::InvalidArgument, "{refused:?}");
+        }
+    }
+
+    #[test]
+    fn invalid_datacenter_is_unavailable() {
+        let refused = SubscribeRequest { datacenter: "dc 2".into(), ..request(1, "web") };
+        assert_eq!(Target::new(&refused, PEER).unwrap_err().code, Code::Unavailable);
+    }
+
+    #[test]
+    fn proxies_peered_services_and_invalid_names_have_no_instances() {
+        let subject = Some(Subject { name: "web".into(), peer: "far".into() });
+        let peered = SubscribeRequest { subject, ..request(1, "") };
+        for accepted in [request(2, "web"), peered, request(1, "a..b")] {
+            assert!(Target::new(&accepted, PEER).unwrap().service.is_none(), "{accepted:?}");
+        }
+    }
+
+    #[test]
+    fn snapshot_has_the_index_of_its_version_unless_that_is_concealed() {
+        let version = Version { number: 3, index: Index(9), rows: Vec::new() };
+        let mut subscriber = subscriber_of(&Topic::new(), 0);
+        assert_eq!(subscriber.start_at(&version), Index(9));
+        assert_eq!(subscriber.version, 3);
+        subscriber.concealing_index = Some(Index(4));
+        assert_eq!(subscriber.start_at(&version), Index(4));
+    }
+
+    #[tokio::test]
+    async fn change_has_only_instances_whose_node_and_service_are_readable() {
+        let topic = Topic::new();
+        let subscriber = subscriber_of(&topic, 1);
+        let empty = topic.publish(&Version::default(), Index(1), Vec::new());
+        let rows = vec![row("secret", "web", 80), row("n1", "web", 80), row("n1", "Web", 80)];
+        let full = topic.publish(&empty, Index(2), rows);
+        topic.publish(&full, Index(3), Vec::new());
+        let followed = follow_to_end(topic, subscriber).await;
+        assert_eq!(followed.messages, ["2: n1/web-1:80", "3: n1/web-1 removed"]);
+    }
+
+    #[tokio::test]
+    async fn hidden_change_sends_nothing() {
+        let topic = Topic::new();
+        let subscriber = subscriber_of(&topic, 1);
+        publish_versions(&topic, "secret", 3);
+        assert!(follow_to_end(topic, subscriber).await.messages.is_empty());
+    }
+
+    #[tokio::test]
+    async fn changes_that_the_snapshot_had_are_skipped() {
+        let topic = Topic::new();
+        let subscriber = subscriber_of(&topic, 3);
+        publish_versions(&topic, "n1", 4);
+        assert_eq!(follow_to_end(topic, subscriber).await.messages, ["4: n1/web-1:4"]);
+    }
+
+    #[tokio::test]
+    async fn subscriber_may_fall_behind_by_32_changes() {
+        for (changes, sent, code) in [(32, 32, Code::Unavailable), (33, 0, Code::Aborted)] {
+            let topic = Topic::new();
+            let subscriber = subscriber_of(&topic, 1);
+            publish_versions(&topic, "n1", 1 + changes);
+            let followed = follow_to_end(topic, subscriber).await;
+            assert_eq!(followed.messages.len(), sent);
+            assert_eq!(followed.code, code);
+        }
+    }
+
+    #[tokio::test]
+    async fn subscriber_whose_permissions_have_changed_gets_no_waiting_change() {
+        let topic = Topic::new();
+        let subscriber =
+            Subscriber { permissions_changed: Box::pin(ready(())), ..subscriber_of(&topic, 1) };
+        publish_versions(&topic, "n1", 2);
+        let followed = follow_to_end(topic, subscriber).await;
+        assert!(followed.messages.is_empty());
+        assert_eq!(followed.code, Code::Aborted);
+    }
+
+    #[tokio::test]
+    async fn subscription_without_a_topic_lasts_until_the_agent_resets_it() {
+        let mut subscriber = Subscriber { topic: None, ..subscriber_of(&Topic::new(), 0) };
+        let metrics = StreamingMetrics::new(&Metrics::new());
+        let mut call = open_call().await;
+        call.client_request.send_reset(h2::Reason::CANCEL);
+        assert_eq!(subscriber.follow(&metrics, &mut call.responder).await.code, Code::Cancelled);
+    }
+}

@@ -335,3 +335,160 @@ fn local_rows(
         };
     instances.map(to_row).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use herald_store::catalog::{Operation, Registration};
+    use herald_store::{Command, Outcome, Writer, open_server};
+    use herald_types::{Address, Check, CheckType, Meta, Service, Weights};
+
+    use super::*;
+    use crate::fixtures::{describe, row};
+
+    /// Returns the messages that are broadcast when `old` at index 5 becomes `new` at index 6.
+    fn broadcast_between(old: Vec<Arc<Row>>, new: Vec<Arc<Row>>) -> Vec<String> {
+        let topic = Topic::new();
+        let mut subscription = topic.subscribe();
+        let first = topic.publish(&Version::default(), Index(5), old);
+        assert!(subscription.changes.is_empty());
+        topic.publish(&first, Index(6), new);
+        let Ok(change) = subscription.changes.try_recv() else {
+            return Vec::new();
+        };
+        assert_eq!(change.version, 2);
+        assert!(!change.updates.is_empty());
+        describe(&change.frame)
+    }
+
+    /// Returns the registration of a node, without a service.
+    fn node(name: &str, address: &str) -> Registration {
+        let node = Node::new(name.parse().unwrap(), Address::from_text(address));
+        Registration { node, skip_node_update: false, service: None, checks: Vec::new() }
+    }
+
+    fn web(node_name: &str, port: u16) -> Registration {
+        let service = Service {
+            id: "web-1".parse().unwrap(),
+            name: "web".parse().unwrap(),
+            tags: [].into(),
+            address: Address::from_text(""),
+            port,
+            meta: Meta::default(),
+            weights: Weights::default(),
+            enable_tag_override: false,
+            tagged_addresses: None,
+            passthrough: None,
+        };
+        Registration { service: Some(service), ..node(node_name, "10.0.0.1") }
+    }
+
+    /// Applies `registration`, and returns the version of `web` after `old`.
+    fn register(writer: &mut Writer, registration: Registration, old: &Version) -> Version {
+        let command = Command::new(0, [Operation::from(registration)]);
+        let index = writer.applied().next();
+        let outcomes = writer.apply([(index, command)]).unwrap();
+        assert!(matches!(outcomes[..], [Outcome::Applied { .. }]));
+        let rows =
+            local_rows(&writer.state(), &"web".parse().unwrap(), &"dc1".parse().unwrap(), old);
+        Version { number: old.number + 1, index, rows }
+    }
+
+    /// Registers `web` on `n1` and `n2`, applies `change`, and returns the nodes whose row is encoded again.
+    fn encoded_again(change: Registration) -> Vec<String> {
+        let (mut writer, _reader) = open_server();
+        let first = register(&mut writer, web("n1", 80), &Version::default());
+        let before = register(&mut writer, web("n2", 80), &first);
+        let after = register(&mut writer, change, &before);
+        assert_eq!(after.rows.len(), 2);
+        let is_new = |new: &&Arc<Row>| !before.rows.iter().any(|old| Arc::ptr_eq(old, new));
+        after.rows.iter().filter(is_new).map(|new| new.update.node.to_string()).collect()
+    }
+
+    #[test]
+    fn equal_instances_are_not_broadcast() {
+        let shared = row("n1", "web", 80);
+        let old = vec![Arc::clone(&shared), row("n2", "web", 80)];
+        assert!(broadcast_between(old, vec![row("n2", "web", 80), shared]).is_empty());
+    }
+
+    #[test]
+    fn single_change_is_a_message_without_a_batch() {
+        let old = vec![row("n1", "web", 80), row("n2", "web", 80)];
+        let new = vec![row("n1", "web", 80), row("n2", "web", 81)];
+        assert_eq!(broadcast_between(old, new), ["6: n2/web-1:81"]);
+    }
+
+    #[test]
+    fn changes_of_one_version_are_one_batch() {
+        let messages = broadcast_between(vec![row("n1", "web", 80)], vec![row("n2", "web", 80)]);
+        assert_eq!(messages, ["6: [6: n2/web-1:80, 6: n1/web-1 removed]"]);
+    }
+
+    #[test]
+    fn node_that_changes_its_spelling_is_removed_under_the_old_one() {
+        let messages = broadcast_between(vec![row("n1", "web", 80)], vec![row("N1", "web", 80)]);
+        assert_eq!(messages, ["6: [6: N1/web-1:80, 6: n1/web-1 removed]"]);
+    }
+
+    #[test]
+    fn no_updates_make_no_message() {
+        assert!(frame_change(Index(6), std::iter::empty()).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn subscriber_waits_for_the_first_version_even_if_it_is_empty() {
+        let topic = Topic::new();
+        let mut subscription = topic.subscribe();
+        assert!(timeout(Duration::from_secs(60), subscription.current()).await.is_err());
+        topic.publish(&Version::default(), Index(5), Vec::new());
+        assert_eq!(subscription.current().await.unwrap().index, Index(5));
+    }
+
+    #[tokio::test]
+    async fn subscriber_learns_why_its_topic_has_ended() {
+        let topic = Topic::new();
+        let mut subscription = topic.subscribe();
+        topic.current.send_modify(|current| *current = Err(Status::new(Code::Aborted, "restored")));
+        assert_eq!(subscription.current().await.err().unwrap().code, Code::Aborted);
+        assert_eq!(Subscription::end(Some(&subscription)).code, Code::Aborted);
+    }
+
+    #[tokio::test]
+    async fn topic_that_stops_without_a_reason_is_unavailable() {
+        let mut subscription = Topic::new().subscribe();
+        assert_eq!(subscription.current().await.err().unwrap().code, Code::Unavailable);
+    }
+
+    #[test]
+    fn only_the_changed_instance_is_encoded_again() {
+        assert_eq!(encoded_again(web("n2", 81)), ["n2"]);
+        assert!(encoded_again(node("n3", "10.0.0.3")).is_empty());
+    }
+
+    #[test]
+    fn instance_is_encoded_again_when_its_node_changes() {
+        assert_eq!(encoded_again(node("n1", "10.0.0.9")), ["n1"]);
+    }
+
+    #[test]
+    fn instance_is_encoded_again_when_its_node_gets_a_check() {
+        let check = Check {
+            id: "disk".parse().unwrap(),
+            name: "disk".into(),
+            status: herald_types::Status::Critical,
+            notes: "".into(),
+            output: "".into(),
+            service_id: None,
+            check_type: CheckType::Ttl,
+            definition: None,
+            passthrough: None,
+        };
+        let change =
+            Registration { checks: vec![check], skip_node_update: true, ..node("n1", "10.0.0.1") };
+        assert_eq!(encoded_again(change), ["n1"]);
+    }
+}
