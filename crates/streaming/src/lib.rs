@@ -163,3 +163,13 @@ impl ConnectionHandler for Handler {
         })
     }
 }
+
+/// Decodes and validates the body of a request, and encodes it again, for `fuzz/`.
+#[cfg(fuzzing)]
+pub fn reencode_request(body: &[u8]) -> Option<Vec<u8>> {
+    let request: messages::SubscribeRequest = grpc::unframe(body).ok()?;
+    subscriber::Target::new(&request, std::net::Ipv4Addr::LOCALHOST.into()).ok()?;
+    let mut out = Vec::new();
+    grpc::frame(&request, &mut out);
+    Some(out)
+}
