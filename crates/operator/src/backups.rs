@@ -90,9 +90,7 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
     };
     let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     metrics.interval.set(seconds(config.interval).max(1));
-    // A node name may contain anything.
-    let prefix =
-        node.replace(|it: char| !it.is_ascii_alphanumeric() && !".-".contains(it), "_") + "-";
+    let prefix = file_prefix(node);
     let (directory, started) = (Directory { path, prefix }, clock::since_epoch());
     // The schedule continues across restarts, or a crash loop would rotate all old backups out.
     let listed = directory.clone();
@@ -106,15 +104,11 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
             interval: config.interval.as_nanos().try_into().unwrap_or(i64::MAX),
             last_success: last_success
                 .map_or(0, |it| it.as_millis().try_into().unwrap_or_default()),
-            is_overdue: age > 2 * config.interval,
+            is_overdue: is_overdue(config.interval, age),
             error: error.clone(),
         }));
-        tokio::time::sleep(match last_success {
-            _ if !error.is_empty() => RETRY_DELAY.min(config.interval),
-            Some(_) => config.interval.saturating_sub(age),
-            None => Duration::ZERO,
-        })
-        .await;
+        let newest_age = last_success.is_some().then_some(age);
+        tokio::time::sleep(next_delay(config.interval, newest_age, !error.is_empty())).await;
         // A server that has just started has no leader yet, which is no failure.
         let has_leader = async {
             while !api.leader().is_ok_and(|it| it.is_some()) {
@@ -137,6 +131,26 @@ async fn run(config: &Config, node: &str, api: &Api, metrics: &BackupMetrics) {
             }
         }
     }
+}
+
+/// Returns how the names of the files of `node` begin. A node name may contain anything.
+fn file_prefix(node: &str) -> String {
+    let is_unsafe =
+        |character: char| !character.is_ascii_alphanumeric() && !".-".contains(character);
+    node.replace(is_unsafe, "_") + "-"
+}
+
+/// Returns whether a server that has saved nothing for `age` has missed more than one snapshot.
+fn is_overdue(interval: Duration, age: Duration) -> bool {
+    age > 2 * interval
+}
+
+/// Returns the time until the next attempt. `newest_age` is `None` if there is no snapshot yet.
+fn next_delay(interval: Duration, newest_age: Option<Duration>, has_failed: bool) -> Duration {
+    if has_failed {
+        return RETRY_DELAY.min(interval);
+    }
+    newest_age.map_or(Duration::ZERO, |age| interval.saturating_sub(age))
 }
 
 async fn save(api: &Api, directory: Directory, retain: usize) -> io::Result<PathBuf> {

@@ -112,8 +112,13 @@ pub fn start(
     });
 }
 
+/// Returns the bytes to keep free on a disk of `total` bytes.
+fn reserve(config: Config, total: u64) -> u64 {
+    config.reserve_bytes.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / 10))
+}
+
 fn enforce_reserve(config: Config, (free, total): (u64, u64), api: &Api, metrics: &DiskMetrics) {
-    let reserve = config.reserve_bytes.unwrap_or(DEFAULT_RESERVE_BYTES.min(total / 10));
+    let reserve = reserve(config, total);
     let is_low = free < reserve;
     match (api.capacity().is_disk_low(), is_low) {
         (false, true) => tracing::error!(

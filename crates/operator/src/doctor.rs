@@ -108,7 +108,9 @@ impl Doctor {
         }
         let expiries =
             self.certificates.iter().filter_map(|(protocol, tls)| Some((*protocol, tls.expiry()?)));
-        findings.extend(expiries.map(check_certificate));
+        let now = clock::since_epoch().as_secs();
+        findings
+            .extend(expiries.map(|(protocol, expiry)| check_certificate(protocol, expiry, now)));
         findings
     }
 
@@ -274,11 +276,15 @@ fn check_backups(servers: &[&ServerReport]) -> Finding {
 }
 
 fn check_descriptors() -> Option<Finding> {
-    const CHECK: &str = "file descriptors";
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     let open = fs::read_dir("/dev/fd").map_or(0, Iterator::count) as u64;
+    Some(judge_descriptors(open, limit))
+}
+
+fn judge_descriptors(open: u64, limit: u64) -> Finding {
+    const CHECK: &str = "file descriptors";
     let text = format!("{open} of {limit} are in use");
-    Some(if limit < MIN_DESCRIPTORS || open > limit / 2 {
+    if limit < MIN_DESCRIPTORS || open > limit / 2 {
         Status::Warning.finding(
             CHECK,
             text,
@@ -286,7 +292,7 @@ fn check_descriptors() -> Option<Finding> {
         )
     } else {
         Status::Ok.finding(CHECK, text, "")
-    })
+    }
 }
 
 /// Returns the median time to write and sync a page in `directory`.
@@ -319,10 +325,10 @@ fn check_sync(time: io::Result<Duration>) -> Finding {
     }
 }
 
-/// Judges a certificate that expires at `expiry`, in seconds since the Unix epoch.
-fn check_certificate((protocol, expiry): (Protocol, i64)) -> Finding {
+/// Judges a certificate that expires at `expiry`. Both times are in seconds since the Unix epoch.
+fn check_certificate(protocol: Protocol, expiry: i64, now: u64) -> Finding {
     let check = format!("certificate for {}", <&str>::from(protocol));
-    let seconds = expiry.saturating_sub_unsigned(clock::since_epoch().as_secs());
+    let seconds = expiry.saturating_sub_unsigned(now);
     let fix = "replace its files; the agent loads them without a restart";
     match seconds / (24 * 3_600) {
         _ if seconds <= 0 => Status::Failure.finding(&check, "it has expired", fix),

@@ -156,9 +156,7 @@ impl Recovery {
             if missing.is_empty() {
                 let candidates =
                     self.peers.iter().filter_map(|peer| Some((position(peer.id)?, peer.id)));
-                return candidates
-                    .max_by_key(|(position, id)| (*position, id.as_u128()))
-                    .unwrap_or((own, self.own_id));
+                return most_recent(candidates).unwrap_or((own, self.own_id));
             }
             if polls.is_multiple_of(POLLS_PER_JOIN) {
                 let hosts = missing.iter().map(|peer| &peer.host).join(", ");
@@ -174,6 +172,11 @@ impl Recovery {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Returns the server with the most recent log. The ID breaks a tie, so that all choose the same.
+fn most_recent(servers: impl Iterator<Item = (Position, NodeId)>) -> Option<(Position, NodeId)> {
+    servers.max_by_key(|(position, id)| (*position, id.as_u128()))
 }
 
 /// Returns the position that the live member with this ID announces.
