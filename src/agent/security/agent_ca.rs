@@ -99,7 +99,7 @@ pub(in crate::agent) fn start_requesting(config: &Config, api: &Api, tasks: &Tas
     tasks.spawn(async move {
         // The request is an ordinary call, which needs the certificate for RPC.
         rpc.wait_until_issued().await;
-        applicant.keep_renewing().await;
+        keep_renewing(|| applicant.renew()).await;
     });
 }
 
@@ -114,30 +114,6 @@ struct HttpsApplicant {
 }
 
 impl HttpsApplicant {
-    async fn keep_renewing(&self) {
-        let [first_delay, max_delay] = BACKOFF;
-        let mut delay = first_delay;
-        let mut is_logged = false;
-        loop {
-            match self.renew().await {
-                Ok(not_after) => {
-                    delay = first_delay;
-                    is_logged = false;
-                    sleep(renewal_delay((not_after.0 / 1_000).cast_signed())).await;
-                }
-                Err(error) => {
-                    // The first attempts fail as a matter of course, while no server is known.
-                    if delay == max_delay && !is_logged {
-                        tracing::warn!(target: "herald::agent", "cannot get a certificate for HTTPS, will retry: {error}");
-                        is_logged = true;
-                    }
-                    sleep(delay).await;
-                    delay = (delay * 2).min(max_delay);
-                }
-            }
-        }
-    }
-
     /// Returns when the new certificate itself expires. Its intermediates do not count, because
     /// another renewal would bring the same ones.
     async fn renew(&self) -> Result<Timestamp, CredentialsError> {
@@ -154,5 +130,34 @@ impl HttpsApplicant {
         });
         saving.await??;
         Ok(summary.not_after)
+    }
+}
+
+/// Calls `renew`, which returns when the new certificate expires, well before each expiry. After a
+/// failure, calls it again with a growing delay.
+async fn keep_renewing<F>(mut renew: impl FnMut() -> F)
+where
+    F: Future<Output = Result<Timestamp, CredentialsError>>,
+{
+    let [first_delay, max_delay] = BACKOFF;
+    let mut delay = first_delay;
+    let mut is_logged = false;
+    loop {
+        match renew().await {
+            Ok(not_after) => {
+                delay = first_delay;
+                is_logged = false;
+                sleep(renewal_delay((not_after.0 / 1_000).cast_signed())).await;
+            }
+            Err(error) => {
+                // The first attempts fail as a matter of course, while no server is known.
+                if delay == max_delay && !is_logged {
+                    tracing::warn!(target: "herald::agent", "cannot get a certificate for HTTPS, will retry: {error}");
+                    is_logged = true;
+                }
+                sleep(delay).await;
+                delay = (delay * 2).min(max_delay);
+            }
+        }
     }
 }
