@@ -84,7 +84,8 @@ pub(super) fn assemble(
     // This comes first, because `certificates::load` closes an HTTPS port that has no certificate.
     security::resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
-    set_source_addresses(&mut config, host.bind);
+    let local: Vec<IpAddr> = interfaces::all().iter().map(|interface| interface.address).collect();
+    set_source_addresses(&mut config, host.bind, &local);
 
     config.flags = flags.clone();
     config.restart_keys = RestartKeys::from_tree(tree, &values.reloadable);
@@ -94,16 +95,15 @@ pub(super) fn assemble(
 }
 
 /// Chooses the addresses to connect from, so that servers see the same address for this agent as in
-/// gossip. The TLS settings of `rpc_pool` must be final.
-fn set_source_addresses(config: &mut Config, bind: IpAddr) {
-    let local: Vec<IpAddr> = interfaces::all().iter().map(|interface| interface.address).collect();
-    let lan_source = advertise::source(bind, config.identity.server_address.ip(), &local);
+/// gossip. The TLS settings of `rpc_pool` must be final. `local` are this machine's addresses.
+pub(super) fn set_source_addresses(config: &mut Config, bind: IpAddr, local: &[IpAddr]) {
+    let lan_source = advertise::source(bind, config.identity.server_address.ip(), local);
     config.rpc_pool.source = lan_source;
     // With IPv4, Raft leaves the choice to the routes.
     config.raft.source = lan_source.filter(IpAddr::is_ipv6);
     // Other datacenters know the WAN address, and may have no route to the LAN address.
     config.wan_rpc_pool = herald_rpc::PoolConfig {
-        source: advertise::source(bind, config.identity.wan_address, &local),
+        source: advertise::source(bind, config.identity.wan_address, local),
         ..config.rpc_pool.clone()
     };
 }
