@@ -9,6 +9,7 @@
 use herald_acl::AccessDenied;
 use herald_gossip::tags;
 use herald_rpc::{Call, CallResult};
+use herald_types::Member;
 
 use super::Register;
 use crate::MethodError;
@@ -30,20 +31,26 @@ async fn serve(service: &RpcService, call: Call<'_>) -> CallResult {
     let Err(error) = result else {
         return Ok(encode(&()).into());
     };
-    let is_lasting =
-        matches!(error, MethodError::Invalid(_)) || error.is_full() || error.is_removed();
-    if is_lasting && is_for_a_consul_agent(service, call) {
+    if is_lasting(&error) && is_for_a_consul_agent(service, call) {
         let refusal = AccessDenied::Refused(error.to_string());
         return Err(MethodError::Denied(refusal).into());
     }
     Err(error.into())
 }
 
+/// Returns whether the same entry would be rejected again at the next sync.
+fn is_lasting(error: &MethodError) -> bool {
+    matches!(error, MethodError::Invalid(_)) || error.is_full() || error.is_removed()
+}
+
 fn is_for_a_consul_agent(service: &RpcService, call: Call<'_>) -> bool {
     let Ok(request) = decode::<NodeRequest<'_>>(call) else {
         return false;
     };
-    let members = service.membership.lan.members();
-    let member = members.iter().find(|member| member.name == *request.node);
+    is_consul_agent(&service.membership.lan.members(), &request.node)
+}
+
+fn is_consul_agent(members: &[Member], node: &str) -> bool {
+    let member = members.iter().find(|member| member.name == node);
     member.is_some_and(|member| !tags::is_herald(&member.tags))
 }
