@@ -97,3 +97,51 @@ impl Container {
         signal == "9" || signal == number.map_or(own, |it| it.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::container;
+    use crate::registry::Health::{Down, Running};
+
+    #[test]
+    fn every_state_of_docker_and_podman_has_its_phase() {
+        for status in ["running", "paused"] {
+            assert_eq!(Phase::of(status), Phase::Running, "{status}");
+        }
+        for status in ["restarting", "stopping"] {
+            assert_eq!(Phase::of(status), Phase::Changing, "{status}");
+        }
+        for status in ["created", "removing", "exited", "dead", "stopped", ""] {
+            assert_eq!(Phase::of(status), Phase::Ended, "{status}");
+        }
+    }
+
+    #[test]
+    fn container_passes_while_it_runs_and_its_health_check_is_absent_or_healthy() {
+        for (status, own_health, expected, word) in [
+            ("running", "", Running(Status::Passing), "running"),
+            ("running", "none", Running(Status::Passing), "running"),
+            ("running", "healthy", Running(Status::Passing), "healthy"),
+            ("running", "starting", Running(Status::Critical), "starting"),
+            ("running", "unhealthy", Running(Status::Critical), "unhealthy"),
+            ("paused", "healthy", Down, "paused"),
+        ] {
+            let mut inspected = container(status);
+            own_health.clone_into(&mut inspected.state.health.status);
+            assert_eq!(inspected.health(), (expected, word));
+        }
+    }
+
+    #[test]
+    fn own_stop_signal_replaces_sigterm_unless_it_is_empty() {
+        let mut inspected = container("running");
+        inspected.config.stop_signal = "".into();
+        assert!(inspected.stops_on("15"));
+        for (name, number) in [("SIGHUP", "1"), ("SIGTTIN", "21"), ("SIGSYS", "31"), ("2", "2")] {
+            inspected.config.stop_signal = name.into();
+            assert!(inspected.stops_on(number), "{name}");
+            assert!(!inspected.stops_on("15"), "{name}");
+        }
+    }
+}

@@ -341,3 +341,6 @@ impl<'a> Follower<'a> {
         join_all(reports).await;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,6 +11,8 @@
 //! - A container whose inspection hangs delays no other.
 
 mod engine;
+#[cfg(test)]
+mod fixture;
 mod follower;
 mod mapping;
 mod registry;
@@ -300,3 +302,6 @@ async fn accepts_connections(target: SocketAddr) -> bool {
     let connected = timeout(PROBE_INTERVAL, TcpStream::connect(target)).await;
     matches!(connected, Ok(Ok(_)))
 }
+
+#[cfg(test)]
+mod tests;

@@ -252,3 +252,6 @@ impl Registry {
         self.freed.send_replace(());
     }
 }
+
+#[cfg(test)]
+mod tests;

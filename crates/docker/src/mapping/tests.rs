@@ -165,3 +165,100 @@ fn stop_signal_is_a_name_or_a_number() {
         );
     }
 }
+
+/// Returns the checks that `labels` ask for at 10.0.0.1:8080.
+fn checks_of(labels: &Value) -> Vec<Value> {
+    let container: Container =
+        serde_json::from_value(json!({"Config": {"Labels": labels}})).unwrap();
+    checks(&Settings::of(&container, "80"), "10.0.0.1:8080".parse().unwrap()).unwrap()
+}
+
+/// Maps the service `web` with the ports 1 to `count`, each published under its own number.
+fn map_range(count: usize) -> Result<Vec<ServiceDefinition>, Skip> {
+    let binding = |port: usize| (format!("{port}/tcp"), json!([{"HostPort": port.to_string()}]));
+    let ports: Value = (1..=count).map(binding).collect();
+    map(&json!({"SERVICE_NAME": "web"}), &[("/NetworkSettings/Ports", ports)])
+}
+
+#[test]
+fn settings_of_checks_reach_the_check() {
+    let labels = json!({
+        "SERVICE_CHECK_HTTPS": "/up", "SERVICE_CHECK_HTTPS_METHOD": "HEAD", "SERVICE_CHECK_INTERVAL": "3s",
+        "SERVICE_CHECK_TIMEOUT": "1s", "SERVICE_CHECK_INITIAL_STATUS": "passing", "SERVICE_CHECK_TLS_SKIP_VERIFY": "true",
+    });
+    let expected = json!({
+        "HTTP": "https://10.0.0.1:8080/up", "Method": "HEAD", "Interval": "3s", "Timeout": "1s",
+        "Status": "passing", "TLSSkipVerify": true,
+    });
+    assert_eq!(checks_of(&labels), [expected]);
+}
+
+#[test]
+fn check_runs_every_ten_seconds_unless_it_has_a_ttl() {
+    let labels = json!({"SERVICE_CHECK_GRPC": "true", "SERVICE_CHECK_GRPC_USE_TLS": "1", "SERVICE_CHECK_TTL": "9s"});
+    let found = checks_of(&labels);
+    assert_eq!(found[0]["GRPC"], "10.0.0.1:8080");
+    assert_eq!(found[0]["GRPCUseTLS"], true);
+    assert_eq!(found[0]["Interval"], "10s");
+    assert_eq!(found[1], json!({"TTL": "9s", "Status": null}));
+}
+
+#[test]
+fn empty_false_and_zero_switch_a_setting_off() {
+    for value in ["", "false", "0"] {
+        assert!(checks_of(&json!({"SERVICE_CHECK_TCP": value})).is_empty(), "{value}");
+        let labels = json!({"SERVICE_NAME": "web", "SERVICE_IGNORE": value});
+        assert_eq!(map(&labels, &[]).unwrap().len(), 1, "{value}");
+    }
+}
+
+#[test]
+fn two_ports_cannot_share_an_id() {
+    let labels = json!({"SERVICE_NAME": "web", "SERVICE_ID": "one"});
+    let skip = map(&labels, &[("/HostConfig/NetworkMode", json!("host"))]).unwrap_err();
+    assert_eq!(skip.reason, r#"two ports have the ID "one": use SERVICE_9_ID"#);
+}
+
+#[test]
+fn container_has_at_most_256_instances() {
+    assert_eq!(map_range(256).unwrap().len(), 256);
+    assert!(map_range(257).unwrap_err().reason.starts_with("it has more than 256 ports"));
+}
+
+#[test]
+fn instance_has_at_most_16_named_ports() {
+    let port = |number| Port { number, is_udp: false, reached: Ok((None, 8080)) };
+    let numbers = (1..=17).map(|number: u16| number.to_string()).collect_vec();
+    let all = numbers.iter().map(String::as_str).map(port).collect_vec();
+    let named = named_ports(&Container::default(), &all[16], &all);
+    assert_eq!(named.len(), 16);
+    assert_eq!(named[0], json!({"Name": "17", "Port": 8080, "Default": true}));
+}
+
+#[test]
+fn container_without_a_published_port_is_skipped_only_if_it_has_a_name() {
+    let unpublished = [("/NetworkSettings/Ports", json!({}))];
+    let all = Config { all: true, ..Config::default() };
+    assert_eq!(map_with(&all, &json!({}), &unpublished), Ok(Vec::new()));
+    let skip = map(&json!({"SERVICE_NAME": "web"}), &unpublished).unwrap_err();
+    assert_eq!(skip.reason, "its port 80/tcp is not published: use -p, or set docker.network");
+}
+
+#[test]
+fn network_gives_its_ipv6_address_if_it_has_no_other() {
+    let networks = json!({"both": {"IPAddress": "172.18.0.2", "GlobalIPv6Address": "fd00::2"}, "six": {"GlobalIPv6Address": "fd00::3"}});
+    let container: Container =
+        serde_json::from_value(json!({"NetworkSettings": {"Networks": networks}})).unwrap();
+    assert_eq!(network_address(&container, "both").unwrap().to_string(), "172.18.0.2");
+    assert_eq!(network_address(&container, "six").unwrap().to_string(), "fd00::3");
+    assert!(network_address(&container, "other").is_err());
+}
+
+#[test]
+fn marker_has_the_first_63_characters_of_the_service_as_its_tag() {
+    let skip = Skip { service: "a".repeat(64), reason: String::new() };
+    let host = Host { name: "n1".into(), ip: [10, 0, 0, 1].into() };
+    let marker = skipped(&crate::fixture::container("running"), &skip, &host).unwrap().service;
+    assert_eq!(marker.name.as_str(), "herald-skipped");
+    assert_eq!(marker.tags.join("+"), "a".repeat(63));
+}
