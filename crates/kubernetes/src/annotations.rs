@@ -179,3 +179,6 @@ fn add_meta(meta: &mut BTreeMap<String, String>, key: &str, value: &str) -> Resu
     *meta = extended;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

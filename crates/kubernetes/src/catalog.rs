@@ -202,3 +202,6 @@ fn drain_operation(node: &str, id: &str, is_drained: bool) -> Value {
     });
     json!({"Check": {"Verb": verb, "Check": check}})
 }
+
+#[cfg(test)]
+mod tests;

@@ -12,6 +12,8 @@
 mod annotations;
 mod catalog;
 mod cluster;
+#[cfg(test)]
+mod fixture;
 mod mapping;
 mod objects;
 mod writer;
@@ -216,4 +218,37 @@ fn metrics_response(metrics: &Metrics) -> hyper::Response<Full<Bytes>> {
         hyper::header::HeaderValue::from_static("text/plain; version=0.0.4"),
     );
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{FakeServer, Reply};
+
+    #[tokio::test]
+    async fn names_that_differ_in_case_share_a_lock() {
+        let server = FakeServer::start(Vec::new());
+        let replica = Replica::new(server.client.clone(), "Prod").unwrap();
+        assert_eq!(replica.lock, "herald/sync/k8s-sync-prod");
+    }
+
+    #[tokio::test]
+    async fn purge_removes_the_node_of_its_cluster() {
+        let server = FakeServer::start(Vec::new());
+        Replica::new(server.client.clone(), "prod").unwrap().purge().await.unwrap();
+        let request = server.received().remove(0);
+        assert_eq!(request.path, "/v1/catalog/deregister");
+        assert_eq!(request.body, json!({"Node": "k8s-sync-prod"}));
+    }
+
+    #[tokio::test]
+    async fn release_destroys_the_session_once() {
+        let server = FakeServer::start(vec![Reply::ok(&json!(true))]);
+        let replica = Replica::new(server.client.clone(), "prod").unwrap();
+        *replica.session.lock() = Some("s1".to_owned());
+        replica.release().await;
+        replica.release().await;
+        let paths: Vec<_> = server.received().into_iter().map(|request| request.path).collect();
+        assert_eq!(paths, ["/v1/session/destroy/s1"]);
+    }
 }

@@ -80,3 +80,22 @@ impl Metadata {
         (self.namespace.clone(), self.name.clone())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_out_of_range_reads_as_none() {
+        for (text, number) in [("1", 1), ("65535", 65_535), ("65536", 0), ("-1", 0)] {
+            assert_eq!(serde_json::from_str::<PortNumber>(text).unwrap(), PortNumber(number));
+        }
+    }
+
+    #[test]
+    fn annotations_of_other_programs_are_dropped() {
+        let text = r#"{"consul.hashicorp.com/service-name": "web", "example.com/name": "x"}"#;
+        let Annotations(kept) = serde_json::from_str(text).unwrap();
+        assert_eq!(kept, BTreeMap::from([("name".to_owned(), "web".to_owned())]));
+    }
+}

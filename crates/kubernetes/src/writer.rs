@@ -318,3 +318,6 @@ impl<'a> Writer<'a> {
         changes
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -191,3 +191,65 @@ fn ports_of_the_service_are_named_with_the_default_first() {
         ["default 99 true", "http 80 false", "admin 81 false"]
     );
 }
+
+#[test]
+fn service_without_a_selector_ignores_the_slices_of_its_former_selector() {
+    let mut slices = [slice(8080, &[("10.1.0.1", json!({}))])];
+    let mut service = service("ClusterIP", &[]);
+    service.spec.selector.clear();
+    assert_eq!(map_service(&service, &slices).len(), 1);
+    slices[0]["metadata"] =
+        json!({"labels": {"endpointslice.kubernetes.io/managed-by": SELECTOR_CONTROLLER}});
+    assert!(map_service(&service, &slices).is_empty());
+    assert_eq!(map("ClusterIP", &[], &slices).len(), 1);
+}
+
+#[test]
+fn slices_are_abandoned_if_their_controller_has_no_selector_to_follow() {
+    let is_abandoned = |service: &Service, manager: &str| {
+        let mut slice = crate::fixture::slice("web", &[]);
+        manager.clone_into(&mut slice.metadata.labels.manager);
+        let mut objects = Objects::default();
+        objects.put_slice("a", slice);
+        has_abandoned_slices(service, &objects)
+    };
+    let mut service = service("ClusterIP", &[]);
+    assert!(!is_abandoned(&service, SELECTOR_CONTROLLER));
+    service.spec.selector.clear();
+    assert!(is_abandoned(&service, SELECTOR_CONTROLLER));
+    assert!(!is_abandoned(&service, "other"));
+}
+
+#[test]
+fn load_balancer_without_endpoints_is_critical_but_an_external_name_passes() {
+    assert_eq!(map("LoadBalancer", &[], &[]), ["192.0.2.1:80 critical", "lb.example:80 critical"]);
+    assert_eq!(map("ExternalName", &[], &[]), ["db.example:80 passing"]);
+}
+
+#[test]
+fn service_without_ports_takes_the_first_of_each_slice() {
+    let mut service = service("ClusterIP", &[]);
+    service.spec.ports.clear();
+    let found = map_service(&service, &[slice(8080, &[("10.1.0.1", json!({}))])]);
+    assert_eq!(describe(&found), ["10.1.0.1:9 passing"]);
+}
+
+#[test]
+fn instance_has_at_most_64_named_ports_and_an_unnamed_one_is_port1() {
+    let mut service = service("ExternalName", &[]);
+    let other = service.spec.ports[1].clone();
+    service.spec.ports.resize(65, other);
+    service.spec.ports[0].name.clear();
+    let (_, instance) = map_service(&service, &[]).pop_first().unwrap();
+    assert_eq!(instance.ports.len(), 64);
+    assert_eq!(instance.ports[0].name, "port1");
+}
+
+#[test]
+fn marker_of_a_skipped_service_has_its_name_as_a_tag_and_warns() {
+    let (id, marker) = skipped(&service("ClusterIP", &[]), "denied").pop_first().unwrap();
+    assert_eq!(key_of(&id), ("shop".to_owned(), "web".to_owned()));
+    assert_eq!(marker.template.name, "herald-skipped");
+    assert_eq!(marker.template.tags, ["web-shop"]);
+    assert_eq!(marker.health.0, Status::Warning);
+}
