@@ -76,4 +76,18 @@ mod tests {
         let queries: Vec<_> = activity.minutes().iter().map(|it| it.queries).collect();
         assert_eq!(queries, [vec![60; 59], vec![10]].concat());
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_are_counted_per_minute_and_never_negative() {
+        let current = Arc::new(Mutex::new(Counts { queries: 9, changes: Some(100) }));
+        let shared = Arc::clone(&current);
+        let tasks = Tasks::new();
+        let activity = Activity::start(move || *shared.lock(), &tasks);
+        current.lock().changes = Some(103);
+        tokio::time::sleep(Duration::from_secs(61)).await;
+        // A restore takes the history back.
+        current.lock().changes = Some(50);
+        let changes: Vec<_> = activity.minutes().iter().map(|minute| minute.changes).collect();
+        assert_eq!(changes, [Some(3), Some(0)]);
+    }
 }

@@ -232,4 +232,69 @@ mod tests {
         assert!(kept.iter().all(|it| folder.0.join(it).exists()));
         assert!(!deleted.iter().any(|it| folder.0.join(it).exists()));
     }
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    fn directory_at(path: PathBuf) -> Directory {
+        Directory { path, prefix: file_prefix("s1") }
+    }
+
+    #[test]
+    fn node_name_cannot_leave_the_directory() {
+        assert_eq!(file_prefix("S1.eu-west"), "S1.eu-west-");
+        assert_eq!(file_prefix("../a b/é"), ".._a_b__-");
+    }
+
+    #[test]
+    fn schedule_continues_from_the_newest_snapshot() {
+        assert_eq!(next_delay(HOUR, None, false), Duration::ZERO);
+        assert_eq!(next_delay(HOUR, Some(SECOND), false), 3_599 * SECOND);
+        assert_eq!(next_delay(HOUR, Some(2 * HOUR), false), Duration::ZERO);
+    }
+
+    #[test]
+    fn failure_is_retried_after_ten_seconds_or_a_shorter_interval() {
+        assert_eq!(next_delay(HOUR, None, true), 10 * SECOND);
+        assert_eq!(next_delay(SECOND, Some(HOUR), true), SECOND);
+    }
+
+    #[test]
+    fn backup_is_overdue_after_two_intervals() {
+        assert!(!is_overdue(HOUR, 2 * HOUR));
+        assert!(is_overdue(HOUR, 2 * HOUR + SECOND));
+    }
+
+    #[test]
+    fn new_snapshot_stays_even_if_the_clock_has_gone_back() {
+        let folder = herald_testkit::Directory::new();
+        folder.write("s1-99990101T000000.000Z.snap", "");
+        let directory = directory_at(folder.0.clone());
+        let saved = directory.save(&State::default(), 1, 1).unwrap();
+        assert_eq!(directory.list(EXTENSION).unwrap(), [saved]);
+    }
+
+    #[test]
+    fn new_directory_and_snapshot_are_private() {
+        use std::os::unix::fs::MetadataExt as _;
+        let folder = herald_testkit::Directory::new();
+        let directory = directory_at(folder.0.join("a/b"));
+        let saved = directory.save(&State::default(), 1, 1).unwrap();
+        assert_eq!(directory.path.metadata().unwrap().mode() & 0o777, 0o700);
+        assert_eq!(saved.metadata().unwrap().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn last_success_is_when_the_newest_snapshot_was_written() {
+        let folder = herald_testkit::Directory::new();
+        let directory = directory_at(folder.0.clone());
+        // Only one of the two conditions for a time holds in each of these.
+        folder.write("s1-kept-before-upgrades.snap", "");
+        folder.write("s1-3000.snap", "");
+        assert_eq!(directory.last_modified().unwrap_err().kind(), io::ErrorKind::NotFound);
+        folder.write("s1-20200101T000000.000Z.snap", "");
+        let newest = folder.write("s1-20200102T000000.000Z.snap", "");
+        File::open(newest).unwrap().set_modified(UNIX_EPOCH + HOUR).unwrap();
+        assert_eq!(directory.last_modified().unwrap(), HOUR);
+    }
 }

@@ -142,3 +142,58 @@ fn space(path: &Path) -> io::Result<(u64, u64)> {
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
     Ok((bytes(disk.blocks_available().into()), bytes(disk.blocks().into())))
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_testkit::Directory;
+
+    use super::*;
+
+    const MIB: u64 = 1_024 * 1_024;
+
+    #[test]
+    fn later_format_is_rejected_with_the_release_that_reads_it() {
+        let directory = Directory::new();
+        directory.write("format", &format!("{LATEST_KIND} 0.2.0\n"));
+        check_format(&directory.0).unwrap();
+        let later = LATEST_KIND + 1;
+        directory.write("format", &format!("{later} 9.1.0\n"));
+        let error = check_format(&directory.0).unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("format {later} and needs herald 9.1.0 or later")),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn missing_or_damaged_format_file_does_not_stop_a_server() {
+        let directory = Directory::new();
+        check_format(&directory.0).unwrap();
+        for text in ["", "garbage", "next 9.1.0"] {
+            directory.write("format", text);
+            check_format(&directory.0).unwrap();
+        }
+    }
+
+    #[test]
+    fn default_reserve_is_256_mib_or_a_tenth_of_a_small_disk() {
+        let config = Config { reserve_bytes: None };
+        assert_eq!(reserve(config, 100_000 * MIB), 256 * MIB);
+        assert_eq!(reserve(config, 2_550 * MIB), 255 * MIB);
+    }
+
+    #[test]
+    fn configured_reserve_applies_to_a_disk_of_any_size() {
+        for bytes in [0, 1_000 * MIB] {
+            assert_eq!(reserve(Config { reserve_bytes: Some(bytes) }, 100 * MIB), bytes);
+        }
+    }
+
+    #[test]
+    fn free_space_is_part_of_the_disk_and_needs_an_existing_path() {
+        let directory = Directory::new();
+        let (free, total) = space(&directory.0).unwrap();
+        assert!(free <= total && total > MIB, "{free} of {total}");
+        assert_eq!(space(&directory.0.join("none")).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}

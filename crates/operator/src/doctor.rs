@@ -338,3 +338,6 @@ fn check_certificate(protocol: Protocol, expiry: i64, now: u64) -> Finding {
         days => Status::Ok.finding(&check, format!("it is valid for {days} more days"), ""),
     }
 }
+
+#[cfg(test)]
+mod tests;

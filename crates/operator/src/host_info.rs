@@ -263,4 +263,25 @@ mod tests {
         assert_eq!(shown["Disk"]["path"], "/");
         assert_eq!(shown["Errors"], Value::Null);
     }
+
+    #[test]
+    fn missing_memory_statistics_are_zero() {
+        let empty = memory("");
+        assert_eq!(empty["usedPercent"], 0.0);
+        assert_eq!(memory("MemTotal: 1 kB\nMemFree: 2 kB\n")["used"], 0);
+    }
+
+    #[test]
+    fn field_has_an_exact_name_and_keeps_the_colons_of_its_value() {
+        let text = "model name\t: A: B\nmodel\t: 85 x\n";
+        assert_eq!(field(text, "model name"), "A: B");
+        assert_eq!(number(text, "model"), 85);
+        assert_eq!(number(text, "model name"), 0);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn file_system_is_that_of_the_closest_mount() {
+        assert_eq!(file_system(Path::new("/proc/self")), "proc");
+    }
 }

@@ -263,4 +263,79 @@ mod tests {
             assert!(error.contains(reason), "{error}");
         }
     }
+
+    fn member(id: NodeId, status: MemberStatus, position: &str) -> Member {
+        let tags = [("id", id.to_string()), (tags::RECOVERY, position.to_owned())];
+        Member {
+            name: id.to_string(),
+            address: [10, 0, 0, 1].into(),
+            port: 8301,
+            tags: std::sync::Arc::new(tags.map(|(key, value)| (key.to_owned(), value)).into()),
+            status,
+            versions: [0; 6],
+        }
+    }
+
+    #[test]
+    fn most_recent_log_is_chosen_by_term_then_index_then_id() {
+        let low = NodeId::from_u128(1);
+        let high = NodeId::from_u128(2);
+        for (winner, loser) in [
+            (((3, 1), low), ((2, 9), high)),
+            (((3, 2), low), ((3, 1), high)),
+            (((3, 2), high), ((3, 2), low)),
+        ] {
+            assert_eq!(most_recent([winner, loser].into_iter()), Some(winner));
+            assert_eq!(most_recent([loser, winner].into_iter()), Some(winner));
+        }
+    }
+
+    #[test]
+    fn position_counts_only_from_the_live_member_with_that_id() {
+        let id = NodeId::from_u128(1);
+        let members = [
+            member(NodeId::from_u128(2), MemberStatus::Alive, "9:9"),
+            member(id, MemberStatus::Failed, "8:8"),
+            member(id, MemberStatus::Alive, "3:40"),
+        ];
+        assert_eq!(announced(&members, id), Some((3, 40)));
+        assert_eq!(announced(&members[..2], id), None);
+    }
+
+    #[test]
+    fn withdrawn_or_malformed_position_is_none() {
+        let id = NodeId::from_u128(1);
+        for text in ["", "3", "3:", "x:4"] {
+            assert_eq!(announced(&[member(id, MemberStatus::Alive, text)], id), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn non_voters_take_part_if_there_is_a_voter() {
+        let own = NodeId::from_u128(1);
+        let read = |is_other_non_voter: bool| {
+            let entries = serde_json::json!([
+                {"id": own.to_string(), "address": "a:8300", "non_voter": true},
+                {"id": NodeId::from_u128(2).to_string(), "address": "b:8300", "non_voter": is_other_non_voter},
+            ]);
+            parse(entries.to_string().as_bytes(), own)
+        };
+        assert_eq!(read(false).unwrap().len(), 2);
+        assert!(read(true).is_err());
+    }
+
+    #[test]
+    fn recovery_is_asked_for_only_by_an_existing_file_and_names_a_bad_one() {
+        let folder = herald_testkit::Directory::new();
+        let own = NodeId::from_u128(1);
+        let find = || Recovery::find_files([folder.0.join("none"), folder.0.clone()]);
+        assert!(Recovery::read(find(), &folder.0, own).unwrap().is_none());
+
+        let file = folder.write("peers.json", "[]");
+        let error = Recovery::read(find(), &folder.0, own).unwrap_err();
+        assert!(matches!(error, RecoveryError::File(path, _) if path == file));
+
+        folder.write("peers.json", &format!(r#"[{{"id": "{own}", "address": "a:8300"}}]"#));
+        assert_eq!(Recovery::read(find(), &folder.0, own).unwrap().unwrap().files, [file]);
+    }
 }

@@ -160,3 +160,115 @@ fn emit<'a, T: Metric + From<String>>(
 ) {
     labels.iter().fold(metric, |metric, (name, value)| metric.with_tag(name, value)).send();
 }
+
+#[cfg(test)]
+mod tests {
+    use cadence::SpyMetricSink;
+
+    use herald_base::metrics::Sample;
+
+    use super::*;
+
+    fn sink(tags: Option<Vec<String>>) -> Sink {
+        Sink { address: String::new(), tags, totals: HashMap::new(), has_failed: false }
+    }
+
+    /// Returns a family with a sample for each suffix and value.
+    fn family(name: &str, kind: Kind, samples: &[(&str, f64)]) -> Family {
+        let sample = |&(suffix, value): &(&str, f64)| Sample {
+            suffix: suffix.to_owned(),
+            labels: Vec::new(),
+            value,
+        };
+        Family { name: name.to_owned(), kind, samples: samples.iter().map(sample).collect() }
+    }
+
+    fn counter(total: f64) -> Family {
+        family("queries", Kind::Counter, &[("_total", total)])
+    }
+
+    fn histogram(name: &str, sum: f64, count: f64) -> Family {
+        family(name, Kind::Histogram, &[("_sum", sum), ("_count", count), ("_bucket", count)])
+    }
+
+    /// Returns a counter with one series for each value of the label `type`.
+    fn labelled_counter() -> Family {
+        let mut queries = family("queries", Kind::Counter, &[("_total", 3.0), ("_total", 5.0)]);
+        for (sample, value) in queries.samples.iter_mut().zip(["A", "SRV"]) {
+            sample.labels.push(("type".to_owned(), value.to_owned()));
+        }
+        queries
+    }
+
+    /// Returns the lines that one transmission of `family` has.
+    fn lines(sink: &mut Sink, family: &Family) -> Vec<String> {
+        let (sent, spy) = SpyMetricSink::new();
+        sink.send(&StatsdClient::from_sink("", spy), family);
+        sent.try_iter().map(|line| String::from_utf8(line).unwrap()).collect()
+    }
+
+    #[test]
+    fn gauge_is_sent_every_time() {
+        let mut sink = sink(None);
+        let gauge = family("load", Kind::Gauge, &[("", 1.5)]);
+        assert_eq!(lines(&mut sink, &gauge), ["load:1.5|g"]);
+        assert_eq!(lines(&mut sink, &gauge), ["load:1.5|g"]);
+    }
+
+    #[test]
+    fn counter_is_sent_as_its_increase_if_it_has_one() {
+        let mut sink = sink(None);
+        assert_eq!(lines(&mut sink, &counter(5.0)), ["queries:5|c"]);
+        assert!(lines(&mut sink, &counter(5.0)).is_empty());
+        assert_eq!(lines(&mut sink, &counter(7.0)), ["queries:2|c"]);
+    }
+
+    #[test]
+    fn fractions_of_a_counter_add_up() {
+        let mut sink = sink(None);
+        assert!(lines(&mut sink, &counter(0.6)).is_empty());
+        assert_eq!(lines(&mut sink, &counter(1.2)), ["queries:1|c"]);
+    }
+
+    #[test]
+    fn histogram_is_the_mean_of_its_new_values_with_a_rate_that_counts_all() {
+        let mut sink = sink(None);
+        assert_eq!(lines(&mut sink, &histogram("size", 30.0, 2.0)), ["size:15|ms|@0.5"]);
+        assert!(lines(&mut sink, &histogram("size", 30.0, 2.0)).is_empty());
+        assert_eq!(lines(&mut sink, &histogram("size", 430.0, 6.0)), ["size:100|ms|@0.25"]);
+    }
+
+    #[test]
+    fn seconds_are_sent_as_milliseconds() {
+        let sent = lines(&mut sink(None), &histogram("wait_seconds", 0.5, 2.0));
+        assert_eq!(sent, ["wait_seconds:250|ms|@0.5"]);
+    }
+
+    #[test]
+    fn labels_are_part_of_the_name_for_statsd_and_tags_for_dogstatsd() {
+        let queries = labelled_counter();
+        assert_eq!(lines(&mut sink(None), &queries), ["queries.A:3|c", "queries.SRV:5|c"]);
+        let tagged = lines(&mut sink(Some(Vec::new())), &queries);
+        assert_eq!(tagged, ["queries:3|c|#type:A", "queries:5|c|#type:SRV"]);
+    }
+
+    #[test]
+    fn increase_during_an_outage_arrives_afterwards_with_the_configured_tags() {
+        let mut sink = sink(Some(vec!["env:prod".to_owned()]));
+        sink.push(&[counter(2.0)]);
+        assert!(sink.has_failed);
+
+        let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
+        receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        sink.address = receiver.local_addr().unwrap().to_string();
+        sink.push(&[counter(3.0)]);
+
+        assert!(!sink.has_failed);
+        let mut datagram = [0; 512];
+        let length = receiver.recv(&mut datagram).unwrap();
+        assert_eq!(
+            str::from_utf8(&datagram[..length]).unwrap().trim_end(),
+            "queries:3|c|#env:prod"
+        );
+    }
+}
