@@ -54,3 +54,61 @@ fn is_consul_agent(members: &[Member], node: &str) -> bool {
     let member = members.iter().find(|member| member.name == node);
     member.is_some_and(|member| !tags::is_herald(&member.tags))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use herald_store::cluster::REMOVED_SUFFIX;
+    use herald_types::MemberStatus;
+
+    use super::*;
+    use crate::RemoteError;
+    use crate::methods::fixture::{Fixture, to_msgpack};
+    use crate::wire::RegisterRequest;
+
+    fn member(name: &str, tag: &str, value: &str) -> Member {
+        Member {
+            name: name.to_owned(),
+            address: [10, 0, 0, 1].into(),
+            port: 8301,
+            tags: BTreeMap::from([(tag.to_owned(), value.to_owned())]).into(),
+            status: MemberStatus::Alive,
+            versions: [0; 6],
+        }
+    }
+
+    #[test]
+    fn only_rejections_that_would_recur_are_lasting() {
+        let removed = RemoteError::Rejected(format!("instance {REMOVED_SUFFIX}"));
+        assert!(is_lasting(&MethodError::invalid("bad name")));
+        assert!(is_lasting(&RemoteError::Full("no space".to_owned()).into()));
+        assert!(is_lasting(&removed.into()));
+        assert!(!is_lasting(&MethodError::NoServers));
+        assert!(!is_lasting(&RemoteError::Rejected("missing service".to_owned()).into()));
+    }
+
+    #[test]
+    fn consul_agent_is_a_member_that_does_not_run_herald() {
+        let members = [member("new", "impl", "herald/0.2.0"), member("old", "build", "1.8.7")];
+        assert!(is_consul_agent(&members, "old"));
+        assert!(!is_consul_agent(&members, "new"));
+        assert!(!is_consul_agent(&members, "external"));
+    }
+
+    #[tokio::test]
+    async fn invalid_entry_is_worded_as_a_refusal_only_for_a_consul_agent() {
+        let fixture = Fixture::new().await.with_agent("old").await;
+        for (node, is_refusal) in [("old", true), ("external", false)] {
+            let without_address = RegisterRequest {
+                datacenter: "dc1".into(),
+                node: node.into(),
+                ..RegisterRequest::default()
+            };
+            let response = fixture.call("Catalog.Register", &to_msgpack(&without_address)).await;
+            let text = response.unwrap_err().to_string();
+            assert_eq!(text.contains("Permission denied: "), is_refusal, "{text}");
+            assert!(text.contains("Must provide address"), "{text}");
+        }
+    }
+}

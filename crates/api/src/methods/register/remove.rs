@@ -135,3 +135,63 @@ impl Write for Remove {
         Ok(instance.node.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_store::catalog::{Operation, Registration};
+    use herald_types::{Address, Node, Service};
+
+    use super::*;
+    use crate::methods::fixture::Fixture;
+
+    const WRITE_WEB: &str = r#"service "web" { policy = "write" }"#;
+    const READ_WEB: &str = r#"service "web" { policy = "read" }"#;
+
+    /// Returns the nodes on which a token with `rules` finds `web`, which the nodes `a` and `b` have.
+    async fn nodes_found(node: &str, rules: &[&str]) -> Vec<String> {
+        let fixture = Fixture::new().await.with_acls();
+        for name in ["a", "b"] {
+            let registration = Registration {
+                node: Node::new(name.parse().unwrap(), Address::from_text("10.0.0.1")),
+                skip_node_update: false,
+                service: Some(Service::new("web".parse().unwrap(), "web".parse().unwrap())),
+                checks: Vec::new(),
+            };
+            fixture.write(Operation::from(registration)).await;
+        }
+        fixture.grant("caller", &rules.join("\n")).await;
+        let context = RequestContext { token: Some("caller".into()), ..RequestContext::default() };
+        let server = fixture.service.api.server().unwrap();
+        let permissions = server.authorize(&context, &[]).await.unwrap();
+        let state = server.reader.state();
+        let remove = Remove { node: node.to_owned(), id: "web".to_owned() };
+        let found = remove.find_for(&permissions, &state);
+        found.iter().map(|instance| instance.node.to_string()).sorted().collect()
+    }
+
+    #[tokio::test]
+    async fn readable_instances_are_found_on_all_nodes_or_the_named_one() {
+        let rules = [READ_WEB, r#"node_prefix "" { policy = "read" }"#];
+        assert_eq!(nodes_found("", &rules).await, ["a", "b"]);
+        assert_eq!(nodes_found("B", &rules).await, ["b"]);
+    }
+
+    #[tokio::test]
+    async fn readable_instance_goes_before_a_hidden_one() {
+        let rules = [WRITE_WEB, r#"node "b" { policy = "read" }"#];
+        assert_eq!(nodes_found("", &rules).await, ["b"]);
+    }
+
+    #[tokio::test]
+    async fn hidden_instance_is_found_only_by_a_caller_that_may_remove_it() {
+        assert_eq!(nodes_found("a", &[WRITE_WEB]).await, ["a"]);
+        assert_eq!(nodes_found("", &[r#"node "b" { policy = "write" }"#]).await, ["b"]);
+        assert!(nodes_found("a", &[READ_WEB]).await.is_empty());
+        assert!(nodes_found("a", &[r#"node "a" { policy = "read" }"#]).await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn several_hidden_instances_are_not_revealed() {
+        assert!(nodes_found("", &[WRITE_WEB]).await.is_empty());
+    }
+}

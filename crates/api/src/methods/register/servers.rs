@@ -58,3 +58,113 @@ fn is_live_server(entry: &NodeEntry) -> bool {
 fn is_servers_id(id: &ServiceId) -> bool {
     id.as_str().eq_ignore_ascii_case(SERVERS_SERVICE)
 }
+
+#[cfg(test)]
+mod tests {
+    use herald_store::catalog::Operation;
+    use herald_store::{Command, open_server};
+    use herald_types::{Address, Check, CheckType, Index, Node, NodeId, Service};
+
+    use super::*;
+
+    /// Returns a registration of only a node, without an ID.
+    fn node(name: &str, address: &str) -> Registration {
+        Registration {
+            node: Node::new(name.parse().unwrap(), Address::from_text(address)),
+            skip_node_update: false,
+            service: None,
+            checks: Vec::new(),
+        }
+    }
+
+    fn service(id: &str) -> Service {
+        Service::new(id.parse().unwrap(), id.parse().unwrap())
+    }
+
+    fn check(id: &str, status: Status) -> Check {
+        Check {
+            id: id.parse().unwrap(),
+            name: id.into(),
+            status,
+            notes: "".into(),
+            output: "".into(),
+            service_id: None,
+            check_type: CheckType::Unknown,
+            definition: None,
+            passthrough: None,
+        }
+    }
+
+    /// Returns the node `s1` at 10.0.0.1 with the ID 1, as the leader registers a server.
+    fn server(health: Status) -> Registration {
+        let mut server = node("s1", "10.0.0.1");
+        server.node.id = Some(NodeId::from_u128(1));
+        server.service = Some(service("consul"));
+        server.checks = vec![check("serfHealth", health)];
+        server
+    }
+
+    fn is_allowed_after(existing: Registration, registration: &Registration) -> bool {
+        let (mut writer, reader) = open_server();
+        let command = Command::new(1, [Operation::from(existing)]);
+        writer.apply(vec![(Index(1), command)]).unwrap();
+        let state = reader.state();
+        assert_eq!(state.catalog.nodes().count(), 1);
+        spare_servers(registration, &state.catalog).is_ok()
+    }
+
+    fn is_allowed(registration: &Registration) -> bool {
+        is_allowed_after(server(Status::Passing), registration)
+    }
+
+    #[test]
+    fn live_server_keeps_its_address() {
+        assert!(is_allowed(&node("s1", "10.0.0.1")));
+        assert!(is_allowed(&node("other", "10.0.0.2")));
+        let moved = node("s1", "10.0.0.2");
+        assert!(!is_allowed(&moved));
+        assert!(is_allowed(&Registration { skip_node_update: true, ..moved }));
+    }
+
+    #[test]
+    fn live_server_is_not_renamed_through_its_id_even_if_the_update_is_skipped() {
+        for skip_node_update in [false, true] {
+            let mut renamed = Registration { skip_node_update, ..node("other", "10.0.0.1") };
+            renamed.node.id = Some(NodeId::from_u128(1));
+            assert!(!is_allowed(&renamed), "{skip_node_update}");
+        }
+    }
+
+    #[test]
+    fn live_server_takes_any_instance_but_its_own() {
+        for (id, expected) in [("web", true), ("consul", false), ("Consul", false)] {
+            let registration =
+                Registration { service: Some(service(id)), ..node("s1", "10.0.0.1") };
+            assert_eq!(is_allowed(&registration), expected, "{id}");
+        }
+    }
+
+    #[test]
+    fn live_server_takes_no_serf_check_and_no_check_of_its_own_instance() {
+        let is_check_allowed = |id: &str, service: Option<&str>| {
+            let service_id = service.map(|text| text.parse().unwrap());
+            let checks = vec![Check { service_id, ..check(id, Status::Critical) }];
+            is_allowed(&Registration { checks, ..node("s1", "10.0.0.1") })
+        };
+        assert!(is_check_allowed("disk", None));
+        assert!(is_check_allowed("http", Some("web")));
+        assert!(!is_check_allowed("serfHealth", None));
+        assert!(!is_check_allowed("http", Some("consul")));
+    }
+
+    #[test]
+    fn node_may_move_if_it_is_no_server_or_gossip_calls_it_dead() {
+        let moved = node("s1", "10.0.0.2");
+        assert!(is_allowed_after(server(Status::Critical), &moved));
+        let client = Registration { service: Some(service("web")), ..server(Status::Passing) };
+        assert!(is_allowed_after(client, &moved));
+        let mut with_full_disk = server(Status::Passing);
+        with_full_disk.checks.push(check("disk", Status::Critical));
+        assert!(!is_allowed_after(with_full_disk, &moved));
+    }
+}
