@@ -161,3 +161,64 @@ where
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use herald_api::MethodError;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    /// Returns the delay after each attempt. An attempt gets a certificate with the given lifetime,
+    /// or fails with `None`.
+    async fn delays(lifetimes: &[Option<Duration>]) -> Vec<Duration> {
+        let mut times = Vec::new();
+        let renew = || {
+            // After the last attempt, one more shows when that is followed up.
+            let lifetime = lifetimes.get(times.len()).copied().unwrap_or(Some(100 * HOUR));
+            times.push(clock::now());
+            ready(lifetime.map(expiry_after).ok_or(CredentialsError::Sign(MethodError::NoServers)))
+        };
+        assert!(timeout(3 * HOUR, keep_renewing(renew)).await.is_err());
+        times.windows(2).take(lifetimes.len()).map(|pair| pair[1] - pair[0]).collect()
+    }
+
+    fn expiry_after(lifetime: Duration) -> Timestamp {
+        Timestamp((clock::since_epoch() + lifetime).as_millis().try_into().unwrap())
+    }
+
+    /// Tokio rounds its timers up to a millisecond, so this rounds down to tenths of a second.
+    fn tenths(delays: &[Duration]) -> Vec<u128> {
+        delays.iter().map(|delay| delay.as_millis() / 100).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_is_renewed_after_a_quarter_to_half_of_its_lifetime() {
+        let found = delays(&[Some(Duration::from_secs(400)); 20]).await;
+        assert_eq!(found.len(), 20);
+        // The wall clock is not paused, and expiries are in whole seconds.
+        assert!(found.iter().all(|delay| (95..=200).contains(&delay.as_secs())), "{found:?}");
+        assert!(found.iter().any(|delay| *delay != found[0]), "agents must not renew in step");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewals_are_at_least_a_second_and_at_most_an_hour_apart() {
+        let found = delays(&[Some(Duration::ZERO), Some(72 * HOUR)]).await;
+        assert_eq!(tenths(&found), [10, 36_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_after_a_failure_doubles_up_to_ten_seconds() {
+        let found = delays(&[None; 9]).await;
+        assert_eq!(tenths(&found), [1, 2, 4, 8, 16, 32, 64, 100, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn success_resets_the_delay_after_a_failure() {
+        let found = delays(&[None, None, Some(Duration::ZERO), None]).await;
+        assert_eq!(tenths(&found), [1, 2, 10, 1]);
+    }
+}
