@@ -358,3 +358,28 @@ fn ignored_fields_and_aliases_are_validated() {
     // A leading zero in an address is rejected.
     assert!(read(r#"{"check_allowed_networks": ["010.0.0.0/8"]}"#).is_err());
 }
+
+#[test]
+fn socket_path_of_a_service_is_stored() {
+    let stored = |fields: &str| {
+        let definitions = load_definitions(&format!(r#"{{"service":{{"name":"web"{fields}}}}}"#));
+        let service = &definitions.services[0].definition.service;
+        let row = herald_api::wire::NodeService::from_model(service);
+        row.socket_path.into_owned()
+    };
+    assert_eq!(stored(r#","socket_path":"/run/web.sock""#), "/run/web.sock");
+    assert_eq!(stored(""), "");
+}
+
+#[test]
+fn h2ping_check_keeps_its_tls_server_name() {
+    let definitions = load_definitions(
+        r#"{"check": {"name": "ping", "h2ping": "10.0.0.1:443", "interval": "10s",
+            "tls_server_name": "web.example"}}"#,
+    );
+    let kind = &definitions.checks[0].definition.kind;
+    let CheckKind::H2Ping { tls: true, tls_server_name, .. } = kind else {
+        panic!("{kind:?}");
+    };
+    assert_eq!(&**tls_server_name, "web.example");
+}

@@ -262,3 +262,32 @@ fn readable_key_and_unverified_server_name_get_warnings() {
         assert!(warnings.iter().all(|it| it.contains(expected.unwrap())), "{warnings:?}");
     }
 }
+
+/// Returns the configuration of a server that binds to `bind`, and has the two addresses that it
+/// advertises.
+fn with_source_addresses(bind: &str, lan: IpAddr, wan: IpAddr) -> Config {
+    let mut config = read("{}").unwrap();
+    config.identity.server_address.set_ip(lan);
+    config.identity.wan_address = wan;
+    crate::assemble::set_source_addresses(&mut config, bind.parse().unwrap(), &[lan, wan]);
+    config
+}
+
+#[test]
+fn with_ipv6_raft_connects_from_the_lan_address_and_wan_calls_from_the_wan_address() {
+    let lan = "fd00::1".parse().unwrap();
+    let wan = "2001:db8::1".parse().unwrap();
+    let config = with_source_addresses("::", lan, wan);
+    assert_eq!(config.rpc_pool.source, Some(lan));
+    assert_eq!(config.raft.source, Some(lan));
+    assert_eq!(config.wan_rpc_pool.source, Some(wan));
+}
+
+#[test]
+fn with_ipv4_raft_leaves_its_source_address_to_the_routes() {
+    let lan = IpAddr::from([10, 0, 0, 1]);
+    let config = with_source_addresses("10.0.0.1", lan, [192, 0, 2, 1].into());
+    assert_eq!(config.rpc_pool.source, Some(lan));
+    assert_eq!(config.raft.source, None);
+    assert_eq!(config.wan_rpc_pool.source, Some(lan));
+}

@@ -54,3 +54,54 @@ pub(super) async fn ping(
     pong.map_err(|error| format!("HTTP2 ping failed: {error}"))?;
     Ok(passing("HTTP2 ping was successful"))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::net::TcpListener;
+    use tokio_rustls::LazyConfigAcceptor;
+    use tokio_rustls::rustls::server::Acceptor;
+
+    use crate::run::{AliasResolver, AliasTarget, CheckOrigin, CheckRunner, RunnerConfig};
+    use crate::{CheckKind, CheckSettings};
+
+    struct NoAliases;
+
+    impl AliasResolver for NoAliases {
+        async fn resolve(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
+            unreachable!("a ping has no alias")
+        }
+    }
+
+    /// Returns the server name in the TLS handshake of a ping with this `TLSServerName`.
+    async fn requested_name(tls_server_name: &str) -> Option<String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let kind = CheckKind::from_settings(CheckSettings {
+            h2ping: listener.local_addr().unwrap().to_string(),
+            h2ping_use_tls: true,
+            tls_skip_verify: true,
+            tls_server_name: tls_server_name.to_owned(),
+            interval: Duration::from_secs(10),
+            ..CheckSettings::default()
+        })
+        .unwrap();
+        let read_hello = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await.unwrap();
+            handshake.client_hello().server_name().map(str::to_owned)
+        };
+        let runner = CheckRunner::new(RunnerConfig::default());
+        tokio::select! {
+            name = read_hello => name,
+            result = runner.run(&kind, CheckOrigin::File, 100, &NoAliases) => panic!("{result:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn ping_asks_for_its_tls_server_name() {
+        assert_eq!(requested_name("web.example").await.as_deref(), Some("web.example"));
+        // RFC 6066 §3: an IP address is not sent as a name.
+        assert_eq!(requested_name("").await, None);
+    }
+}

@@ -114,3 +114,24 @@ async fn check_in_fails_once_a_new_connection_for_forwarding_is_refused() {
 
     forwarder.check_in(FOLLOWER, address).await.unwrap_err();
 }
+
+#[tokio::test]
+async fn connection_comes_from_the_source_address_if_that_has_the_peers_family() {
+    let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
+    let own = IpAddr::from([127, 0, 0, 77]);
+    let ipv6: IpAddr = "fd00::1".parse().unwrap();
+    for (source, expected) in [(own, own), (ipv6, IpAddr::from([127, 0, 0, 1]))] {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        let cluster = watch::channel(Some(SECRET)).1;
+        let hints = Arc::new(Gossip(address));
+        let metrics = Metrics::new();
+        let mut network =
+            Network::new(LEADER, cluster, hints, None, Some(source), &metrics, &fixture.tasks);
+        let (_, peer) = tokio::select! {
+            accepted = socket.accept() => accepted.unwrap(),
+            _ = gets_vote(&mut network, address) => panic!("no connection from {source}"),
+        };
+        assert_eq!(peer.ip(), expected);
+    }
+}
