@@ -4,6 +4,7 @@
 //! - `clock`: the only access to the monotonic and wall clocks.
 //! - `conn_limit`: limits on connections and memory, in total and per client address.
 //! - `document`: typed reading of configuration files and request bodies, and the `keys!` macro.
+//! - `keyring`: the encryption keys of a gossip pool, and their file.
 //! - `listen`: what a wildcard address covers, and sockets that listen accordingly.
 //! - `log`: log formatting, file rotation, live monitors and rate limiting.
 //! - `metrics`: the metrics registry and the Prometheus text format.
@@ -17,6 +18,7 @@ pub mod activation;
 pub mod clock;
 pub mod conn_limit;
 pub mod document;
+pub mod keyring;
 pub mod listen;
 pub mod log;
 pub mod metrics;

@@ -48,7 +48,6 @@
 pub mod actions;
 pub mod admission;
 pub mod coordinate;
-pub mod keyring;
 pub mod membership;
 mod node;
 mod notice;
@@ -59,6 +58,8 @@ pub mod swim;
 pub mod tags;
 pub mod transport;
 pub mod wire;
+
+pub use herald_base::keyring;
 
 // These types are re-exported because they appear in the API of `Pool`, so a program needs only
 // this crate.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use herald_acl::AgentTokens;
 use herald_base::clock;
 use herald_base::document::{self, Dialect, Fields, quote_truncated};
-use herald_gossip::keyring::Keyring;
+use herald_base::keyring::Keyring;
 use herald_local::{
     CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations, ServiceDefinition,
 };

@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use data_encoding::BASE64;
 
-use herald_base::private_file;
+use crate::private_file;
 
 /// Maximum number of keys. An undecryptable packet costs one attempt per key.
 pub const MAX_KEYS: usize = 64;
