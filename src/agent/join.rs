@@ -236,7 +236,7 @@ mod tests {
             id: NodeId::random(),
             datacenter: datacenter.parse().unwrap(),
             version: "0.1.0".to_owned(),
-            consul_version: herald_gossip::tags::CONSUL_VERSION,
+            consul_version: herald_types::CONSUL_VERSION,
             server: Some(ServerTags {
                 port: 8300,
                 wan_join_port,

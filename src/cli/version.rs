@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use herald_gossip::tags::CONSUL_VERSION;
+use herald_types::CONSUL_VERSION;
 
 use super::{Exit, VERSION, environment, flags, print};
 use crate::agent::{REVISION, build_date};

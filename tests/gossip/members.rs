@@ -154,7 +154,7 @@ fn herald_server(name: &str, host: u8) -> super::Setup {
         id: NodeId::random(),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        consul_version: herald_gossip::tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server: Some(ServerTags {
             port: 8300,
             wan_join_port: None,

@@ -135,7 +135,7 @@ impl InProcessApi {
             datacenter: "dc1".parse().unwrap(),
             server: membership.as_ref().is_none_or(|pools| pools.wan.is_some()),
             version: "0.1.0".to_owned(),
-            consul_version: herald_gossip::tags::CONSUL_VERSION.to_string(),
+            consul_version: herald_types::CONSUL_VERSION.to_string(),
             revision: String::new(),
             build_date: String::new(),
             development,

@@ -91,7 +91,7 @@ fn members(node: &herald_types::Node) -> Arc<[Member]> {
         id: node.id.unwrap_or_else(NodeId::random),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        consul_version: tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server: Some(tags::ServerTags {
             port: 8300,
             wan_join_port: None,
@@ -224,7 +224,7 @@ fn describe(node: &herald_types::Node) -> AgentDescription {
         datacenter: "dc1".parse().unwrap(),
         server: true,
         version: "0.1.0".to_owned(),
-        consul_version: herald_gossip::tags::CONSUL_VERSION.to_string(),
+        consul_version: herald_types::CONSUL_VERSION.to_string(),
         revision: String::new(),
         build_date: String::new(),
         development: false,

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use herald_base::document::keys;
 use herald_base::document::{Node, Problem};
 use herald_dns as dns;
-use herald_gossip::tags::{Build, CONSUL_VERSION};
 use herald_http as http;
 use herald_import::Directory;
 use herald_local as local;
 use herald_pki::Role;
 use herald_raft as raft;
 use herald_rpc as rpc;
-use herald_store::catalog::VERSION_KEY;
-use herald_types::{self as types, Datacenter, Meta, NodeId, NodeName};
+use herald_types::{
+    self as types, Build, CONSUL_VERSION, Datacenter, Meta, NodeId, NodeName, VERSION_KEY,
+};
 
 use super::addresses::{ip, ip_list, ips_and_sockets, ipv4, ipv6, port};
 use super::error::ConfigError;

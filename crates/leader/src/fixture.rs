@@ -40,7 +40,7 @@ pub(super) fn server(number: u8, expect: u32) -> Member {
         id: NodeId::from_u128(number.into()),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        consul_version: herald_gossip::tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server: Some(ServerTags {
             port: 8300,
             wan_join_port: None,

@@ -3,7 +3,7 @@
 //! - Identity: `name` (nodes, services, checks, datacenters), `address`, `network` (CIDR ranges).
 //! - Catalog entries: `node`, `service`, `check`, their `meta` and `passthrough` fields, and `wan`
 //!   (address translation and failover).
-//! - Gossip: `member`, `coordinate`.
+//! - Gossip: `member`, `coordinate`, `version` (of Consul).
 //! - Requests: `context` (token, consistency mode, blocking query), `index`, `timestamp`.
 //! - Access control: `name_rules`.
 //! - Strings: `duration` and `pattern` (both in Go's syntax), `excerpt`, `inline_string`.
@@ -35,6 +35,7 @@ mod routing;
 mod service;
 pub mod source;
 mod timestamp;
+mod version;
 mod wan;
 
 pub use address::{Address, AddressError};
@@ -61,4 +62,5 @@ pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
 pub use timestamp::Timestamp;
+pub use version::{Build, CONSUL_VERSION, VERSION_KEY};
 pub use wan::{Failover, FailoverError, find_wan_address, is_served_label};

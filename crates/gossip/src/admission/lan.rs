@@ -1,9 +1,11 @@
 //! Admission rules of the LAN pool.
 
+use herald_types::Build;
+
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use crate::tags::{self, AgentTags, Build, Role, tag_value};
+use crate::tags::{self, AgentTags, Role, tag_value};
 
 use super::{Admission, AdmissionError, Candidate, reject};
 

@@ -86,7 +86,7 @@ fn lan(server: bool) -> LanAdmission {
         id: OWN_ID.parse().unwrap(),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
-        consul_version: crate::tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server: server.then_some(as_server),
     };
     LanAdmission::new(&own, [10, 0, 0, 1].into())

@@ -12,16 +12,12 @@
 mod server;
 mod tls;
 
-use herald_types::{Datacenter, Member, NodeId, NodeName};
+use herald_types::{Build, Datacenter, Member, NodeId, NodeName};
 
 use super::node::Tags;
 
-pub use server::{Build, Server};
+pub use server::Server;
 pub use tls::{Incoming, Outgoing, TlsMismatch, TlsMode, tls_mismatches};
-
-/// The Consul version that herald reports by default. Clients compare it with the version that
-/// introduced a feature, so it is the newest with which the tests of real clients pass.
-pub const CONSUL_VERSION: Build = Build { major: 2, minor: 1, patch: 0 };
 
 /// The tag of a server whose Raft has stopped after an error. A restart clears it.
 pub const RAFT_STOPPED: &str = "raft_stopped";

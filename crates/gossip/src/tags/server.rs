@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 
-use herald_types::{Datacenter, Member, MemberStatus, NodeId};
+use herald_types::{Build, Datacenter, Member, MemberStatus, NodeId};
 
 use super::{HERALD_IMPL_PREFIX, LEFT_OUT, Role, tag_value};
 use crate::node::Tags;
@@ -44,53 +44,6 @@ pub struct Server {
     pub is_left_out: bool,
     /// The member's status. A server that a recovery has left out counts as failed.
     pub status: MemberStatus,
-}
-
-/// A release version, such as `1.8.7`. Older releases compare as less.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-#[display("{major}.{minor}.{patch}")]
-pub struct Build {
-    /// Major version.
-    pub major: u32,
-    /// Minor version.
-    pub minor: u32,
-    /// Patch version.
-    pub patch: u32,
-}
-
-impl Build {
-    /// Finds the first `major.minor.patch` anywhere in `text`.
-    pub fn find(text: &str) -> Option<Self> {
-        let mut rest = text;
-        loop {
-            rest = rest.get(rest.find(|character: char| character.is_ascii_digit())?..)?;
-            if let Some([major, minor, patch]) = three_numbers(rest) {
-                return Some(Self {
-                    major: major.parse().ok()?,
-                    minor: minor.parse().ok()?,
-                    patch: patch.parse().ok()?,
-                });
-            }
-            // Skip the whole number, so that a match cannot start in the middle of it.
-            let number_end = rest.find(|character: char| !character.is_ascii_digit())?;
-            rest = rest.get(number_end..)?;
-        }
-    }
-}
-
-/// Splits off three dot-separated numbers from the start of `text`.
-fn three_numbers(text: &str) -> Option<[&str; 3]> {
-    let (major, rest) = digits(text)?;
-    let (minor, rest) = digits(rest.strip_prefix('.')?)?;
-    let (patch, _) = digits(rest.strip_prefix('.')?)?;
-    Some([major, minor, patch])
-}
-
-/// Splits `text` into its leading digits, at least one, and the rest.
-fn digits(text: &str) -> Option<(&str, &str)> {
-    let end = text.find(|character: char| !character.is_ascii_digit());
-    let (digits, rest) = text.split_at_checked(end.unwrap_or(text.len()))?;
-    (!digits.is_empty()).then_some((digits, rest))
 }
 
 impl Server {

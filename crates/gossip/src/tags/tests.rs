@@ -1,5 +1,5 @@
 use super::*;
-use herald_types::MemberStatus;
+use herald_types::{CONSUL_VERSION, MemberStatus};
 
 const ID: &str = "204be26b-3673-d00d-0bce-ad280c546c67";
 
@@ -222,26 +222,6 @@ fn member_with_malformed_tags_is_not_a_server() {
         assert_eq!(parsed, None, "{name}={value}");
     }
     assert_eq!(Server::from_member(&member("plain", Tags::new())), None);
-}
-
-#[test]
-fn build_version_is_found_anywhere_in_the_text_and_ordered_numerically() {
-    let build = |major, minor, patch| Some(Build { major, minor, patch });
-    for (text, expected) in [
-        ("1.8.7:", build(1, 8, 7)),
-        ("v1.10.0+ent", build(1, 10, 0)),
-        ("7 and 1.2.3", build(1, 2, 3)),
-        ("1.2.3.4", build(1, 2, 3)),
-        ("1.2. 3.4.5", build(3, 4, 5)),
-        // U+0663 is the Arabic-Indic digit three, which is not an ASCII digit.
-        ("\u{663}.1.2", None),
-        ("1..2.3", None),
-        ("1.2", None),
-        ("", None),
-    ] {
-        assert_eq!(Build::find(text), expected, "{text}");
-    }
-    assert!(build(0, 8, 5) < build(0, 10, 0));
 }
 
 #[test]

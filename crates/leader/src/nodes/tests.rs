@@ -55,7 +55,7 @@ fn client(name: &str) -> Member {
         id: NodeId::random(),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
-        consul_version: herald_gossip::tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server: None,
     };
     Member {

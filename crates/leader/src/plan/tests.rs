@@ -35,7 +35,7 @@ fn member(name: &str, number: u8, server: bool) -> Member {
         id: id(number),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
-        consul_version: herald_gossip::tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server,
     };
     Member {

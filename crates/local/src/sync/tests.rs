@@ -81,7 +81,7 @@ fn members(node: &Node) -> Arc<[Member]> {
         id: node.id.unwrap_or_else(NodeId::random),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".to_owned(),
-        consul_version: tags::CONSUL_VERSION,
+        consul_version: herald_types::CONSUL_VERSION,
         server: Some(tags::ServerTags {
             port: 8300,
             wan_join_port: None,

@@ -43,4 +43,3 @@ pub use self::keys::WatchKey;
 pub use self::operation::{CatalogError, Deregistration, Operation, Registration};
 pub use self::state::{Catalog, NodeEntry, ServiceEntry};
 pub(super) use self::transition::{Transition, Versions};
-pub use self::view::VERSION_KEY;

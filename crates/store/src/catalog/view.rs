@@ -9,12 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use herald_base::msgpack::{ReadError, Reader, read_map};
-use herald_types::{Address, Locality, Node, NodeName, Service, ServiceId};
+use herald_types::{Address, Locality, Node, NodeName, Service, ServiceId, VERSION_KEY};
 
 use super::rdata;
-
-/// The key of a node's metadata that holds the Consul version of its agent (Consul 1.16.1).
-pub const VERSION_KEY: &str = "consul-version";
 
 /// The view of a node for DNS.
 #[derive(Debug)]
