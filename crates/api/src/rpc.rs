@@ -1,6 +1,7 @@
 //! Serves methods over the agent RPC: decodes a call, passes it to the API, and encodes the
 //! response.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use herald_base::conn_limit::quota::SharedBytes;
@@ -121,15 +122,27 @@ fn response_form(call: Call<'_>, context: &RequestContext) -> Result<Vec<u8>, Me
 
 /// Returns the table entry for a write.
 pub const fn write<M: Write>() -> MethodEntry {
-    (M::METHOD, |service, call| {
-        Box::pin(async move {
-            let (context, method) = {
-                let request = decode(call)?;
-                (service.context(call)?, M::new(request)?)
-            };
-            Ok(encode(&service.api.write(&context, method).await?).into())
-        })
-    })
+    (M::METHOD, |service, call| Box::pin(serve_write::<M>(service, call, identity)))
+}
+
+/// Executes a write and builds its reply. `reword` may replace the error with which the write is
+/// rejected or fails. It does not see the errors of a call that cannot be decoded or routed.
+pub(super) async fn serve_write<M: Write>(
+    service: &RpcService,
+    call: Call<'_>,
+    reword: impl FnOnce(MethodError) -> MethodError,
+) -> CallResult {
+    // The request is freed at the end of this block, before the write starts to wait.
+    let (context, validated) = {
+        let request = decode(call)?;
+        (service.context(call)?, M::new(request))
+    };
+    let result = match validated {
+        Ok(method) => service.api.write(&context, method).await,
+        Err(error) => Err(error),
+    };
+    let reply = result.map_err(reword)?;
+    Ok(encode(&reply).into())
 }
 
 /// Returns the table entry for a lookup, a method that any server answers by itself.

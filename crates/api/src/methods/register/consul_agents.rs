@@ -14,28 +14,23 @@ use herald_types::Member;
 use super::Register;
 use crate::MethodError;
 use crate::method::Write as _;
-use crate::rpc::{MethodEntry, RpcService, decode};
-use crate::wire::{NodeRequest, encode};
+use crate::rpc::{MethodEntry, RpcService, decode, serve_write};
+use crate::wire::NodeRequest;
 
 /// The entry of [`Register`] in the method table.
 pub(crate) const REGISTER: MethodEntry =
     (Register::METHOD, |service, call| Box::pin(serve(service, call)));
 
 async fn serve(service: &RpcService, call: Call<'_>) -> CallResult {
-    let request = decode(call)?;
-    let context = service.context(call)?;
-    let result = match Register::new(request) {
-        Ok(method) => service.api.write(&context, method).await,
-        Err(error) => Err(error),
-    };
-    let Err(error) = result else {
-        return Ok(encode(&()).into());
-    };
+    serve_write::<Register>(service, call, move |error| reword(service, call, error)).await
+}
+
+fn reword(service: &RpcService, call: Call<'_>, error: MethodError) -> MethodError {
     if is_lasting(&error) && is_for_a_consul_agent(service, call) {
         let refusal = AccessDenied::Refused(error.to_string());
-        return Err(MethodError::Denied(refusal).into());
+        return MethodError::Denied(refusal);
     }
-    Err(error.into())
+    error
 }
 
 /// Returns whether the same entry would be rejected again at the next sync.
