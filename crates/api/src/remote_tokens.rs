@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 use herald_acl::object::{ANONYMOUS_SECRET, Digest, Policy, Role, Token};
 use herald_acl::{AccessDenied, DownPolicy, Permissions, TokenKind};
 use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use crate::error::MethodError;
@@ -53,8 +52,6 @@ pub(super) enum ResolveError {
 pub(crate) struct TokenWatches {
     #[debug(skip)]
     by_digest: Arc<Mutex<HashMap<Digest, Watched>>>,
-    /// Runs the watches. Without it, no token is watched.
-    pub(crate) tasks: OnceLock<Tasks>,
 }
 
 struct Watched {
@@ -175,11 +172,10 @@ impl TokenWatches {
         let mut by_digest = self.by_digest.lock();
         // Without a watch, DNS would learn of changes late, and fail while the servers are down.
         let has_capacity = is_own || by_digest.len() < MAX_WATCHED;
-        let tasks = if has_capacity { self.tasks.get() } else { None };
-        permissions.is_watched = tasks.is_some();
+        permissions.is_watched = has_capacity;
         let permissions = Arc::new(permissions);
         // A concurrent call may have started the watch.
-        if let Some(tasks) = tasks.filter(|_| !by_digest.contains_key(&digest)) {
+        if has_capacity && !by_digest.contains_key(&digest) {
             let status = watch::Sender::new(Status {
                 permissions: Arc::clone(&permissions),
                 failing_since: None,
@@ -187,7 +183,9 @@ impl TokenWatches {
             });
             let last_used = clock::now();
             by_digest.insert(digest, Watched { status: status.clone(), last_used });
-            let (by_digest, servers) = (Arc::clone(&self.by_digest), servers.clone());
+            let tasks = &servers.servers.tasks;
+            let by_digest = Arc::clone(&self.by_digest);
+            let servers = servers.clone();
             tasks.spawn(async move {
                 let is_used = || {
                     by_digest
@@ -338,6 +336,7 @@ fn digest(token: Option<&TokenSecret>) -> Digest {
 #[cfg(test)]
 mod tests {
     use herald_base::metrics::Metrics;
+    use herald_base::task::Tasks;
     use herald_rpc::PoolConfig;
 
     use super::*;
@@ -354,7 +353,6 @@ mod tests {
         access.tokens.set(TokenKind::Dns, Some("dns".into())).unwrap();
         access.tokens.set(TokenKind::Agent, Some("agent".into())).unwrap();
         let watches = TokenWatches::default();
-        watches.tasks.get_or_init(|| tasks.clone());
         let gets_watch = |secret: &str| {
             let token = TokenSecret::from(secret);
             let permissions = access.compile(&Token::anonymous(), &[], &[]).unwrap();

@@ -495,7 +495,6 @@ impl Api {
             on_contact: Arc::new(on_contact),
         };
         let views = Views::start(views::Config::default(), dependencies, metrics, tasks);
-        self.caches.tokens.tasks.get_or_init(|| tasks.clone());
         // The same views serve `?cached` reads.
         self.caches.local.get_or_init(|| views.clone());
         Some(views)

@@ -45,6 +45,8 @@ pub struct Servers {
     has_consul: Arc<AtomicBool>,
     /// The time and consistency mode of the last read that failed on all servers.
     last_failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
+    /// Runs the connections, and the blocking queries that watch tokens through them.
+    pub(crate) tasks: Tasks,
 }
 
 /// The callers for one source of calls. Blocking queries last for minutes, so they have a limit of
@@ -63,7 +65,7 @@ impl Servers {
     /// Creates an empty server list; see [`Servers::set`].
     pub fn new(config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         let pool = Pool::new(config.clone(), metrics, tasks);
-        Self::with_pool(&pool, Arc::default(), ServerPath::Local)
+        Self::with_pool(&pool, Arc::default(), ServerPath::Local, tasks)
     }
 
     /// Creates an empty server list for a remote datacenter, with timeouts that detect an
@@ -81,7 +83,7 @@ impl Servers {
         config.mux.ping_interval = WAN_PING_INTERVAL;
         config.mux.peer_timeout = 2 * WAN_PING_INTERVAL;
         let pool = Pool::new(config, metrics, tasks);
-        Self::with_pool(&pool, Arc::default(), ServerPath::Wan)
+        Self::with_pool(&pool, Arc::default(), ServerPath::Wan, tasks)
     }
 
     /// Returns a handle to the same servers, for calls that they relay to other datacenters. The
@@ -92,13 +94,13 @@ impl Servers {
         let rotation = Arc::clone(&self.rotation);
         Self {
             has_consul: Arc::clone(&self.has_consul),
-            ..Self::with_pool(pool, rotation, ServerPath::Relayed)
+            ..Self::with_pool(pool, rotation, ServerPath::Relayed, &self.tasks)
         }
     }
 
     /// Builds all callers on one pool. They share one yamux connection per server, because servers
     /// limit the connections per client address.
-    fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath) -> Self {
+    fn with_pool(pool: &Pool, rotation: Arc<Rotation>, path: ServerPath, tasks: &Tasks) -> Self {
         let rotate_policy = match path {
             ServerPath::Local | ServerPath::Wan => RotatePolicy::ExceptRejections,
             // An error relayed from another datacenter says nothing about the local server.
@@ -120,6 +122,7 @@ impl Servers {
             own: callers(CallClass::OwnShort, CallClass::OwnBlocking),
             has_consul: Arc::default(),
             last_failure: Arc::default(),
+            tasks: tasks.clone(),
             rotation,
         }
     }

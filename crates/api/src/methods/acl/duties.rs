@@ -44,9 +44,7 @@ fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
         return;
     }
     if let Some(primary) = api.access().remote_primary() {
-        let replicas = server.replicas();
-        replicas.watches.tasks.get_or_init(|| tasks.clone());
-        replicas.distrust();
+        server.replicas().distrust();
         tasks.spawn(replicas::monitor(server.clone(), primary.clone(), replica_metrics));
     }
     let api = api.clone();
