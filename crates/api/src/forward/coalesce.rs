@@ -10,83 +10,21 @@
 //!
 //! **Invariant**: each caller's own `wait` applies, however long the shared query waits.
 
-use std::collections::HashMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
 use herald_base::clock;
-use herald_types::{Consistency, Datacenter, Index, RequestContext, TokenSecret};
+use herald_types::{Index, RequestContext};
 
 use super::Forwarder;
+use super::shared_queries::{Key, Outcome, ReadResult};
+use crate::ReadMeta;
 use crate::wire::{QueryMeta, decode};
-use crate::{MethodError, ReadMeta};
-
-type ReadResult = Result<(Bytes, ReadMeta), MethodError>;
-
-/// The blocking queries in flight.
-#[derive(Debug, Default)]
-pub(super) struct SharedQueries(Mutex<HashMap<Arc<Key>, Arc<OnceCell<Outcome>>>>);
-
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct Key {
-    method: &'static str,
-    request: Vec<u8>,
-    token: Option<TokenSecret>,
-    consistency: Consistency,
-    datacenter: Option<Datacenter>,
-    index: Index,
-}
-
-#[derive(Debug)]
-struct Outcome {
-    result: ReadResult,
-    sent_at: Instant,
-    /// Whether the query returned only because its sender's wait was over.
-    has_timed_out: bool,
-}
-
-/// One caller's share of a query. The last one removes the query.
-struct Share<'a> {
-    queries: &'a SharedQueries,
-    key: &'a Arc<Key>,
-    outcome: Arc<OnceCell<Outcome>>,
-}
-
-impl SharedQueries {
-    fn join<'a>(&'a self, key: &'a Arc<Key>) -> Share<'a> {
-        let mut queries = self.0.lock();
-        let outcome = queries.entry(Arc::clone(key)).or_default();
-        if outcome.initialized() {
-            *outcome = Arc::default();
-        }
-        Share { queries: self, key, outcome: Arc::clone(outcome) }
-    }
-}
-
-impl Drop for Share<'_> {
-    fn drop(&mut self) {
-        // Release the reference under the lock, so that exactly one caller finds itself the last.
-        let mut queries = self.queries.0.lock();
-        drop(std::mem::take(&mut self.outcome));
-        if queries.get(self.key).is_some_and(|it| Arc::strong_count(it) == 1) {
-            queries.remove(self.key);
-        }
-    }
-}
-
-impl Outcome {
-    /// Returns whether the response is fresh enough for a caller who arrived at `arrived_at`.
-    fn is_fresh_for(&self, consistency: Consistency, arrived_at: Instant) -> bool {
-        arrived_at <= self.sent_at || consistency == Consistency::Stale || self.result.is_err()
-    }
-}
 
 impl Forwarder {
     /// Like [`Forwarder::read`], but equal blocking queries share one call.

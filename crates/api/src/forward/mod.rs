@@ -19,6 +19,7 @@
 mod catalog_fetch;
 mod coalesce;
 mod servers;
+mod shared_queries;
 #[cfg(test)]
 mod tests;
 mod view_fetch;
@@ -31,9 +32,9 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Either, select};
 
 pub use self::catalog_fetch::CatalogSubset;
-use self::coalesce::SharedQueries;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
+use self::shared_queries::SharedQueries;
 use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};

@@ -8,7 +8,7 @@ use herald_store::acl::{Acl, Kind, ObjectRow};
 use herald_store::{Scope, State};
 use herald_types::Datacenter;
 
-use super::{Methods, ObjectRequest, is_replicated};
+use super::messages::{Methods, ObjectRequest, is_replicated};
 use crate::MethodError;
 use crate::method::Read;
 

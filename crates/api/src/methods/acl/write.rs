@@ -14,8 +14,8 @@ use herald_store::State;
 use herald_store::acl::{Acl, Kind, Mode, Operation};
 use herald_types::RequestContext;
 
+use super::messages::{Methods, ObjectRequest, SetRequest, is_replicated};
 use super::read::is_live;
-use super::{Methods, ObjectRequest, SetRequest, is_replicated};
 use crate::MethodError;
 use crate::datacenters::PRIMARY_TIMEOUT;
 use crate::method::Write;

@@ -1,14 +1,11 @@
 //! Batches coordinate updates. Every agent reports its coordinate periodically, and one command per
 //! report would flood the Raft log.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
-use tokio::sync::Notify;
 
 use herald_base::clock;
 use herald_base::metrics::Metrics;
@@ -18,8 +15,9 @@ use herald_store::coordinate::NodeCoordinate;
 use herald_types::{Coordinate, NodeName, RequestContext};
 
 use super::Update;
+use super::queue::{PendingCoordinates, pending};
 use crate::server::Server;
-use crate::{Api, MethodError, ProposeError};
+use crate::{Api, MethodError};
 
 /// Minimum interval between two reports of one agent.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
@@ -153,68 +151,13 @@ async fn flush(server: &Server) -> Result<(), MethodError> {
     }
 }
 
-/// Maximum number of nodes with a pending coordinate.
-const MAX_PENDING_NODES: usize = 16_384;
-
-/// Maximum number of coordinates per command, which bounds the command's size in the Raft log.
-const MAX_BATCH_LEN: usize = 512;
-
-/// Coordinates waiting to be written. Only the latest one is stored for each node.
-#[derive(Debug, Default)]
-pub(super) struct PendingCoordinates {
-    newest: Mutex<BTreeMap<NodeName, Coordinate>>,
-    non_empty: Notify,
-}
-
-impl PendingCoordinates {
-    /// Queues a node's coordinate, replacing any pending one.
-    ///
-    /// # Errors
-    /// Fails if too many nodes are pending; nothing is queued.
-    pub(super) fn enqueue(&self, node_coordinate: NodeCoordinate) -> Result<(), ProposeError> {
-        let NodeCoordinate { node, coordinate } = node_coordinate;
-        let mut newest = self.newest.lock();
-        // Replacing a pending coordinate takes no more memory, so only new nodes are rejected.
-        if newest.len() >= MAX_PENDING_NODES && !newest.contains_key(&node) {
-            let limit = MAX_PENDING_NODES;
-            return Err(ProposeError::Busy { limit });
-        }
-        newest.insert(node, coordinate);
-        self.non_empty.notify_one();
-        Ok(())
-    }
-
-    /// Removes and returns up to [`MAX_BATCH_LEN`] coordinates, ordered by node name.
-    fn take_batch(&self) -> Vec<NodeCoordinate> {
-        let mut newest = self.newest.lock();
-        let dequeued = std::iter::from_fn(|| newest.pop_first());
-        let batch = dequeued.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
-        batch.take(MAX_BATCH_LEN).collect()
-    }
-
-    /// Requeues coordinates that could not be written, unless a newer one is pending.
-    fn requeue(&self, batch: Vec<NodeCoordinate>) {
-        let mut newest = self.newest.lock();
-        for NodeCoordinate { node, coordinate } in batch {
-            newest.entry(node).or_insert(coordinate);
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.newest.lock().len()
-    }
-}
-
-/// Returns the pending coordinates of `server`.
-pub(super) fn pending(server: &Server) -> Arc<PendingCoordinates> {
-    server.unreplicated_state::<PendingCoordinates>()
-}
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::Config;
+    use crate::methods::coordinate::queue::{MAX_BATCH_LEN, MAX_PENDING_NODES};
+    use crate::{Config, ProposeError};
 
     use herald_raft as raft;
     use herald_store::catalog::Operation;

@@ -1,13 +1,14 @@
 //! `Coordinate.*` methods: the network coordinates of nodes.
 
 mod batch;
+mod queue;
 
 use std::collections::BTreeMap;
 
 use serde::{Serialize, Serializer};
 
-use self::batch::pending;
 pub(super) use self::batch::start;
+use self::queue::pending;
 use crate::method::{Lookup, Read, Row, Write};
 use crate::server::Server;
 use crate::wire::{
