@@ -12,6 +12,7 @@ use herald_base::document::keys;
 use herald_store::State;
 use herald_store::cluster::Autopilot;
 use herald_types::{Datacenter, RequestContext};
+use herald_wire::stored::session::MAX_SESSION_TTL;
 
 keys! {
     /// This agent's datacenter and address, and the limits on blocking queries.
@@ -71,9 +72,6 @@ keys! {
         max_prepared_queries_per_client: usize = 5_000 => integer("limits.max_prepared_queries_per_client", 1..=10_000),
     }
 }
-
-/// Maximum TTL of a session. The same limit applies to its lock-delay.
-pub(super) const MAX_SESSION_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 impl Config {
     /// Returns the wait time that a blocking query requests, with the default and the maximum

@@ -12,6 +12,7 @@ use herald_store::{StoreError, UnknownKind, catalog, cluster};
 use super::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
+use super::wire::stored::InvalidRecord;
 
 /// Consul's error for an ACL method while ACLs are disabled.
 pub(crate) const ACL_DISABLED: &str = "ACL support disabled";
@@ -118,6 +119,12 @@ pub enum RemoteError {
     /// Any other failure. A write may have been applied.
     #[error("{0}")]
     Failed(String),
+}
+
+impl From<InvalidRecord> for MethodError {
+    fn from(error: InvalidRecord) -> Self {
+        Self::invalid(error)
+    }
 }
 
 impl MethodError {

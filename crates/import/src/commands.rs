@@ -6,15 +6,15 @@
 use prost::Message as _;
 
 use herald_acl::object::{AuthMethod, BindingRule, Digest, Object, Policy, Role, Token};
-use herald_api::methods::kv::KeyRecord;
-use herald_api::methods::operator::AutopilotConfig;
-use herald_api::methods::query::PreparedQuery;
-use herald_api::methods::session::SessionRecord;
-use herald_api::methods::txn::TxnOperation;
 use herald_store::acl::{self, Kind};
 use herald_store::catalog::{self, Deregistration, Registration};
 use herald_store::{Operation, query, session};
 use herald_types::{Index, Node};
+use herald_wire::stored::autopilot::AutopilotConfig;
+use herald_wire::stored::kv::KeyRecord;
+use herald_wire::stored::query::PreparedQuery;
+use herald_wire::stored::session::SessionRecord;
+use herald_wire::stored::txn::TxnOperation;
 use herald_wire::{Blob, Decode, DecodeError, DeregisterRequest, Text, record, response_field};
 
 use crate::connect_ca;

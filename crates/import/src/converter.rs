@@ -9,15 +9,15 @@ use std::fmt::{self, Display};
 use std::time::Duration;
 
 use herald_acl::object::{AuthMethod, Object, Token};
-use herald_api::methods::operator::AutopilotConfig;
-use herald_api::methods::query::{self, PreparedQuery};
-use herald_api::methods::session::SessionRecord;
 use herald_base::document::quote_truncated;
 use herald_store::acl::{self, Kind, Mode};
 use herald_store::catalog::Registration;
 use herald_store::cluster::{self, Autopilot};
 use herald_store::{Import, Operation, State, session};
 use herald_types::{Check, Index, SERVERS_SERVICE, Service, Status};
+use herald_wire::stored::autopilot::AutopilotConfig;
+use herald_wire::stored::query::{self, PreparedQuery};
+use herald_wire::stored::session::SessionRecord;
 use herald_wire::{HealthCheck, Node, NodeService, RegisterRequest, Text, record};
 
 use crate::auth_methods::AuthMethods;

@@ -3,13 +3,13 @@
 //! their auth methods.
 
 use herald_acl::object::{AuthMethod, BindingRule, Object, Policy, Role, Token};
-use herald_api::methods::kv::KeyRecord;
-use herald_api::methods::operator::AutopilotConfig;
-use herald_api::methods::query::PreparedQuery;
-use herald_api::methods::session::SessionRecord;
 use herald_base::msgpack::Reader;
 use herald_store::{Operation, acl, kv};
 use herald_types::Index;
+use herald_wire::stored::autopilot::AutopilotConfig;
+use herald_wire::stored::kv::KeyRecord;
+use herald_wire::stored::query::PreparedQuery;
+use herald_wire::stored::session::SessionRecord;
 use herald_wire::{Blob, Decode, DecodeError, Text, record, response_field};
 
 use crate::auth_methods::AuthMethods;

@@ -6,7 +6,8 @@
 //! the values; the API methods do that.
 //!
 //! The `node` and `service` modules define the rows. A registration is parsed from JSON in `body`,
-//! checked in `validate`, and converted to catalog entries in `model`.
+//! checked in `validate`, and converted to catalog entries in `model`. `stored` has the records of
+//! keys, sessions, transactions, prepared queries and autopilot.
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
@@ -26,6 +27,7 @@ mod reply;
 mod request;
 mod service;
 mod status;
+pub mod stored;
 mod validate;
 mod value;
 mod write;

@@ -11,26 +11,12 @@ use super::{LeaderCall, nanoseconds};
 use crate::MethodError;
 use crate::server::Server;
 use crate::wire::record;
+use crate::wire::stored::autopilot::AutopilotConfig;
 
 /// The index that is reported for settings that come from the leader's configuration.
 const CONFIGURED: Index = Index(1);
 
 record! {
-    /// The settings of autopilot. The tags and `DisableUpgradeMigration` belong to Consul Enterprise
-    /// and have no effect.
-    AutopilotConfig {
-        "CleanupDeadServers" cleanup_dead_servers: bool,
-        "LastContactThreshold" last_contact_threshold: i64 => duration_or_zero,
-        "MaxTrailingLogs" max_trailing_logs: u64,
-        "MinQuorum" min_quorum: u16,
-        "ServerStabilizationTime" stabilization_time: i64 => duration_or_zero,
-        "RedundancyZoneTag" redundancy_zone_tag: String,
-        "DisableUpgradeMigration" disable_upgrade_migration: bool,
-        "UpgradeVersionTag" upgrade_version_tag: String,
-        "CreateIndex" create_index: u64,
-        "ModifyIndex" modify_index: u64,
-    }
-
     /// The settings to change; durations are in nanoseconds. `ModifyIndex` is for check-and-set.
     AutopilotChange {
         "CleanupDeadServers" cleanup_dead_servers: Option<bool>,

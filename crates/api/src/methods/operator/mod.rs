@@ -21,13 +21,14 @@ use herald_raft::ServerId;
 use herald_store::{State, cluster};
 use herald_types::{MemberStatus, RequestContext};
 
-pub use self::autopilot::{AutopilotChange, AutopilotConfig, GetAutopilot, SetAutopilot};
+pub use self::autopilot::{AutopilotChange, GetAutopilot, SetAutopilot};
 pub use self::health::{ClusterHealth, GetHealth, ServerHealth};
 pub use self::peers::{RemovePeerByAddress, RemovePeerById, TransferLeader};
 pub use self::report::{Backup, GetReport, GetUsage, ServerReport, Summary, Usage};
 pub use self::upgrade::{FinalizeUpgrade, GetUpgrade, Upgrade};
 use crate::method::Write;
 use crate::server::Server;
+pub use crate::wire::stored::autopilot::AutopilotConfig;
 use crate::wire::{Decode, Encode, decode, encode};
 use crate::{Api, MethodError, Permission, Resource};
 

@@ -16,9 +16,7 @@ use herald_store::catalog::{Instance, NodeEntry};
 use herald_store::query::QueryRow;
 use herald_types::{Datacenter, NodeName, RequestContext, RoutingHints, ServiceName, Status};
 
-use super::definition::{PreparedQuery, ServiceQuery};
 use super::messages::{ExecuteRemoteRequest, ExecuteRequest, QueryResult};
-use super::template::{self, PatternCache};
 use super::{failover, read_permission};
 use crate::call::Route;
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
@@ -26,6 +24,8 @@ use crate::error::QueryLookupError;
 use crate::methods::redact::{can_read_instance, can_read_node};
 use crate::rpc::{self, RpcService};
 use crate::selection::{HealthFilter, Selection, instances_of};
+use crate::wire::stored::query::template::{self, PatternCache};
+use crate::wire::stored::query::{PreparedQuery, ServiceQuery};
 use crate::wire::{
     CheckServiceNode, QueryMeta, QuerySource, decode, decode_response, encode, with_header,
 };
@@ -221,7 +221,7 @@ pub(crate) async fn serve_execute_remote(service: &RpcService, call: Call<'_>) -
     // Never forward again: the originating datacenter controls the failover.
     api.require_local(&context)?;
     let permissions = api.query_permissions(&context, Some(&request.query)).await?;
-    request.query.validate_size()?;
+    request.query.validate_size().map_err(MethodError::from)?;
     context.index = None;
     let read = api.server()?.blocking_query(&context, &[]).await;
     let (state, meta) = read.map_err(MethodError::from)?;

@@ -7,9 +7,9 @@ use itertools::Itertools as _;
 
 use herald_types::{Datacenter, RequestContext};
 
-use super::definition::QueryFailover;
 use super::messages::{ExecuteRemoteRequest, QueryResult};
 use crate::server::Server;
+use crate::wire::stored::query::QueryFailover;
 use crate::wire::{DecodeError, QueryMeta, Text, encode, record, response_field, with_header};
 use crate::{MethodError, ReadMeta, RemoteError};
 

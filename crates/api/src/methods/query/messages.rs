@@ -2,7 +2,7 @@
 
 use herald_types::Datacenter;
 
-use super::definition::{PreparedQuery, QueryDns};
+use crate::wire::stored::query::{PreparedQuery, QueryDns};
 use crate::wire::{CheckServiceNode, QueryOptions, QuerySource, Text, record};
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out

@@ -1,24 +1,22 @@
 //! `PreparedQuery.*` methods: stored service queries that clients execute by name or ID.
 //!
-//! The `definition` module has a query's fields, `template` renders a template for a name, and
-//! `execute` selects the instances. `failover` tries other datacenters. `messages` has the requests
-//! and the result of an execution.
+//! `execute` selects the instances, and `failover` tries other datacenters. `messages` has the
+//! requests and the result of an execution. Definitions and templates are in `wire::stored::query`.
 
-mod definition;
 mod execute;
 mod failover;
 mod messages;
-mod template;
 
-pub use self::definition::PreparedQuery;
 pub use self::execute::QueryInstances;
 pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
 pub(super) use self::failover::EXECUTE_REMOTE;
 pub use self::messages::ExecuteRequest;
-use self::template::PatternCache;
 use crate::error::QueryLookupError;
-use crate::method::{Read, Write};
+use crate::method::{Read, Row, Write};
 use crate::server::Server;
+pub use crate::wire::stored::query::PreparedQuery;
+use crate::wire::stored::query::template::PatternCache;
+use crate::wire::stored::query::{HIDDEN_TOKEN, validate};
 use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record, text_or_empty};
 use crate::{MethodError, Permission, Resource, Viewer};
 use herald_store::query::{MAX_QUERIES, Operation, PreparedQueryError, Queries, Query, QueryRow};
@@ -293,17 +291,16 @@ impl Read for Explain {
     }
 }
 
-/// Validates a definition. A template must render successfully for its own name.
-///
-/// # Errors
-/// The definition is invalid.
-pub fn validate(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
-    let query = definition.clone().into_query()?;
-    if query.is_template {
-        let rendered = template::render(&mut definition, &query.name, &PatternCache::default());
-        rendered.map_err(MethodError::invalid)?;
+/// Hides the query's token from a caller that may not manage tokens. The query itself is never
+/// hidden here: each method decides whether the caller may read it, because the methods require
+/// different permissions.
+impl Row for PreparedQuery<'_> {
+    fn redact(&mut self, permissions: &Viewer) -> bool {
+        if !self.token.is_empty() && !permissions.would_allow(Resource::Acl.write("")) {
+            self.token = HIDDEN_TOKEN.into();
+        }
+        true
     }
-    Ok(query)
 }
 
 /// Returns the permission to read a query. Anyone who knows its ID may read an unnamed query.

@@ -1,19 +1,19 @@
-//! The `Session.*` RPC methods. Sessions hold locks on keys. The submodule `record` defines the
-//! wire form of sessions, and the submodule `timers` expires them.
+//! The `Session.*` RPC methods. Sessions hold locks on keys. The submodule `timers` expires them.
 
-mod record;
 mod timers;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-pub use self::record::{ApplyRequest, RenewReply, ServiceCheck, SessionRecord, SessionRequest};
 pub(super) use self::timers::start;
 use super::kv::KeyRequest;
-use crate::config::MAX_SESSION_TTL;
 use crate::forward::Forwarder;
 use crate::method::{Read, Row, Write};
 use crate::server::{ReadMeta, Server};
+use crate::wire::stored::session::MAX_SESSION_TTL;
+pub use crate::wire::stored::session::{
+    ApplyRequest, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
+};
 use crate::wire::{Encoded, Map, NodeRequest, Text, encode, nanoseconds};
 use crate::{Api, Limits, MethodError, Permission, Permissions, Resource, Viewer};
 use herald_store::session::{Operation, Session, SessionId, Sessions};

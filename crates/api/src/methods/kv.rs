@@ -1,18 +1,17 @@
 //! `KVS.*` methods: keys, their values and their locks.
 
-mod key;
-
-use std::sync::Arc;
 use std::time::Duration;
 
 use herald_acl::Access;
 use herald_store::kv::{Entries, Entry, KvError, LockDelays, Operation, Verb};
 use herald_store::{self as store, Scope, State};
-use herald_types::{Datacenter, Index, RequestContext};
+use herald_types::{Datacenter, RequestContext};
 
 use crate::method::{Read, Row, Write};
 use crate::server::Server;
-use crate::wire::{Blob, QueryOptions, Text, encode, record, text_or_empty};
+use crate::wire::stored::key;
+pub use crate::wire::stored::kv::KeyRecord;
+use crate::wire::{Blob, QueryOptions, Text, encode, record};
 use crate::{Limits, MethodError, Permission, Permissions, Resource, Viewer};
 
 /// If a key's lock-delay is at most this long, a lock request waits for it to end instead of
@@ -21,8 +20,6 @@ use crate::{Limits, MethodError, Permission, Permissions, Resource, Viewer};
 const SHORT_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time that a lock request waits for a short lock-delay to end.
 const SHORT_LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Length to which a session ID is truncated; longer than any valid ID.
-const MAX_SESSION_ID_CHARS: usize = 64;
 /// For estimating the cost of encoding a response, this many bytes of a value count as one
 /// additional row.
 const VALUE_BYTES_PER_ROW: usize = 1_024;
@@ -30,21 +27,9 @@ const VALUE_BYTES_PER_ROW: usize = 1_024;
 /// from a large one.
 const MAX_COUNTED_ROWS: usize = 1_000;
 
-// In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
-// the JSON if it is zero or empty, and `flatten` embeds the fields of another record, as a Go
-// struct does.
+// In `record!`, each field starts with its name on the wire. `flatten` embeds the fields of another
+// record, as a Go struct does.
 record! {
-    /// A key with its value.
-    KeyRecord<'a> {
-        "LockIndex" lock_index: u64,
-        "Key" key: Text<'a>,
-        "Flags" flags: u64,
-        "Value" value: Blob<'a>,
-        "Session" session: Text<'a> => omit_zero,
-        "CreateIndex" create_index: u64,
-        "ModifyIndex" modify_index: u64,
-    }
-
     /// A write to one key or one prefix.
     ApplyRequest<'a> {
         "DirEnt" entry: KeyRecord<'a>,
@@ -63,51 +48,6 @@ record! {
         // The misspelling is Consul's.
         "Seperator" separator: Text<'a>,
         flatten { options: QueryOptions<'a> }
-    }
-}
-
-impl<'a> KeyRecord<'a> {
-    /// Creates the record for a stored entry.
-    pub(super) fn new((key, row): (&'a str, &'a store::Row<Entry>)) -> Self {
-        let entry = &row.value;
-        Self {
-            lock_index: entry.lock_index,
-            key: key.into(),
-            flags: entry.flags,
-            value: Blob((*entry.value).into()),
-            session: text_or_empty(entry.session),
-            create_index: entry.create_index.0,
-            modify_index: row.modify_index.0,
-        }
-    }
-
-    /// Validates this record and builds the store operation for `verb`.
-    ///
-    /// # Errors
-    /// The key is invalid, or the verb needs a session.
-    pub fn to_operation(&self, verb: Verb) -> Result<Operation, MethodError> {
-        let operation = self.to_step(verb)?;
-        operation.require_session().map_err(MethodError::invalid)?;
-        Ok(operation)
-    }
-
-    /// Like [`Self::to_operation`], for a step of a transaction. There, the store reports a missing
-    /// session, together with the failures of the other steps.
-    pub(super) fn to_step(&self, verb: Verb) -> Result<Operation, MethodError> {
-        // These verbs take a prefix, which may be empty.
-        if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
-            key::validate(&self.key).map_err(MethodError::invalid)?;
-        }
-        let value = verb.sets_value().then(|| Arc::from(&*self.value.0));
-        Ok(Operation {
-            verb,
-            key: (*self.key).into(),
-            value: value.unwrap_or_default(),
-            flags: self.flags,
-            index: Index(self.modify_index),
-            // An overlong ID stays invalid when truncated, and cannot bloat the Raft log.
-            session: self.session.chars().take(MAX_SESSION_ID_CHARS).collect(),
-        })
     }
 }
 
@@ -148,7 +88,7 @@ impl Write for Apply {
             let message = format!("Invalid KVS operation '{}'", request.verb);
             return Err(MethodError::Invalid(message));
         };
-        request.entry.to_operation(verb).map(Self)
+        Ok(Self(request.entry.to_operation(verb)?))
     }
 
     fn encode_request(&self) -> Vec<u8> {

@@ -9,9 +9,11 @@ use herald_store::session::{Behavior, Session, SessionId};
 use herald_types::CheckId;
 use herald_types::duration::{self, SignedDuration};
 
-use crate::MethodError;
-use crate::config::MAX_SESSION_TTL;
-use crate::wire::{QueryMeta, QueryOptions, Text, nanoseconds, non_empty, record};
+use crate::stored::InvalidRecord;
+use crate::{QueryMeta, QueryOptions, Text, nanoseconds, non_empty, record};
+
+/// Maximum TTL of a session. The same limit applies to its lock-delay.
+pub const MAX_SESSION_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Maximum combined size of a session's name and TTL, so that one node's sessions cannot exhaust
 /// memory. It is generous because `consul lock` puts its whole command into the name.
@@ -72,14 +74,14 @@ impl<'a> SessionRequest<'a> {
     }
 
     /// Returns the ID, or `None` if it is not a UUID and so names no session.
-    pub(super) fn id(&self) -> Option<SessionId> {
+    pub fn id(&self) -> Option<SessionId> {
         self.id.parse().or_else(|_| self.session.parse()).ok()
     }
 }
 
 impl<'a> SessionRecord<'a> {
     /// Creates the record for a stored session.
-    pub(super) fn new(row: &'a Row<Session>) -> Self {
+    pub fn new(row: &'a Row<Session>) -> Self {
         let session = &row.value;
         let texts = |ids: &'a [CheckId]| ids.iter().map(|id| Text::from(id.as_str()));
         let service_checks =
@@ -109,10 +111,10 @@ impl<'a> SessionRecord<'a> {
     ///
     /// # Errors
     /// A field is missing or out of range.
-    pub fn validate(&self) -> Result<Session, MethodError> {
-        let invalid = MethodError::Invalid;
+    pub fn validate(&self) -> Result<Session, InvalidRecord> {
+        let invalid = InvalidRecord;
         if self.node.is_empty() {
-            return Err(MethodError::invalid("Must provide Node"));
+            return Err(InvalidRecord::new("Must provide Node"));
         }
         let behavior = match &*self.behavior {
             "" => Behavior::default(),
@@ -136,7 +138,7 @@ impl<'a> SessionRecord<'a> {
         let services = self.service_checks.iter().flatten();
         Ok(Session {
             id: SessionId::random(),
-            node: self.node.parse().map_err(MethodError::invalid)?,
+            node: self.node.parse().map_err(InvalidRecord::new)?,
             name: (*self.name).into(),
             lock_delay,
             behavior,
@@ -159,7 +161,7 @@ fn list_or_nil<T>(list: Vec<T>, was_sent_empty: bool) -> Option<Vec<T>> {
     non_empty(list)
 }
 
-fn parse_ttl(text: &str) -> Result<Duration, MethodError> {
+fn parse_ttl(text: &str) -> Result<Duration, InvalidRecord> {
     let reason = match duration::parse(text) {
         _ if text.is_empty() => return Ok(Duration::ZERO),
         Ok(SignedDuration::NonNegative(ttl)) => return Ok(ttl),
@@ -167,12 +169,12 @@ fn parse_ttl(text: &str) -> Result<Duration, MethodError> {
         Err(error) => error.to_string(),
     };
     let text = format!("Session TTL '{text}' invalid: {reason}");
-    Err(MethodError::Invalid(text))
+    Err(InvalidRecord(text))
 }
 
 fn parse_check_ids<'a>(
     texts: impl Iterator<Item = &'a Text<'a>>,
-) -> Result<Vec<CheckId>, MethodError> {
+) -> Result<Vec<CheckId>, InvalidRecord> {
     let ids = texts.unique().map(|text| text.parse::<CheckId>());
-    ids.map(|id| id.map_err(MethodError::invalid)).collect()
+    ids.map(|id| id.map_err(InvalidRecord::new)).collect()
 }

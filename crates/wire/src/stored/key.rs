@@ -10,17 +10,23 @@ const MAX_KEY_BYTES: usize = 4_096;
 
 /// An invalid key. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum KeyError {
+pub enum KeyError {
+    /// The key is empty.
     #[error("Must provide key")]
     Missing,
+    /// The key has this many bytes, which is too many.
     #[error("Invalid key: it has {0} bytes, at most {MAX_KEY_BYTES} are allowed")]
     Length(usize),
+    /// The key, shown here in quotes, has a forbidden character.
     #[error("Invalid key {0}: it must be UTF-8, without NUL and U+FFFD")]
     Character(String),
 }
 
 /// Checks that `key` can be stored.
-pub(super) fn validate(key: &str) -> Result<(), KeyError> {
+///
+/// # Errors
+/// [`KeyError`].
+pub fn validate(key: &str) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Missing),
         // The request decoders replace invalid UTF-8 with U+FFFD, so rejecting that character also

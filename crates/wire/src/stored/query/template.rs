@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use herald_types::{Pattern, PatternError};
 
 use super::definition::{PreparedQuery, ServiceQuery};
-use crate::wire::Text;
+use crate::Text;
 
 /// The only supported template type.
 const PREFIX_MATCH: &str = "name_prefix_match";
@@ -18,13 +18,17 @@ const MAX_GROUPS: usize = 16;
 
 /// An invalid template. No state changed; a retry fails again.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum TemplateError {
+pub enum TemplateError {
+    /// The type is not supported.
     #[error("failed compiling template: Bad Template.Type '{0}'")]
     Type(String),
+    /// The regular expression does not compile.
     #[error("failed compiling template: Bad Regexp: {0}")]
     Regexp(#[from] PatternError),
+    /// The regular expression has too many capture groups.
     #[error("failed compiling template: Bad Regexp: it has more than {MAX_GROUPS} groups")]
     Groups,
+    /// This text has an unknown or unterminated variable.
     #[error(
         "failed compiling template: Bad format '{0}': only ${{name.full}}, ${{name.prefix}}, \
          ${{name.suffix}}, ${{match(N)}} and ${{agent.segment}} are supported"
@@ -35,7 +39,7 @@ pub(super) enum TemplateError {
 /// A cache of compiled regular expressions, since compiling one takes longer than executing a
 /// query.
 #[derive(Debug, Default)]
-pub(super) struct PatternCache(Mutex<HashMap<String, Pattern>>);
+pub struct PatternCache(Mutex<HashMap<String, Pattern>>);
 
 impl PatternCache {
     fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
@@ -59,7 +63,10 @@ impl PatternCache {
 }
 
 /// Renders a template for `name`, which starts with the template's own name, ignoring case.
-pub(super) fn render(
+///
+/// # Errors
+/// [`TemplateError`].
+pub fn render(
     query: &mut PreparedQuery<'_>,
     name: &str,
     patterns: &PatternCache,

@@ -7,9 +7,8 @@ use herald_store::query::{MAX_NAME_BYTES, PreparedQueryError, Query, QueryRow};
 use herald_types::Meta;
 use herald_types::duration::{self, SignedDuration};
 
-use crate::method::Row;
-use crate::wire::{Map, Text, decode, discard_common_fields, encode, parse_non_empty, record};
-use crate::{MethodError, Resource, Viewer};
+use crate::stored::InvalidRecord;
+use crate::{Map, Text, decode, discard_common_fields, encode, parse_non_empty, record};
 
 /// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
 const MAX_DEFINITION_BYTES: usize = 8 * 1024;
@@ -17,7 +16,7 @@ const MAX_DEFINITION_BYTES: usize = 8 * 1024;
 /// definitions, because a template grows when it is rendered.
 const MAX_REMOTE_DEFINITION_BYTES: usize = 8 * MAX_DEFINITION_BYTES;
 /// The placeholder for a token that the caller may not see.
-const HIDDEN: &str = "<hidden>";
+pub const HIDDEN_TOKEN: &str = "<hidden>";
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty.
@@ -78,7 +77,7 @@ record! {
 
 impl<'a> PreparedQuery<'a> {
     /// Decodes the definition in a table row.
-    pub(super) fn from_row(row: &'a QueryRow) -> Self {
+    pub fn from_row(row: &'a QueryRow) -> Self {
         let (query, create_index) = &row.value;
         Self {
             create_index: create_index.0,
@@ -88,7 +87,7 @@ impl<'a> PreparedQuery<'a> {
     }
 
     /// Decodes a stored definition, without its create and modify indexes.
-    pub(super) fn from_query(query: &'a Query) -> Self {
+    pub fn from_query(query: &'a Query) -> Self {
         Self {
             id: (&*query.id).into(),
             // Decoding does not fail: only `into_query` writes these bytes, and checksums protect
@@ -113,8 +112,8 @@ impl<'a> PreparedQuery<'a> {
     }
 
     /// Validates everything but the template, and returns the stored form.
-    pub(super) fn into_query(mut self) -> Result<Query, MethodError> {
-        let invalid = |reason| MethodError::Invalid(format!("Invalid prepared query: {reason}"));
+    pub(super) fn into_query(mut self) -> Result<Query, InvalidRecord> {
+        let invalid = |reason| InvalidRecord(format!("Invalid prepared query: {reason}"));
         // The ID and the create and modify indexes are stored beside the definition, so clear them
         // before encoding it.
         let id = std::mem::take(&mut self.id).to_ascii_lowercase();
@@ -122,7 +121,7 @@ impl<'a> PreparedQuery<'a> {
         let definition = encode(&self);
         self.validate(definition.len()).map_err(invalid)?;
         let session = parse_non_empty(&self.session).map_err(|_| {
-            MethodError::invalid(PreparedQueryError::Session(self.session.to_string()))
+            InvalidRecord::new(PreparedQueryError::Session(self.session.to_string()))
         })?;
         Ok(Query {
             id: id.into(),
@@ -135,16 +134,20 @@ impl<'a> PreparedQuery<'a> {
     }
 
     /// Rejects a definition from another datacenter that is far larger than a stored one can be.
-    pub(super) fn validate_size(&self) -> Result<(), MethodError> {
+    ///
+    /// # Errors
+    /// The encoded definition has more than 64 KiB.
+    pub fn validate_size(&self) -> Result<(), InvalidRecord> {
         match encode(self).len() {
-            bytes if bytes > MAX_REMOTE_DEFINITION_BYTES => Err(MethodError::Invalid(format!(
+            bytes if bytes > MAX_REMOTE_DEFINITION_BYTES => Err(InvalidRecord(format!(
                 "Invalid prepared query: it has {bytes} bytes, at most {MAX_REMOTE_DEFINITION_BYTES} are allowed"
             ))),
             _ => Ok(()),
         }
     }
 
-    pub(super) fn is_template(&self) -> bool {
+    /// Returns whether the query is a template.
+    pub fn is_template(&self) -> bool {
         !self.template.kind.is_empty()
     }
 
@@ -163,9 +166,9 @@ impl<'a> PreparedQuery<'a> {
             return Err("Must be bound to a session".to_owned());
         }
         // A client has written back a redacted definition; storing it would lose the real token.
-        if self.token == HIDDEN {
+        if self.token == HIDDEN_TOKEN {
             return Err(format!(
-                "Bad Token '{HIDDEN}': it is only the placeholder for a redacted token"
+                "Bad Token '{HIDDEN_TOKEN}': it is only the placeholder for a redacted token"
             ));
         }
         self.service.validate()?;
@@ -202,13 +205,13 @@ impl ServiceQuery<'_> {
 
 impl<'a> QueryFailover<'a> {
     /// Returns whether there is any failover target.
-    pub(super) fn has_targets(&self) -> bool {
+    pub fn has_targets(&self) -> bool {
         self.nearest > 0 || self.targets().next().is_some()
     }
 
     /// Returns the named targets in the order in which they are tried, from both `Datacenters` and
     /// `Targets`.
-    pub(super) fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
+    pub fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
         let names = self.datacenters.iter().flatten();
         let datacenters = names
             .map(|name| FailoverTarget { datacenter: name.clone(), ..FailoverTarget::default() });
@@ -218,7 +221,10 @@ impl<'a> QueryFailover<'a> {
 
 impl QueryDns<'_> {
     /// Returns the TTL, if the query sets one.
-    pub(super) fn ttl(&self) -> Result<Option<Duration>, String> {
+    ///
+    /// # Errors
+    /// The TTL is negative or not a duration.
+    pub fn ttl(&self) -> Result<Option<Duration>, String> {
         match &*self.ttl {
             "" => Ok(None),
             text => match duration::parse(text) {
@@ -227,18 +233,6 @@ impl QueryDns<'_> {
                 Err(error) => Err(format!("Bad DNS TTL '{text}': {error}")),
             },
         }
-    }
-}
-
-/// Hides the query's token from a caller that may not manage tokens. The query itself is never
-/// hidden here: each method decides whether the caller may read it, because the methods require
-/// different permissions.
-impl Row for PreparedQuery<'_> {
-    fn redact(&mut self, permissions: &Viewer) -> bool {
-        if !self.token.is_empty() && !permissions.would_allow(Resource::Acl.write("")) {
-            self.token = HIDDEN.into();
-        }
-        true
     }
 }
 

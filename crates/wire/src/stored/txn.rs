@@ -9,8 +9,8 @@ use herald_store::kv::Verb;
 use herald_store::txn::{CatalogStep, Step, StepResult};
 use herald_types::{Datacenter, Index};
 
-use crate::methods::kv::KeyRecord;
-use crate::wire::{
+use super::kv::KeyRecord;
+use crate::{
     DeregisterRequest, HealthCheck, Node, NodeService, QueryOptions, RegisterRequest, Text, record,
 };
 
@@ -209,10 +209,7 @@ fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>
 
 impl<'a> TxnResult<'a> {
     /// Returns the rows of one step's result.
-    pub(super) fn from_step_result(
-        step_result: &'a StepResult,
-        datacenter: &'a Datacenter,
-    ) -> Vec<Self> {
+    pub fn from_step_result(step_result: &'a StepResult, datacenter: &'a Datacenter) -> Vec<Self> {
         let key_result = |row| Self { key: Some(KeyRecord::new(row)), ..Self::default() };
         match step_result {
             StepResult::Key(name, row) => vec![key_result((&**name, row))],

@@ -1,22 +1,19 @@
-//! The `Txn.*` RPC methods: transactions over keys and the catalog. The submodule `record` defines
-//! their wire form.
+//! The `Txn.*` RPC methods: transactions over keys and the catalog.
 //!
 //! A transaction that writes is forwarded to the leader as a whole request, because the outcome of
 //! a forwarded Raft proposal does not include the results of the operations. A read-only
 //! transaction needs no log entry.
 
-mod record;
-
 use std::borrow::Cow;
 
-use self::record::{TxnError, TxnResult};
-pub use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
 use super::redact::{can_read_instance, can_read_node};
 use super::register::{deregister_permissions, register_permissions, spare_servers};
 use crate::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use crate::method::{Enforcement, Write};
 use crate::server::{ReadMeta, Server};
+use crate::wire::stored::txn::{TxnError, TxnResult};
+pub use crate::wire::stored::txn::{TxnOperation, TxnReply, TxnRequest};
 use crate::wire::{Encoded, QueryMeta, encode, non_empty};
 use crate::{MethodError, Permission, Permissions, RemoteError, Resource};
 use herald_acl::Access;

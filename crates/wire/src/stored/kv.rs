@@ -1,0 +1,71 @@
+//! A key with its value on the wire, and its conversion to an operation of the store.
+
+use std::sync::Arc;
+
+use herald_store as store;
+use herald_store::kv::{Entry, Operation, Verb};
+use herald_types::Index;
+
+use super::{InvalidRecord, key};
+use crate::{Blob, Text, record, text_or_empty};
+
+/// Length to which a session ID is truncated; longer than any valid ID.
+const MAX_SESSION_ID_CHARS: usize = 64;
+
+record! {
+    /// A key with its value.
+    KeyRecord<'a> {
+        "LockIndex" lock_index: u64,
+        "Key" key: Text<'a>,
+        "Flags" flags: u64,
+        "Value" value: Blob<'a>,
+        "Session" session: Text<'a> => omit_zero,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+    }
+}
+
+impl<'a> KeyRecord<'a> {
+    /// Creates the record for a stored entry.
+    pub fn new((key, row): (&'a str, &'a store::Row<Entry>)) -> Self {
+        let entry = &row.value;
+        Self {
+            lock_index: entry.lock_index,
+            key: key.into(),
+            flags: entry.flags,
+            value: Blob((*entry.value).into()),
+            session: text_or_empty(entry.session),
+            create_index: entry.create_index.0,
+            modify_index: row.modify_index.0,
+        }
+    }
+
+    /// Validates this record and builds the store operation for `verb`.
+    ///
+    /// # Errors
+    /// The key is invalid, or the verb needs a session.
+    pub fn to_operation(&self, verb: Verb) -> Result<Operation, InvalidRecord> {
+        let operation = self.to_step(verb)?;
+        operation.require_session().map_err(InvalidRecord::new)?;
+        Ok(operation)
+    }
+
+    /// Like [`Self::to_operation`], for a step of a transaction. There, the store reports a missing
+    /// session, together with the failures of the other steps.
+    pub(super) fn to_step(&self, verb: Verb) -> Result<Operation, InvalidRecord> {
+        // These verbs take a prefix, which may be empty.
+        if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
+            key::validate(&self.key).map_err(InvalidRecord::new)?;
+        }
+        let value = verb.sets_value().then(|| Arc::from(&*self.value.0));
+        Ok(Operation {
+            verb,
+            key: (*self.key).into(),
+            value: value.unwrap_or_default(),
+            flags: self.flags,
+            index: Index(self.modify_index),
+            // An overlong ID stays invalid when truncated, and cannot bloat the Raft log.
+            session: self.session.chars().take(MAX_SESSION_ID_CHARS).collect(),
+        })
+    }
+}
