@@ -13,6 +13,7 @@ mod health;
 mod http;
 mod interop;
 mod kv;
+mod methods;
 mod migration;
 mod operator;
 mod support;

@@ -10,8 +10,9 @@ pub mod console;
 pub mod coordinate;
 mod empty;
 pub(crate) mod failover;
-#[cfg(test)]
-mod fixture;
+#[cfg(any(test, feature = "test-support"))]
+#[doc(hidden)]
+pub mod fixture;
 pub mod health;
 pub mod internal;
 pub mod kv;

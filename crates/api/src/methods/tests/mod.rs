@@ -1,14 +1,11 @@
-//! Tests of all RPC methods, with calls recorded from Consul and with arbitrary bytes.
+//! Tests of the RPC methods, mostly with calls recorded from Consul. Those that must cover the methods
+//! of other crates too are in the workspace's `tests/methods`.
 
 mod blocking;
-mod hidden;
 mod newer_agents;
-mod permissions;
 mod queries;
-mod random;
 mod recordings;
 mod records;
 mod replay;
 mod response_cache;
-mod tree;
 mod wan;

@@ -6,8 +6,7 @@ use serde_json::{Value, json};
 use herald_base::msgpack::{Reader, Writer};
 use herald_store::catalog::Operation;
 
-use super::tree::Tree;
-use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls};
+use crate::methods::fixture::{Fixture, Tree, from_msgpack, recorded_calls};
 use crate::wire;
 
 /// Calls `method` in the fixture's datacenter, with the request and the response as JSON.

@@ -3,8 +3,7 @@
 
 use herald_base::msgpack::Reader;
 
-use super::tree::Tree;
-use crate::methods::fixture::{RecordedCall, recorded_calls, to_msgpack};
+use crate::methods::fixture::{RecordedCall, Tree, recorded_calls, to_msgpack};
 use crate::wire::{
     CheckServiceNodesReply, DatacenterRequest, Decode, DeregisterRequest, Encode,
     HealthChecksReply, NodeDumpReply, NodeRequest, NodeServiceListReply, NodeServicesReply,

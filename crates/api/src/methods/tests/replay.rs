@@ -3,8 +3,7 @@
 
 use herald_rpc::ServiceError;
 
-use super::tree::Tree;
-use crate::methods::fixture::{Fixture, RecordedCall, from_msgpack, recorded_calls};
+use crate::methods::fixture::{Fixture, RecordedCall, Tree, from_msgpack, recorded_calls};
 use crate::wire::QueryMeta;
 
 /// Errors that are compared by prefix only, because the rest is specific to the parser.

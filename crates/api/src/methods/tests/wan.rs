@@ -11,8 +11,7 @@ use herald_store::coordinate::NodeCoordinate;
 use herald_types::Coordinate;
 
 use super::queries::{call, value};
-use super::tree::Tree;
-use crate::methods::fixture::{Fixture, recorded_calls};
+use crate::methods::fixture::{Fixture, Tree, recorded_calls};
 
 /// Registers the instances of a recorded response.
 async fn register_rows(fixture: &Fixture, response: &Value) {

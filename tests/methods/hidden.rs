@@ -5,15 +5,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
+use herald_api::methods::fixture::{CallResult, Fixture, Tree};
+use herald_api::wire;
 use herald_base::msgpack::Writer;
 use herald_store::coordinate::NodeCoordinate;
 use herald_store::{Operation, catalog};
 use herald_types::{Coordinate, RequestContext};
 
-use super::tree::Tree;
-use crate::methods::METHODS;
-use crate::methods::fixture::{CallResult, Fixture};
-use crate::wire;
+use super::{methods, start_server};
 
 /// Each history uses two of these names, for objects of every type.
 const HIDDEN: [&str; 3] = ["closed-0", "closed-1", "closed-2"];
@@ -67,9 +66,8 @@ async fn put_key_and_query(fixture: &Fixture, name: &str, service: &str) {
 /// Starts a server with the tokens `allowed` and `denied`, which may read the same objects by different
 /// rules, and with those objects.
 async fn visible_history() -> Fixture {
-    let fixture = Fixture::new().await.with_acls();
-    let server = fixture.service.api.server().unwrap();
-    server.raft.set_timestamp_rule(|_| true);
+    let fixture = start_server().await.with_acls();
+    fixture.raft().set_timestamp_rule(|_| true);
     // A refusal waits for the built-in objects, so that all later writes have the same indexes.
     let refused = call(&fixture, "KVS.Get", "unknown", json!({"Key": "a"})).await;
     refused.unwrap_err();
@@ -173,7 +171,7 @@ fn requests(method: &str, guess: &str) -> Vec<Value> {
 /// Returns a response without what differs between two runs of the same history: times and random IDs.
 async fn observe(fixture: &Fixture, method: &str, token: &str, request: Value) -> Tree {
     let context = RequestContext::with_token(Some(token.into()));
-    let permissions = fixture.service.api.authorize(&context, &[]).await.unwrap();
+    let permissions = fixture.api().authorize(&context, &[]).await.unwrap();
     let accessor = permissions.accessor.as_deref().unwrap();
     let mut bytes = match call(fixture, method, token, request).await {
         Ok(bytes) => bytes,
@@ -207,7 +205,7 @@ async fn hidden_objects_change_no_response() {
     };
 
     let mut leaks = Vec::new();
-    for (method, _) in METHODS {
+    for method in methods() {
         if ABOUT_SERVERS.iter().any(|prefix| method.starts_with(prefix)) {
             continue;
         }

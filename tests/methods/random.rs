@@ -3,8 +3,9 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::methods::METHODS;
-use crate::methods::fixture::{Fixture, recorded_calls};
+use herald_api::methods::fixture::recorded_calls;
+
+use super::{methods, start_server};
 
 /// The files of calls recorded from Consul, from which the test takes requests to corrupt.
 const FILES: [&str; 5] = [
@@ -23,7 +24,7 @@ fn call(method: &str, body: &[u8]) {
         .build()
         .unwrap();
     runtime.block_on(async {
-        let fixture = Fixture::new().await;
+        let fixture = start_server().await;
         drop(fixture.call(method, body).await);
     });
 }
@@ -32,9 +33,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn arbitrary_bytes_never_panic(method in 0..=METHODS.len(), body in vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(method in 0..=methods().len(), body in vec(any::<u8>(), 0..200)) {
         // A position past the end of the table calls a method that does not exist.
-        call(METHODS.get(method).map_or("Nope.Nope", |(name, _)| name), &body);
+        call(methods().get(method).copied().unwrap_or("Nope.Nope"), &body);
     }
 
     #[test]
@@ -66,7 +67,7 @@ async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
     body.push(0xdd);
     body.extend_from_slice(&count.to_be_bytes());
     body.resize(body.len() + 1_000_000, 0xc0);
-    let result = Fixture::new().await.call("Catalog.Register", &body).await;
+    let result = start_server().await.call("Catalog.Register", &body).await;
     let text = result.unwrap_err().to_string();
     // 4,096 is the limit on the length of a list in a request.
     assert!(text.contains("Checks") && text.contains("4096"), "{text}");

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use herald_api::methods::fixture::{CallResult, Fixture};
+use herald_api::wire;
 use herald_base::msgpack::Writer;
 use herald_rpc::ServiceError;
 use herald_store::catalog::{self, Deregistration};
@@ -12,9 +14,7 @@ use herald_store::coordinate::NodeCoordinate;
 use herald_store::{Command, LATEST_KIND, Operation};
 use herald_types::{Coordinate, RequestContext};
 
-use crate::methods::fixture::{CallResult, Fixture};
-use crate::methods::{METHODS, acl};
-use crate::wire;
+use super::{methods, methods_with_acls, start_server};
 
 /// The methods that do not look at the token.
 const OPEN: &str = "Catalog.ListDatacenters Coordinate.ListDatacenters Status.Ping Status.Leader \
@@ -69,10 +69,9 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
 /// Starts a server that has the entries which `call` refers to. The tokens `safe`, `vault` and
 /// `other` may do everything, except with that name. The token `none` has no permission.
 async fn fixture_with_acl() -> Fixture {
-    let fixture = Fixture::new().await;
-    let server = fixture.service.api.server().unwrap();
+    let fixture = start_server().await;
     // Make this server add a timestamp to every command.
-    server.raft.set_timestamp_rule(|_| true);
+    fixture.raft().set_timestamp_rule(|_| true);
     for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
         call(&fixture, method, "", Value::Null).await.unwrap();
     }
@@ -96,24 +95,24 @@ async fn fixture_with_acl() -> Fixture {
 
 /// Returns the methods whose response to `token` is not an error that starts with `refusal`.
 async fn methods_without(refusal: &str, fixture: &Fixture, token: &str) -> BTreeSet<&'static str> {
-    let mut methods = BTreeSet::new();
-    for (method, _) in METHODS.iter().chain(acl::METHODS) {
+    let mut accepted = BTreeSet::new();
+    for method in methods_with_acls() {
         match call(fixture, method, token, Value::Null).await {
             Err(ServiceError::Method(text)) if text.contains(refusal) => {}
-            _ => _ = methods.insert(*method),
+            _ => _ = accepted.insert(method),
         }
     }
-    methods
+    accepted
 }
 
 /// A new method fails this test until it either requires a permission or is listed above.
 #[tokio::test]
 async fn every_method_has_a_rule() {
     let fixture = fixture_with_acl().await;
-    let applied = fixture.service.api.reader().applied();
+    let applied = fixture.reader().applied();
     let mut expected: BTreeSet<_> = OPEN.split_whitespace().collect();
     assert_eq!(methods_without("ACL not found", &fixture, "unknown").await, expected);
-    assert_eq!(fixture.service.api.reader().applied(), applied);
+    assert_eq!(fixture.reader().applied(), applied);
     expected.extend(FILTERED.split_whitespace());
     // The cluster has a management token, so nobody may bootstrap it.
     expected.remove("ACL.BootstrapTokens");
@@ -123,9 +122,9 @@ async fn every_method_has_a_rule() {
 #[tokio::test]
 async fn token_without_permissions_adds_nothing_to_the_log() {
     let fixture = fixture_with_acl().await;
-    let reader = fixture.service.api.reader();
+    let reader = fixture.reader();
     let applied = reader.applied();
-    for (method, _) in METHODS.iter().chain(acl::METHODS) {
+    for method in methods_with_acls() {
         drop(call(&fixture, method, "none", Value::Null).await);
         assert_eq!(reader.applied(), applied, "{method}");
     }
@@ -151,7 +150,7 @@ async fn no_read_reveals_a_forbidden_name() {
         let mut revealing_reads = 0;
         // `Catalog.Deregister` is skipped, because it would remove the entries that the reads must
         // find.
-        for (method, _) in METHODS.iter().filter(|(method, _)| *method != "Catalog.Deregister") {
+        for method in methods().into_iter().filter(|method| *method != "Catalog.Deregister") {
             let reveals = async |token| {
                 let response = call(&fixture, method, token, Value::Null).await;
                 String::from_utf8_lossy(&response.unwrap_or_default()).contains(name)
@@ -169,15 +168,14 @@ async fn no_read_reveals_a_forbidden_name() {
 #[tokio::test]
 async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     let fixture = fixture_with_acl().await;
-    let api = &fixture.service.api;
     let format = Format { kind: LATEST_KIND, release: "test".into() };
     let command = Command::new(1, [cluster::Operation::SetFormat(format)]);
     let context = RequestContext::default();
-    let proposal = api.server().unwrap().raft.propose(&context, command);
+    let proposal = fixture.raft().propose(&context, command);
     proposal.await.unwrap();
     let rules = r#"node "SAFE" { policy = "write" }"#;
     fixture.grant("capital", rules).await;
-    let is_restarting = || api.reader().state().cluster.is_restarting("safe");
+    let is_restarting = || fixture.reader().state().cluster.is_restarting("safe");
     let assert_strangers_fail = async |method, until: u64| {
         for (token, mut fields, error) in [
             ("safe", json!({}), "Permission denied"),
@@ -225,14 +223,14 @@ async fn registration_that_waits_for_its_node_name_cannot_take_another_node() {
 
     let refusal = registered.unwrap_err().to_string();
     assert!(refusal.contains("Permission denied"), "{refusal}");
-    let catalog = fixture.service.api.reader().catalog();
+    let catalog = fixture.reader().catalog();
     assert!(catalog.node(&"safe".parse().unwrap()).is_some());
 }
 
 #[tokio::test]
 async fn no_write_changes_a_forbidden_entry() {
     let fixture = fixture_with_acl().await;
-    let applied = fixture.service.api.reader().applied();
+    let applied = fixture.reader().applied();
     // Each token is the one name that its holder may not write. Either of the two names suffices
     // for removing an instance.
     for (method, token, overrides) in [
@@ -275,7 +273,7 @@ async fn no_write_changes_a_forbidden_entry() {
             .map_or_else(|it| it.to_string(), |it| String::from_utf8_lossy(&it).into_owned());
         assert!(text.contains("Permission denied"), "{method} {overrides}: {text}");
     }
-    assert_eq!(fixture.service.api.reader().applied(), applied);
+    assert_eq!(fixture.reader().applied(), applied);
     // With `SkipNodeUpdate`, the caller needs no permission on the node.
     let service_only = json!({"SkipNodeUpdate": true});
     assert!(call(&fixture, "Catalog.Register", "safe", service_only).await.is_ok());
