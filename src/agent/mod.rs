@@ -41,6 +41,7 @@
 
 mod access;
 mod banner;
+mod callers;
 mod certificates;
 mod client;
 mod control;
@@ -420,7 +421,13 @@ async fn start_components(
     if let Some(explainer) = &explainer {
         let (node, classifier) = (config.identity.node.clone(), explainer.clone());
         let classify = move |name: &[u8]| classifier.classify(name);
-        let started = explainer.tap().start(&config.tap, (api.clone(), node), classify, middle);
+        let started = explainer.tap().start(
+            &config.tap,
+            node,
+            callers::ApiLeader(api.clone()),
+            classify,
+            middle,
+        );
         started.map_err(StartError::QueryLog)?;
     }
     let local = (registrations, api.clone());
@@ -469,7 +476,7 @@ async fn start_components(
     certificates::start(config, lan, &metrics, middle);
     let events = events::start(lan.subscribe_events(), local.clone(), middle);
     let mut service = RpcService::new(api.clone(), membership.clone(), &metrics);
-    service.extensions = herald_tap::callers::METHODS;
+    service.extensions = herald_reports::METHODS;
     service.auto_encrypt = agent_ca::start_signing(config, &opened.reader, middle);
     agent_ca::start_requesting(config, &api, middle);
     let handlers = rpc::Handlers {

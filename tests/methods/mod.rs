@@ -8,12 +8,16 @@ use herald_api::methods::fixture::{self, Fixture};
 
 /// Starts a server that has all methods.
 async fn start_server() -> Fixture {
-    Fixture::new().await
+    let mut server = Fixture::new().await;
+    server.service.extensions = herald_reports::METHODS;
+    server
 }
 
-/// Returns the names of the methods that a server has even without ACLs.
+/// Returns the names of the methods that a server has even without ACLs. The `Callers` methods are
+/// left out: they use no replicated state, and their requests do not fit the common one of these tests.
 fn methods() -> Vec<&'static str> {
-    fixture::METHODS.iter().map(|(name, _)| *name).collect()
+    let entries = fixture::METHODS.iter().chain(herald_reports::METHODS);
+    entries.map(|(name, _)| *name).filter(|name| !name.starts_with("Callers.")).collect()
 }
 
 /// Returns the names of the methods that a server has while ACLs are enabled.

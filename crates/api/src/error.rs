@@ -129,7 +129,7 @@ impl From<InvalidRecord> for MethodError {
 
 impl MethodError {
     /// Creates an error that rejects the request for `reason`.
-    pub(super) fn invalid(reason: impl Display) -> Self {
+    pub fn invalid(reason: impl Display) -> Self {
         Self::Invalid(reason.to_string())
     }
 

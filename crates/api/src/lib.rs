@@ -3,7 +3,8 @@
 //!
 //! A method implements `Read`, `Write` or `Lookup`. Its requests and rows are `record!` types from
 //! `wire`, which encode as msgpack for the agent RPC and as JSON for HTTP. To add one, define it in
-//! a module of `methods` and list it in the table there.
+//! a module of `methods` and list it in the table there. The crate `reports` defines further methods
+//! with the same traits, and the agent adds them to `RpcService::extensions`.
 //!
 //! # Reads
 //!
@@ -79,8 +80,8 @@ pub use self::keyring::{
 pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
 pub use self::response::{AnyResponse, Encoder, ReadResponse, RowIter, encoder};
-pub use self::rpc::{MethodEntry, RpcService, write};
-pub use self::selection::HealthFilter;
+pub use self::rpc::{MethodEntry, RpcService, read, write};
+pub use self::selection::{HealthFilter, instances_of};
 pub use self::server::Server;
 pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
 pub use herald_acl::{

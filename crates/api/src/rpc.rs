@@ -84,7 +84,7 @@ impl RpcService {
 }
 
 /// Returns the table entry for a read.
-pub(super) const fn read<M: Read>() -> MethodEntry {
+pub const fn read<M: Read>() -> MethodEntry {
     (M::METHOD, |service, call| {
         // The request is freed here, before a blocking query starts to wait.
         let prepared = decode(call).and_then(|request| {

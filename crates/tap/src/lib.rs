@@ -35,7 +35,6 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use herald_api::Api;
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -47,7 +46,7 @@ pub use self::answer::{Filter, Line};
 pub use self::buffer::{Batch, Producer, Sent};
 use self::buffer::{Buffer, Seed, Shard};
 pub use self::callers::Called;
-use self::callers::Callers;
+use self::callers::{Callers, Leader};
 pub use self::config::Config;
 pub use self::outlet::Tail;
 use self::outlet::{Format, Outlet};
@@ -105,15 +104,16 @@ impl Tap {
         tap
     }
 
-    /// Opens the configured outlets, and counts callers if that is configured. `classify` tells what the
-    /// name of a question in wire format asks for.
+    /// Opens the configured outlets, and counts callers for `leader` if that is configured. `classify`
+    /// tells what the name of a question in wire format asks for.
     ///
     /// # Errors
     /// The query log cannot be opened.
     pub fn start(
         &self,
         config: &Config,
-        (api, node): (Api, NodeName),
+        node: NodeName,
+        leader: impl Leader,
         classify: impl Fn(&[u8]) -> Option<Called> + Send + Sync + 'static,
         tasks: &Tasks,
     ) -> std::io::Result<()> {
@@ -134,8 +134,8 @@ impl Tap {
             ));
         }
         if config.counts_callers {
-            *self.0.callers.lock() =
-                Some(Arc::new(Callers::new(config, (api, node), Box::new(classify))));
+            let callers = Callers::new(config, node, Box::new(leader), Box::new(classify));
+            *self.0.callers.lock() = Some(Arc::new(callers));
             self.count_callers();
             tasks.spawn(callers::report_periodically(self.clone(), config.report_interval));
         }

@@ -12,6 +12,7 @@
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
 mod body;
+pub mod callers;
 mod fragment;
 mod header;
 mod internal;

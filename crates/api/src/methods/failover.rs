@@ -35,7 +35,7 @@ record! {
 
 impl<'a> FailoverRecord<'a> {
     /// Creates the record for a service name and its policy, without `answered_by`.
-    pub(super) fn new((name, failover): (&'a str, &Failover)) -> Self {
+    pub fn new((name, failover): (&'a str, &Failover)) -> Self {
         Self {
             name: name.into(),
             datacenters: failover.to_string().into(),

@@ -6,10 +6,9 @@
 pub mod acl;
 pub mod agent_ca;
 pub mod catalog;
-pub mod console;
 pub mod coordinate;
 mod empty;
-pub(crate) mod failover;
+pub mod failover;
 #[cfg(any(test, feature = "test-support"))]
 #[doc(hidden)]
 pub mod fixture;
@@ -35,11 +34,13 @@ use herald_rpc::{Archive, BoxFuture, Call, CallResult, Service, Upload};
 use herald_types::NodeName;
 
 use self::operator::OnLeader;
+pub use self::redact::{can_read_instance, can_read_node, can_read_service, read_whole_catalog};
+pub use self::select::health_scopes;
 use super::Api;
 use super::rpc::{MethodEntry, RpcService, decode, lookup, read, write};
 use super::wire::{HEARTBEAT, Header, KEYRING_OPERATION};
 
-/// All methods. Add new ones here.
+/// The methods of this crate. Add new ones here. Other crates add theirs to `RpcService::extensions`.
 const METHODS: &[MethodEntry] = &[
     register::REGISTER,
     write::<register::Deregister>(),
@@ -79,11 +80,6 @@ const METHODS: &[MethodEntry] = &[
     read::<internal::NodeInfo>(),
     read::<internal::NodeDump>(),
     read::<internal::ServiceDump>(),
-    read::<console::GetOverview>(),
-    read::<console::ListServices>(),
-    read::<console::ListNodes>(),
-    read::<console::ListLocks>(),
-    read::<console::ListChanges>(),
     write::<query::Apply>(),
     read::<query::List>(),
     read::<query::Get>(),

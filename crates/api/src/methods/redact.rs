@@ -176,20 +176,23 @@ fn find<'m, T>(map: Option<&'m Map<'_, T>>, key: &str) -> Option<&'m T> {
     pair.map(|(_, value)| value)
 }
 
-pub(super) fn can_read_node(permissions: &Permissions, name: &str) -> bool {
+/// Returns whether `permissions` allow reading the node `name`.
+pub fn can_read_node(permissions: &Permissions, name: &str) -> bool {
     permissions.allows(Resource::Node.read(name))
 }
 
-pub(super) fn can_read_service(permissions: &Permissions, name: &str) -> bool {
+/// Returns whether `permissions` allow reading the service `name`.
+pub fn can_read_service(permissions: &Permissions, name: &str) -> bool {
     permissions.allows(Resource::Service.read(name))
 }
 
-pub(super) fn can_read_instance(permissions: &Permissions, instance: &Instance) -> bool {
+/// Returns whether `permissions` allow reading both the instance's node and its service.
+pub fn can_read_instance(permissions: &Permissions, instance: &Instance) -> bool {
     can_read_node(permissions, instance.node.as_str())
         && can_read_service(permissions, instance.service.name.as_str())
 }
 
 /// Returns the permissions to read all nodes and services.
-pub(super) fn read_whole_catalog() -> Vec<Permission<'static>> {
+pub fn read_whole_catalog() -> Vec<Permission<'static>> {
     vec![Resource::Service.read_all(), Resource::Node.read_all()]
 }

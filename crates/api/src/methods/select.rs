@@ -178,7 +178,7 @@ pub(super) fn all_catalog_keys() -> Vec<WatchKey> {
 
 /// Returns all scopes (parts of the state) that health depends on. The history scope is included
 /// because it is the only one that changes when the servers find a node unreachable.
-pub(super) fn health_scopes() -> Vec<Scope> {
+pub fn health_scopes() -> Vec<Scope> {
     let catalog = all_catalog_keys().into_iter().map(Scope::from);
     catalog.chain([History::scope().into()]).collect()
 }

@@ -230,7 +230,7 @@ pub(crate) fn find_node<'a>(state: &'a State, name_or_id: &str) -> Option<&'a No
 }
 
 /// Returns the instances of a service with their nodes, in the catalog's order.
-pub(crate) fn instances_of<'a>(
+pub fn instances_of<'a>(
     state: &'a State,
     name: &ServiceName,
 ) -> impl Iterator<Item = (&'a NodeEntry, &'a Instance)> + use<'a> {

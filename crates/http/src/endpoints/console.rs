@@ -4,14 +4,14 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
-use herald_api::methods::console::{
-    CatalogSummary, GetOverview, HistoryRequest, ListChanges, ListLocks, ListNodes, ListServices,
-    Overview, ServiceSummary, ServicesRequest,
-};
 use herald_api::methods::internal::{NodeDump, NodeInfo, ServiceDump};
 use herald_api::methods::status::Peers;
 use herald_api::wire::{DatacenterRequest, ServiceDumpRequest, decode, encode};
 use herald_api::{MethodError, ReadMeta, RowIter};
+use herald_reports::console::{
+    self, CatalogSummary, GetOverview, HistoryRequest, ListChanges, ListLocks, ListNodes,
+    ListServices, Overview, ServiceSummary, ServicesRequest,
+};
 use herald_types::{Consistency, MemberStatus};
 
 use crate::error::{ApiError, ApiResult};
@@ -125,7 +125,7 @@ async fn overview(get: Get) -> ApiResult<Response> {
     // Failover targets and voters are not part of the replicated state, so they are added here.
     app.api.resolve_failover_targets(context, &mut overview.failing_over).await;
     let members = members();
-    let voters = app.api.voters(context, &members).await?;
+    let voters = console::voters(&app.api, context, &members).await?;
     let failed_members = members.iter().filter(|member| {
         // The WAN pool also contains the servers of other datacenters.
         let tag = member.tags.get("dc");

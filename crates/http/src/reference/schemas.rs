@@ -4,7 +4,6 @@ use serde_json::{Value as Json, json};
 
 use herald_acl::object as acl;
 use herald_api::methods::acl::{LoginRequest, ReplicationStatus, Suggestion};
-use herald_api::methods::console;
 use herald_api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
 use herald_api::methods::operator;
 use herald_api::methods::query::PreparedQuery;
@@ -14,6 +13,7 @@ use herald_api::wire::schema::{NamedSchemas, Schema as _, list, map, optional, r
 use herald_api::wire::{self, DeregisterRequest, RegisterRequest};
 use herald_base::document::shape::Shape;
 use herald_base::document::{self, Dialect};
+use herald_reports::console;
 
 use crate::endpoints::acl::objects::ObjectBody;
 use crate::endpoints::acl::{AgentTokenBody, BootstrapBody};

@@ -101,7 +101,7 @@ impl Lookup for Configuration {
 
 /// Lists the addresses of the voters. Only herald has this method.
 #[derive(Debug)]
-pub(crate) struct Voters;
+pub struct Voters;
 
 impl Lookup for Voters {
     const METHOD: &'static str = "Status.Voters";

@@ -1,11 +1,10 @@
 //! The part of the catalog that a caller may read. The console's rows count and summarize entries, so
 //! they must be built from this part: redacting them afterwards would be too late.
 
+use herald_api::methods::{can_read_instance, can_read_node};
+use herald_api::{Resource, Viewer};
 use herald_store::catalog::{Catalog, Instance, NodeEntry, ServiceEntry};
 use herald_types::ServiceName;
-
-use crate::methods::redact::{can_read_instance, can_read_node};
-use crate::{Resource, Viewer};
 
 /// A catalog as one caller sees it.
 #[derive(Clone, Copy)]

@@ -1,4 +1,5 @@
-//! The leader's table of all agents' callers, and the RPC methods that write and read it.
+//! Who calls whom: the leader's table of all agents' callers, and the RPC methods that write and read
+//! it. The table is not replicated. An agent that meets a new leader reports everything again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,22 +8,15 @@ use std::net::IpAddr;
 use quick_cache::unsync::Cache;
 use tokio::sync::Mutex;
 
-use herald_api::{
-    MethodEntry, MethodError, Permission, Permissions, Resource, Server, Write, write,
-};
+use herald_api::{Api, MethodError, Permission, Permissions, Resource, Server, TokenKind, Write};
 use herald_base::clock;
 use herald_store::State;
 use herald_store::catalog::state::{AddressOwner, Catalog};
 use herald_types::{NodeName, RequestContext, ServiceName, is_localhost};
+use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 use herald_wire::{decode, encode, record};
 
-use super::Table;
-
-/// The methods, for `RpcService::extensions`.
-pub const METHODS: &[MethodEntry] = &[write::<Report>(), write::<List>()];
-
-/// Maximum number of rows in one report, and of agents, callers and listed callers on the leader.
-pub(super) const MAX_REPORT_ROWS: usize = 500;
+/// Maximum number of agents, callers and listed callers on the leader.
 const MAX_AGENTS: usize = 16_384;
 const MAX_CALLERS: usize = 131_072;
 const MAX_LISTED: usize = 1_000;
@@ -35,25 +29,6 @@ const MAX_NAME_BYTES: usize = 1_024;
 const MAX_SERVICES: usize = 8;
 
 record! {
-    /// Some of an agent's totals. Times are milliseconds since the Unix epoch.
-    Report {
-        "Node" node: String,
-        "Since" since: u64,
-        // How long the agent counts as reporting without another report, in milliseconds.
-        "Lifetime" lifetime: u64,
-        "Incomplete" is_incomplete: bool,
-        "Rows" rows: Vec<Reported>,
-    }
-
-    /// How often one client has asked one agent for one name.
-    Reported {
-        "Name" name: String,
-        "Client" client: String,
-        "Missing" is_missing: bool,
-        "Queries" queries: u64,
-        "LastSeen" last_seen: u64,
-    }
-
     /// Asks for the callers of a service or of all services, or for those of names that do not exist.
     List {
         "Service" service: String,
@@ -112,20 +87,34 @@ impl Default for Totals {
     }
 }
 
-impl Write for Report {
+/// Sends this agent's `report` to the leader, with the agent's token. Returns the ID of the leader's
+/// table, which is never 0.
+///
+/// # Errors
+/// There is no leader, it does not know the method, or the agent's token may not write its node.
+pub async fn submit(api: &Api, report: Report) -> Result<u64, MethodError> {
+    let context = api.own_context(TokenKind::Agent);
+    api.write(&context, Submit(report)).await
+}
+
+/// Adds an agent's report to the leader's table.
+#[derive(Debug)]
+pub(crate) struct Submit(Report);
+
+impl Write for Submit {
     const METHOD: &'static str = "Callers.Report";
     const CHANGES_STATE: bool = false;
 
-    type Request<'a> = Self;
+    type Request<'a> = Report;
     type Reply = u64;
 
-    fn new(report: Self) -> Result<Self, MethodError> {
+    fn new(report: Report) -> Result<Self, MethodError> {
         let is_valid = |it: &Reported| {
             it.name.len() <= MAX_NAME_BYTES
                 && it.name.bytes().all(|it| it.is_ascii() && !it.is_ascii_control())
         };
         let is_valid = report.rows.len() <= MAX_REPORT_ROWS && report.rows.iter().all(is_valid);
-        is_valid.then_some(report).ok_or_else(|| {
+        is_valid.then_some(Self(report)).ok_or_else(|| {
             MethodError::Invalid(
                 "Invalid report: too many rows, or a name that is not escaped".to_owned(),
             )
@@ -133,29 +122,30 @@ impl Write for Report {
     }
 
     fn encode_request(&self) -> Vec<u8> {
-        encode(self)
+        encode(&self.0)
     }
 
     fn required_permissions<'a>(&'a self, _: &'a State) -> Vec<Permission<'a>> {
-        vec![Resource::Node.write(&self.node)]
+        vec![Resource::Node.write(&self.0.node)]
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<u64, MethodError> {
-        if let Some(reply) = server.call_leader(context, Self::METHOD, || encode(&self)).await? {
+        let Self(report) = self;
+        if let Some(reply) = server.call_leader(context, Self::METHOD, || encode(&report)).await? {
             return Ok(decode(&reply)?);
         }
-        let node: NodeName = self
+        let node: NodeName = report
             .node
             .parse()
             .map_err(|it| MethodError::Invalid(format!("Invalid report: {it}")))?;
         let totals = server.unreplicated_state::<Mutex<Totals>>();
         let (mut totals, now) = (totals.lock().await, clock::timestamp().0);
-        let expires = now + self.lifetime.min(MAX_LIFETIME_MILLIS);
+        let expires = now + report.lifetime.min(MAX_LIFETIME_MILLIS);
         totals.agents.insert(
             node.clone(),
-            Reporter { since: self.since.min(now), expires, is_incomplete: self.is_incomplete },
+            Reporter { since: report.since.min(now), expires, is_incomplete: report.is_incomplete },
         );
-        for row in self.rows {
+        for row in report.rows {
             if let Ok(client) = row.client.parse() {
                 totals.callers.part(row.is_missing).insert(
                     (row.name, client, node.clone()),

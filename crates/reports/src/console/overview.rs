@@ -7,22 +7,20 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 
+use herald_api::methods::failover::FailoverRecord;
+use herald_api::methods::{can_read_service, health_scopes, read_whole_catalog};
+use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer};
 use herald_gossip::tags;
 use herald_store::{Scope, State};
 use herald_types::excerpt::truncate_utf8;
 use herald_types::{Datacenter, Member, MemberStatus, SERVERS_SERVICE, ServiceName, Status};
+use herald_wire::{DatacenterRequest, Text, record};
 
 use super::fault::Fault;
 use super::health::{FaultsByService, ServiceHealth, count};
 use super::history::{self, Change};
 use super::quorum::Voter;
 use super::visible::VisibleCatalog;
-use crate::method::{Read, Row};
-use crate::methods::failover::FailoverRecord;
-use crate::methods::redact::{can_read_service, read_whole_catalog};
-use crate::methods::select::health_scopes;
-use crate::wire::{DatacenterRequest, Text, record};
-use crate::{MethodError, Permission, Resource, Viewer};
 
 const MAX_CAUSES: usize = 20;
 const MAX_UNHEALTHY_SERVICES: usize = 200;

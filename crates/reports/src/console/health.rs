@@ -6,18 +6,16 @@ use std::collections::HashMap;
 
 use itertools::Itertools as _;
 
+use herald_api::methods::{health_scopes, read_whole_catalog};
+use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer};
 use herald_store::catalog::{NodeEntry, ServiceEntry};
 use herald_store::kv::KvStore;
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, ServiceName, Status};
+use herald_wire::{DatacenterRequest, Map, QueryOptions, Text, meta_to_wire, record};
 
 use super::fault::Fault;
 use super::visible::VisibleCatalog;
-use crate::method::{Read, Row};
-use crate::methods::redact::read_whole_catalog;
-use crate::methods::select::health_scopes;
-use crate::wire::{DatacenterRequest, Map, QueryOptions, Text, meta_to_wire, record};
-use crate::{MethodError, Permission, Resource, Viewer};
 
 // In `record!`, each field starts with its name on the wire. A marker after the type applies only
 // to JSON: `omit_zero` and `omit_empty` leave the field out if it is zero or empty, and `time`

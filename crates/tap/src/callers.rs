@@ -1,23 +1,20 @@
 //! Who calls whom: each agent counts its clients' queries by service, and reports the counts that have
-//! changed to the `leader`, which adds them up for the datacenter.
+//! changed to the [`Leader`], which adds them up for the datacenter.
 //!
 //! The counts are not replicated. A report has the agent's totals, so it can be repeated, and an agent
 //! that meets a new leader reports everything again.
 
-mod leader;
-
+use std::error::Error;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quick_cache::unsync::Cache;
 
-use herald_api::{Api, MethodError, TokenKind};
 use herald_base::clock;
 use herald_types::NodeName;
+use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 
-pub use self::leader::{Caller, CallerList, List, METHODS};
-use self::leader::{MAX_REPORT_ROWS, Report, Reported};
 use crate::answer::escape_name;
 use crate::buffer::Count;
 use crate::{Config, Tap};
@@ -32,27 +29,20 @@ pub enum Called {
     Other,
 }
 
-type Classify = Box<dyn Fn(&[u8]) -> Option<Called> + Send + Sync>;
+/// Why a report did not reach the leader's table.
+pub type ReportError = Box<dyn Error + Send + Sync>;
 
-/// A bounded table. Names that do not exist have a part of their own, so that no flood of them can
-/// displace a service's callers.
-#[derive(Debug)]
-struct Table<K, V>([Cache<K, V>; 2]);
+/// The future of [`Leader::submit`].
+pub type Submission<'a> = Pin<Box<dyn Future<Output = Result<u64, ReportError>> + Send + 'a>>;
 
-impl<K: Eq + std::hash::Hash, V> Table<K, V> {
-    fn new(capacity: usize) -> Self {
-        Self([capacity, capacity / 4].map(Cache::new))
-    }
-
-    /// Returns whether a service's caller may have been evicted.
-    fn is_full(&self) -> bool {
-        self.0[0].weight() >= self.0[0].capacity()
-    }
-
-    fn part(&mut self, is_missing: bool) -> &mut Cache<K, V> {
-        &mut self.0[usize::from(is_missing)]
-    }
+/// The server that adds up the counts of all agents.
+pub trait Leader: Send + Sync + 'static {
+    /// Sends `report`. The future returns the ID of the leader's table, which is never 0. A new ID
+    /// means that the table lacks the earlier reports.
+    fn submit(&self, report: Report) -> Submission<'_>;
 }
+
+type Classify = Box<dyn Fn(&[u8]) -> Option<Called> + Send + Sync>;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Total {
@@ -75,21 +65,27 @@ pub(crate) struct Callers {
     /// When counting began, in milliseconds since the Unix epoch.
     since: u64,
     report_interval: Duration,
-    api: Api,
+    #[debug(skip)]
+    leader: Box<dyn Leader>,
     node: NodeName,
     #[debug(skip)]
     classify: Classify,
 }
 
 impl Callers {
-    pub(crate) fn new(config: &Config, (api, node): (Api, NodeName), classify: Classify) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        node: NodeName,
+        leader: Box<dyn Leader>,
+        classify: Classify,
+    ) -> Self {
         let totals = Mutex::new((0, Table::new(config.max_callers)));
         Self {
             totals,
             reported: tokio::sync::Mutex::default(),
             since: clock::timestamp().0,
             report_interval: config.report_interval,
-            api,
+            leader,
             node,
             classify,
         }
@@ -114,27 +110,24 @@ impl Callers {
 
     /// Returns the current round, and the totals that have changed after the round `after`.
     fn changes(&self, after: u64) -> (u64, Vec<Reported>) {
-        let (round, table) = &*self.totals.lock();
-        let all = table
-            .0
-            .iter()
-            .zip([false, true])
-            .flat_map(|(part, is_missing)| part.iter().map(move |it| (it, is_missing)));
-        let rows = all.filter(|((_, total), _)| total.round > after).map(
-            |(((name, client), total), is_missing)| Reported {
+        let mut totals = self.totals.lock();
+        let (round, table) = &mut *totals;
+        let mut rows = Vec::new();
+        for is_missing in [false, true] {
+            let changed = table.part(is_missing).iter().filter(|(_, total)| total.round > after);
+            rows.extend(changed.map(|((name, client), total)| Reported {
                 name: name.clone(),
                 client: client.to_string(),
                 is_missing,
                 queries: total.queries,
                 last_seen: total.last_seen,
-            },
-        );
-        (*round, rows.collect())
+            }));
+        }
+        (*round, rows)
     }
 
-    async fn report(&self, has_dropped: bool) -> Result<(), MethodError> {
-        let (mut reported, context) =
-            (self.reported.lock().await, self.api.own_context(TokenKind::Agent));
+    async fn report(&self, has_dropped: bool) -> Result<(), ReportError> {
+        let mut reported = self.reported.lock().await;
         let is_incomplete = has_dropped || self.totals.lock().1.is_full();
         // One report may fail, as during an election.
         let lifetime = 1_000 * (3 * self.report_interval.as_secs() + 5);
@@ -151,7 +144,7 @@ impl Callers {
                     is_incomplete,
                     rows: rows.to_vec(),
                 };
-                let table = self.api.write(&context, report).await?;
+                let table = self.leader.submit(report).await?;
                 if table != known {
                     (*reported, is_known) = ((table, 0), false);
                     break;
@@ -170,8 +163,8 @@ impl Tap {
     /// Reports this agent's callers to the leader, if it counts them.
     ///
     /// # Errors
-    /// There is no leader, it does not know the method, or the agent's token may not write its node.
-    pub async fn report_callers(&self) -> Result<(), MethodError> {
+    /// [`Leader::submit`] failed.
+    pub async fn report_callers(&self) -> Result<(), ReportError> {
         let Some(callers) = self.0.callers.lock().clone() else {
             return Ok(());
         };

@@ -5,18 +5,13 @@ use std::ops::RangeInclusive;
 
 use strum::VariantNames as _;
 
+use herald_api::methods::{can_read_instance, can_read_node, can_read_service, read_whole_catalog};
+use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer, instances_of};
 use herald_base::document::quote_truncated;
 use herald_store::history::{Entry, History, Kind, MAX_ENTRIES, states};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};
-
-use crate::method::{Read, Row};
-use crate::methods::redact::{
-    can_read_instance, can_read_node, can_read_service, read_whole_catalog,
-};
-use crate::selection::instances_of;
-use crate::wire::{QueryOptions, Text, parse_non_empty, record};
-use crate::{MethodError, Permission, Resource, Viewer};
+use herald_wire::{QueryOptions, Text, parse_non_empty, record};
 
 /// Number of changes returned if the request sets no limit.
 const DEFAULT_LIMIT: usize = 100;

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use herald_types::Status;
-
-use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
+use herald_wire::{CheckServiceNode, Map, NodeInfo, Text, non_empty, record};
 
 // In `record!`, each field starts with its name on the wire. `=> omit_zero` leaves a field out of
 // the JSON if it is zero or empty.

@@ -15,9 +15,10 @@ mod quorum;
 mod summaries;
 mod visible;
 
-pub use self::health::{ListLocks, ListNodes, ListServices, ServicesRequest};
-#[cfg(any(test, feature = "test-support"))]
-pub use self::health::{LockHolder, NodeHealth};
+pub use self::health::{
+    ListLocks, ListNodes, ListServices, LockHolder, NodeHealth, ServicesRequest,
+};
 pub use self::history::{HistoryRequest, ListChanges};
 pub use self::overview::{GetOverview, Overview};
+pub use self::quorum::{Voter, voters};
 pub use self::summaries::{CatalogSummary, ServiceSummary};

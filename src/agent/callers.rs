@@ -1,0 +1,16 @@
+//! Connects the tap, which counts the callers of services, to the leader's table of them.
+
+use herald_api::Api;
+use herald_api::wire::callers::Report;
+use herald_tap::callers::{Leader, ReportError, Submission};
+
+/// Sends the tap's reports through the agent's API.
+pub(super) struct ApiLeader(pub(super) Api);
+
+impl Leader for ApiLeader {
+    fn submit(&self, report: Report) -> Submission<'_> {
+        Box::pin(async move {
+            herald_reports::callers::submit(&self.0, report).await.map_err(ReportError::from)
+        })
+    }
+}
