@@ -69,7 +69,8 @@ pub mod views;
 
 pub use self::authorize::{DRY_RUN_REVIEW_INTERVAL, DnsPermissions};
 pub use self::auto_encrypt::AutoEncrypt;
-pub use self::call::{Api, PreparedRead};
+pub use self::call::Api;
+pub use self::call::read::PreparedRead;
 pub use self::config::{Config, Limits};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};
 pub use self::event::broadcast_error_message;

@@ -13,7 +13,8 @@ use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
 use herald_types::{RequestContext, TokenSecret};
 
 use super::auto_encrypt::AutoEncrypt;
-use super::call::{Api, PreparedRead};
+use super::call::Api;
+use super::call::read::PreparedRead;
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::{MethodError, UNREACHABLE_PREFIX};
 use super::method::{Lookup, Read, Write};

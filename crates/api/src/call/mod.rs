@@ -1,8 +1,6 @@
-//! The steps that every call goes through: routing by datacenter, authorization, ensuring
-//! consistency, blocking, reading and redaction.
-//!
-//! This file is long because reads and lookups share these steps and must keep them in the same order.
+//! The API of one agent, and where it executes a call. `read` and `write` have the steps of a call.
 
+pub(super) mod read;
 pub(super) mod write;
 
 use std::net::SocketAddr;
@@ -10,31 +8,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::TryFutureExt as _;
-
-use herald_acl::{Permissions, Viewer};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_raft::Raft;
-use herald_response::{Cacheable, Origin, ResponseCache, RowSource, Rows};
 use herald_rpc::{BoxFuture, PoolConfig};
 use herald_store as store;
 use herald_store::capacity::Capacity;
-use herald_store::catalog::WatchKey;
-use herald_store::{Phase, Reader, Scope, State, Writer};
-use herald_types::{Consistency, Datacenter, Index, RequestContext};
+use herald_store::{Reader, Writer};
+use herald_types::{Consistency, Datacenter, RequestContext};
 
 use super::cache::Caches;
 use super::config::{Config, Limits};
-use super::datacenters::{PRIMARY_TIMEOUT, WanRouter};
+use super::datacenters::WanRouter;
 use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
-use super::method::{AnyRead, Lookup, Read};
-use super::response::{AnyResponse, ReadResponse};
-use super::server::{ReadMeta, Server};
+use super::server::Server;
 use super::views::{self, Views};
-use super::wire::{decode, encode};
 
 /// The API of one agent. Clones share their state.
 #[derive(Clone, Debug)]
@@ -62,16 +52,6 @@ enum Role {
 pub(super) enum Route<'a> {
     Local(&'a Server),
     Forward(Arc<Forwarder>),
-}
-
-/// A validated read, ready for [`Api::execute`]. It does not borrow its request.
-pub struct PreparedRead<'a> {
-    method: Box<dyn AnyRead>,
-    route: Result<Route<'a>, MethodError>,
-    /// A datacenter to try first.
-    primary: Option<&'a Datacenter>,
-    /// The encoded request, if it may be forwarded.
-    request: Vec<u8>,
 }
 
 impl Api {
@@ -142,265 +122,6 @@ impl Api {
                 pool.map(|pool| WanRouter::start(pool, configs, reader, metrics, tasks));
         }
         self
-    }
-
-    /// Executes a read. If `context.index` is set, blocks until the result's Raft index exceeds it
-    /// or the wait times out.
-    ///
-    /// # Errors
-    /// Fails if the request is invalid or denied, if `Read::check_state` rejects it, or if no
-    /// server can answer with the requested consistency.
-    pub fn read<'a, M: Read>(
-        &'a self,
-        context: &'a RequestContext,
-        request: &M::Request<'_>,
-    ) -> impl Future<Output = Result<ReadResponse<M>, MethodError>> + use<'a, M> {
-        let read = self.prepare::<M>(context, request);
-        self.execute(context, read).map_ok(ReadResponse::new)
-    }
-
-    /// Validates and routes a read: the part of [`Api::read`] that depends on the method's type.
-    ///
-    /// # Errors
-    /// The request is invalid.
-    pub fn prepare<M: Read>(
-        &self,
-        context: &RequestContext,
-        request: &M::Request<'_>,
-    ) -> Result<PreparedRead<'_>, MethodError> {
-        Ok(self.route_read(context, Box::new(M::new(request)?), &|| encode(request)))
-    }
-
-    fn route_read(
-        &self,
-        context: &RequestContext,
-        method: Box<dyn AnyRead>,
-        encode_request: &dyn Fn() -> Vec<u8>,
-    ) -> PreparedRead<'_> {
-        let route = self.route(context);
-        let primary = match &route {
-            Ok(Route::Local(server)) if !context.crossed_wan => {
-                let primary = self.access().remote_primary();
-                primary.filter(|_| server.reader.peek(|state| method.is_for_primary(state)))
-            }
-            _ => None,
-        };
-        let request = match (&route, primary) {
-            (Ok(Route::Local(_)), None) => Vec::new(),
-            _ => encode_request(),
-        };
-        PreparedRead { method, route, primary, request }
-    }
-
-    /// Answers a read of `form` from `cache` alone, before the request has been parsed. Returns `None`
-    /// unless this server can do so without waiting; the caller then executes the read.
-    pub fn read_cached<T: Cacheable>(
-        &self,
-        context: &RequestContext,
-        cache: &ResponseCache<T>,
-        form: &[u8],
-    ) -> Option<(Arc<T>, ReadMeta)> {
-        let server = self.server().ok().filter(|it| it.reader.phase() == Phase::Ready)?;
-        // Freshness comes first, so that the token too is resolved from a state that is as fresh.
-        let meta = server.freshness_now(context.consistency)?;
-        let permissions = server.known_permissions(context)?;
-        cache.get(form, &permissions, &server.reader, context.index, meta)
-    }
-
-    /// Executes what [`Api::prepare`] has returned: the rest of [`Api::read`].
-    ///
-    /// # Errors
-    /// As [`Api::read`].
-    pub fn execute<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        read: Result<PreparedRead<'a>, MethodError>,
-    ) -> BoxFuture<'a, Result<AnyResponse, MethodError>> {
-        // An `async fn` would be compiled again in each crate that calls it.
-        Box::pin(async move {
-            let PreparedRead { method: mut boxed, route, primary, request } = read?;
-            let method = &*boxed;
-            // Box the futures of remote reads. They are large, and would otherwise increase the memory
-            // of every blocking query on a server.
-            let from_primary = match primary {
-                Some(primary) => {
-                    Box::pin(self.read_primary(primary, context, method, &request)).await
-                }
-                None => None,
-            };
-            let read_remote =
-                |forwarder| Box::pin(self.read_remote(forwarder, context, method, &request));
-            let ((mut source, mut meta), local) = match (from_primary, route) {
-                (Some(found), _) => (found, None),
-                (None, Ok(Route::Local(server))) => {
-                    let (found, local) = self.read_local(server, context, method).await?;
-                    (found, Some(local))
-                }
-                (None, Ok(Route::Forward(forwarder))) => (read_remote(Ok(forwarder)).await?, None),
-                (None, Err(error)) => (read_remote(Err(error)).await?, None),
-            };
-            let (permissions, mut origin) = match local {
-                Some((permissions, scopes)) => (permissions, scopes.map(Origin::Local)),
-                // The server that produces a forwarded response also authorizes and redacts it.
-                None => (
-                    Arc::clone(&self.access().unrestricted),
-                    Some(Origin::Remote {
-                        token: context.token.clone(),
-                        is_shared: context.index > Some(Index::ZERO),
-                    }),
-                ),
-            };
-            if context.peer.is_some() {
-                // herald has no cluster peering, and must not return its own rows as those of a peer.
-                (source, origin) = (RowSource::State(Arc::default()), None);
-            }
-            meta.is_filtered |= method.is_filtered_for(&permissions);
-            let rows = Rows {
-                source,
-                origin,
-                datacenter: self.config.target_datacenter(context).clone(),
-                viewer: Viewer::new(permissions),
-            };
-            if let RowSource::State(state) = &rows.source {
-                boxed.check(state, &rows.viewer)?;
-            }
-            Ok(AnyResponse { meta, method: boxed, rows, translate_addresses: false })
-        })
-    }
-
-    /// Authorizes a read on a server, and waits for the state to answer it from. Also returns the
-    /// caller's permissions and, if the response may be cached, the read's scopes.
-    async fn read_local(
-        &self,
-        server: &Server,
-        context: &RequestContext,
-        method: &dyn AnyRead,
-    ) -> Result<((RowSource, ReadMeta), (Arc<Permissions>, Option<Vec<Scope>>)), MethodError> {
-        // Authorize before blocking, so that a denied caller fails immediately.
-        let needed = method.permissions();
-        let authorized_at = server.reader.peek(|state| state.acl.last_change());
-        let mut permissions = server.authorize(context, &needed).await?;
-        let scopes = method.scopes_for(&server.reader.state(), &permissions);
-        let blocks = context.index.is_some_and(|index| index > Index::ZERO);
-        let (mut state, mut meta) = if blocks && permissions.accessor.is_some() {
-            Box::pin(async {
-                tokio::select! {
-                    biased;
-                    result = server.blocking_query(context, &scopes) => result,
-                    // The caller now gets a refusal, or other rows.
-                    () = self.permissions_changed(context, &permissions) => {
-                        let context = RequestContext { index: None, ..context.clone() };
-                        server.blocking_query(&context, &scopes).await
-                    }
-                }
-            })
-            .await?
-        } else {
-            server.blocking_query(context, &scopes).await?
-        };
-        // The console and `herald status` are needed to find out why an agent does not register.
-        if server.reader.may_be_incomplete(&state, &scopes)
-            && !method.name().starts_with("Internal.")
-        {
-            state = Box::pin(server.complete_state(&scopes)).await?;
-            meta.index = state.read_index(&scopes);
-        }
-        // The token may have expired during the wait, or this server may have learned of a change.
-        let mut is_cacheable = true;
-        if blocks || state.acl.last_change() != authorized_at {
-            let current = server.authorize(context, &needed).await?;
-            // Callers with the new permissions must not get an index of the scopes for the old ones.
-            is_cacheable = current.fingerprint == permissions.fingerprint
-                || method.scopes_for(&state, &current) == scopes;
-            permissions = current;
-        }
-        let scopes = is_cacheable.then_some(scopes);
-        Ok(((RowSource::State(state), meta), (permissions, scopes)))
-    }
-
-    /// Tries a read in the primary datacenter. After a failure, the local state has the last word.
-    async fn read_primary(
-        &self,
-        primary: &Datacenter,
-        context: &RequestContext,
-        method: &dyn AnyRead,
-        request: &[u8],
-    ) -> Option<(RowSource, ReadMeta)> {
-        let context = RequestContext {
-            datacenter: Some(primary.clone()),
-            // An index of this datacenter means nothing there.
-            index: None,
-            // An outdated server there would bring back what replication has deleted here.
-            consistency: Consistency::Default,
-            deadline: Some(PRIMARY_TIMEOUT),
-            ..context.clone()
-        };
-        let forwarder = self.server().ok()?.remote(primary).ok()?;
-        forward_read(&forwarder, &context, method, request).await.ok()
-    }
-
-    /// Serves a read from the cache, or else forwards it. `forwarder` is an error if there is no
-    /// route to the datacenter; a cached response can still be returned in that case.
-    async fn read_remote(
-        &self,
-        forwarder: Result<Arc<Forwarder>, MethodError>,
-        context: &RequestContext,
-        method: &dyn AnyRead,
-        request: &[u8],
-    ) -> Result<(RowSource, ReadMeta), MethodError> {
-        self.authorize_cached(context).await?;
-        // `false`: the cached response is kept up to date with blocking queries, not by polling.
-        let cache_read = self.caches.read(&self.config, context, method.name(), request, false);
-        // Consul's servers cannot answer the console's health reads or a filtered list of services.
-        // `forward_read` computes those from the full catalog. The cache holds only unchanged
-        // server responses, so such reads bypass it.
-        if !(method.needs_full_catalog() && self.may_reach_consul(context))
-            && let Some((response, meta)) = cache_read.await?
-        {
-            return Ok((RowSource::Forwarded(response), meta));
-        }
-        forward_read(&*forwarder?, context, method, request).await
-    }
-
-    /// Executes a lookup: a method without arguments, such as `Status.Leader`, that any server
-    /// answers by itself. Only the context's token and datacenter are used.
-    ///
-    /// # Errors
-    /// The lookup is denied, cannot be routed or forwarded, or its reply cannot be decoded.
-    pub async fn lookup<M: Lookup>(
-        &self,
-        context: &RequestContext,
-    ) -> Result<M::Reply, MethodError> {
-        let datacenter = context.datacenter.clone();
-        let context = RequestContext {
-            token: context.token.clone(),
-            datacenter: datacenter.filter(|_| M::ROUTED_BY_DATACENTER),
-            // A lookup must work without a leader.
-            consistency: Consistency::Stale,
-            ..RequestContext::default()
-        };
-        match self.route(&context)? {
-            Route::Local(server) => {
-                if let Some(permission) = M::required_permission() {
-                    server.authorize(&context, &[permission]).await?;
-                }
-                Ok(M::respond(server))
-            }
-            Route::Forward(forwarder) => Ok(decode(
-                &Box::pin(forwarder.send_read(&context, M::METHOD, &encode(&()))).await?,
-            )?),
-        }
-    }
-
-    /// Resolves the token of a `?cached` read, which may be answered without a server seeing it.
-    pub(super) async fn authorize_cached(
-        &self,
-        context: &RequestContext,
-    ) -> Result<(), MethodError> {
-        if context.cache.is_some() {
-            self.authorize(context, &[]).await?;
-        }
-        Ok(())
     }
 
     /// Rejects a request for another datacenter, for endpoints that only this agent can serve.
@@ -590,24 +311,4 @@ impl Api {
     pub fn wait_time(&self, context: &RequestContext) -> Duration {
         self.config.jittered_wait(context)
     }
-}
-
-async fn forward_read(
-    forwarder: &Forwarder,
-    context: &RequestContext,
-    method: &dyn AnyRead,
-    request: &[u8],
-) -> Result<(RowSource, ReadMeta), MethodError> {
-    // Consul's servers cannot answer this read, so fetch their full catalog and compute the
-    // response here.
-    if method.needs_full_catalog() && forwarder.has_consul_servers() {
-        // Watch the checks only if the method would do so locally, to avoid needless wake-ups.
-        let checks_scope = Scope::from(WatchKey::Checks);
-        let scopes = method.scopes_for(&State::default(), &Permissions::unrestricted());
-        let watches_checks = scopes.contains(&checks_scope);
-        let (state, meta) = forwarder.fetch_all_instances(context, watches_checks).await?;
-        return Ok((RowSource::State(Arc::new(state)), meta));
-    }
-    let (bytes, meta) = forwarder.read_coalesced(context, method.name(), request).await?;
-    Ok((RowSource::Forwarded(bytes), meta))
 }
