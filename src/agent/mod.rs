@@ -9,6 +9,8 @@
 //!
 //! # Startup
 //!
+//! The module `start` runs these steps.
+//!
 //! 1. If the data directory is Consul's, `takeover` reads it. A server binds its RPC port, because
 //!    gossip advertises it. It accepts no connections yet.
 //! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
@@ -36,12 +38,9 @@
 //! tasks without leaving the cluster.
 //!
 //! **Invariant**: an agent that fails to start has stopped everything it had started.
-//!
-//! This file is long because the start order and its errors are best read in one place.
 
 mod access;
 mod banner;
-mod callers;
 mod certificates;
 mod client;
 mod control;
@@ -62,6 +61,7 @@ mod reload;
 mod request_limits;
 mod security;
 mod servers;
+mod start;
 mod state;
 mod takeover;
 
@@ -70,29 +70,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-
-use herald_api::{Api, RpcService, methods};
-use herald_base::activation;
 use herald_base::metrics::Metrics;
-use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
 use herald_dns as dns;
-use herald_gossip::admission;
 use herald_gossip::membership::Membership;
-use herald_gossip::pool::Pool;
 use herald_http as http;
-use herald_http::control::{Control, LeaveFuture, ReloadFuture};
-use herald_leader as leader;
-use herald_local::{self as local, Local, NodeCount, events};
-use herald_operator::{data_dir, process_metrics, recovery, statsd};
+use herald_http::control::{LeaveFuture, ReloadFuture};
+use herald_local::{self as local, Local};
+use herald_operator::{data_dir, recovery};
 use herald_raft as raft;
 use herald_rpc as rpc;
-use herald_types::MemberStatus;
-use herald_watch as watch;
 
-use self::security::{agent_ca, enrolment};
-use crate::config::{Config, NodeIdFileError};
+use crate::config::NodeIdFileError;
 
 pub use banner::{GREETING, banner};
 pub use control::build_date;
@@ -239,33 +228,6 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts every component that `config` enables. Once this returns, DNS and HTTP are serving,
-    /// and a server also accepts RPCs.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start(config: &Config) -> Result<Self, StartError> {
-        Self::start_with_log(config, logging::LogHandles::default()).await
-    }
-
-    /// Starts an agent with access to the process's log output, so that reloads can set the log
-    /// level and `/v1/agent/monitor` can stream the output.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_with_log(
-        config: &Config,
-        log: logging::LogHandles,
-    ) -> Result<Self, StartError> {
-        let layers = Layers::default();
-        // Box the large future, or every caller's future would be large too.
-        let started = Box::pin(start_components(config, log, &layers)).await;
-        if started.is_err() {
-            layers.stop().await;
-        }
-        started
-    }
-
     /// Returns the addresses on which HTTP is served.
     pub fn http_addresses(&self) -> &[SocketAddr] {
         self.http.addresses()
@@ -306,7 +268,7 @@ impl Agent {
         self.rpc
     }
 
-    /// Leaves the pools, like [`Control::leave`]. Starts immediately and continues even if the
+    /// Leaves the pools, like [`http::control::Control::leave`]. Starts immediately and continues even if the
     /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
         self.leaver.start()
@@ -325,7 +287,7 @@ impl Agent {
         self.exit.wait().await
     }
 
-    /// Reloads the configuration, like [`Control::reload`]. Starts immediately and continues even
+    /// Reloads the configuration, like [`http::control::Control::reload`]. Starts immediately and continues even
     /// if the future is dropped.
     pub fn reload(&self) -> ReloadFuture {
         self.reloader.start()
@@ -351,301 +313,4 @@ impl Agent {
         drop(self.pid_file);
         finished
     }
-}
-
-#[expect(clippy::too_many_lines, reason = "the start order is clearest in one function")]
-async fn start_components(
-    config: &Config,
-    log: logging::LogHandles,
-    layers: &Layers,
-) -> Result<Agent, StartError> {
-    let metrics = Metrics::with_naming(config.metrics.clone());
-    // This comes first, because it tells that Consul is still running better than a port in use does.
-    let identity = config.identity.clone();
-    let consul_directory = identity.consul_directory.as_ref();
-    let adopts_results =
-        consul_directory.is_some_and(herald_import::Directory::has_current_results);
-    let offer = spawn_blocking(move || takeover::open(&identity)).await??;
-    // From here on, use the adjusted configuration: it has the connection limits that the file
-    // descriptors allow, and the RPC port that was bound.
-    let (mut config, listener) = prepare(config)?;
-    config.api.access = access::start(&config, &metrics, &layers.back)?;
-    config.api.convert_archive = herald_import::convert_for_restore;
-    let server_address = listener.as_ref().map(rpc::Listener::address);
-    process_metrics::register(&metrics, VERSION, REVISION);
-    // Open storage before joining the pools: the data directory may be in use, or the Raft log may
-    // be corrupt.
-    let (config, mut registrations, has_created_cluster) = open_directory(config).await?;
-    let config = &config;
-    let server = state::open_server(config, &metrics, layers).await?;
-    // The admission rules decide which servers may be members of the WAN pool. The pool gets a
-    // clone of them. They are completed below, once Raft is running.
-    let wan_rules = admission::WanAdmission::new(config.identity.datacenter.clone());
-    let import_tag = offer.as_ref().map(|it| it.position.to_string());
-    let membership =
-        start_pools(config, (wan_rules.clone(), import_tag), &metrics, &layers.back).await?;
-    let exit = leave::ExitSignal::default();
-    enrolment::start(config, &membership, &exit, &layers.middle);
-    let is_open = security::report_open(config);
-    access::warn_about_mismatch(config, &membership.lan, &layers.middle);
-    let opened = Box::pin(state::open(config, server, &membership, &metrics, layers)).await?;
-    let (api, raft) = (opened.api, opened.raft);
-    let raft_membership = servers::raft_membership(config, raft.as_ref());
-    let leaver = leave::LeaveCoordinator::new(
-        membership.clone(),
-        raft_membership,
-        exit.clone(),
-        layers.back.clone(),
-    );
-    let (lan, middle) = (&membership.lan, &layers.middle);
-    // Start the API's background tasks, which handle network coordinates and sessions.
-    methods::start(&api, &config.identity.node, lan, &metrics, middle);
-    client::wait_for_rejoin(lan, &api).await;
-    if adopts_results
-        && let Some(entry) = takeover::own_node(offer.as_ref(), &api, &config.identity.node).await
-    {
-        registrations.adopt_results(&entry);
-    }
-    if let Some((offer, raft)) = offer.zip(raft.clone()) {
-        takeover::start(
-            offer,
-            (api.clone(), opened.reader.clone(), raft),
-            membership.clone(),
-            middle,
-        );
-    }
-    let dns_handles = opened.dns;
-    let dns = dns_handles.as_ref().map(|dns_handles| dns_handles.handle.clone());
-    let explainer = dns_handles.as_ref().map(|dns_handles| dns_handles.explainer.clone());
-    // This precedes the local services, so that the first answers for them are logged and counted.
-    if let Some(explainer) = &explainer {
-        let (node, classifier) = (config.identity.node.clone(), explainer.clone());
-        let classify = move |name: &[u8]| classifier.classify(name);
-        let started = explainer.tap().start(
-            &config.tap,
-            node,
-            callers::ApiLeader(api.clone()),
-            classify,
-            middle,
-        );
-        started.map_err(StartError::QueryLog)?;
-    }
-    let local = (registrations, api.clone());
-    let local = start_local(config, lan, local, &metrics, middle).await?;
-    if let Some(raft) = &raft {
-        datacenters::reject_name_conflicts(&wan_rules, lan, raft);
-        servers::announce_stop(&membership, raft, middle);
-        // This marks the replicated state as loaded, which lets DNS answer. It must follow the
-        // start of the local services, or DNS would answer that they do not exist.
-        servers::track_freshness(config.raft.id, (raft, &opened.reader), &opened.freshness, middle);
-    }
-    let request_limiter = Arc::new(RequestLimiter::new(config.request_limits, &metrics));
-    let state = (&api, &opened.reader, raft.as_ref());
-    let operations = operations::start(config, state, (lan, dns.clone()), &metrics, middle);
-    let reload_targets = reload::ReloadTargets {
-        backups: operations.backups,
-        local: local.clone(),
-        dns_settings: dns_handles.map(|dns_handles| dns_handles.settings),
-        capacity: Arc::clone(api.capacity()),
-        max_rpc_connections_per_client: listener.as_ref().map(rpc::Listener::max_conns_per_client),
-        request_limiter: Arc::clone(&request_limiter),
-        log_level: log.level,
-        tasks: layers.front.clone(),
-    };
-    let reloader = Arc::new(reload::Reloader::new(config, reload_targets));
-    let control: Arc<dyn Control> = Arc::new(control::AgentControl {
-        description: control::describe(config),
-        bootstrap: config.identity.bootstrap,
-        is_open,
-        data_dir: config.identity.data_dir.clone(),
-        api: api.clone(),
-        raft: raft.clone(),
-        dns: dns.clone(),
-        monitor: log.monitor,
-        doctor: operations.doctor,
-        activity: operations.activity,
-        membership: membership.clone(),
-        leaver: Arc::clone(&leaver),
-        reloader: Arc::clone(&reloader),
-    });
-    networks::watch_interfaces(&reloader, middle);
-    statsd::start(&config.statsd, &metrics, middle);
-    if dns.is_some() {
-        access::restrict_dns(&api, &reloader, &opened.freshness, middle);
-    }
-    certificates::start(config, lan, &metrics, middle);
-    let events = events::start(lan.subscribe_events(), local.clone(), middle);
-    let mut service = RpcService::new(api.clone(), membership.clone(), &metrics);
-    service.extensions = herald_reports::METHODS;
-    service.auto_encrypt = agent_ca::start_signing(config, &opened.reader, middle);
-    agent_ca::start_requesting(config, &api, middle);
-    let handlers = rpc::Handlers {
-        service: Arc::new(request_limits::LimitedService {
-            service,
-            limiter: Arc::clone(&request_limiter),
-            raft: raft.clone(),
-            wan: membership.wan.clone(),
-            readiness: opened.readiness,
-        }),
-        raft: raft.as_ref().map(raft::Raft::handler),
-        enrolment: enrolment::handler(config, &api),
-        subscriptions: raft.clone().map(|raft| {
-            let server = (api.clone(), opened.reader.clone(), raft);
-            herald_streaming::handler(server, Arc::clone(&request_limiter), &metrics, &layers.front)
-        }),
-    };
-    let restarts = local::RestartReporter::start(&config.local, api.clone(), middle);
-    let dependencies = http::Dependencies {
-        api,
-        control,
-        local: local.clone(),
-        explainer,
-        membership: Some(membership.clone()),
-        events: events.clone(),
-    };
-    let http_config =
-        http::Config { request_limiter: Some(request_limiter), ..config.http.clone() };
-    // HTTP starts late, so that no request finds a component missing.
-    let http = http::start(http_config, dependencies, &metrics, &layers.front).await?;
-    // DNS shares these sockets, and has taken its own already.
-    config.http.sockets.close_unused();
-    // Watches and remote exec use the HTTP API through an in-process client.
-    let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
-    if !config.disable_remote_exec {
-        let node = &config.identity.node;
-        herald_exec::start(
-            node,
-            &events,
-            (http.client(), &config.api.access),
-            &metrics,
-            &layers.front,
-        );
-    }
-    reloader.set_started(http.clone(), watches);
-    reloader.watch_files(config, middle);
-    let rpc_drain = listener.map(|listener| {
-        if let Some(raft) = raft.clone() {
-            // When an agent vanishes and its RPC connections close, the leader marks that agent's
-            // node as unreachable, so that DNS prefers instances on other nodes. Subscribe to
-            // disconnects before serving, so that none is missed.
-            let disconnects = listener.subscribe_disconnects();
-            let (settings, reader) = (config.leader.clone(), opened.reader);
-            leader::start_reachability(settings, lan.clone(), reader, raft, disconnects, middle);
-        }
-        listener.serve(handlers, &metrics, &layers.front)
-    });
-    // Report readiness before joining, so that booting does not wait for other machines.
-    activation::notify::ready();
-    herald_operator::watchdog::start(raft.clone(), &layers.back);
-    // The background joins start first, so that they do not wait for a slow `start_join`.
-    join::spawn_retry_join(config, (&membership, raft.as_ref()), &exit, middle);
-    join::spawn_flood_join(config.identity.datacenter.clone(), &membership, middle);
-    join::start_join(config, &membership).await?;
-    // Write the PID file last, so that a second agent that fails to start cannot overwrite it.
-    let pid_path = config.pid_file.clone();
-    let pid_file = pid_path.map(pid_file::PidFile::create).transpose()?;
-    Ok(Agent {
-        layers: layers.clone(),
-        metrics,
-        raft,
-        dns,
-        http,
-        rpc: server_address,
-        rpc_drain,
-        local,
-        membership,
-        leaver,
-        exit,
-        restarts,
-        reloader,
-        pid_file,
-        has_created_cluster,
-    })
-}
-
-/// Divides the file descriptors among the components and, on a server, binds the RPC port, which
-/// gossip advertises. Returns the configuration with the resulting limits and port.
-fn prepare(requested: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
-    let mut config = requested.clone();
-    if let Some(limit) = descriptors::raise_limit() {
-        let (dns, rpc) = (config.dns.as_mut(), config.rpc.as_mut());
-        let checks = &mut config.local.limits;
-        descriptors::apportion(limit, &mut config.http, dns, rpc, checks);
-        descriptors::cap_per_client_limits(&mut config);
-        descriptors::log_reduced_limits(limit, requested, &config);
-    }
-    let listener = config.rpc.clone().map(rpc::Listener::bind).transpose()?;
-    if let Some(listener) = &listener {
-        // Port 0 is resolved only by the bind, so advertise the actual port.
-        let port = listener.address().port();
-        config.identity.server_address.set_port(port);
-        config.api.address.set_port(port);
-        config.raft.peer.address.set_port(port);
-    }
-    Ok((config, listener))
-}
-
-/// Starts the local services and checks, including those defined in files.
-async fn start_local(
-    config: &Config,
-    lan: &Pool,
-    (registrations, api): (local::Storage, Api),
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Local, StartError> {
-    let pool = lan.clone();
-    let mut local_config = config.local.clone();
-    // The anti-entropy interval scales with the size of the cluster.
-    local_config.sync.nodes = NodeCount::new(move || {
-        let all = pool.members();
-        let alive = all.iter().filter(|it| it.status == MemberStatus::Alive);
-        alive.count()
-    });
-    let local = local::start_with_storage(registrations, local_config, api, metrics, tasks)?;
-    // This comes first, so that no sync finds the instances of an earlier boot passing.
-    let ip = config.identity.serf_lan.ip();
-    let containers =
-        herald_docker::Containers::restore(config.docker.clone(), local.clone(), ip).await;
-    elections::sync_on_election(lan, &local, tasks);
-    if !config.identity.server {
-        client::sync_on_server_change(config, lan, &local, tasks);
-    }
-    // Load the definitions even if there are none, because this call also completes the restore of
-    // persisted registrations.
-    let limits = config.local.limits.clone();
-    local.load(&config.definitions, limits).await?;
-    containers.start(tasks);
-    Ok(local)
-}
-
-/// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
-/// that ID from its first start. Then prepares the files of a closed cluster. Returns the
-/// configuration with that cluster's gossip key, and whether the cluster was just created.
-async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, bool), StartError> {
-    let open = move || {
-        let registrations = local::Storage::open(config.local.data_dir.as_deref());
-        let registrations = registrations.map_err(local::StartError::from)?;
-        config.identity.persist_node_id()?;
-        let has_created_cluster = enrolment::prepare(&mut config)?;
-        Ok((config, registrations, has_created_cluster))
-    };
-    // This does blocking file I/O.
-    spawn_blocking(open).await?
-}
-
-async fn start_pools(
-    config: &Config,
-    rules_and_tag: (admission::WanAdmission, Option<String>),
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Membership, StartError> {
-    let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
-    let start = move || {
-        let membership = pools::start(&config, rules_and_tag, &metrics, &tasks)?;
-        // The join secrets contain the gossip key, which the pools have only now saved.
-        enrolment::load_files(&config)?;
-        Ok(membership)
-    };
-    // This does blocking file I/O.
-    spawn_blocking(start).await?
 }
