@@ -14,8 +14,7 @@ use herald_gossip::pool::Pool;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::{Coordinate, NodeName, RequestContext};
 
-use super::Update;
-use super::queue::{PendingCoordinates, pending};
+use super::{PendingCoordinates, Update, pending};
 use crate::server::Server;
 use crate::{Api, MethodError};
 
@@ -156,7 +155,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::methods::coordinate::queue::{MAX_BATCH_LEN, MAX_PENDING_NODES};
+    use crate::methods::coordinate::{MAX_BATCH_LEN, MAX_PENDING_NODES};
     use crate::{Config, ProposeError};
 
     use herald_raft as raft;

@@ -1,21 +1,22 @@
 //! `Coordinate.*` methods: the network coordinates of nodes.
 
 mod batch;
-mod queue;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
+use tokio::sync::Notify;
 
 pub(super) use self::batch::start;
-use self::queue::pending;
 use crate::method::{Lookup, Read, Row, Write};
 use crate::server::Server;
 use crate::wire::{
     DatacenterRequest, Decode, DecodeError, Encode, NodeRequest, QueryOptions, Text, encode,
     parse_non_empty, record,
 };
-use crate::{MethodError, Permission, Permissions, Resource, Viewer};
+use crate::{MethodError, Permission, Permissions, ProposeError, Resource, Viewer};
 use herald_base::document::Fields;
 use herald_base::msgpack::{Reader, Writer};
 use herald_gossip::pool::Pool;
@@ -150,6 +151,63 @@ impl Write for Update {
         // Only queue the update: a background task commits it with the next batch.
         Ok(pending(server).enqueue(self.0)?)
     }
+}
+
+/// Maximum number of nodes with a pending coordinate.
+const MAX_PENDING_NODES: usize = 16_384;
+
+/// Maximum number of coordinates per command, which bounds the command's size in the Raft log.
+const MAX_BATCH_LEN: usize = 512;
+
+/// Coordinates waiting to be written. Only the latest one is stored for each node.
+#[derive(Debug, Default)]
+struct PendingCoordinates {
+    newest: Mutex<BTreeMap<NodeName, Coordinate>>,
+    non_empty: Notify,
+}
+
+impl PendingCoordinates {
+    /// Queues a node's coordinate, replacing any pending one.
+    ///
+    /// # Errors
+    /// Fails if too many nodes are pending; nothing is queued.
+    fn enqueue(&self, node_coordinate: NodeCoordinate) -> Result<(), ProposeError> {
+        let NodeCoordinate { node, coordinate } = node_coordinate;
+        let mut newest = self.newest.lock();
+        // Replacing a pending coordinate takes no more memory, so only new nodes are rejected.
+        if newest.len() >= MAX_PENDING_NODES && !newest.contains_key(&node) {
+            let limit = MAX_PENDING_NODES;
+            return Err(ProposeError::Busy { limit });
+        }
+        newest.insert(node, coordinate);
+        self.non_empty.notify_one();
+        Ok(())
+    }
+
+    /// Removes and returns up to [`MAX_BATCH_LEN`] coordinates, ordered by node name.
+    fn take_batch(&self) -> Vec<NodeCoordinate> {
+        let mut newest = self.newest.lock();
+        let dequeued = std::iter::from_fn(|| newest.pop_first());
+        let batch = dequeued.map(|(node, coordinate)| NodeCoordinate { node, coordinate });
+        batch.take(MAX_BATCH_LEN).collect()
+    }
+
+    /// Requeues coordinates that could not be written, unless a newer one is pending.
+    fn requeue(&self, batch: Vec<NodeCoordinate>) {
+        let mut newest = self.newest.lock();
+        for NodeCoordinate { node, coordinate } in batch {
+            newest.entry(node).or_insert(coordinate);
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.newest.lock().len()
+    }
+}
+
+/// Returns the pending coordinates of `server`.
+fn pending(server: &Server) -> Arc<PendingCoordinates> {
+    server.unreplicated_state::<PendingCoordinates>()
 }
 
 /// Lists the servers that have a WAN coordinate, in datacenter order and then by name.
