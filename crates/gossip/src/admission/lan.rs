@@ -1,9 +1,9 @@
 //! Admission rules of the LAN pool.
 
-use herald_types::Build;
-
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
+
+use herald_types::Build;
 
 use crate::tags::{self, AgentTags, Role, tag_value};
 
