@@ -186,3 +186,157 @@ pub(crate) async fn report_periodically(tap: Tap, interval: Duration) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::Transport;
+    use crate::fixtures::{FOUND, MISSING, response};
+
+    /// What the leader has received, and the ID of its table. Without one, there is no leader.
+    struct Inbox {
+        table: Option<u64>,
+        reports: Vec<Report>,
+    }
+
+    struct RecordingLeader(Arc<Mutex<Inbox>>);
+
+    impl Leader for RecordingLeader {
+        fn submit(&self, report: Report) -> Submission<'_> {
+            let mut inbox = self.0.lock();
+            inbox.reports.push(report);
+            Box::pin(std::future::ready(inbox.table.ok_or_else(|| ReportError::from("no leader"))))
+        }
+    }
+
+    struct Agent {
+        tap: Tap,
+        inbox: Arc<Mutex<Inbox>>,
+    }
+
+    impl Agent {
+        /// Returns an agent that counts, and has already reported to the leader's table 1.
+        async fn new(max_callers: usize) -> Self {
+            let classify = |wire: &[u8]| {
+                let name = escape_name(wire);
+                let called = match name.strip_suffix(".consul")?.strip_suffix(".service") {
+                    Some(service) => Called::Service(service.to_owned()),
+                    None => Called::Other,
+                };
+                Some(called)
+            };
+            let inbox = Arc::new(Mutex::new(Inbox { table: Some(1), reports: Vec::new() }));
+            let leader = Box::new(RecordingLeader(Arc::clone(&inbox)));
+            let config = Config { max_callers, ..Config::default() };
+            let callers = Callers::new(&config, "n1".parse().unwrap(), leader, Box::new(classify));
+            let agent = Self { tap: Tap::default(), inbox };
+            *agent.tap.0.callers.lock() = Some(Arc::new(callers));
+            agent.tap.count_callers();
+            agent.report().await;
+            agent
+        }
+
+        fn answer(&self, flags: u16, name: &str, client: u32) {
+            let address = SocketAddr::from((client.to_be_bytes(), 53));
+            self.tap.record(&response(flags, name), address, Transport::Udp, Duration::ZERO);
+        }
+
+        async fn report(&self) -> Vec<Report> {
+            self.tap.report_callers().await.unwrap();
+            std::mem::take(&mut self.inbox.lock().reports)
+        }
+
+        /// Reports, and describes the rows of the last report.
+        async fn rows(&self) -> Vec<String> {
+            let describe = |row: &Reported| {
+                let existence = if row.is_missing { "missing" } else { "found" };
+                format!("{} {} {existence} {}", row.client, row.name, row.queries)
+            };
+            let reports = self.report().await;
+            let mut rows: Vec<_> = reports.last().unwrap().rows.iter().map(describe).collect();
+            rows.sort_unstable();
+            rows
+        }
+    }
+
+    #[tokio::test]
+    async fn services_and_missing_names_of_the_domain_are_counted() {
+        let agent = Agent::new(1_000).await;
+        agent.answer(FOUND, "web.service.consul", 1);
+        agent.answer(FOUND, "n1.node.consul", 1);
+        agent.answer(MISSING, "n2.node.consul", 1);
+        agent.answer(MISSING, "example.com", 1);
+        assert_eq!(agent.rows().await, ["0.0.0.1 n2.node.consul missing 1", "0.0.0.1 web found 1"]);
+    }
+
+    #[tokio::test]
+    async fn report_has_the_totals_that_have_changed() {
+        let agent = Agent::new(1_000).await;
+        agent.answer(FOUND, "web.service.consul", 1);
+        agent.answer(FOUND, "db.service.consul", 1);
+        agent.report().await;
+        agent.answer(FOUND, "web.service.consul", 1);
+        assert_eq!(agent.rows().await, ["0.0.0.1 web found 2"]);
+    }
+
+    #[tokio::test]
+    async fn empty_report_lasts_for_three_intervals_and_five_seconds() {
+        let reports = Agent::new(1_000).await.report().await;
+        assert_eq!(reports.len(), 1);
+        assert_eq!(reports[0].node, "n1");
+        assert_eq!(reports[0].lifetime, 35_000);
+        assert!(reports[0].rows.is_empty());
+        assert!(!reports[0].is_incomplete);
+    }
+
+    #[tokio::test]
+    async fn new_leader_gets_all_totals_at_once() {
+        let agent = Agent::new(1_000).await;
+        agent.answer(FOUND, "web.service.consul", 1);
+        agent.report().await;
+        agent.inbox.lock().table = Some(2);
+        assert_eq!(agent.rows().await, ["0.0.0.1 web found 1"]);
+        assert!(agent.rows().await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn totals_of_a_failed_report_are_sent_again() {
+        let agent = Agent::new(1_000).await;
+        agent.answer(FOUND, "web.service.consul", 1);
+        agent.inbox.lock().table = None;
+        assert_eq!(agent.tap.report_callers().await.unwrap_err().to_string(), "no leader");
+        agent.inbox.lock().table = Some(1);
+        assert_eq!(agent.rows().await, ["0.0.0.1 web found 1"]);
+    }
+
+    #[tokio::test]
+    async fn report_has_at_most_500_rows() {
+        let agent = Agent::new(1_000).await;
+        for client in 0..501 {
+            agent.answer(FOUND, "web.service.consul", client);
+        }
+        let sizes: Vec<_> = agent.report().await.iter().map(|report| report.rows.len()).collect();
+        assert_eq!(sizes, [500, 1]);
+    }
+
+    #[tokio::test]
+    async fn full_table_of_services_but_not_of_missing_names_makes_a_report_incomplete() {
+        for (flags, is_incomplete) in [(FOUND, true), (MISSING, false)] {
+            let agent = Agent::new(16).await;
+            for client in 0..100 {
+                agent.answer(flags, "web.service.consul", client);
+            }
+            assert_eq!(agent.report().await[0].is_incomplete, is_incomplete);
+        }
+    }
+
+    #[tokio::test]
+    async fn query_that_was_not_counted_makes_a_report_incomplete() {
+        let agent = Agent::new(1_000).await;
+        agent.tap.0.uncounted.inc();
+        assert!(agent.report().await[0].is_incomplete);
+    }
+}
