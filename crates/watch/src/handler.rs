@@ -5,7 +5,7 @@ use std::time::Duration;
 use herald_health::subprocess::Subprocess;
 use herald_health::{CheckRunner, HttpCheck, Secrets};
 
-use super::view::{INDEX_ENV_VAR, WatchUpdate};
+use super::watcher::{INDEX_ENV_VAR, WatchUpdate};
 
 /// Maximum bytes of a program's output that are logged.
 const MAX_OUTPUT_BYTES: usize = 4_096;

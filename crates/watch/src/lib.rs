@@ -1,7 +1,7 @@
 //! Watches: each observes keys, catalog data or events, and runs a handler on every change.
 //!
-//! The submodule `subject` describes what a watch reads, and the submodule `view` has the polling
-//! loop. The `herald watch` command also uses both. `definition` reads the watches in an agent's
+//! The submodule `subject` describes what a watch reads, and `watcher` has the polling loop.
+//! The `herald watch` command also uses both. `definition` reads the watches in an agent's
 //! configuration files, and `handler` runs their handlers.
 //!
 //! **Invariant**: a watch runs one handler at a time. Changes in the meantime coalesce into one
@@ -11,7 +11,7 @@
 mod definition;
 mod handler;
 mod subject;
-mod view;
+mod watcher;
 
 use std::mem;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use herald_health::{CheckRunner, RunnerConfig};
 
 pub use definition::WatchDefinition;
 pub use subject::{ReadError, Subject, WatchOptions, to_pretty_json};
-pub use view::{INDEX_ENV_VAR, WatchUpdate, Watcher};
+pub use watcher::{INDEX_ENV_VAR, WatchUpdate, Watcher};
 
 // Each row is `field: Type[labels] = "metric name", "help text"`.
 metrics! {

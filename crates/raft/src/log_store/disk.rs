@@ -14,7 +14,7 @@ use super::dir_lock::DirLock;
 use super::error::{OpenError, corrupt_error, open_io_error};
 use super::metadata::LogChange;
 use super::record::SEGMENTS;
-use super::segments::{SegmentView, Segments};
+use super::segments::{EntryRange, Segments};
 use super::window::Window;
 use crate::types::LogId;
 
@@ -101,12 +101,16 @@ impl Disk {
         self.segments()?.shrink()
     }
 
-    /// Returns a view of the entries from the start of `range`, up to `max_bytes` but at least one.
+    /// Locates the entries from the start of `range`, up to `max_bytes` but at least one.
     ///
     /// # Errors
     /// The log is closed or has failed.
-    pub(super) fn view(&self, range: Range<u64>, max_bytes: usize) -> io::Result<SegmentView> {
-        self.segments()?.view(range, max_bytes)
+    pub(super) fn entry_range(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> io::Result<EntryRange> {
+        self.segments()?.entry_range(range, max_bytes)
     }
 
     /// Closes the log and releases its lock, so that [`Disk::open`] can open it again.

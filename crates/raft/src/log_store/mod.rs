@@ -292,11 +292,11 @@ impl LogStore {
     /// Returns the available entries from the start of `range`, up to `max_bytes`.
     async fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (recent, uncached) = self.shared().find(&range, max_bytes)?;
-        let Some(view) = uncached else {
+        let Some(on_disk) = uncached else {
             return Ok(recent);
         };
         // Disk reads can be slow, and must not block the runtime.
-        let read = spawn_blocking(move || view.entries());
+        let read = spawn_blocking(move || on_disk.entries());
         let mut entries = read.await.map_err(io::Error::other)??;
         // The cached entries follow those that were only on disk.
         entries.extend(recent);

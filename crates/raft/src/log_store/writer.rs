@@ -30,7 +30,7 @@ use herald_base::clock;
 use super::disk::Disk;
 use super::metadata::{LogChange, MetadataUpdate};
 use super::record::approximate_size;
-use super::segments::SegmentView;
+use super::segments::EntryRange;
 use super::status::{LogStatus, free_space, is_disk_full};
 use super::window::Window;
 use super::write_times::WriteTimes;
@@ -158,7 +158,7 @@ impl Shared {
     }
 
     /// Returns the entries of `range` that are in memory. If the range starts with entries that are
-    /// only on disk, also returns a view of those.
+    /// only on disk, also returns where those are.
     ///
     /// # Errors
     /// Some entries are only on disk, and the file is closed.
@@ -166,15 +166,17 @@ impl Shared {
         &self,
         range: &Range<u64>,
         max_bytes: usize,
-    ) -> io::Result<(Vec<Entry>, Option<SegmentView>)> {
+    ) -> io::Result<(Vec<Entry>, Option<EntryRange>)> {
         let state = self.state.lock();
         let lookup = state.window.find(range, max_bytes);
-        // Open the view under the lock, so that it contains no change accepted later.
-        let view = match &self.disk {
-            Some(disk) if !lookup.on_disk.is_empty() => Some(disk.view(lookup.on_disk, max_bytes)?),
+        // Locate them under the lock, so that they contain no change accepted later.
+        let on_disk = match &self.disk {
+            Some(disk) if !lookup.on_disk.is_empty() => {
+                Some(disk.entry_range(lookup.on_disk, max_bytes)?)
+            }
             _ => None,
         };
-        Ok((lookup.recent, view))
+        Ok((lookup.recent, on_disk))
     }
 
     /// Accepts entries, waiting until the queue has capacity for them.

@@ -40,9 +40,9 @@ struct Extent {
     length: usize,
 }
 
-/// The extents of consecutive entries. Stored bytes never change, so this is a consistent view.
+/// The extents of consecutive entries. Stored bytes never change, so they are read consistently.
 #[derive(Debug)]
-pub(in crate::log_store) struct SegmentView {
+pub(in crate::log_store) struct EntryRange {
     first: u64,
     extents: Vec<Extent>,
 }
@@ -96,8 +96,12 @@ impl Contents {
         Ok(())
     }
 
-    /// Returns a view of the entries from the start of `range`, up to `max_bytes` but at least one.
-    pub(super) fn view(&self, range: Range<u64>, max_bytes: usize) -> io::Result<SegmentView> {
+    /// Locates the entries from the start of `range`, up to `max_bytes` but at least one.
+    pub(super) fn entry_range(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> io::Result<EntryRange> {
         if range.start < self.first || range.end > self.next() {
             let text = format!("the entries {range:?} are not all stored");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -110,7 +114,7 @@ impl Contents {
             }
             extents.push(extent.clone());
         }
-        Ok(SegmentView { first: range.start, extents })
+        Ok(EntryRange { first: range.start, extents })
     }
 
     /// Returns the number of entries before `index`.
@@ -120,7 +124,7 @@ impl Contents {
     }
 }
 
-impl SegmentView {
+impl EntryRange {
     /// Reads and verifies the entries.
     ///
     /// # Errors

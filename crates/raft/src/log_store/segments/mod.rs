@@ -37,7 +37,7 @@ use super::metadata::{LogChange, MetadataUpdate};
 use super::window::Window;
 use crate::types::LogId;
 
-pub(super) use self::contents::SegmentView;
+pub(super) use self::contents::EntryRange;
 
 /// The size at which the next segment is started. It is small in tests, so that they have many.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 16 << 20 };
@@ -107,7 +107,8 @@ impl Segments {
         let mut window = Window::new(contents.metadata.clone(), Some(max_recent_bytes));
         let mut unread = contents.first..contents.next();
         while !unread.is_empty() {
-            let entries = contents.view(unread.clone(), READ_BYTES).and_then(SegmentView::entries);
+            let entries =
+                contents.entry_range(unread.clone(), READ_BYTES).and_then(EntryRange::entries);
             for entry in entries.map_err(|error| open_io_error(folder, error))? {
                 unread.start += 1;
                 visit(entry.log_id);
@@ -179,9 +180,13 @@ impl Segments {
         Ok(())
     }
 
-    /// See [`Contents::view`].
-    pub(super) fn view(&self, range: Range<u64>, max_bytes: usize) -> io::Result<SegmentView> {
-        self.contents.lock().view(range, max_bytes)
+    /// See [`Contents::entry_range`].
+    pub(super) fn entry_range(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> io::Result<EntryRange> {
+        self.contents.lock().entry_range(range, max_bytes)
     }
 
     /// Records the progress, so that damage to the last batch is not taken for a torn write.
