@@ -11,7 +11,9 @@
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
+mod buffers;
 pub(crate) mod cache;
+mod completeness;
 mod dispatch;
 mod errors;
 pub(crate) mod instances;
@@ -257,7 +259,7 @@ impl Exchange<'_> {
             return action;
         }
         // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
-        let query = buffer.iter_mut().zip(&state.saved_query);
+        let query = buffer.iter_mut().zip(&state.completeness.saved_query);
         query.for_each(|(target, byte)| *target = *byte);
         // Fetching again cannot help if there is no upstream (no server to ask), or if a server
         // already confirmed the name and the name was then evicted from this agent's cache.

@@ -49,7 +49,8 @@ pub(crate) fn report(
     let signals_truncation = context.settings.enable_truncate
         && omission.limit != AnswerLimit::Addresses
         && context.client != ClientKind::Tcp;
-    let should_log = !signals_truncation && state.log_throttle.is_due(&service_match.view.name);
+    let should_log =
+        !signals_truncation && state.omissions.log_throttle.is_due(&service_match.view.name);
     // A `Plain` client sent no OPT record, so it cannot receive an extended error.
     let ede_fits = context.client != ClientKind::Plain && omission.remaining >= MIN_EDE_BYTES;
     // Counting the instances may need a scan, so skip it if no one will see the result.

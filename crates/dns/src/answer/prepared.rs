@@ -9,9 +9,10 @@ use herald_api::methods::query::QueryInstances;
 use herald_store::Reader;
 use herald_store::catalog::index::ServiceView;
 
+use super::completeness::CatalogMode;
 use super::instances::lookup::ServiceMatch;
 use super::records::{service, zone};
-use super::state::{CatalogMode, Context, Outcome, WorkerState};
+use super::state::{Context, Outcome, WorkerState};
 use crate::config::settings::{MAX_TTL_SECONDS, Settings};
 use crate::upstream::{LookupMiss, PreparedQueryCall, UpstreamResults};
 use crate::wire::compress::NameParts;
@@ -46,7 +47,7 @@ pub(crate) fn answer(
     {
         // `fresh` requires the query to run on the Raft leader's state. That is needed if the local
         // data is too stale, or if `allow_stale` is off and the datacenter is remote.
-        let fresh = state.catalog_mode == CatalogMode::Outdated
+        let fresh = state.completeness.mode == CatalogMode::Outdated
             || (context.settings.is_remote && !context.settings.allow_stale);
         let call = PreparedQueryCall::new(name, question.client, context.settings, fresh);
         state.query.miss = Some(LookupMiss::PreparedQuery(Box::new(call)));

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use super::Exchange;
+use super::completeness::CatalogMode;
 use super::query_name::{DatacenterMatch, QueryName};
-use super::state::{CatalogMode, WorkerState};
+use super::state::WorkerState;
 use crate::config::settings::Zone;
 use crate::handler::Action;
 use crate::upstream::{LeaderSync, LookupMiss};
@@ -93,13 +94,13 @@ impl Exchange<'_> {
             Some(LeaderSync::CaughtUp) => Staleness::Usable(Duration::ZERO),
             // A server holds the whole catalog, so one catch-up with the leader refreshes every
             // name.
-            Some(LeaderSync::NotAttempted) if state.catalog_mode == CatalogMode::Complete => {
+            Some(LeaderSync::NotAttempted) if state.completeness.mode == CatalogMode::Complete => {
                 state.query.miss = Some(LookupMiss::Freshness);
                 Staleness::NeedsLeader
             }
             // A client agent refreshes only the names that this query looks up.
             Some(LeaderSync::NotAttempted) => {
-                state.catalog_mode = CatalogMode::Outdated;
+                state.completeness.mode = CatalogMode::Outdated;
                 Staleness::Usable(Duration::ZERO)
             }
             // With `allow_stale`, an answer older than `max_stale` is still better than none.

@@ -14,16 +14,17 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
 
-use herald_api::{AbsentNames, Presence, ViewKey};
+use herald_api::{Presence, ViewKey};
 use herald_base::random::Random;
 use herald_store::Reader;
 use herald_store::catalog::index::{GuardReason, NodeView, ServiceView};
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Datacenter, Failover};
 
+use super::buffers::Buffers;
 use super::cache::{Found, SlotCache, View};
+use super::completeness::{CatalogMode, Completeness};
 use super::instances::locality::LocalityCache;
-use super::instances::select::Scratch;
 use super::instances::tags::Exclusions;
 use super::partial_answer_log::{LogThrottle, PartialAnswerLog};
 use super::precompute::Lookups;
@@ -32,42 +33,42 @@ use crate::config::settings::Settings;
 use crate::handler::LocalityStep;
 use crate::upstream::remote_dc::Datacenters;
 use crate::upstream::{LookupMiss, UpstreamResults};
-use crate::wire::compress::NameSpan;
 use crate::wire::edns::{EdeCode, Edns};
 use crate::wire::encode::{Rcode, rtype};
-use crate::wire::name::{DottedName, Name};
 
 /// A worker's caches and scratch space, and the state of its current query.
 #[derive(Debug)]
 pub(crate) struct WorkerState {
     pub(crate) query: QueryState,
     pub(crate) catalog: Reader,
-    services: SlotCache<ServiceView>,
-    nodes: SlotCache<NodeView>,
+    pub(crate) completeness: Completeness,
+    pub(crate) caches: Caches,
+    pub(crate) buffers: Buffers,
     pub(crate) random: Random,
-    pub(crate) scratch: Scratch,
-    /// Scratch space for the targets of SRV records.
-    pub(crate) glue: Vec<Glue>,
-    /// Scratch space for joining labels with dots.
-    pub(crate) dotted: DottedName,
-    /// The name being followed in an alias chain.
-    pub(crate) alias_name: Name,
-    pub(crate) log_throttle: LogThrottle,
-    unencodable: Counter,
-    pub(crate) catalog_mode: CatalogMode,
-    /// The names that servers have resolved for this query.
-    resolved_names: Vec<(ViewKey, Presence)>,
-    /// A copy of the query, in case it is needed after the answer has overwritten it.
-    pub(crate) saved_query: Vec<u8>,
-    /// The names that are known not to exist. Set only for the catalog of a remote datacenter.
-    pub(crate) negative_cache: Option<AbsentNames>,
+    pub(crate) omissions: Omissions,
     /// The remote datacenters, and each service's list of datacenters to fail over to.
     pub(crate) datacenters: Datacenters,
     /// Hides what the DNS token may not read. The servers of a remote datacenter do that themselves.
     pub(crate) restriction: Option<Arc<Restriction>>,
     /// Set while an answer is precomputed.
     pub(crate) lookups: Option<Box<Lookups>>,
+}
+
+/// What a worker remembers between queries. It is valid for one version of the settings.
+#[derive(Debug)]
+pub(crate) struct Caches {
+    services: SlotCache<ServiceView>,
+    nodes: SlotCache<NodeView>,
     pub(crate) localities: LocalityCache,
+}
+
+/// Where a worker reports what it has left out of an answer.
+#[derive(Debug)]
+pub(crate) struct Omissions {
+    /// Limits the log lines about answers that omit instances.
+    pub(crate) log_throttle: LogThrottle,
+    /// Counts the records that cannot be encoded.
+    unencodable: Counter,
 }
 
 /// What a worker has found out about its current query. It is reset as a whole for each query.
@@ -128,17 +129,6 @@ pub(crate) enum WhenEmpty {
     Deferred(Option<Failover>),
 }
 
-/// How complete the in-memory catalog is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CatalogMode {
-    /// It holds everything that exists.
-    Complete,
-    /// It holds only the names that were queried before.
-    Partial,
-    /// It is too stale, except for the names in [`WorkerState::resolved_names`].
-    Outdated,
-}
-
 /// The settings and limits that apply to one query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Context<'a> {
@@ -176,23 +166,6 @@ pub(crate) struct Coverage {
     pub(crate) instances: usize,
 }
 
-/// The target of an SRV record, saved for the additional section.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Glue {
-    pub(crate) target: NameSpan,
-    /// The target's addresses, IPv4 first. Both are `None` if the target is a host name that must
-    /// still be resolved.
-    pub(crate) addresses: [Option<IpAddr>; 2],
-    /// The instance's position among the service's eligible instances.
-    pub(crate) position: usize,
-    /// The memory address of its node's view, which serves as the node's identity.
-    pub(crate) node: usize,
-    /// Whether the target is the name of that node.
-    pub(crate) is_node: bool,
-    /// Whether that node has metadata to send.
-    pub(crate) has_txt: bool,
-}
-
 /// The result of answering a query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outcome {
@@ -222,37 +195,31 @@ impl WorkerState {
     ) -> Self {
         let mut random = Random::new();
         Self {
-            catalog_mode: if catalog.is_complete() {
-                CatalogMode::Complete
-            } else {
-                CatalogMode::Partial
-            },
             query: QueryState::default(),
-            resolved_names: Vec::new(),
-            saved_query: Vec::new(),
-            negative_cache: None,
+            completeness: Completeness::new(&catalog),
+            catalog,
+            caches: Caches {
+                services: SlotCache::new(random.next_u64()),
+                nodes: SlotCache::new(random.next_u64()),
+                localities: LocalityCache::default(),
+            },
+            buffers: Buffers::default(),
+            random,
+            omissions: Omissions {
+                log_throttle: LogThrottle::new(partial_answer_log),
+                unencodable,
+            },
             datacenters: Datacenters::default(),
             restriction: None,
             lookups: None,
-            localities: LocalityCache::default(),
-            catalog,
-            services: SlotCache::new(random.next_u64()),
-            nodes: SlotCache::new(random.next_u64()),
-            random,
-            scratch: Scratch::default(),
-            glue: Vec::new(),
-            dotted: DottedName::default(),
-            alias_name: Name::default(),
-            log_throttle: LogThrottle::new(partial_answer_log),
-            unencodable,
         }
     }
 
     /// Switches to `settings`, and drops the TTLs and access decisions of the previous ones.
     pub(crate) fn reset(&mut self, settings: &Settings) {
-        self.services.clear();
-        self.nodes.clear();
-        self.localities = LocalityCache::default();
+        self.caches.services.clear();
+        self.caches.nodes.clear();
+        self.caches.localities = LocalityCache::default();
         self.restriction = settings.access.restriction();
     }
 
@@ -269,14 +236,15 @@ impl WorkerState {
             return None;
         }
         // In an outdated catalog even a cached name is unusable until a server has confirmed it.
-        if self.catalog_mode == CatalogMode::Outdated
-            && !was_resolved(&self.resolved_names, |key| is_service(key, folded))
+        if self.completeness.mode == CatalogMode::Outdated
+            && !was_resolved(&self.completeness.resolved_names, |key| is_service(key, folded))
         {
             self.record_miss(parse(folded).map(ViewKey::Service));
             return None;
         }
         let dns = self.catalog.dns();
         let found = self
+            .caches
             .services
             .view(folded, || Some((dns.service(folded)?, settings.service_ttls.get(folded))));
         let is_missing = found.is_none();
@@ -287,7 +255,7 @@ impl WorkerState {
             None => found.map(|(view, ttl, _)| (view, ttl)),
             Some(restriction) => restriction.service(folded, found, &mut self.query.is_filtered),
         };
-        if is_missing && self.catalog_mode != CatalogMode::Complete {
+        if is_missing && self.completeness.mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Service));
         }
         visible.map(|(view, configured)| {
@@ -301,21 +269,21 @@ impl WorkerState {
 
     /// Looks up a node by lowercased name.
     pub(crate) fn node(&mut self, folded: &[u8]) -> Option<View<NodeView>> {
-        if self.catalog_mode == CatalogMode::Outdated
-            && !was_resolved(&self.resolved_names, |key| is_node(key, folded))
+        if self.completeness.mode == CatalogMode::Outdated
+            && !was_resolved(&self.completeness.resolved_names, |key| is_node(key, folded))
         {
             self.record_miss(parse(folded).map(ViewKey::Node));
             return None;
         }
         let dns = self.catalog.dns();
         // The cache also stores a TTL, which is used only for services, so nodes store 0.
-        let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
+        let found = self.caches.nodes.view(folded, || Some((dns.node(folded)?, 0)));
         let is_missing = found.is_none();
         if let Some(lookups) = &mut self.lookups {
             lookups.record(folded, !is_missing);
         }
         let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
-        if is_missing && self.catalog_mode != CatalogMode::Complete {
+        if is_missing && self.completeness.mode != CatalogMode::Complete {
             self.record_miss(parse(folded).map(ViewKey::Node));
         }
         visible
@@ -326,12 +294,12 @@ impl WorkerState {
     /// NXDOMAIN.
     pub(crate) fn node_by_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, Rcode> {
         let dns = self.catalog.dns();
-        let folded = self.dotted.join(wire).ok_or(Rcode::NxDomain)?;
-        let is_usable = self.catalog_mode != CatalogMode::Outdated
-            || was_resolved(&self.resolved_names, |key| is_node(key, folded));
+        let folded = self.buffers.dotted.join(wire).ok_or(Rcode::NxDomain)?;
+        let is_usable = self.completeness.mode != CatalogMode::Outdated
+            || was_resolved(&self.completeness.resolved_names, |key| is_node(key, folded));
         // An outdated view must not be served, so treat it as a miss.
         let find = || Some((dns.node(folded)?, 0));
-        let found = is_usable.then(|| self.nodes.view(folded, find)).flatten();
+        let found = is_usable.then(|| self.caches.nodes.view(folded, find)).flatten();
         let exists = found.is_some();
         if let Some(lookups) = &mut self.lookups {
             lookups.record(folded, exists);
@@ -344,7 +312,7 @@ impl WorkerState {
         let is_suffix = dns.is_node_suffix(folded)
             && restriction.is_none_or(|restriction| restriction.shows_node_suffix(folded, dns));
         let rcode = if is_suffix { Rcode::NoError } else { Rcode::NxDomain };
-        if !exists && self.catalog_mode != CatalogMode::Complete {
+        if !exists && self.completeness.mode != CatalogMode::Complete {
             let key = parse(folded).map(ViewKey::Node);
             self.record_miss(key);
         }
@@ -353,13 +321,14 @@ impl WorkerState {
 
     /// Returns the node or service that owns an address.
     pub(crate) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
-        let is_resolved = was_resolved(&self.resolved_names, |key| *key == ViewKey::Address(ip));
-        if self.catalog_mode == CatalogMode::Outdated && !is_resolved {
+        let is_resolved =
+            was_resolved(&self.completeness.resolved_names, |key| *key == ViewKey::Address(ip));
+        if self.completeness.mode == CatalogMode::Outdated && !is_resolved {
             self.record_miss(Some(ViewKey::Address(ip)));
             return None;
         }
         let owner = self.catalog.dns().owner_of(ip);
-        if owner.is_none() && self.catalog_mode != CatalogMode::Complete {
+        if owner.is_none() && self.completeness.mode != CatalogMode::Complete {
             self.record_miss(Some(ViewKey::Address(ip)));
         }
         // No extended error here: it would reveal that the address has an owner.
@@ -373,7 +342,7 @@ impl WorkerState {
     /// incomplete, since a name that may exist must not be reported as missing. Also always true with a
     /// restriction, since the tag may be that of a hidden service.
     pub(crate) fn is_tag(&self, folded: &[u8]) -> bool {
-        self.catalog_mode != CatalogMode::Complete
+        self.completeness.mode != CatalogMode::Complete
             || self.restriction.is_some()
             || self.catalog.dns().is_tag(folded)
     }
@@ -384,19 +353,19 @@ impl WorkerState {
     fn record_miss(&mut self, key: Option<ViewKey>) {
         let Some(key) = key else { return };
         // An outdated catalog cannot trust its negative cache either.
-        if self.catalog_mode == CatalogMode::Partial
-            && let Some(absent) = &self.negative_cache
+        if self.completeness.mode == CatalogMode::Partial
+            && let Some(absent) = &self.completeness.negative_cache
             && absent.contains(&key)
         {
             return;
         }
-        let mut resolved = self.resolved_names.iter();
+        let mut resolved = self.completeness.resolved_names.iter();
         // A name that a server has already resolved for this query is never fetched again.
         match resolved.find(|(name, _)| *name == key) {
             Some((_, Presence::Missing)) => {}
             Some((_, Presence::Present)) => self.query.lost_confirmed_name = true,
             None => {
-                let fresh = self.catalog_mode == CatalogMode::Outdated;
+                let fresh = self.completeness.mode == CatalogMode::Outdated;
                 let miss = LookupMiss::Name { key, fresh };
                 self.query.miss.get_or_insert(miss);
             }
@@ -432,19 +401,19 @@ impl WorkerState {
         self.query = QueryState::default();
         // With an incomplete catalog, a miss may be detected after the answer has overwritten the
         // query, so the query is saved. Servers have the complete catalog and skip the copy.
-        if self.catalog_mode != CatalogMode::Complete {
-            self.catalog_mode = CatalogMode::Partial;
-            self.saved_query.clear();
-            self.saved_query.extend_from_slice(query);
-            self.resolved_names.clear();
+        if self.completeness.mode != CatalogMode::Complete {
+            self.completeness.mode = CatalogMode::Partial;
+            self.completeness.saved_query.clear();
+            self.completeness.saved_query.extend_from_slice(query);
+            self.completeness.resolved_names.clear();
             let names = results.into_iter().flat_map(|results| &results.names);
-            self.resolved_names.extend(names.cloned());
+            self.completeness.resolved_names.extend(names.cloned());
         }
     }
 
     /// Counts a record that cannot be encoded.
     pub(crate) fn count_unencodable(&self) {
-        self.unencodable.inc();
+        self.omissions.unencodable.inc();
     }
 }
 

@@ -44,7 +44,8 @@ pub(super) fn find(
             Routed { notes: found.view.routing.hints.problems().collect(), ..Routed::default() };
         if let Some(step) = state.query.step {
             let client = context.origin.0.ip();
-            let locality = state.localities.get(client, &context.settings.routing, &state.catalog);
+            let locality =
+                state.caches.localities.get(client, &context.settings.routing, &state.catalog);
             let locality = locality.map_or("an unknown locality".to_owned(), ToString::to_string);
             let result = match step {
                 LocalityStep::Zone => "the instances of its zone",

@@ -122,7 +122,7 @@ impl<'v> Candidates<'v> {
     ) -> Selection<'v, 't> {
         let eligible = self.eligible;
         let spans = Spans::for_kind(eligible, kind, context.settings.only_passing);
-        let (scratch, random) = (&mut state.scratch, &mut state.random);
+        let (scratch, random) = (&mut state.buffers.scratch, &mut state.random);
         if let Some(order) = self.order {
             return Selection::in_order(eligible, kind, order, scratch, random);
         }
@@ -177,7 +177,9 @@ impl<'v> Candidates<'v> {
         let spans = Spans::for_kind(self.eligible, kind, context.settings.only_passing);
         match self.tags {
             None => spans.total(),
-            Some(tags) => state.scratch.list(self.eligible, &spans, |view| tags.matches(view)),
+            Some(tags) => {
+                state.buffers.scratch.list(self.eligible, &spans, |view| tags.matches(view))
+            }
         }
     }
 
@@ -555,7 +557,7 @@ fn match_tags<'v>(
     }
     let dns = state.catalog.dns();
     let restriction = state.restriction.as_deref();
-    match state.dotted.join(labels) {
+    match state.buffers.dotted.join(labels) {
         Some(tag) => tags::find_tagged(view, tag, labels, context.max_scan, |tags| {
             Exclusions::from_tags(&dns.state(), &view.name, tags, restriction).has_instances()
         }),

@@ -72,7 +72,8 @@ fn nearest<'v>(
     all: &Candidates<'_>,
 ) -> (LocalityStep, Option<Candidates<'v>>) {
     let client = client_address(context, state);
-    let Some(locality) = state.localities.get(client, &context.settings.routing, &state.catalog)
+    let Some(locality) =
+        state.caches.localities.get(client, &context.settings.routing, &state.catalog)
     else {
         return (LocalityStep::Unknown, None);
     };

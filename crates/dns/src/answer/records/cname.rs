@@ -33,7 +33,7 @@ pub(crate) fn follow(
         return false; // The query is for the CNAME itself (RFC 1034 §3.6.2).
     }
     // Move the scratch name out, so that it can be used while the worker state is borrowed mutably.
-    let mut name = std::mem::take(&mut state.alias_name);
+    let mut name = std::mem::take(&mut state.buffers.alias_name);
     let mut followed = [None; MAX_DEPTH];
     let mut span = alias;
     // Assume that the chain stays unfinished; each exit that completes it clears `pending`.
@@ -84,7 +84,7 @@ pub(crate) fn follow(
             }
         }
     }
-    state.alias_name = name;
+    state.buffers.alias_name = name;
     match destination.section {
         // RFC 1034 §4.3.2: the CNAME itself answers ANY.
         Section::Answer if context.qtype != rtype::ANY => state.query.pending_alias = pending,

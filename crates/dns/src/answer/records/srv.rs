@@ -9,10 +9,11 @@ use herald_store::catalog::index::{InstanceView, NodeView, Target};
 
 use super::addresses::RecordTarget;
 use super::cname;
+use crate::answer::buffers::Glue;
 use crate::answer::instances::lookup::{Candidates, ServiceMatch};
 use crate::answer::instances::select::RecordKind;
 use crate::answer::partial::{self, AnswerLimit, Omission};
-use crate::answer::state::{Context, Glue, WorkerState};
+use crate::answer::state::{Context, WorkerState};
 use crate::wire::compress::{NameParts, NameSpan, UncompressedName};
 use crate::wire::encode::rtype;
 use crate::wire::message::{Message, Section, WriteError};
@@ -34,7 +35,7 @@ pub(crate) fn write_answer(
     let (candidates, ttl) = (service_match.candidates, service_match.ttl);
     // Move the scratch vector out, so that it can be used while the worker state is borrowed
     // mutably.
-    let mut glue = std::mem::take(&mut state.glue);
+    let mut glue = std::mem::take(&mut state.buffers.glue);
     glue.clear();
     let limit = write_srv_records(context, state, message, service_match, &mut glue);
     // A message that could not hold all SRV records has no space for additional ones.
@@ -49,7 +50,7 @@ pub(crate) fn write_answer(
             }
         }
     }
-    state.glue = glue;
+    state.buffers.glue = glue;
     limit.is_some()
 }
 

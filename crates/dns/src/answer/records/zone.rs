@@ -153,7 +153,7 @@ fn pick_servers(
     let eligible = view.all.eligible(only_passing);
     let (kind, capacity) = (RecordKind::Target, MAX_NAME_SERVERS);
     let spans = Spans::for_kind(eligible, kind, only_passing);
-    let (scratch, random) = (&mut state.scratch, &mut state.random);
+    let (scratch, random) = (&mut state.buffers.scratch, &mut state.random);
     // `false`: draw from `spans`, and not from a filtered list.
     let selection = Selection::new(eligible, kind, spans, false, capacity, scratch, random);
     for (_, instance) in selection {
