@@ -84,7 +84,7 @@ pub use self::response::{AnyResponse, Encoder, ReadResponse, RowIter, encoder};
 pub use self::rpc::{MethodEntry, RpcService, read, write};
 pub use self::selection::{HealthFilter, instances_of};
 pub use self::server::Server;
-pub use self::views::{AbsentNames, Failovers, Presence, ViewError, ViewKey, Views};
+pub use self::views::{Failovers, ViewError, ViewKey, Views};
 pub use herald_acl::{
     AccessDenied, DRY_RUN_REPORT_INTERVAL, MAX_RULES_PER_REPORT, Permission, Permissions, Resource,
     TokenKind, Viewer,

@@ -26,7 +26,6 @@
 //!
 //! **Invariant**: while no server is reachable, no view expires for being unused.
 
-mod absent_names;
 mod catalog;
 mod failovers;
 mod fetch_limiter;
@@ -48,12 +47,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
+use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 use herald_store::{Reader, Writer};
 use herald_types::{NodeName, ServiceName};
 
 use super::MethodError;
 
-pub use self::absent_names::AbsentNames;
 pub use self::failovers::Failovers;
 pub(super) use self::shared::MIN_READ_INTERVAL;
 pub(super) use self::source::{
@@ -83,7 +82,27 @@ pub enum ViewKey {
     Read(Arc<CachedRead>),
 }
 
+impl From<CatalogKey> for ViewKey {
+    fn from(key: CatalogKey) -> Self {
+        match key {
+            CatalogKey::Service(name) => Self::Service(name),
+            CatalogKey::Node(name) => Self::Node(name),
+            CatalogKey::Address(ip) => Self::Address(ip),
+        }
+    }
+}
+
 impl ViewKey {
+    /// Returns the name in the catalog, or `None` for an API response.
+    fn catalog_key(&self) -> Option<CatalogKey> {
+        match self {
+            Self::Service(name) => Some(CatalogKey::Service(name.clone())),
+            Self::Node(name) => Some(CatalogKey::Node(name.clone())),
+            Self::Address(ip) => Some(CatalogKey::Address(*ip)),
+            Self::Read(_) => None,
+        }
+    }
+
     /// Returns whether the view caches an API response rather than a DNS name.
     fn is_read(&self) -> bool {
         matches!(self, Self::Read(_))
@@ -98,15 +117,6 @@ impl ViewKey {
             Self::Read(read) => read.is_polled,
         }
     }
-}
-
-/// Whether a name exists, according to a server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
-    /// The name exists and is now in the local catalog.
-    Present,
-    /// The name does not exist.
-    Missing,
 }
 
 /// Failure to determine whether a name exists. A retry may succeed.

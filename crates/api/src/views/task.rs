@@ -21,9 +21,9 @@ use herald_base::negative_cache::NegativeCache;
 use herald_base::task::Tasks;
 use herald_response::{CachedResponse, ForwardedResponses};
 use herald_store::Reader;
+use herald_store::partial::{AbsentNames, Presence};
 use herald_types::{Consistency, Index, SERVERS_SERVICE};
 
-use super::absent_names::AbsentNames;
 use super::catalog::{UpdateError, ViewCatalog};
 use super::fetch_limiter::FetchLimiter;
 use super::shared::{
@@ -32,8 +32,8 @@ use super::shared::{
 };
 use super::watcher::ViewWatcher;
 use super::{
-    Config, ContactCallback, Dependencies, MAX_LAST_CONTACT, MethodError, Presence, ReadOptions,
-    ViewContent, ViewError, ViewKey, ViewUpdate, Views,
+    Config, ContactCallback, Dependencies, MAX_LAST_CONTACT, MethodError, ReadOptions, ViewContent,
+    ViewError, ViewKey, ViewUpdate, Views,
 };
 
 /// Maximum number of address views, which cache the node or service that has an IP address. They
@@ -491,7 +491,7 @@ impl ViewTask {
             }
             None => self.start_view(view_key.clone(), index, Some(Presence::Present)),
         }
-        self.absent.set(view_key, false);
+        self.set_absent(view_key, false);
         // The size is known only once the data is stored.
         self.enforce_memory_limit(view_key, now)?;
         Ok(Presence::Present)
@@ -503,13 +503,20 @@ impl ViewTask {
         match self.views.get_mut(view_key) {
             // Retain the view and its watcher, and drop only the data.
             Some(view) if is_watched || is_pinned(view_key) => {
-                self.absent.set(view_key, is_watched);
                 view.index = index;
                 (view.presence, view.regressions) = (Some(Presence::Missing), 0);
+                self.set_absent(view_key, is_watched);
                 self.release_data(view_key)
             }
             Some(_) => self.remove(view_key),
             None => Ok(()),
+        }
+    }
+
+    /// Publishes to DNS whether a watched name is missing.
+    fn set_absent(&self, view_key: &ViewKey, is_absent: bool) {
+        if let Some(name) = view_key.catalog_key() {
+            self.absent.set(&name, is_absent);
         }
     }
 
@@ -550,7 +557,7 @@ impl ViewTask {
     /// Stops a view and releases its data.
     fn remove(&mut self, view_key: &ViewKey) -> Result<(), UpdateError> {
         self.watched.remove(view_key);
-        self.absent.set(view_key, false);
+        self.set_absent(view_key, false);
         if self.views.remove(view_key).is_some() {
             self.address_views -= usize::from(matches!(view_key, ViewKey::Address(_)));
             self.response_views -= usize::from(view_key.is_read());

@@ -1,14 +1,14 @@
 //! Whether a name that is missing from memory may exist all the same, as on a client agent.
 
-use herald_api::{AbsentNames, Presence, ViewKey};
 use herald_store::Reader;
+use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 
 /// How complete the in-memory catalog is, and what a worker needs if it is not.
 #[derive(Debug)]
 pub(crate) struct Completeness {
     pub(crate) mode: CatalogMode,
     /// The names that servers have resolved for this query.
-    pub(super) resolved_names: Vec<(ViewKey, Presence)>,
+    pub(super) resolved_names: Vec<(CatalogKey, Presence)>,
     /// A copy of the query, in case it is needed after the answer has overwritten it.
     pub(crate) saved_query: Vec<u8>,
     /// The names that are known not to exist. Set only for the catalog of a remote datacenter.

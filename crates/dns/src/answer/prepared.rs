@@ -5,9 +5,8 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_api::methods::query::QueryInstances;
-use herald_store::Reader;
 use herald_store::catalog::index::ServiceView;
+use herald_store::{QueryInstances, Reader};
 
 use super::completeness::CatalogMode;
 use super::instances::lookup::ServiceMatch;

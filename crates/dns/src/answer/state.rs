@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
 
-use herald_api::{Presence, ViewKey};
 use herald_base::random::Random;
 use herald_store::Reader;
 use herald_store::catalog::index::{GuardReason, NodeView, ServiceView};
 use herald_store::catalog::state::AddressOwner;
+use herald_store::partial::{CatalogKey, Presence};
 use herald_types::{Datacenter, Failover};
 
 use super::buffers::Buffers;
@@ -239,7 +239,7 @@ impl WorkerState {
         if self.completeness.mode == CatalogMode::Outdated
             && !was_resolved(&self.completeness.resolved_names, |key| is_service(key, folded))
         {
-            self.record_miss(parse(folded).map(ViewKey::Service));
+            self.record_miss(parse(folded).map(CatalogKey::Service));
             return None;
         }
         let dns = self.catalog.dns();
@@ -256,7 +256,7 @@ impl WorkerState {
             Some(restriction) => restriction.service(folded, found, &mut self.query.is_filtered),
         };
         if is_missing && self.completeness.mode != CatalogMode::Complete {
-            self.record_miss(parse(folded).map(ViewKey::Service));
+            self.record_miss(parse(folded).map(CatalogKey::Service));
         }
         visible.map(|(view, configured)| {
             let ttl = match view.as_ref().and_then(|it| it.routing.hints.ttl) {
@@ -272,7 +272,7 @@ impl WorkerState {
         if self.completeness.mode == CatalogMode::Outdated
             && !was_resolved(&self.completeness.resolved_names, |key| is_node(key, folded))
         {
-            self.record_miss(parse(folded).map(ViewKey::Node));
+            self.record_miss(parse(folded).map(CatalogKey::Node));
             return None;
         }
         let dns = self.catalog.dns();
@@ -284,7 +284,7 @@ impl WorkerState {
         }
         let visible = visible_node(self.restriction.as_deref(), folded, found, &mut self.query);
         if is_missing && self.completeness.mode != CatalogMode::Complete {
-            self.record_miss(parse(folded).map(ViewKey::Node));
+            self.record_miss(parse(folded).map(CatalogKey::Node));
         }
         visible
     }
@@ -313,7 +313,7 @@ impl WorkerState {
             && restriction.is_none_or(|restriction| restriction.shows_node_suffix(folded, dns));
         let rcode = if is_suffix { Rcode::NoError } else { Rcode::NxDomain };
         if !exists && self.completeness.mode != CatalogMode::Complete {
-            let key = parse(folded).map(ViewKey::Node);
+            let key = parse(folded).map(CatalogKey::Node);
             self.record_miss(key);
         }
         Err(rcode)
@@ -322,14 +322,14 @@ impl WorkerState {
     /// Returns the node or service that owns an address.
     pub(crate) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
         let is_resolved =
-            was_resolved(&self.completeness.resolved_names, |key| *key == ViewKey::Address(ip));
+            was_resolved(&self.completeness.resolved_names, |key| *key == CatalogKey::Address(ip));
         if self.completeness.mode == CatalogMode::Outdated && !is_resolved {
-            self.record_miss(Some(ViewKey::Address(ip)));
+            self.record_miss(Some(CatalogKey::Address(ip)));
             return None;
         }
         let owner = self.catalog.dns().owner_of(ip);
         if owner.is_none() && self.completeness.mode != CatalogMode::Complete {
-            self.record_miss(Some(ViewKey::Address(ip)));
+            self.record_miss(Some(CatalogKey::Address(ip)));
         }
         // No extended error here: it would reveal that the address has an owner.
         match &self.restriction {
@@ -350,7 +350,7 @@ impl WorkerState {
     /// Records a name that is missing from an incomplete in-memory catalog. `None` stands for an
     /// invalid name, which cannot exist.
     #[cold]
-    fn record_miss(&mut self, key: Option<ViewKey>) {
+    fn record_miss(&mut self, key: Option<CatalogKey>) {
         let Some(key) = key else { return };
         // An outdated catalog cannot trust its negative cache either.
         if self.completeness.mode == CatalogMode::Partial
@@ -436,16 +436,16 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
 }
 
 /// Returns whether a server has resolved, for this query, a name that satisfies `predicate`.
-fn was_resolved(names: &[(ViewKey, Presence)], predicate: impl Fn(&ViewKey) -> bool) -> bool {
+fn was_resolved(names: &[(CatalogKey, Presence)], predicate: impl Fn(&CatalogKey) -> bool) -> bool {
     names.iter().any(|(key, _)| predicate(key))
 }
 
-fn is_service(key: &ViewKey, folded: &[u8]) -> bool {
-    matches!(key, ViewKey::Service(name) if name.as_str().as_bytes() == folded)
+fn is_service(key: &CatalogKey, folded: &[u8]) -> bool {
+    matches!(key, CatalogKey::Service(name) if name.as_str().as_bytes() == folded)
 }
 
-fn is_node(key: &ViewKey, folded: &[u8]) -> bool {
-    matches!(key, ViewKey::Node(name) if name.as_str().as_bytes() == folded)
+fn is_node(key: &CatalogKey, folded: &[u8]) -> bool {
+    matches!(key, CatalogKey::Node(name) if name.as_str().as_bytes() == folded)
 }
 
 /// Returns whether a query of type `qtype` is answered by `ip`.

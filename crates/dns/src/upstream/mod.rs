@@ -24,9 +24,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use herald_api::encode_limiter::EncodeLimiter;
-use herald_api::methods::query::{ExecuteRequest, QueryInstances};
-use herald_api::{Api, MethodError, Presence, TokenKind, ViewError, ViewKey, Views};
+use herald_api::methods::query::ExecuteRequest;
+use herald_api::{Api, MethodError, TokenKind, ViewError, Views};
 use herald_base::clock;
+use herald_store::QueryInstances;
+use herald_store::partial::{CatalogKey, Presence};
 use herald_types::{Consistency, Datacenter, RequestContext};
 
 use self::remote_dc::{Datacenters, LIST_TTL};
@@ -97,7 +99,7 @@ pub enum LookupMiss {
     /// A name that may be missing from memory.
     Name {
         /// The service, node or address.
-        key: ViewKey,
+        key: CatalogKey,
         /// Whether the result must reflect the leader's state, whatever is in memory.
         fresh: bool,
     },
@@ -113,7 +115,7 @@ pub enum LookupMiss {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteName {
     pub(super) datacenter: Datacenter,
-    pub(super) key: ViewKey,
+    pub(super) key: CatalogKey,
     /// Whether the result must reflect the state of that datacenter's leader.
     pub(super) fresh: bool,
     /// Whether this lookup is part of a failover, so that more datacenters may have to be tried
@@ -155,7 +157,7 @@ impl PreparedQueryCall {
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent result")]
 pub struct UpstreamResults {
     /// The names that servers have looked up, each with whether it exists.
-    pub(super) names: Vec<(ViewKey, Presence)>,
+    pub(super) names: Vec<(CatalogKey, Presence)>,
     pub(super) leader: LeaderSync,
     /// Whether there is no upstream to fetch names from.
     pub(super) no_upstream: bool,
@@ -369,7 +371,7 @@ impl Upstream {
         let limiter = &limiter.encode_limiter;
         let result = api.execute_query(&context, &request, limiter, move |result, _| {
             let translates = local.is_some_and(|local| result.datacenter != local.as_str());
-            QueryInstances::new(result, translates)
+            result.into_instances(translates)
         });
         match timeout_at(deadline, result).await {
             Ok(Ok(instances)) => Ok(Some(instances)),
@@ -396,7 +398,7 @@ impl Upstream {
     async fn fetch_name(
         &self,
         datacenters: &Datacenters,
-        key: ViewKey,
+        key: CatalogKey,
         fresh: bool,
         deadline: Instant,
     ) -> Result<Presence, ResolveError> {
@@ -420,11 +422,11 @@ impl Upstream {
 
 /// Returns the service name with each `-` replaced by `_`, which is tried if the original is
 /// missing.
-fn with_underscores(key: &ViewKey) -> Option<ViewKey> {
+fn with_underscores(key: &CatalogKey) -> Option<CatalogKey> {
     match key {
-        ViewKey::Service(name) if name.as_str().contains('-') => {
+        CatalogKey::Service(name) if name.as_str().contains('-') => {
             let underscored = name.as_str().replace('-', "_");
-            underscored.parse().ok().map(ViewKey::Service)
+            underscored.parse().ok().map(CatalogKey::Service)
         }
         _ => None,
     }

@@ -4,16 +4,15 @@
 //! own token may replace the caller's.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use rand::seq::SliceRandom as _;
 
 use herald_rpc::{Call, CallResult};
-use herald_store::State;
 use herald_store::catalog::index::InstanceView;
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_store::query::QueryRow;
+use herald_store::{QueryInstances, State};
 use herald_types::{Datacenter, NodeName, RequestContext, RoutingHints, ServiceName, Status};
 
 use super::messages::{ExecuteRemoteRequest, ExecuteRequest, QueryResult};
@@ -34,25 +33,9 @@ use crate::{Api, MethodError, ReadMeta, Resource, Viewer};
 /// The agent RPC method name.
 pub(crate) const EXECUTE: &str = crate::forward::EXECUTE_QUERY;
 
-/// The result of a query, in the form that DNS needs.
-#[derive(Clone, Debug)]
-pub struct QueryInstances {
-    /// The service, or `None` if the query has an invalid service name.
-    pub service: Option<ServiceName>,
-    /// The datacenter that has the instances.
-    pub datacenter: Option<Datacenter>,
-    /// The query's own TTL.
-    pub ttl: Option<Duration>,
-    /// The shortest `dns-ttl` of the instances, in seconds.
-    pub stated_ttl: Option<u32>,
-    /// The DNS data of each instance, in the query's order. Instances that cannot be encoded as DNS
-    /// records are omitted.
-    pub views: Vec<Arc<InstanceView>>,
-}
-
-impl QueryInstances {
-    /// Converts a query result, optionally translating addresses to their WAN form.
-    pub fn new(result: QueryResult<'_>, translate_addresses: bool) -> Self {
+impl QueryResult<'_> {
+    /// Converts the result for DNS, optionally translating addresses to their WAN form.
+    pub fn into_instances(self, translate_addresses: bool) -> QueryInstances {
         let mut hints = RoutingHints::default();
         let to_view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
@@ -68,11 +51,11 @@ impl QueryInstances {
             hints = hints.merge(RoutingHints::from_meta(&service.meta));
             InstanceView::for_prepared_query(&node, &service, has_warning).ok()
         };
-        Self {
-            service: result.service.parse().ok(),
-            datacenter: result.datacenter.parse().ok(),
-            ttl: result.dns.ttl().unwrap_or_default(),
-            views: result.nodes.into_iter().filter_map(to_view).collect(),
+        QueryInstances {
+            service: self.service.parse().ok(),
+            datacenter: self.datacenter.parse().ok(),
+            ttl: self.dns.ttl().unwrap_or_default(),
+            views: self.nodes.into_iter().filter_map(to_view).collect(),
             stated_ttl: hints.ttl,
         }
     }

@@ -7,7 +7,6 @@ mod execute;
 mod failover;
 mod messages;
 
-pub use self::execute::QueryInstances;
 pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
 pub(super) use self::failover::EXECUTE_REMOTE;
 pub use self::messages::ExecuteRequest;

@@ -7,7 +7,8 @@ use super::*;
 async fn watched_name_stays_missing_without_further_fetches() {
     let world = TestViews::new(Config::remote());
     world.servers.set("other", Some(80));
-    let is_absent = || world.views.absent().contains(&service("web"));
+    let web = CatalogKey::Service("web".parse().unwrap());
+    let is_absent = || world.views.absent().contains(&web);
     assert_eq!(world.views.watch(service("web")).await, Ok(Presence::Missing));
     advance(30 * SECOND).await;
     assert_eq!(world.fetch("web").await, Ok(Presence::Missing));

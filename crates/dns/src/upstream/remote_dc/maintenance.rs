@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, future, stream};
 use itertools::Itertools as _;
 
-use herald_api::ViewKey;
 use herald_base::clock;
 use herald_store::catalog::Catalog;
+use herald_store::partial::CatalogKey;
 use herald_types::{Datacenter, Failover, ServiceName};
 use tokio::time::Instant;
 
@@ -67,7 +67,8 @@ pub(super) async fn run(datacenters: Datacenters) {
                 // The round's deadline only stops new reads. Each started read gets its full
                 // timeout, because a read that times out marks the datacenter as unreachable.
                 if clock::now() < deadline {
-                    let (key, timeout) = (ViewKey::Service(service), clock::now() + ROUND_TIMEOUT);
+                    let (key, timeout) =
+                        (CatalogKey::Service(service), clock::now() + ROUND_TIMEOUT);
                     // `false`: the read need not reflect the leader's state.
                     let fetch = datacenters.fetch_name(datacenter, key, false, timeout);
                     fetch.await;

@@ -33,10 +33,11 @@ use tokio::time::{Instant, timeout_at};
 pub(crate) use self::remote_state::{RemoteLookup, RemoteState, RemoteStates};
 use super::freshness::Freshness;
 use herald_api::methods::catalog::ListDatacenters;
-use herald_api::{Api, Failovers, MethodError, Presence, ViewError, ViewKey, Views};
+use herald_api::{Api, Failovers, MethodError, ViewError, Views};
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
+use herald_store::partial::{CatalogKey, Presence};
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Failover, RequestContext};
 
@@ -231,7 +232,7 @@ impl Datacenters {
     pub(crate) async fn fetch_name(
         &self,
         datacenter: &Datacenter,
-        key: ViewKey,
+        key: CatalogKey,
         fresh: bool,
         deadline: Instant,
     ) -> Option<Presence> {
@@ -259,15 +260,15 @@ impl Datacenters {
     pub async fn read(
         &self,
         views: &Views,
-        key: ViewKey,
+        key: CatalogKey,
         fresh: bool,
     ) -> Result<Presence, ViewError> {
         match &key {
-            _ if fresh => views.fetch_fresh(key).await,
-            ViewKey::Service(name) if self.failover(&name.folded()).is_some() => {
-                views.watch(key).await
+            _ if fresh => views.fetch_fresh(key.into()).await,
+            CatalogKey::Service(name) if self.failover(&name.folded()).is_some() => {
+                views.watch(key.into()).await
             }
-            _ => views.fetch(key).await,
+            _ => views.fetch(key.into()).await,
         }
     }
 
