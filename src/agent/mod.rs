@@ -64,6 +64,7 @@ mod servers;
 mod start;
 mod state;
 mod takeover;
+mod upstream;
 
 use std::io;
 use std::net::SocketAddr;

@@ -4,9 +4,10 @@
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use herald_api::{Api, Capacity};
+use herald_api::{Api, Capacity, Failovers};
 use herald_base::metrics::Metrics;
 use herald_dns as dns;
+use herald_dns::upstream::Cluster;
 use herald_gossip::membership::Membership;
 use herald_leader as leader;
 use herald_operator::data_dir;
@@ -15,6 +16,7 @@ use herald_raft as raft;
 use herald_store as store;
 
 use super::readiness::Readiness;
+use super::upstream::{ApiCluster, CachedNames, cache_remote_reads};
 use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
 use crate::config::{Config, raft_directory};
 
@@ -37,7 +39,7 @@ pub(super) struct ServerStorage {
     reader: store::Reader,
     /// The API through which DNS catches up with the leader. The cell is empty until `open` has
     /// built the API.
-    leader: Arc<OnceLock<Api>>,
+    leader: Arc<OnceLock<Arc<dyn Cluster>>>,
     freshness: Arc<dns::Freshness>,
     datacenters: dns::Datacenters,
     dns: Option<dns_setup::DnsHandles>,
@@ -120,17 +122,20 @@ pub(super) async fn open(
         .with_gossip(Some(membership.clone()))
         .with_peers(other_servers)
         .with_wan(&config.wan_rpc_pool, metrics, tasks);
+    let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), None));
     // `Datacenters` holds local copies of other datacenters' data. It is attached even if DNS is
     // disabled, because cached API reads also use these copies.
     if let Some(wan) = &membership.wan {
         let remote = &server.datacenters;
-        remote.attach(&api, reader.clone(), metrics, tasks);
+        let failovers = dns::upstream::Failovers::State(reader.clone());
+        remote.attach(Arc::clone(&cluster), reader.clone(), failovers, metrics, tasks);
+        cache_remote_reads(&api, remote);
         datacenters::sync_to_dns(remote, &api, wan, tasks);
     }
     apply_memory_limits(api.capacity(), config);
     api.capacity().register_metrics(metrics);
     // From here on, DNS can catch up with the leader.
-    server.leader.get_or_init(|| api.clone());
+    server.leader.get_or_init(|| cluster);
 
     let settings = config.leader.clone();
     leader::start(settings, lan.clone(), reader.clone(), &raft, tasks);
@@ -162,13 +167,17 @@ async fn open_client(
     let freshness = Arc::new(dns::Freshness::new());
     let tasks = &layers.middle;
     let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
+    let failovers = Failovers::start(&api, tasks);
+    let policies = dns::upstream::Failovers::Replica(failovers.policies());
+    let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), Some(failovers)));
     let upstream = views.map_or(dns::Upstream::Absent, |views| {
         let limiter = dns::PreparedQueryLimiter::default();
-        dns::Upstream::Servers(views, Arc::new(api.clone()), limiter)
+        dns::Upstream::Servers(Arc::new(CachedNames(views)), Arc::clone(&cluster), limiter)
     });
     let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
-    datacenters.attach(&api, reader.clone(), metrics, tasks);
+    datacenters.attach(cluster, reader.clone(), policies, metrics, tasks);
+    cache_remote_reads(&api, &datacenters);
     let upstream = (upstream, datacenters);
     let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
     Ok(StateHandles { api, reader, raft: None, readiness: None, freshness, dns })

@@ -23,8 +23,9 @@
 //! `server::slow_path`. The slow path first tries `StaticZones`. Then it retries the lookup in
 //! memory, which reports what it lacks as a `LookupMiss`. `Upstream` resolves each miss through the
 //! servers: it catches up with the Raft leader, fetches a name that a client agent has not cached,
-//! or executes a prepared query. `Recursors` resolves external names, and `server::aliases` follows
-//! CNAMEs across all sources.
+//! or executes a prepared query. It reaches them through the traits `upstream::Cluster` and
+//! `upstream::NameCache`, which the agent implements. `Recursors` resolves external names, and
+//! `server::aliases` follows CNAMEs across all sources.
 //!
 //! The same code answers the names of a remote datacenter. It uses a cache of that datacenter's
 //! catalog, which `upstream::remote_dc` fills on the first miss and then keeps up to date. If a

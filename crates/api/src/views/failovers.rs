@@ -1,5 +1,5 @@
-//! The failover policies that DNS reads. A policy lists the datacenters to which a service fails
-//! over. A server reads the policies from its state; a client agent keeps a copy.
+//! A client agent's copy of the failover policies, which DNS reads. A policy lists the datacenters to
+//! which a service fails over.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, SetOnce};
 
 use herald_base::task::Tasks;
-use herald_store::Reader;
 use herald_types::{Consistency, Failover, Index, RequestContext};
 
 use crate::methods::failover::List;
@@ -22,68 +21,35 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Consul or an older herald version.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The datacenters that each service fails over to. Reads take no lock, and clones share the data.
+/// A client agent's copy of the failover policies. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Failovers(Origin);
+pub struct Failovers(Arc<Replica>);
 
-#[derive(Clone, Debug)]
-enum Origin {
-    State(Reader),
-    Servers(Arc<Replica>),
-}
-
-/// A client agent's copy of the policies.
 #[derive(Debug, Default)]
 struct Replica {
-    by_name: ArcSwap<BTreeMap<String, Failover>>,
+    by_name: Arc<ArcSwap<BTreeMap<String, Failover>>>,
     /// Signals the first use. An agent that gets no DNS queries never reads the list.
     requested: Notify,
     loaded: SetOnce<()>,
 }
 
 impl Failovers {
-    /// Returns the policies of the local datacenter. A client agent starts watching them at the
-    /// first [`Failovers::load`].
+    /// Creates an empty copy, which is kept up to date from the first [`Failovers::load`] on.
     pub fn start(api: &Api, tasks: &Tasks) -> Self {
-        if let Ok(server) = api.server() {
-            return Self(Origin::State(server.reader.clone()));
-        }
         let replica = Arc::<Replica>::default();
         tasks.spawn(Arc::clone(&replica).watch(api.clone()));
-        Self(Origin::Servers(replica))
+        Self(replica)
     }
 
-    /// Returns the failover policy of a service, given its name in lower case.
-    pub fn get(&self, name: &str) -> Option<Failover> {
-        let failover = match &self.0 {
-            Origin::State(reader) => {
-                reader.peek(|state| Some(state.failovers.get(name)?.value.clone()))
-            }
-            Origin::Servers(replica) => replica.by_name.load().get(name).cloned(),
-        };
-        // An empty policy means that failover is turned off.
-        failover.filter(|it| !it.is_empty())
-    }
-
-    /// Returns all policies by service name.
-    pub fn all(&self) -> BTreeMap<String, Failover> {
-        match &self.0 {
-            Origin::State(reader) => {
-                let state = reader.state();
-                let policies = state.failovers.enabled();
-                let owned = policies.map(|(name, it)| (name.to_owned(), it.clone()));
-                owned.collect()
-            }
-            Origin::Servers(replica) => BTreeMap::clone(&replica.by_name.load()),
-        }
+    /// Returns the cell that always holds the latest policies, by service name in lower case.
+    pub fn policies(&self) -> Arc<ArcSwap<BTreeMap<String, Failover>>> {
+        Arc::clone(&self.0.by_name)
     }
 
     /// Waits until the policies have been fetched from a server once.
     pub async fn load(&self) {
-        if let Origin::Servers(replica) = &self.0 {
-            replica.requested.notify_one();
-            replica.loaded.wait().await;
-        }
+        self.0.requested.notify_one();
+        self.0.loaded.wait().await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests the names that select a named port.
 
-use herald_api::wire::{NodeService, ServicePort};
 use herald_types::{Service, Status};
+use herald_wire::{NodeService, ServicePort};
 
 use super::fixture::{Fixture, meta, new_query, tags};
 use crate::Action;

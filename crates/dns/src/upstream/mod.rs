@@ -10,6 +10,8 @@
 //! **Invariant**: an answer is built from memory and the upstream's results, once everything that
 //! memory lacks (each `LookupMiss`) has been fetched.
 
+mod cluster;
+mod failovers;
 pub(crate) mod freshness;
 pub(crate) mod remote_dc;
 
@@ -23,14 +25,15 @@ use smart_default::SmartDefault;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use herald_api::encode_limiter::EncodeLimiter;
-use herald_api::methods::query::ExecuteRequest;
-use herald_api::{Api, MethodError, TokenKind, ViewError, Views};
 use herald_base::clock;
 use herald_store::QueryInstances;
 use herald_store::partial::{CatalogKey, Presence};
-use herald_types::{Consistency, Datacenter, RequestContext};
+use herald_types::Datacenter;
 
+pub use self::cluster::{
+    Cluster, FetchMode, NameCache, PreparedQueryCall, RemoteCatalog, UpstreamError, UpstreamFuture,
+};
+pub use self::failovers::Failovers;
 use self::remote_dc::{Datacenters, LIST_TTL};
 use crate::config::settings::Settings;
 use crate::wire::edns::EdeCode;
@@ -38,8 +41,6 @@ use crate::wire::edns::EdeCode;
 /// Maximum number of upstream lookups per query. One query may need several, because a name can be
 /// interpreted in more than one way, and an alias chain leads to further names.
 const MAX_LOOKUPS: usize = 16;
-/// Maximum number of instances taken from a prepared query. No message can hold more records.
-const MAX_INSTANCES: i64 = 4_096;
 /// Maximum number of concurrent prepared queries, so that they cannot take up the whole slow path.
 const MAX_PREPARED_QUERIES: usize = 256;
 /// Extra time allowed for an answer that may need another datacenter.
@@ -54,16 +55,15 @@ pub enum Upstream {
     /// There is no upstream, so answers come from memory only.
     #[default]
     Absent,
-    /// The leader, through this server's API, once the server has joined the cluster.
-    Leader(Arc<OnceLock<Api>>, PreparedQueryLimiter),
-    /// The servers, through the client agent's API and its views (its cache of the queried names).
-    Servers(Views, Arc<Api>, PreparedQueryLimiter),
+    /// The leader, once this server has joined the cluster.
+    Leader(Arc<OnceLock<Arc<dyn Cluster>>>, PreparedQueryLimiter),
+    /// The servers, and the client agent's cache of the queried names.
+    Servers(Arc<dyn NameCache>, Arc<dyn Cluster>, PreparedQueryLimiter),
 }
 
 /// Limits concurrent prepared queries. Clones share the limit.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct PreparedQueryLimiter {
-    encode_limiter: EncodeLimiter,
     #[default(Arc::new(Semaphore::new(MAX_PREPARED_QUERIES)))]
     permits: Arc<Semaphore>,
     /// Separate permits for queries to remote datacenters, which may not respond.
@@ -121,21 +121,6 @@ pub struct RemoteName {
     /// Whether this lookup is part of a failover, so that more datacenters may have to be tried
     /// after this one.
     pub(super) is_failover: bool,
-}
-
-/// A request to execute a prepared query.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PreparedQueryCall {
-    name: String,
-    client: IpAddr,
-    /// The datacenter in which the prepared query is defined.
-    datacenter: Datacenter,
-    /// The name of this agent's node.
-    agent: String,
-    /// Whether the result must reflect the leader's state.
-    fresh: bool,
-    /// Whether a stale result is acceptable if no fresh one is available.
-    allow_stale: bool,
 }
 
 impl PreparedQueryCall {
@@ -338,12 +323,12 @@ impl Upstream {
         deadline: Instant,
     ) -> Result<Option<QueryInstances>, ResolveError> {
         let not_ready = ResolveError::Failed(EdeCode::NotReady);
-        let (api, limiter) = match self {
+        let (cluster, limiter) = match self {
             Self::Absent => return Ok(None),
-            Self::Leader(api, limiter) => (api.get().ok_or(not_ready)?, limiter),
-            Self::Servers(_, api, limiter) => (&**api, limiter),
+            Self::Leader(cluster, limiter) => (cluster.get().ok_or(not_ready)?, limiter),
+            Self::Servers(_, cluster, limiter) => (cluster, limiter),
         };
-        let (permits, failure) = if call.datacenter == *api.datacenter() {
+        let (permits, failure) = if call.datacenter == *cluster.datacenter() {
             (&limiter.permits, EdeCode::NotReady)
         } else {
             (&limiter.remote_permits, EdeCode::NoReachableAuthority)
@@ -352,31 +337,8 @@ impl Upstream {
         let Ok(_permit) = permits.try_acquire() else {
             return Err(ResolveError::Busy(failure));
         };
-        let context = RequestContext {
-            datacenter: Some(call.datacenter.clone()),
-            consistency: if call.fresh { Consistency::Default } else { Consistency::Stale },
-            ..api.own_context(TokenKind::Dns)
-        };
-        let mut request = ExecuteRequest {
-            name: call.name.as_str().into(),
-            limit: MAX_INSTANCES,
-            ..ExecuteRequest::default()
-        };
-        request.source.ip = call.client.to_string().into();
-        request.agent.node = call.agent.as_str().into();
-        request.agent.datacenter = api.datacenter().as_str().into();
-        // WAN addresses are used only if the instances are outside this agent's datacenter.
-        let translates_wan = api.translates_wan_addresses();
-        let local = translates_wan.then(|| api.datacenter().clone());
-        let limiter = &limiter.encode_limiter;
-        let result = api.execute_query(&context, &request, limiter, move |result, _| {
-            let translates = local.is_some_and(|local| result.datacenter != local.as_str());
-            result.into_instances(translates)
-        });
-        match timeout_at(deadline, result).await {
-            Ok(Ok(instances)) => Ok(Some(instances)),
-            // The query does not exist, which means NXDOMAIN and not SERVFAIL.
-            Ok(Err(MethodError::Query(_))) => Ok(None),
+        match timeout_at(deadline, cluster.execute_query(call)).await {
+            Ok(Ok(instances)) => Ok(instances),
             Ok(Err(_)) => Err(ResolveError::Failed(failure)),
             Err(_) => Err(ResolveError::Timeout(failure)),
         }
@@ -384,9 +346,9 @@ impl Upstream {
 
     /// Waits until this server has caught up with the leader, or until `deadline`.
     async fn catch_up(&self, deadline: Instant) -> LeaderSync {
-        if let Self::Leader(api, _) = self
-            && let Some(api) = api.get()
-            && let Ok(Ok(())) = timeout_at(deadline, api.catch_up()).await
+        if let Self::Leader(cluster, _) = self
+            && let Some(cluster) = cluster.get()
+            && let Ok(Ok(())) = timeout_at(deadline, cluster.catch_up()).await
         {
             return LeaderSync::CaughtUp;
         }
@@ -403,17 +365,17 @@ impl Upstream {
         deadline: Instant,
     ) -> Result<Presence, ResolveError> {
         // A server's catalog is complete, so only a client agent fetches names.
-        let Self::Servers(views, ..) = self else {
+        let Self::Servers(cache, ..) = self else {
             return Err(ResolveError::Failed(EdeCode::NoReachableAuthority));
         };
-        match timeout_at(deadline, datacenters.read(views, key, fresh)).await {
+        match timeout_at(deadline, datacenters.read(&**cache, key, fresh)).await {
             Ok(Ok(presence)) => Ok(presence),
             Ok(Err(error)) => Err(match error {
-                ViewError::Busy => ResolveError::Busy(EdeCode::NoReachableAuthority),
-                ViewError::Stopping => ResolveError::Failed(EdeCode::NoReachableAuthority),
-                ViewError::Read(_) | ViewError::InvalidResponse(_) => {
-                    ResolveError::Failed(EdeCode::NotReady)
-                }
+                UpstreamError::Busy => ResolveError::Busy(EdeCode::NoReachableAuthority),
+                UpstreamError::Stopping => ResolveError::Failed(EdeCode::NoReachableAuthority),
+                UpstreamError::NoPathToDatacenter
+                | UpstreamError::CallFailed
+                | UpstreamError::InvalidResponse => ResolveError::Failed(EdeCode::NotReady),
             }),
             Err(_) => Err(ResolveError::Timeout(EdeCode::NotReady)),
         }

@@ -112,7 +112,7 @@ fn stop_unused(datacenters: &Datacenters) {
     // The view of the `consul` service always exists, so it does not count as use.
     let is_unused = |it: &WatchedDatacenter| {
         let is_idle = |time: &Instant| *time + IDLE_TIMEOUT < clock::now();
-        it.views.count() <= 1 && it.last_used.load().as_deref().is_none_or(is_idle)
+        it.cache.count() <= 1 && it.last_used.load().as_deref().is_none_or(is_idle)
     };
     datacenters.update(|list| {
         for entry in list.known.iter_mut().flat_map(BTreeMap::values_mut) {

@@ -3,7 +3,7 @@
 //! *watched* while this agent keeps views of it.
 //!
 //! Each watched datacenter has its own partial catalog, which holds only the services and nodes
-//! that have views. `herald_api::views` fills it. The submodule `remote_state` holds each DNS
+//! that have views. A `NameCache` fills it. The submodule `remote_state` holds each DNS
 //! worker thread's state for these datacenters. `maintenance` is the task that prefetches views for
 //! failover, and stops watching unused datacenters.
 //!
@@ -31,15 +31,15 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::remote_state::{RemoteLookup, RemoteState, RemoteStates};
+use super::cluster::{Cluster, FetchMode, NameCache, RemoteCatalog, UpstreamError};
+use super::failovers::Failovers;
 use super::freshness::Freshness;
-use herald_api::methods::catalog::ListDatacenters;
-use herald_api::{Api, Failovers, MethodError, ViewError, Views};
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_store::partial::{CatalogKey, Presence};
 use herald_store::{Reader, open_client};
-use herald_types::{Datacenter, Failover, RequestContext};
+use herald_types::{Datacenter, Failover};
 
 /// Maximum number of watched datacenters.
 const MAX_WATCHED: usize = 64;
@@ -76,7 +76,7 @@ struct Shared {
 /// The agent components through which DNS reaches remote datacenters.
 #[derive(Debug)]
 struct Backend {
-    api: Api,
+    cluster: Arc<dyn Cluster>,
     /// The catalog of this datacenter.
     catalog: Reader,
     failovers: Failovers,
@@ -96,7 +96,7 @@ pub(crate) struct WatchedDatacenter {
     pub(crate) datacenter: Datacenter,
     pub(crate) catalog: Reader,
     pub(crate) freshness: Arc<Freshness>,
-    views: Views,
+    cache: Arc<dyn NameCache>,
     permits: Semaphore,
     /// Whether a read has failed since a server of this datacenter last responded.
     is_unreachable: Arc<AtomicBool>,
@@ -105,26 +105,27 @@ pub(crate) struct WatchedDatacenter {
 }
 
 impl Datacenters {
-    /// Lets DNS query remote datacenters through `api`. `catalog` is the catalog of the local
-    /// datacenter.
-    pub fn attach(&self, api: &Api, catalog: Reader, metrics: &Metrics, tasks: &Tasks) {
+    /// Lets DNS query remote datacenters through `cluster`. `catalog` and `failovers` are those of
+    /// the local datacenter.
+    pub fn attach(
+        &self,
+        cluster: Arc<dyn Cluster>,
+        catalog: Reader,
+        failovers: Failovers,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) {
         self.0.backend.get_or_init(|| Backend {
-            api: api.clone(),
+            cluster,
             catalog,
-            failovers: Failovers::start(api, tasks),
+            failovers,
             tasks: tasks.clone(),
-        });
-        // Use a weak reference to avoid a cycle, since the backend holds the API.
-        let shared = Arc::downgrade(&self.0);
-        api.cache_remote_reads(move |datacenter| {
-            let datacenters = shared.upgrade().map(Self);
-            Box::pin(async move { datacenters?.views(&datacenter).await })
         });
         let list = Arc::clone(&self.0.list);
         #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
         let count = move || {
             let list = list.load();
-            let counts = list.watched().map(|it| it.views.count());
+            let counts = list.watched().map(|it| it.cache.count());
             counts.sum::<usize>() as f64
         };
         let help = "DNS names in other datacenters that this agent caches and keeps up to date";
@@ -132,9 +133,15 @@ impl Datacenters {
         tasks.spawn(maintenance::run(self.clone()));
     }
 
+    /// Returns a function that gives these datacenters back for as long as they exist.
+    pub fn downgrade(&self) -> impl Fn() -> Option<Self> + Send + Sync + use<> {
+        let shared = Arc::downgrade(&self.0);
+        move || shared.upgrade().map(Self)
+    }
+
     /// Sets the list of datacenters, and stops the views of any that are no longer in it.
     pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
-        let local = self.0.backend.get().map(|backend| backend.api.datacenter());
+        let local = self.0.backend.get().map(|backend| backend.cluster.datacenter());
         let others = datacenters.into_iter().filter(|it| Some(it) != local);
         self.update(|list| {
             let mut old_entries = list.known.take().unwrap_or_default();
@@ -191,7 +198,7 @@ impl Datacenters {
     ) -> Result<T, E> {
         let result = read.await?;
         if let Some(backend) = self.0.backend.get() {
-            drop(timeout_at(deadline, backend.failovers.load()).await);
+            drop(timeout_at(deadline, backend.cluster.load_failovers()).await);
             self.0.wake.notify_one();
         }
         Ok(result)
@@ -201,13 +208,12 @@ impl Datacenters {
     /// `age`. Returns whether the list is current.
     pub async fn refresh(&self, age: Duration, deadline: Instant) -> bool {
         let fetch_if_due = async {
-            let api = &self.0.backend.get()?.api;
+            let cluster = &self.0.backend.get()?.cluster;
             // The lock is held during the fetch, so that concurrent callers share one request.
             let mut listed_at = self.0.listed_at.lock().await;
             if listed_at.is_none_or(|time| time + age <= clock::now()) {
-                let context = RequestContext::default();
-                let names = api.lookup::<ListDatacenters>(&context).await.ok()?;
-                self.set(names.iter().filter_map(|name| name.parse().ok()));
+                let datacenters = cluster.list_datacenters().await.ok()?;
+                self.set(datacenters);
                 *listed_at = Some(clock::now());
             }
             Some(())
@@ -239,47 +245,50 @@ impl Datacenters {
         let watched = self.watch(datacenter)?;
         let _permits = (watched.permits.try_acquire().ok()?, self.0.permits.try_acquire().ok()?);
         watched.last_used.store(Some(clock::now().into()));
-        let response = timeout_at(deadline, self.read(&watched.views, key, fresh)).await;
-        if let Ok(Err(ViewError::Read(MethodError::NoPathToDatacenter))) = &response {
+        let response = timeout_at(deadline, self.read(&*watched.cache, key, fresh)).await;
+        if matches!(response, Ok(Err(UpstreamError::NoPathToDatacenter))) {
             // The datacenter may no longer exist.
             self.refresh(LIST_TTL, deadline).await;
         }
         // A fresh read also fails if only the leader is missing, so it does not prove that the
         // datacenter is down.
-        if matches!(response, Err(_) | Ok(Err(ViewError::Read(_)))) && !fresh {
+        let has_failed = matches!(
+            response,
+            Err(_) | Ok(Err(UpstreamError::NoPathToDatacenter | UpstreamError::CallFailed))
+        );
+        if has_failed && !fresh {
             watched.is_unreachable.store(true, Ordering::Relaxed);
         }
         response.ok()?.ok()
     }
 
-    /// Looks up a name in `views`. With `fresh`, the result reflects the leader's state. A service
-    /// with a failover list keeps its view even while the service is not registered.
-    ///
-    /// # Errors
-    /// [`ViewError`] if it cannot be determined whether the name exists. A retry may succeed.
-    pub async fn read(
+    /// Looks up a name in `cache`. With `fresh`, the result reflects the leader's state. A service
+    /// with a failover list is watched even while it is not registered.
+    pub(super) async fn read(
         &self,
-        views: &Views,
+        cache: &dyn NameCache,
         key: CatalogKey,
         fresh: bool,
-    ) -> Result<Presence, ViewError> {
-        match &key {
-            _ if fresh => views.fetch_fresh(key.into()).await,
+    ) -> Result<Presence, UpstreamError> {
+        let mode = match &key {
+            _ if fresh => FetchMode::Fresh,
             CatalogKey::Service(name) if self.failover(&name.folded()).is_some() => {
-                views.watch(key.into()).await
+                FetchMode::Watched
             }
-            _ => views.fetch(key.into()).await,
-        }
+            _ => FetchMode::Cached,
+        };
+        cache.fetch(key, mode).await
     }
 
-    /// Returns the views of a datacenter, so that the API can serve a cached read from them.
-    async fn views(&self, datacenter: &Datacenter) -> Option<Views> {
+    /// Returns the cache of a datacenter, so that the API can serve a cached read from it. Starts the
+    /// cache if necessary. Returns `None` if the datacenter is unknown, or if too many are watched.
+    pub async fn cache(&self, datacenter: &Datacenter) -> Option<Arc<dyn NameCache>> {
         if self.is_partial() && !self.contains(datacenter.as_str().as_bytes()) {
             self.refresh(LIST_TTL, clock::now() + LIST_TTL).await;
         }
         let watched = self.watch(datacenter)?;
         watched.last_used.store(Some(clock::now().into()));
-        Some(watched.views.clone())
+        Some(Arc::clone(&watched.cache))
     }
 
     /// Returns the views of a known datacenter, starting them if necessary. Must not be called on a
@@ -344,17 +353,18 @@ impl WatchedDatacenter {
         let is_unreachable = Arc::<AtomicBool>::default();
         // Each contact with the datacenter updates its freshness, and clears `is_unreachable`.
         let shared = (Arc::clone(&freshness), Arc::clone(&is_unreachable));
-        let on_contact = move |ago| {
+        let on_contact = move |ago: Duration| {
             shared.0.set_last_contact(ago);
             shared.1.store(false, Ordering::Relaxed);
         };
-        let (api, store) = (&backend.api, (writer, catalog.clone()));
-        let views = api.start_remote_views(datacenter, store, on_contact, &tasks);
+        let remote =
+            RemoteCatalog { writer, reader: catalog.clone(), on_contact: Box::new(on_contact) };
+        let cache = backend.cluster.start_cache(datacenter, remote, &tasks).ok()?;
         Some(Self {
             datacenter: datacenter.clone(),
             catalog,
             freshness,
-            views: views.ok()?,
+            cache,
             permits: Semaphore::new(MAX_WAITING_PER_DATACENTER),
             is_unreachable,
             last_used: ArcSwapOption::from_pointee(clock::now()),

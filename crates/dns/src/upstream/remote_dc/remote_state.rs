@@ -104,7 +104,7 @@ impl RemoteStates {
                 WorkerState::new(watched.catalog.clone(), self.unencodable.clone(), None);
             // With the negative cache, the worker can answer for names that are known to be
             // missing, without another remote lookup.
-            state.completeness.negative_cache = Some(watched.views.absent().clone());
+            state.completeness.negative_cache = Some(watched.cache.absent().clone());
             let settings = settings.for_datacenter(&watched.datacenter)?;
             Some(RemoteState { watched, settings, state })
         });
