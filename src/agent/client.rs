@@ -46,7 +46,7 @@ pub(super) fn open_api(
         freshness.set_last_contact(ago);
         freshness.set_loaded();
     };
-    let views = api.start_views(writer, reader.clone(), on_contact, metrics, tasks);
+    let views = Views::start_local(&api, writer, reader.clone(), on_contact, metrics, tasks);
     let views_handle = views.clone();
     watch_servers(&membership.lan, config, tasks, move |current| {
         servers.set_consul(current.has_consul);

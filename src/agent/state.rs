@@ -16,7 +16,7 @@ use herald_raft as raft;
 use herald_store as store;
 
 use super::readiness::Readiness;
-use super::upstream::{ApiCluster, CachedNames, cache_remote_reads};
+use super::upstream::{ApiCluster, CachedNames, CachedReads};
 use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
 use crate::config::{Config, raft_directory};
 
@@ -118,7 +118,7 @@ pub(super) async fn open(
     let readiness = Readiness::start(lan.clone(), reader.clone(), raft.clone(), freshness, tasks);
     leader::start_history(lan.clone(), reader.clone(), &raft, tasks);
     let other_servers = client::other_servers(config, lan, metrics, tasks);
-    let api = Api::new(config.api.clone(), reader.clone(), raft.clone())
+    let mut api = Api::new(config.api.clone(), reader.clone(), raft.clone())
         .with_gossip(Some(membership.clone()))
         .with_peers(other_servers)
         .with_wan(&config.wan_rpc_pool, metrics, tasks);
@@ -129,7 +129,8 @@ pub(super) async fn open(
         let remote = &server.datacenters;
         let failovers = dns::upstream::Failovers::State(reader.clone());
         remote.attach(Arc::clone(&cluster), reader.clone(), failovers, metrics, tasks);
-        cache_remote_reads(&api, remote);
+        api =
+            api.with_read_cache(Arc::new(CachedReads { local: None, datacenters: remote.clone() }));
         datacenters::sync_to_dns(remote, &api, wan, tasks);
     }
     apply_memory_limits(api.capacity(), config);
@@ -170,14 +171,15 @@ async fn open_client(
     let failovers = Failovers::start(&api, tasks);
     let policies = dns::upstream::Failovers::Replica(failovers.policies());
     let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), Some(failovers)));
-    let upstream = views.map_or(dns::Upstream::Absent, |views| {
+    let upstream = views.clone().map_or(dns::Upstream::Absent, |views| {
         let limiter = dns::PreparedQueryLimiter::default();
         dns::Upstream::Servers(Arc::new(CachedNames(views)), Arc::clone(&cluster), limiter)
     });
     let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
     datacenters.attach(cluster, reader.clone(), policies, metrics, tasks);
-    cache_remote_reads(&api, &datacenters);
+    let cached_reads = CachedReads { local: views, datacenters: datacenters.clone() };
+    let api = api.with_read_cache(Arc::new(cached_reads));
     let upstream = (upstream, datacenters);
     let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;
     Ok(StateHandles { api, reader, raft: None, readiness: None, freshness, dns })

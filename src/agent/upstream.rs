@@ -8,7 +8,10 @@ use futures_util::future::BoxFuture;
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::catalog::ListDatacenters;
 use herald_api::methods::query::ExecuteRequest;
-use herald_api::{Api, Failovers, MethodError, TokenKind, ViewError, ViewKey, Views};
+use herald_api::{
+    Api, CacheRequest, CacheResult, Failovers, MethodError, ReadCache, TokenKind, ViewError,
+    ViewKey, Views,
+};
 use herald_base::task::Tasks;
 use herald_dns::Datacenters;
 use herald_dns::upstream::{
@@ -110,7 +113,7 @@ impl Cluster for ApiCluster {
         tasks: &Tasks,
     ) -> Result<Arc<dyn NameCache>, UpstreamError> {
         let RemoteCatalog { writer, reader, on_contact } = catalog;
-        match self.api.start_remote_views(datacenter, (writer, reader), on_contact, tasks) {
+        match Views::start_remote(&self.api, datacenter, writer, reader, on_contact, tasks) {
             Ok(views) => Ok(Arc::new(CachedNames(views))),
             Err(error) => Err(call_error(&error)),
         }
@@ -143,14 +146,27 @@ impl NameCache for CachedNames {
     }
 }
 
-/// Lets `api` serve `?cached` reads of remote datacenters from the caches that DNS uses.
-pub(super) fn cache_remote_reads(api: &Api, datacenters: &Datacenters) {
-    // The datacenters hold the API, so a strong reference would be a cycle.
-    let find = datacenters.downgrade();
-    api.cache_remote_reads(move |datacenter| {
-        let datacenters = find();
-        Box::pin(async move { remote_cache(&datacenters?, &datacenter).await })
-    });
+/// Serves `?cached` reads from the caches that DNS uses.
+#[derive(Debug)]
+pub(super) struct CachedReads {
+    /// The cache of the local datacenter. A server has none.
+    pub(super) local: Option<Views>,
+    pub(super) datacenters: Datacenters,
+}
+
+impl ReadCache for CachedReads {
+    fn read(&self, request: CacheRequest) -> BoxFuture<'_, CacheResult> {
+        Box::pin(async move {
+            let found = match &request.remote {
+                Some(datacenter) => remote_cache(&self.datacenters, datacenter).await,
+                None => self.local.clone(),
+            };
+            match found {
+                Some(cache) => cache.read(request).await,
+                None => Ok(None),
+            }
+        })
+    }
 }
 
 /// Finds or starts the cache of a remote datacenter.

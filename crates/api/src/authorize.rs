@@ -73,7 +73,7 @@ impl Api {
         let token = context.token.as_ref();
         let resolved = match access.resolve_recovery(token) {
             Some(recovery) => Ok(Arc::new(recovery)),
-            None => Box::pin(self.caches.tokens.resolve(servers, context)).await,
+            None => Box::pin(self.tokens.resolve(servers, context)).await,
         };
         count_denial(access, require(resolved, needed))
     }
@@ -102,7 +102,7 @@ impl Api {
             _ if !permissions.is_watched => sleep(POLL_INTERVAL).await,
             Ok(server) => server.permissions_changed(context, permissions).await,
             Err(_) => {
-                let changed = self.caches.tokens.changed(context.token.as_ref(), permissions);
+                let changed = self.tokens.changed(context.token.as_ref(), permissions);
                 until_expiry(permissions, changed).await;
             }
         }

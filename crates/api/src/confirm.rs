@@ -21,8 +21,8 @@ use super::error::MethodError;
 use super::forward::Forwarder;
 use super::method::Read as _;
 use super::methods::health::NodeChecks;
+use super::read_cache::MIN_READ_INTERVAL;
 use super::server::{ReadMeta, Server};
-use super::views::MIN_READ_INTERVAL;
 use super::wire::{HealthCheck, NodeRequest, QueryMeta, QueryOptions, decode, encode, record};
 
 /// Delay before retrying a server after a failure.

@@ -160,10 +160,7 @@ impl WanRouter {
             Servers::for_datacenter(datacenter, &self.pool_config, &self.metrics, &self.tasks);
         let mut forwarder = Forwarder::new(servers, Arc::clone(&self.config));
         forwarder.home = Some(self.reader.clone());
-        RemoteDatacenter {
-            forwarder: Arc::new(forwarder.with_view_datacenter(datacenter.clone())),
-            addresses: ServerAddresses::default(),
-        }
+        RemoteDatacenter { forwarder: Arc::new(forwarder), addresses: ServerAddresses::default() }
     }
 }
 

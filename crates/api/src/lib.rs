@@ -60,6 +60,7 @@ mod keyring;
 mod method;
 pub mod methods;
 mod multi_error;
+mod read_cache;
 mod remote_tokens;
 mod response;
 mod rpc;
@@ -69,21 +70,23 @@ pub mod views;
 
 pub use self::authorize::{DRY_RUN_REVIEW_INTERVAL, DnsPermissions};
 pub use self::auto_encrypt::AutoEncrypt;
+pub use self::cache::FailoverPolicies;
 pub use self::call::Api;
 pub use self::call::read::PreparedRead;
 pub use self::config::{Config, Limits};
 pub use self::error::{MethodError, QueryLookupError, RemoteError};
 pub use self::event::broadcast_error_message;
-pub use self::forward::{CatalogSubset, Servers};
+pub use self::forward::{CacheClient, CatalogSubset, MAX_LAST_CONTACT, Servers};
 pub use self::keyring::{
     KeyQueryOptions, MAX_RELAY_FACTOR, PoolKeys, RelayFactorError, keyring_errors,
 };
 pub use self::method::{Enforcement, Lookup, Read, Row, Write};
 pub use self::multi_error::multi_error;
+pub use self::read_cache::{CacheRequest, CacheResult, MIN_READ_INTERVAL, ReadCache};
 pub use self::response::{AnyResponse, Encoder, ReadResponse, RowIter, encoder};
 pub use self::rpc::{MethodEntry, RpcService, read, write};
 pub use self::selection::{HealthFilter, instances_of};
-pub use self::server::Server;
+pub use self::server::{FUTURE_INDEX_WAIT, Server};
 pub use self::views::{Failovers, ViewError, ViewKey, Views};
 pub use herald_acl::{
     AccessDenied, DRY_RUN_REPORT_INTERVAL, MAX_RULES_PER_REPORT, Permission, Permissions, Resource,

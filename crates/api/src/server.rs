@@ -28,7 +28,7 @@ use super::forward::Forwarder;
 
 /// Maximum wait of a blocking query whose Raft index is ahead of the latest index that this server
 /// has applied.
-pub(super) const FUTURE_INDEX_WAIT: Duration = Duration::from_secs(1);
+pub const FUTURE_INDEX_WAIT: Duration = Duration::from_secs(1);
 
 /// Maximum wait of a stale read on a server without a leader; jitter can double it. The wait is
 /// short so that the caller can retry on a server that still sees changes.

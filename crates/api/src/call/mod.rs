@@ -12,19 +12,19 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_raft::Raft;
-use herald_rpc::{BoxFuture, PoolConfig};
+use herald_rpc::PoolConfig;
 use herald_store as store;
+use herald_store::Reader;
 use herald_store::capacity::Capacity;
-use herald_store::{Reader, Writer};
 use herald_types::{Consistency, Datacenter, RequestContext};
 
-use super::cache::Caches;
 use super::config::{Config, Limits};
 use super::datacenters::WanRouter;
 use super::error::MethodError;
 use super::forward::{Forwarder, Servers};
+use super::read_cache::ReadCache;
+use super::remote_tokens::TokenWatches;
 use super::server::Server;
-use super::views::{self, Views};
 
 /// The API of one agent. Clones share their state.
 #[derive(Clone, Debug)]
@@ -32,7 +32,9 @@ pub struct Api {
     pub(super) config: Arc<Config>,
     role: Role,
     capacity: Arc<Capacity>,
-    pub(super) caches: Arc<Caches>,
+    /// The tokens that a client agent has resolved.
+    pub(super) tokens: Arc<TokenWatches>,
+    pub(super) read_cache: Option<Arc<dyn ReadCache>>,
 }
 
 /// How an agent executes calls: by itself, or through its servers.
@@ -73,7 +75,8 @@ impl Api {
         Self {
             config: Arc::clone(&server.config),
             capacity: Arc::clone(&server.capacity),
-            caches: Arc::default(),
+            tokens: Arc::default(),
+            read_cache: None,
             role: Role::Server(server),
         }
     }
@@ -88,7 +91,8 @@ impl Api {
                 local: forwarder(servers),
             },
             capacity: Arc::default(),
-            caches: Arc::default(),
+            tokens: Arc::default(),
+            read_cache: None,
             config,
         }
     }
@@ -196,63 +200,6 @@ impl Api {
 
 /// Methods used by the agent's other components.
 impl Api {
-    /// Starts the views of a client agent: its copies of the parts of the catalog that it has been
-    /// asked for. The views store the records for DNS through `writer`. Returns `None` on a server.
-    ///
-    /// Each time a server responds, `on_contact` receives the time since that server last heard
-    /// from the leader.
-    pub fn start_views(
-        &self,
-        writer: Writer,
-        reader: Reader,
-        on_contact: impl Fn(Duration) + Send + Sync + 'static,
-        metrics: &Metrics,
-        tasks: &Tasks,
-    ) -> Option<Views> {
-        let dependencies = views::Dependencies {
-            writer,
-            reader,
-            source: Arc::new(self.local_forwarder()?.clone()),
-            on_contact: Arc::new(on_contact),
-        };
-        let views = Views::start(views::Config::default(), dependencies, metrics, tasks);
-        // The same views serve `?cached` reads.
-        self.caches.local.get_or_init(|| views.clone());
-        Some(views)
-    }
-
-    /// Starts the views of a remote datacenter, as [`Api::start_views`] does for the local one.
-    ///
-    /// # Errors
-    /// Fails if this server has no route to the datacenter.
-    pub fn start_remote_views(
-        &self,
-        datacenter: &Datacenter,
-        (writer, reader): (Writer, Reader),
-        on_contact: impl Fn(Duration) + Send + Sync + 'static,
-        tasks: &Tasks,
-    ) -> Result<Views, MethodError> {
-        let source = match &self.role {
-            Role::Server(server) => server.remote(datacenter)?,
-            Role::Client { relays, .. } => {
-                Arc::new(Forwarder::clone(relays).with_view_datacenter(datacenter.clone()))
-            }
-        };
-        let dependencies =
-            views::Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
-        // Use a throwaway registry: the agent's view metrics cover only its own datacenter.
-        let (config, metrics) = (views::Config::remote(), Metrics::new());
-        Ok(Views::start(config, dependencies, &metrics, tasks))
-    }
-
-    /// Sets the callback that finds or starts the views for cached reads of a remote datacenter.
-    pub fn cache_remote_reads(
-        &self,
-        find: impl Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync + 'static,
-    ) {
-        self.caches.remote.get_or_init(|| Box::new(find));
-    }
-
     /// Waits until this server's state has caught up with the leader's.
     ///
     /// # Errors

@@ -238,7 +238,7 @@ impl Api {
     ) -> Result<(RowSource, ReadMeta), MethodError> {
         self.authorize_cached(context).await?;
         // `false`: the cached response is kept up to date with blocking queries, not by polling.
-        let cache_read = self.caches.read(&self.config, context, method.name(), request, false);
+        let cache_read = self.read_through_cache(context, method.name(), request, false);
         // Consul's servers cannot answer the console's health reads or a filtered list of services.
         // `forward_read` computes those from the full catalog. The cache holds only unchanged
         // server responses, so such reads bypass it.

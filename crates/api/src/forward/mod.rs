@@ -3,8 +3,8 @@
 //!
 //! This module decides when to retry; the submodule `servers` holds the connections. The submodule
 //! `catalog_fetch` copies the parts of the catalog that the agent's own components need from the
-//! servers' responses, and `view_fetch` does the same for DNS. `coalesce` merges equal blocking
-//! queries.
+//! servers' responses, and `cache_client` sends the reads of the agent's cache. `coalesce` merges
+//! equal blocking queries.
 //!
 //! **Invariant**: a read is retried on another server when its connection breaks. A write is
 //! retried only if nothing was sent or no leader accepted it.
@@ -16,13 +16,13 @@
 //!
 //! Source: calls observed from Consul agents.
 
+mod cache_client;
 mod catalog_fetch;
 mod coalesce;
 mod servers;
 mod shared_queries;
 #[cfg(test)]
 mod tests;
-mod view_fetch;
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
 
+pub use self::cache_client::{CacheClient, MAX_LAST_CONTACT};
 pub use self::catalog_fetch::CatalogSubset;
 use self::servers::ServerPath;
 pub use self::servers::Servers;
@@ -41,7 +42,7 @@ use super::{Config, MethodError};
 use herald_base::clock;
 use herald_rpc::{CallError, Caller, CallerError, RetryBudget, SnapshotClient};
 use herald_store::Reader;
-use herald_types::{Consistency, Datacenter, Index, RequestContext, TokenSecret};
+use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 /// The method that executes a prepared query. It is the only read whose success says nothing about the caller's
 /// token, because the query may have one of its own.
@@ -63,20 +64,12 @@ pub(super) struct Forwarder {
     pub(super) config: Arc<Config>,
     /// The state of this server, if the servers are those of another datacenter.
     pub(super) home: Option<Reader>,
-    /// The remote datacenter that views read from, if any. Views are this agent's copies of parts
-    /// of a catalog, from which it answers DNS queries.
-    view_datacenter: Option<Datacenter>,
     shared_queries: Arc<SharedQueries>,
 }
 
 impl Forwarder {
     pub(super) fn new(servers: Servers, config: Arc<Config>) -> Self {
-        Self { servers, config, home: None, view_datacenter: None, shared_queries: Arc::default() }
-    }
-
-    /// Sets the remote datacenter that views read from when they use this forwarder.
-    pub(super) fn with_view_datacenter(self, datacenter: Datacenter) -> Self {
-        Self { view_datacenter: Some(datacenter), ..self }
+        Self { servers, config, home: None, shared_queries: Arc::default() }
     }
 
     /// Returns the number of servers that can be called.

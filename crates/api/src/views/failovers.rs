@@ -9,11 +9,9 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, SetOnce};
 
 use herald_base::task::Tasks;
-use herald_types::{Consistency, Failover, Index, RequestContext};
+use herald_types::{Failover, Index};
 
-use crate::methods::failover::List;
-use crate::wire::DatacenterRequest;
-use crate::{Api, MethodError, RemoteError, TokenKind};
+use crate::{Api, MIN_READ_INTERVAL, MethodError};
 
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -68,7 +66,7 @@ impl Replica {
             let delay = match result {
                 Ok(Some(new_index)) => {
                     index = new_index;
-                    super::MIN_READ_INTERVAL
+                    MIN_READ_INTERVAL
                 }
                 Ok(None) => UNSUPPORTED_RETRY_DELAY,
                 Err(error) => {
@@ -88,25 +86,10 @@ impl Replica {
     /// returns its index. Returns `None` if the servers do not provide the list, or deny access to
     /// it.
     async fn read(&self, api: &Api, index: Index) -> Result<Option<Index>, MethodError> {
-        let context = RequestContext {
-            consistency: Consistency::Stale,
-            index: Some(index),
-            ..api.own_context(TokenKind::Dns)
-        };
-        if api.may_reach_consul(&context) {
+        let Some(policies) = api.failover_policies(index).await? else {
             return Ok(None);
-        }
-        let request = DatacenterRequest::default();
-        let response = match api.read::<List>(&context, &request).await {
-            Err(MethodError::Remote(RemoteError::Denied(_))) => return Ok(None),
-            Err(error) if error.is_unknown_method() => return Ok(None),
-            response => response?,
         };
-        let by_name = response.encode_now(|rows| {
-            // Skip a policy that cannot be parsed rather than losing the whole list.
-            rows.filter_map(|row| Some((row.name.into(), row.datacenters.parse().ok()?))).collect()
-        })?;
-        self.by_name.store(Arc::new(by_name));
-        Ok(Some(response.meta.index))
+        self.by_name.store(Arc::new(policies.by_name));
+        Ok(Some(policies.index))
     }
 }

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use herald_types::Index;
 
-use super::shared::{HEARTBEAT_INTERVAL, MIN_READ_INTERVAL, READ_TIMEOUT, ReadReport, Shared};
+use super::shared::{HEARTBEAT_INTERVAL, READ_TIMEOUT, ReadReport, Shared};
+use crate::MIN_READ_INTERVAL;
 
 /// How long the heartbeat of an agent without other views blocks.
 const IDLE_WAIT: Duration = Duration::from_secs(600);

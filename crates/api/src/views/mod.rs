@@ -26,10 +26,12 @@
 //!
 //! **Invariant**: while no server is reachable, no view expires for being unused.
 
+mod cached_read;
 mod catalog;
 mod failovers;
 mod fetch_limiter;
 mod heartbeat;
+mod servers;
 mod shared;
 mod source;
 mod task;
@@ -47,20 +49,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
+use herald_response::{CachedRead, ForwardedResponses};
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 use herald_store::{Reader, Writer};
-use herald_types::{NodeName, ServiceName};
+use herald_types::{Datacenter, NodeName, ServiceName};
 
-use super::MethodError;
+use crate::{Api, MethodError};
 
 pub use self::failovers::Failovers;
-pub(super) use self::shared::MIN_READ_INTERVAL;
-pub(super) use self::source::{
-    MAX_LAST_CONTACT, ReadOptions, UpdateFuture, ViewContent, ViewSource, ViewUpdate,
-};
+use self::servers::ServerSource;
+use self::source::{ReadOptions, ViewContent, ViewSource, ViewUpdate};
 use self::task::{RequestKind, ViewRequest, ViewTask};
-pub use herald_response::CachedRead;
-use herald_response::ForwardedResponses;
 
 /// Capacity of the view task's request queue.
 const MAX_QUEUED_REQUESTS: usize = 4_096;
@@ -140,7 +139,7 @@ pub enum ViewError {
 /// one. The defaults are for the local datacenter.
 #[derive(Clone, Copy, Debug, SmartDefault)]
 #[expect(clippy::struct_field_names, reason = "every field is a limit")]
-pub(super) struct Config {
+struct Config {
     /// Maximum number of views of DNS names.
     #[default(8_192)]
     max_views: usize,
@@ -161,7 +160,7 @@ pub(super) struct Config {
 impl Config {
     /// Returns the limits for a remote datacenter. Failed reads are retried sooner, because gossip
     /// does not notify the views when that datacenter fails or recovers.
-    pub(super) fn remote() -> Self {
+    fn remote() -> Self {
         Self {
             max_views: shared::MAX_BLOCKING_QUERIES,
             max_bytes: 64 << 20,
@@ -176,12 +175,12 @@ impl Config {
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// The dependencies that the views start with.
-pub(super) struct Dependencies {
-    pub(super) writer: Writer,
+struct Dependencies {
+    writer: Writer,
     /// Reads what `writer` writes.
-    pub(super) reader: Reader,
-    pub(super) source: Arc<dyn ViewSource>,
-    pub(super) on_contact: ContactCallback,
+    reader: Reader,
+    source: Arc<dyn ViewSource>,
+    on_contact: ContactCallback,
 }
 
 /// A handle to the views of one datacenter. Clones share the views.
@@ -191,17 +190,50 @@ pub struct Views {
     wakeup: watch::Sender<()>,
     count: Arc<AtomicUsize>,
     absent: AbsentNames,
-    pub(super) responses: ForwardedResponses,
+    responses: ForwardedResponses,
 }
 
 impl Views {
-    /// Starts the view task, initially with only the view of `consul`.
-    pub(super) fn start(
-        config: Config,
-        dependencies: Dependencies,
+    /// Starts the views of a client agent's own datacenter. They store the records for DNS through
+    /// `writer`. Returns `None` on a server, which holds the whole catalog.
+    ///
+    /// Each time a server responds, `on_contact` receives the time since that server last heard from
+    /// the leader.
+    pub fn start_local(
+        api: &Api,
+        writer: Writer,
+        reader: Reader,
+        on_contact: impl Fn(Duration) + Send + Sync + 'static,
         metrics: &Metrics,
         tasks: &Tasks,
-    ) -> Self {
+    ) -> Option<Self> {
+        let source = Arc::new(ServerSource(api.cache_client(None).ok()?));
+        let dependencies =
+            Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
+        Some(Self::start(Config::default(), dependencies, metrics, tasks))
+    }
+
+    /// Starts the views of a remote datacenter, as [`Views::start_local`] does for the local one.
+    ///
+    /// # Errors
+    /// Fails if this server has no route to the datacenter.
+    pub fn start_remote(
+        api: &Api,
+        datacenter: &Datacenter,
+        writer: Writer,
+        reader: Reader,
+        on_contact: impl Fn(Duration) + Send + Sync + 'static,
+        tasks: &Tasks,
+    ) -> Result<Self, MethodError> {
+        let source = Arc::new(ServerSource(api.cache_client(Some(datacenter))?));
+        let dependencies =
+            Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
+        // Use a throwaway registry: the agent's metrics of views cover only its own datacenter.
+        Ok(Self::start(Config::remote(), dependencies, &Metrics::new(), tasks))
+    }
+
+    /// Starts the view task, initially with only the view of `consul`.
+    fn start(config: Config, dependencies: Dependencies, metrics: &Metrics, tasks: &Tasks) -> Self {
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let view_task = ViewTask::new(config, dependencies, metrics, tasks);
         let views = view_task.new_handle(requests);

@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use super::{Config, MethodError, ViewKey, ViewSource, ViewUpdate};
+use super::{Config, ViewKey, ViewSource, ViewUpdate};
+use crate::MethodError;
 
 /// Number of consecutive regressions (responses whose Raft index is lower than the view's) after
 /// which a view accepts the lower index. A lagging server causes an occasional regression; servers
 /// whose indexes were reset cause one with every response.
 pub(super) const MAX_REGRESSIONS: u8 = 3;
-/// Minimum interval between two reads of one view, which throttles names that change constantly.
-pub(crate) const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of concurrent blocking queries. It is a little below the number of concurrent
 /// calls that the connection allows, so that the view of the `consul` service, which serves as the

@@ -15,9 +15,6 @@ use herald_types::{Consistency, Index, Node};
 use super::ViewKey;
 use crate::MethodError;
 
-/// A server that has not heard from the leader for longer than this counts as having no leader.
-pub(crate) const MAX_LAST_CONTACT: Duration = Duration::from_secs(5);
-
 /// The options of a view read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadOptions {

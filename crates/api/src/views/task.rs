@@ -32,9 +32,10 @@ use super::shared::{
 };
 use super::watcher::ViewWatcher;
 use super::{
-    Config, ContactCallback, Dependencies, MAX_LAST_CONTACT, MethodError, ReadOptions, ViewContent,
-    ViewError, ViewKey, ViewUpdate, Views,
+    Config, ContactCallback, Dependencies, ReadOptions, ViewContent, ViewError, ViewKey,
+    ViewUpdate, Views,
 };
+use crate::{MAX_LAST_CONTACT, MethodError};
 
 /// Maximum number of address views, which cache the node or service that has an IP address. They
 /// are expensive: a server must scan its catalog to find an address, and no blocking query reports

@@ -133,7 +133,7 @@ impl Api {
         let policy = context.cache.unwrap_or_default();
         // An execution cannot be a blocking query, so the cache refreshes its result by polling
         // (the `true` below).
-        let cache_read = self.caches.read(&self.config, context, EXECUTE, request, true);
+        let cache_read = self.read_through_cache(context, EXECUTE, request, true);
         let mut cached = cache_read.await?;
         let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
         let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);

@@ -18,6 +18,7 @@ use herald_store::catalog::state::AddressOwner;
 use herald_store::open_client;
 use herald_types::{Address, Index, Meta, Node, Service, Weights};
 
+use super::source::UpdateFuture;
 use super::*;
 
 /// Fake servers whose services each have one instance.

@@ -133,12 +133,6 @@ impl Datacenters {
         tasks.spawn(maintenance::run(self.clone()));
     }
 
-    /// Returns a function that gives these datacenters back for as long as they exist.
-    pub fn downgrade(&self) -> impl Fn() -> Option<Self> + Send + Sync + use<> {
-        let shared = Arc::downgrade(&self.0);
-        move || shared.upgrade().map(Self)
-    }
-
     /// Sets the list of datacenters, and stops the views of any that are no longer in it.
     pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
         let local = self.0.backend.get().map(|backend| backend.cluster.datacenter());

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use herald_base::clock;
+use herald_response::CachedRead;
 use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
-use super::{Forwarder, ServerPath};
+use super::ViewKey;
+use super::source::{ReadOptions, UpdateFuture, ViewContent, ViewSource, ViewUpdate};
 use crate::methods::{catalog, health, internal};
-use crate::views::{
-    CachedRead, MAX_LAST_CONTACT, ReadOptions, UpdateFuture, ViewContent, ViewKey, ViewSource,
-    ViewUpdate,
-};
 use crate::wire::{
-    DatacenterRequest, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, ResponseRows,
-    ServiceRequest, decode, encode, read_response,
+    DatacenterRequest, NodeRequest, QueryMeta, ResponseRows, ServiceRequest, decode, encode,
+    read_response,
 };
-use crate::{MethodError, Read as _, ReadMeta, TokenKind};
+use crate::{CacheClient, MAX_LAST_CONTACT, MethodError, Read as _, ReadMeta};
 
-impl ViewSource for Forwarder {
+/// The servers of one datacenter.
+pub(super) struct ServerSource(pub(super) CacheClient);
+
+impl ViewSource for ServerSource {
     fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
         Box::pin(async move {
             let update = self.fetch_update(key, options).await?;
@@ -42,14 +42,11 @@ impl ViewSource for Forwarder {
     }
 
     fn invalidations(&self) -> Option<watch::Receiver<()>> {
-        Some(self.config.access.dns_changes.subscribe())
+        Some(self.0.invalidations())
     }
 
     fn take_server_changed(&self) -> bool {
-        // Calls that are relayed to another datacenter use the same server list as local calls.
-        // Taking the list's "first server changed" flag clears it, so leave it for the views of the
-        // local datacenter.
-        self.servers.path != ServerPath::Relayed && self.servers.rotation.take_first_changed()
+        self.0.take_server_changed()
     }
 
     fn heartbeat(
@@ -58,35 +55,11 @@ impl ViewSource for Forwarder {
         wait: Duration,
         timeout: Duration,
     ) -> BoxFuture<'_, Option<ViewUpdate>> {
-        Box::pin(async move {
-            let servers = &self.servers;
-            let server = servers.rotation.first()?;
-            // Consul's servers do not implement heartbeats, and a server that only relays calls
-            // would describe its own datacenter.
-            if servers.has_consul() || servers.path == ServerPath::Relayed {
-                return None;
-            }
-            let request = encode(&HeartbeatRequest {
-                index: index.0,
-                wait: u64::try_from(wait.as_nanos()).ok()?,
-            });
-            // Allow for the server's jitter of up to 1/16 of the wait.
-            let deadline = clock::now() + wait + wait / 16 + timeout;
-            let caller = &servers.own.stale_queries;
-            let response = caller.call(HEARTBEAT, &request, deadline).await;
-            let bytes = response.ok()?;
-            let update = empty_update(decode(&bytes).ok()?);
-            if update.last_contact > MAX_LAST_CONTACT {
-                // This server has had no leader for longer than an election takes. The other
-                // servers may have one, so switch to them.
-                servers.rotation.mark_failed(server);
-            }
-            Some(update)
-        })
+        Box::pin(async move { self.0.heartbeat(index, wait, timeout).await.map(empty_update) })
     }
 }
 
-impl Forwarder {
+impl ServerSource {
     async fn fetch_update(
         &self,
         key: &ViewKey,
@@ -116,7 +89,7 @@ impl Forwarder {
         let response = self.send_view_read(&context, read.method, &read.request, options);
         match response.await {
             Ok(body) => {
-                let update = empty_update(decode(&body)?);
+                let update = empty_update(decode::<QueryMeta<'_>>(&body)?.into());
                 Ok(update.with_content(Some(ViewContent::Response(body.into()))))
             }
             // The token or the prepared query was deleted, so remove the cached response too.
@@ -202,20 +175,17 @@ impl Forwarder {
     ) -> Result<(Catalog, ViewUpdate), MethodError> {
         let context = self.view_context(options);
         let bytes = self.send_view_read(&context, method, request, options).await?;
-        let mut fragment = Fragment::with_wan_translation(self.config.should_translate(&context));
-        let update = empty_update(read_response(&bytes, rows, &mut fragment)?);
+        let mut fragment = Fragment::with_wan_translation(self.0.should_translate(&context));
+        let update = empty_update(read_response(&bytes, rows, &mut fragment)?.into());
         Ok((fragment.finish(update.index), update))
     }
 
     fn view_context(&self, options: &ReadOptions) -> RequestContext {
         RequestContext {
-            token: self.config.access.tokens.get(TokenKind::Dns),
-            datacenter: self.view_datacenter.clone(),
             consistency: options.consistency,
             index: Some(options.index),
             deadline: Some(options.timeout),
-            is_own: true,
-            ..RequestContext::default()
+            ..self.0.own_context()
         }
     }
 
@@ -226,19 +196,13 @@ impl Forwarder {
         request: &[u8],
         options: &ReadOptions,
     ) -> Result<Vec<u8>, MethodError> {
-        let callers = self.servers.callers(context);
-        let (caller, wait) = if options.is_watch {
-            (&callers.stale_queries, options.wait)
-        } else {
-            (&callers.calls, Duration::ZERO)
-        };
-        self.send_hedged(caller, context, wait, method, request).await
+        let wait = options.is_watch.then_some(options.wait);
+        self.0.read(context, method, request, wait).await
     }
 }
 
 /// Creates an update with a response's metadata and no content.
-fn empty_update(meta: QueryMeta<'_>) -> ViewUpdate {
-    let meta = ReadMeta::from(meta);
+fn empty_update(meta: ReadMeta) -> ViewUpdate {
     ViewUpdate {
         index: meta.index,
         last_contact: meta.last_contact,

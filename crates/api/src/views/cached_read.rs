@@ -1,0 +1,68 @@
+//! Serves `?cached` reads from the views, on client agents and for remote datacenters.
+//!
+//! The first read creates a view: a copy of the response that is kept up to date in the background.
+//! Later reads are served from memory, even while no server is reachable, and report the response's
+//! age.
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+
+use herald_types::Index;
+
+use super::{ViewError, ViewKey, Views};
+use crate::wire::{QueryMeta, decode};
+use crate::{CacheRequest, CacheResult, FUTURE_INDEX_WAIT, ReadMeta};
+
+impl Views {
+    /// Returns the cached response to a read, once its Raft index exceeds that of the request or the
+    /// wait times out. Returns `None` if the response is not cached and cannot be added to the cache.
+    ///
+    /// # Errors
+    /// Fails if the response was not cached and the read from the servers failed.
+    pub async fn read(&self, request: CacheRequest) -> CacheResult {
+        let read = Arc::new(request.read);
+        let is_hit = self.responses.subscribe(&read).is_some();
+        // Index 0 means that the caller does not want to block.
+        let min_index = request.index.filter(|index| *index > Index::ZERO);
+        // Do not evict a cached response to make space for a blocking query. A query that is
+        // blocked on the evicted response would return, be sent again and evict another response in
+        // turn.
+        if !is_hit && min_index.is_some() && !self.responses.has_capacity() {
+            return Ok(None);
+        }
+        // Only a failed read is reported to the caller. If the view could not be started for
+        // another reason, the subscription below fails and the read bypasses the cache.
+        if let Err(ViewError::Read(error)) = self.fetch(ViewKey::Read(Arc::clone(&read))).await {
+            return Err(error);
+        }
+        let Some(mut versions) = self.responses.subscribe(&read) else {
+            return Ok(None);
+        };
+        if let Some(min_index) = min_index {
+            let wait_for_change = async {
+                // The view may lag behind the caller's index, so give it a moment to catch up. If
+                // it does not, the servers' indexes were reset, and the query returns so that the
+                // caller notices.
+                let caught_up = versions.wait_for(|version| version.index >= min_index);
+                if timeout(FUTURE_INDEX_WAIT, caught_up).await.is_ok() {
+                    let changed = versions.wait_for(|version| version.index != min_index);
+                    drop(changed.await);
+                }
+            };
+            // A timeout is not an error: a blocking query then returns the unchanged response.
+            drop(timeout(request.wait, wait_for_change).await);
+        }
+        // The view was removed during the wait, perhaps because its token was deleted.
+        if versions.has_changed().is_err() {
+            return Ok(None);
+        }
+        let response = versions.borrow().clone();
+        let meta = ReadMeta {
+            // Only a cache hit reports an age. A response that was just fetched has none.
+            cache_age: is_hit.then(|| self.responses.age(&read, &response)),
+            ..ReadMeta::from(decode::<QueryMeta<'_>>(&response.body)?)
+        };
+        Ok(Some((response.body, meta)))
+    }
+}
