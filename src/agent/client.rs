@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_api::{Api, Servers, Views};
+use herald_agent_cache::Views;
+use herald_api::{Api, Servers};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_dns::Freshness;

@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use herald_api::{Api, Capacity, Failovers};
+use herald_agent_cache::Failovers;
+use herald_api::{Api, Capacity};
 use herald_base::metrics::Metrics;
 use herald_dns as dns;
 use herald_dns::upstream::Cluster;

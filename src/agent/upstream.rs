@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
+use herald_agent_cache::{Failovers, ViewError, ViewKey, Views};
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::catalog::ListDatacenters;
 use herald_api::methods::query::ExecuteRequest;
-use herald_api::{
-    Api, CacheRequest, CacheResult, Failovers, MethodError, ReadCache, TokenKind, ViewError,
-    ViewKey, Views,
-};
+use herald_api::{Api, CacheRequest, CacheResult, MethodError, ReadCache, TokenKind};
 use herald_base::task::Tasks;
 use herald_dns::Datacenters;
 use herald_dns::upstream::{

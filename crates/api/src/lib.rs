@@ -32,9 +32,9 @@
 //! # Client agents and remote datacenters
 //!
 //! A client agent does not hold the catalog, and no agent holds that of another datacenter. In both
-//! cases DNS answers from `views`, a partial copy of the catalog: each name is read once and then
-//! watched with blocking queries. The views also serve `?cached` reads. A client agent reaches
-//! other datacenters through its own servers, whose `WanRouter` has one `Forwarder` per datacenter.
+//! cases the crate `herald-agent-cache` reads each name once and then watches it, through a
+//! `CacheClient`. It also serves `?cached` reads, as a `ReadCache`. A client agent reaches other
+//! datacenters through its own servers, whose `WanRouter` has one `Forwarder` per datacenter.
 //!
 //! # Invariants
 //!
@@ -66,7 +66,6 @@ mod response;
 mod rpc;
 mod selection;
 mod server;
-pub mod views;
 
 pub use self::authorize::{DRY_RUN_REVIEW_INTERVAL, DnsPermissions};
 pub use self::auto_encrypt::AutoEncrypt;
@@ -87,7 +86,6 @@ pub use self::response::{AnyResponse, Encoder, ReadResponse, RowIter, encoder};
 pub use self::rpc::{MethodEntry, RpcService, read, write};
 pub use self::selection::{HealthFilter, instances_of};
 pub use self::server::{FUTURE_INDEX_WAIT, Server};
-pub use self::views::{Failovers, ViewError, ViewKey, Views};
 pub use herald_acl::{
     AccessDenied, DRY_RUN_REPORT_INTERVAL, MAX_RULES_PER_REPORT, Permission, Permissions, Resource,
     TokenKind, Viewer,

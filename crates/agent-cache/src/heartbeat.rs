@@ -11,10 +11,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use herald_api::MIN_READ_INTERVAL;
 use herald_types::Index;
 
 use super::shared::{HEARTBEAT_INTERVAL, READ_TIMEOUT, ReadReport, Shared};
-use crate::MIN_READ_INTERVAL;
 
 /// How long the heartbeat of an agent without other views blocks.
 const IDLE_WAIT: Duration = Duration::from_secs(600);

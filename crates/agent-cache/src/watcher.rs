@@ -7,13 +7,13 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::sync::watch;
 
+use herald_api::MIN_READ_INTERVAL;
 use herald_types::{Consistency, Index};
 
 use super::shared::{
     HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared,
 };
 use super::{Config, ReadOptions, ViewKey, heartbeat};
-use crate::MIN_READ_INTERVAL;
 
 /// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` views.
 const MAX_WAIT: Duration = Duration::from_secs(60);

@@ -47,14 +47,13 @@ use std::time::Duration;
 use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use herald_api::{Api, MethodError};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_response::{CachedRead, ForwardedResponses};
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 use herald_store::{Reader, Writer};
 use herald_types::{Datacenter, NodeName, ServiceName};
-
-use crate::{Api, MethodError};
 
 pub use self::failovers::Failovers;
 use self::servers::ServerSource;

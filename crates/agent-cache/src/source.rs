@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use herald_api::MethodError;
 use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Consistency, Index, Node};
 
 use super::ViewKey;
-use crate::MethodError;
 
 /// The options of a view read.
 #[derive(Clone, Debug)]

@@ -15,6 +15,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use herald_api::{MAX_LAST_CONTACT, MethodError};
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
 use herald_base::negative_cache::NegativeCache;
@@ -35,7 +36,6 @@ use super::{
     Config, ContactCallback, Dependencies, ReadOptions, ViewContent, ViewError, ViewKey,
     ViewUpdate, Views,
 };
-use crate::{MAX_LAST_CONTACT, MethodError};
 
 /// Maximum number of address views, which cache the node or service that has an IP address. They
 /// are expensive: a server must scan its catalog to find an address, and no blocking query reports

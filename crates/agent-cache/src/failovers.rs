@@ -8,10 +8,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, SetOnce};
 
+use herald_api::{Api, MIN_READ_INTERVAL, MethodError};
 use herald_base::task::Tasks;
 use herald_types::{Failover, Index};
-
-use crate::{Api, MIN_READ_INTERVAL, MethodError};
 
 /// Delay after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use herald_api::MethodError;
+
 use super::{Config, ViewKey, ViewSource, ViewUpdate};
-use crate::MethodError;
 
 /// Number of consecutive regressions (responses whose Raft index is lower than the view's) after
 /// which a view accepts the lower index. A lagging server causes an occasional regression; servers

@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use herald_api::methods::{catalog, health, internal};
+use herald_api::wire::{
+    DatacenterRequest, NodeRequest, QueryMeta, ResponseRows, ServiceRequest, decode, encode,
+    read_response,
+};
+use herald_api::{CacheClient, MAX_LAST_CONTACT, MethodError, Read as _, ReadMeta};
 use herald_response::CachedRead;
 use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
@@ -15,12 +21,6 @@ use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
 use super::ViewKey;
 use super::source::{ReadOptions, UpdateFuture, ViewContent, ViewSource, ViewUpdate};
-use crate::methods::{catalog, health, internal};
-use crate::wire::{
-    DatacenterRequest, NodeRequest, QueryMeta, ResponseRows, ServiceRequest, decode, encode,
-    read_response,
-};
-use crate::{CacheClient, MAX_LAST_CONTACT, MethodError, Read as _, ReadMeta};
 
 /// The servers of one datacenter.
 pub(super) struct ServerSource(pub(super) CacheClient);

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 
+use herald_api::wire::{QueryMeta, decode};
+use herald_api::{CacheRequest, CacheResult, FUTURE_INDEX_WAIT, ReadMeta};
 use herald_types::Index;
 
 use super::{ViewError, ViewKey, Views};
-use crate::wire::{QueryMeta, decode};
-use crate::{CacheRequest, CacheResult, FUTURE_INDEX_WAIT, ReadMeta};
 
 impl Views {
     /// Returns the cached response to a read, once its Raft index exceeds that of the request or the
