@@ -64,7 +64,6 @@ mod servers;
 mod start;
 mod state;
 mod takeover;
-mod upstream;
 
 use std::io;
 use std::net::SocketAddr;

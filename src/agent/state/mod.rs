@@ -1,6 +1,8 @@
 //! Opens the agent's access to shared state: a server's own catalog and Raft, or a client agent's
 //! connection to the servers.
 
+mod upstream;
+
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -16,8 +18,8 @@ use herald_operator::recovery::Recovery;
 use herald_raft as raft;
 use herald_store as store;
 
+use self::upstream::{ApiCluster, CachedNames, CachedReads};
 use super::readiness::Readiness;
-use super::upstream::{ApiCluster, CachedNames, CachedReads};
 use super::{Layers, StartError, client, datacenters, dns_setup, elections, servers};
 use crate::config::{Config, raft_directory};
 
