@@ -1,5 +1,5 @@
 //! How a client agent reaches the replicated state. It tracks the servers of its datacenter through
-//! gossip. For each name that is queried over DNS it keeps a view: a local copy of the catalog data
+//! gossip. For each name that is queried over DNS it keeps a cache entry: a local copy of the catalog data
 //! for that name.
 //!
 //! A server tracks the other servers in the same way, so that it can ask them to confirm that they
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_agent_cache::Views;
+use herald_agent_cache::AgentCache;
 use herald_api::{Api, Servers};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
@@ -27,7 +27,7 @@ use crate::config::Config;
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Opens an API that forwards to the servers in the LAN pool, and starts the views that feed DNS.
+/// Opens an API that forwards to the servers in the LAN pool, and starts the cache that feeds DNS.
 /// herald and Consul servers are treated alike.
 pub(super) fn open_api(
     config: &Config,
@@ -35,7 +35,7 @@ pub(super) fn open_api(
     freshness: &Arc<Freshness>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> (Api, Reader, Option<Views>) {
+) -> (Api, Reader, Option<AgentCache>) {
     let servers = Servers::new(&config.rpc_pool, metrics, tasks);
     servers.start_rebalancing(tasks);
     let (writer, reader) = open_client();
@@ -47,8 +47,8 @@ pub(super) fn open_api(
         freshness.set_last_contact(ago);
         freshness.set_loaded();
     };
-    let views = Views::start_local(&api, writer, reader.clone(), on_contact, metrics, tasks);
-    let views_handle = views.clone();
+    let cache = AgentCache::start_local(&api, writer, reader.clone(), on_contact, metrics, tasks);
+    let cache_handle = cache.clone();
     watch_servers(&membership.lan, config, tasks, move |current| {
         servers.set_consul(current.has_consul);
         servers.set(&current.alive, &current.failed);
@@ -56,11 +56,11 @@ pub(super) fn open_api(
             return;
         }
         tracing::info!(target: "herald::agent", "known servers: {:?}", current.alive);
-        if let Some(views) = &views_handle {
-            views.servers_changed();
+        if let Some(cache) = &cache_handle {
+            cache.servers_changed();
         }
     });
-    (api, reader, views)
+    (api, reader, cache)
 }
 
 /// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].

@@ -21,7 +21,7 @@
 //! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
 //!    the WAN port. Each rejoins the members it knew.
 //! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
-//!    duties. On a client agent it instead starts request forwarding, the views (local copies of
+//!    duties. On a client agent it instead starts request forwarding, the cache (local copies of
 //!    catalog data, kept current from the servers) and DNS.
 //! 5. A restarted client agent waits up to a second to learn of a server. Local services and checks
 //!    start, then HTTP. Then the RPC server accepts connections, systemd is notified, and the agent

@@ -1,6 +1,6 @@
-//! Serves `?cached` reads from the views, on client agents and for remote datacenters.
+//! Serves `?cached` reads from the cache, on client agents and for remote datacenters.
 //!
-//! The first read creates a view: a copy of the response that is kept up to date in the background.
+//! The first read creates an entry: a copy of the response that is kept up to date in the background.
 //! Later reads are served from memory, even while no server is reachable, and report the response's
 //! age.
 
@@ -12,9 +12,9 @@ use herald_api::wire::{QueryMeta, decode};
 use herald_api::{CacheRequest, CacheResult, FUTURE_INDEX_WAIT, ReadMeta};
 use herald_types::Index;
 
-use super::{ViewError, ViewKey, Views};
+use super::{AgentCache, CacheError, CacheKey};
 
-impl Views {
+impl AgentCache {
     /// Returns the cached response to a read, once its Raft index exceeds that of the request or the
     /// wait times out. Returns `None` if the response is not cached and cannot be added to the cache.
     ///
@@ -31,9 +31,9 @@ impl Views {
         if !is_hit && min_index.is_some() && !self.responses.has_capacity() {
             return Ok(None);
         }
-        // Only a failed read is reported to the caller. If the view could not be started for
+        // Only a failed read is reported to the caller. If the entry could not be started for
         // another reason, the subscription below fails and the read bypasses the cache.
-        if let Err(ViewError::Read(error)) = self.fetch(ViewKey::Read(Arc::clone(&read))).await {
+        if let Err(CacheError::Read(error)) = self.fetch(CacheKey::Read(Arc::clone(&read))).await {
             return Err(error);
         }
         let Some(mut versions) = self.responses.subscribe(&read) else {
@@ -41,7 +41,7 @@ impl Views {
         };
         if let Some(min_index) = min_index {
             let wait_for_change = async {
-                // The view may lag behind the caller's index, so give it a moment to catch up. If
+                // The entry may lag behind the caller's index, so give it a moment to catch up. If
                 // it does not, the servers' indexes were reset, and the query returns so that the
                 // caller notices.
                 let caught_up = versions.wait_for(|version| version.index >= min_index);
@@ -53,7 +53,7 @@ impl Views {
             // A timeout is not an error: a blocking query then returns the unchanged response.
             drop(timeout(request.wait, wait_for_change).await);
         }
-        // The view was removed during the wait, perhaps because its token was deleted.
+        // The entry was removed during the wait, perhaps because its token was deleted.
         if versions.has_changed().is_err() {
             return Ok(None);
         }

@@ -1,9 +1,9 @@
 //! Heartbeats: a cheap way to wait for a change of `consul`, the service that lists the servers,
 //! while confirming that a server has a leader.
 //!
-//! A view is an agent's cached copy of one catalog entry, and every agent has a view of `consul`.
-//! An agent that also has other views sends a heartbeat every two seconds, because it must know how
-//! old those views may be. An agent without other views is idle: it leaves one heartbeat pending
+//! Every agent has a cache entry for `consul`.
+//! An agent that also has other entries sends a heartbeat every two seconds, because it must know how
+//! old those entries may be. An agent without other entries is idle: it leaves one heartbeat pending
 //! for minutes, and counts as up to date meanwhile, because the server responds as soon as it loses
 //! its leader. If the server becomes unresponsive, the wait ends when gossip reports the failure,
 //! or at the latest when a ping fails after 40 s.
@@ -16,7 +16,7 @@ use herald_types::Index;
 
 use super::shared::{HEARTBEAT_INTERVAL, READ_TIMEOUT, ReadReport, Shared};
 
-/// How long the heartbeat of an agent without other views blocks.
+/// How long the heartbeat of an agent without other entries blocks.
 const IDLE_WAIT: Duration = Duration::from_secs(600);
 
 /// Sends heartbeats until the Raft index of the `consul` service differs from `index`, or a
@@ -34,7 +34,7 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
         let response = if has_leader && is_idle(shared) {
             tokio::select! {
                 response = send(IDLE_WAIT) => response,
-                // Another view has appeared: cancel the long wait and switch to short ones.
+                // Another entry has appeared: cancel the long wait and switch to short ones.
                 () = report_contact_while_idle(shared) => continue,
             }
         } else {
@@ -52,7 +52,7 @@ pub(super) async fn run_until_change(shared: &Shared, index: Index) {
     }
 }
 
-/// Reports at every heartbeat interval that the views are up to date. Returns once another view
+/// Reports at every heartbeat interval that the entries are up to date. Returns once another entry
 /// exists.
 async fn report_contact_while_idle(shared: &Shared) {
     while is_idle(shared) {
@@ -66,7 +66,7 @@ async fn report_contact(shared: &Shared, last_contact: Duration) {
     drop(shared.reports.send(ReadReport::Contact(last_contact)).await);
 }
 
-/// Returns whether `consul` is the only view.
+/// Returns whether `consul` is the only entry.
 fn is_idle(shared: &Shared) -> bool {
-    shared.view_count.load(Ordering::Relaxed) <= 1
+    shared.entry_count.load(Ordering::Relaxed) <= 1
 }

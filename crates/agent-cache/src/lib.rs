@@ -1,30 +1,30 @@
-//! Views: a cache of parts of a catalog that this agent does not hold. A view is the cached copy of
+//! The agent cache: the parts of a catalog that this agent does not hold. An entry is the cached copy of
 //! one service, node or address owner (the node or service that has an IP address). Each name that
 //! DNS looks up is fetched from the servers once and then kept up to date, so that later queries
 //! are answered from memory.
 //!
-//! The views together form a local, partial copy of the catalog, whose single `Writer` this module
+//! The entries together form a local, partial copy of the catalog, whose single `Writer` this module
 //! owns. The first request for a name causes one stale read, which all concurrent callers share. A
-//! name that exists becomes a view. A blocking query keeps the view up to date (see the submodule
-//! `watcher`) until the view has been unused for ten minutes. A name that does not exist is
+//! name that exists becomes an entry. A blocking query keeps the entry up to date (see the submodule
+//! `watcher`) until the entry has been unused for ten minutes. A name that does not exist is
 //! remembered for one second (see `NegativeCache`). One task (see `task`) makes all these
 //! decisions, and the submodule `catalog` merges the servers' updates into the local copy.
 //!
-//! The view of the `consul` service always exists, and its heartbeats (see `heartbeat`) show
-//! whether servers are reachable. The response to a `?cached` read is also a view (see
+//! The entry of the `consul` service always exists, and its heartbeats (see `heartbeat`) show
+//! whether servers are reachable. The response to a `?cached` read is also an entry (see
 //! `ForwardedResponses`). The submodule `failovers` caches the list of services that fail over to other
 //! datacenters.
 //!
 //! **Invariant**: a name that is not cached is reported missing only after a server has said so.
 //!
-//! **Invariant**: the number of views is bounded. At the limit, the least recently used views are
-//! evicted, except that of `consul`. A request for a name that does not exist never evicts a view,
-//! unless it is made through `Views::watch`.
+//! **Invariant**: the number of entries is bounded. At the limit, the least recently used entries are
+//! evicted, except that of `consul`. A request for a name that does not exist never evicts an entry,
+//! unless it is made through `AgentCache::watch`.
 //!
 //! **Invariant**: `?cached` reads have limits of their own, so they neither evict a DNS name nor take
 //! its fetch or its blocking query.
 //!
-//! **Invariant**: while no server is reachable, no view expires for being unused.
+//! **Invariant**: while no server is reachable, no entry expires for being unused.
 
 mod cached_read;
 mod catalog;
@@ -57,15 +57,15 @@ use herald_types::{Datacenter, NodeName, ServiceName};
 
 pub use self::failovers::Failovers;
 use self::servers::ServerSource;
-use self::source::{ReadOptions, ViewContent, ViewSource, ViewUpdate};
-use self::task::{RequestKind, ViewRequest, ViewTask};
+use self::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions};
+use self::task::{CacheTask, EntryRequest, RequestKind};
 
-/// Capacity of the view task's request queue.
+/// Capacity of the cache task's request queue.
 const MAX_QUEUED_REQUESTS: usize = 4_096;
 
-/// Identifies what a view caches.
+/// Identifies what an entry caches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
-pub enum ViewKey {
+pub enum CacheKey {
     /// All instances of a service.
     #[display("service {:?}", _0.as_str())]
     Service(ServiceName),
@@ -80,7 +80,7 @@ pub enum ViewKey {
     Read(Arc<CachedRead>),
 }
 
-impl From<CatalogKey> for ViewKey {
+impl From<CatalogKey> for CacheKey {
     fn from(key: CatalogKey) -> Self {
         match key {
             CatalogKey::Service(name) => Self::Service(name),
@@ -90,7 +90,7 @@ impl From<CatalogKey> for ViewKey {
     }
 }
 
-impl ViewKey {
+impl CacheKey {
     /// Returns the name in the catalog, or `None` for an API response.
     fn catalog_key(&self) -> Option<CatalogKey> {
         match self {
@@ -101,12 +101,12 @@ impl ViewKey {
         }
     }
 
-    /// Returns whether the view caches an API response rather than a DNS name.
+    /// Returns whether the entry caches an API response rather than a DNS name.
     fn is_read(&self) -> bool {
         matches!(self, Self::Read(_))
     }
 
-    /// Returns whether the view is polled every few seconds, because no blocking query reports its
+    /// Returns whether the entry is polled every few seconds, because no blocking query reports its
     /// changes.
     fn is_polled(&self) -> bool {
         match self {
@@ -119,7 +119,7 @@ impl ViewKey {
 
 /// Failure to determine whether a name exists. A retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ViewError {
+pub enum CacheError {
     /// Too many uncached names are being fetched.
     #[error("too many uncached names are being fetched, try again")]
     Busy,
@@ -134,23 +134,23 @@ pub enum ViewError {
     Stopping,
 }
 
-/// The limits whose values differ between the views of the local datacenter and those of a remote
+/// The limits whose values differ between the cache of the local datacenter and that of a remote
 /// one. The defaults are for the local datacenter.
 #[derive(Clone, Copy, Debug, SmartDefault)]
 #[expect(clippy::struct_field_names, reason = "every field is a limit")]
 struct Config {
-    /// Maximum number of views of DNS names.
+    /// Maximum number of entries of DNS names.
     #[default(8_192)]
-    max_views: usize,
-    /// Maximum memory of all views together, in bytes. The newest view is retained whatever its
+    max_entries: usize,
+    /// Maximum memory of all entries together, in bytes. The newest entry is retained whatever its
     /// size.
     #[default(u64::MAX)]
     max_bytes: u64,
-    /// Maximum delay before retrying a failed read of the `consul` view, which detects when the
+    /// Maximum delay before retrying a failed read of the `consul` entry, which detects when the
     /// servers are back.
     #[default(Duration::from_secs(5))]
     max_heartbeat_backoff: Duration,
-    /// Maximum backoff of the other views. It can be long, because the `consul` view wakes them
+    /// Maximum backoff of the other entries. It can be long, because the `consul` entry wakes them
     /// when the servers are back.
     #[default(Duration::from_secs(60))]
     max_backoff: Duration,
@@ -158,10 +158,10 @@ struct Config {
 
 impl Config {
     /// Returns the limits for a remote datacenter. Failed reads are retried sooner, because gossip
-    /// does not notify the views when that datacenter fails or recovers.
+    /// does not notify the cache when that datacenter fails or recovers.
     fn remote() -> Self {
         Self {
-            max_views: shared::MAX_BLOCKING_QUERIES,
+            max_entries: shared::MAX_BLOCKING_QUERIES,
             max_bytes: 64 << 20,
             max_heartbeat_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(5),
@@ -173,27 +173,27 @@ impl Config {
 /// leader.
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
-/// The dependencies that the views start with.
+/// The dependencies that the cache starts with.
 struct Dependencies {
     writer: Writer,
     /// Reads what `writer` writes.
     reader: Reader,
-    source: Arc<dyn ViewSource>,
+    source: Arc<dyn CacheSource>,
     on_contact: ContactCallback,
 }
 
-/// A handle to the views of one datacenter. Clones share the views.
+/// A handle to the cache of one datacenter. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Views {
-    requests: mpsc::Sender<ViewRequest>,
+pub struct AgentCache {
+    requests: mpsc::Sender<EntryRequest>,
     wakeup: watch::Sender<()>,
     count: Arc<AtomicUsize>,
     absent: AbsentNames,
     responses: ForwardedResponses,
 }
 
-impl Views {
-    /// Starts the views of a client agent's own datacenter. They store the records for DNS through
+impl AgentCache {
+    /// Starts the cache of a client agent's own datacenter. It stores the records for DNS through
     /// `writer`. Returns `None` on a server, which holds the whole catalog.
     ///
     /// Each time a server responds, `on_contact` receives the time since that server last heard from
@@ -212,7 +212,7 @@ impl Views {
         Some(Self::start(Config::default(), dependencies, metrics, tasks))
     }
 
-    /// Starts the views of a remote datacenter, as [`Views::start_local`] does for the local one.
+    /// Starts the cache of a remote datacenter, as [`AgentCache::start_local`] does for the local one.
     ///
     /// # Errors
     /// Fails if this server has no route to the datacenter.
@@ -227,25 +227,25 @@ impl Views {
         let source = Arc::new(ServerSource(api.cache_client(Some(datacenter))?));
         let dependencies =
             Dependencies { writer, reader, source, on_contact: Arc::new(on_contact) };
-        // Use a throwaway registry: the agent's metrics of views cover only its own datacenter.
+        // Use a throwaway registry: the agent's cache metrics cover only its own datacenter.
         Ok(Self::start(Config::remote(), dependencies, &Metrics::new(), tasks))
     }
 
-    /// Starts the view task, initially with only the view of `consul`.
+    /// Starts the cache task, initially with only the entry of `consul`.
     fn start(config: Config, dependencies: Dependencies, metrics: &Metrics, tasks: &Tasks) -> Self {
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let view_task = ViewTask::new(config, dependencies, metrics, tasks);
-        let views = view_task.new_handle(requests);
-        tasks.spawn(view_task.run(receiver));
-        views
+        let cache_task = CacheTask::new(config, dependencies, metrics, tasks);
+        let cache = cache_task.new_handle(requests);
+        tasks.spawn(cache_task.run(receiver));
+        cache
     }
 
-    /// Returns the number of views, including that of `consul`.
+    /// Returns the number of entries, including that of `consul`.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Returns the names that were requested with [`Views::watch`] and do not exist.
+    /// Returns the names that were requested with [`AgentCache::watch`] and do not exist.
     pub fn absent(&self) -> &AbsentNames {
         &self.absent
     }
@@ -254,25 +254,25 @@ impl Views {
     /// catalog when this returns.
     ///
     /// # Errors
-    /// [`ViewError`].
-    pub async fn fetch(&self, key: ViewKey) -> Result<Presence, ViewError> {
+    /// [`CacheError`].
+    pub async fn fetch(&self, key: CacheKey) -> Result<Presence, CacheError> {
         self.send_request(key, RequestKind::Cached).await
     }
 
-    /// Like [`Views::fetch`], but retains a view even while the name does not exist; see
-    /// [`Views::absent`].
+    /// Like [`AgentCache::fetch`], but retains an entry even while the name does not exist; see
+    /// [`AgentCache::absent`].
     ///
     /// # Errors
-    /// [`ViewError`].
-    pub async fn watch(&self, key: ViewKey) -> Result<Presence, ViewError> {
+    /// [`CacheError`].
+    pub async fn watch(&self, key: CacheKey) -> Result<Presence, CacheError> {
         self.send_request(key, RequestKind::Watched).await
     }
 
     /// Checks with the leader whether a name exists, with a read that starts after this call.
     ///
     /// # Errors
-    /// [`ViewError`].
-    pub async fn fetch_fresh(&self, key: ViewKey) -> Result<Presence, ViewError> {
+    /// [`CacheError`].
+    pub async fn fetch_fresh(&self, key: CacheKey) -> Result<Presence, CacheError> {
         self.send_request(key, RequestKind::Fresh).await
     }
 
@@ -281,15 +281,15 @@ impl Views {
         self.wakeup.send_replace(());
     }
 
-    async fn send_request(&self, key: ViewKey, kind: RequestKind) -> Result<Presence, ViewError> {
+    async fn send_request(&self, key: CacheKey, kind: RequestKind) -> Result<Presence, CacheError> {
         let (reply, response) = oneshot::channel();
-        let request = ViewRequest { key, kind, reply };
+        let request = EntryRequest { key, kind, reply };
         // Fail instead of waiting for queue space, so that a flood of names cannot pile up callers.
         let sent = self.requests.try_send(request);
         sent.map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => ViewError::Busy,
-            mpsc::error::TrySendError::Closed(_) => ViewError::Stopping,
+            mpsc::error::TrySendError::Full(_) => CacheError::Busy,
+            mpsc::error::TrySendError::Closed(_) => CacheError::Stopping,
         })?;
-        response.await.unwrap_or(Err(ViewError::Stopping))
+        response.await.unwrap_or(Err(CacheError::Stopping))
     }
 }

@@ -1,4 +1,4 @@
-//! Fetches one service, node or address from the servers, to update the views: this agent's copies
+//! Fetches one service, node or address from the servers, to update the cache: this agent's copies
 //! of parts of the catalog, from which it answers DNS queries and `?cached` reads.
 
 use std::net::IpAddr;
@@ -19,14 +19,14 @@ use herald_store::catalog::fragment::Fragment;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
-use super::ViewKey;
-use super::source::{ReadOptions, UpdateFuture, ViewContent, ViewSource, ViewUpdate};
+use super::CacheKey;
+use super::source::{CacheSource, EntryContent, EntryUpdate, ReadOptions, UpdateFuture};
 
 /// The servers of one datacenter.
 pub(super) struct ServerSource(pub(super) CacheClient);
 
-impl ViewSource for ServerSource {
-    fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
+impl CacheSource for ServerSource {
+    fn read<'a>(&'a self, key: &'a CacheKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
         Box::pin(async move {
             let update = self.fetch_update(key, options).await?;
             let is_missing = update.content.is_none() && !options.is_watch;
@@ -54,7 +54,7 @@ impl ViewSource for ServerSource {
         index: Index,
         wait: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'_, Option<ViewUpdate>> {
+    ) -> BoxFuture<'_, Option<EntryUpdate>> {
         Box::pin(async move { self.0.heartbeat(index, wait, timeout).await.map(empty_update) })
     }
 }
@@ -62,14 +62,14 @@ impl ViewSource for ServerSource {
 impl ServerSource {
     async fn fetch_update(
         &self,
-        key: &ViewKey,
+        key: &CacheKey,
         options: &ReadOptions,
-    ) -> Result<ViewUpdate, MethodError> {
+    ) -> Result<EntryUpdate, MethodError> {
         match key {
-            ViewKey::Service(name) => self.fetch_service(name, options).await,
-            ViewKey::Node(name) => self.fetch_node(name, options).await,
-            ViewKey::Address(ip) => self.fetch_address_owner(*ip, options).await,
-            ViewKey::Read(read) => self.fetch_response(read, options).await,
+            CacheKey::Service(name) => self.fetch_service(name, options).await,
+            CacheKey::Node(name) => self.fetch_node(name, options).await,
+            CacheKey::Address(ip) => self.fetch_address_owner(*ip, options).await,
+            CacheKey::Read(read) => self.fetch_response(read, options).await,
         }
     }
 
@@ -78,28 +78,28 @@ impl ServerSource {
         &self,
         read: &CachedRead,
         options: &ReadOptions,
-    ) -> Result<ViewUpdate, MethodError> {
+    ) -> Result<EntryUpdate, MethodError> {
         let context = RequestContext {
             token: read.token.clone(),
             // A polled read is repeated on a timer instead of blocking.
             index: (!read.is_polled).then_some(options.index),
             is_own: false,
-            ..self.view_context(options)
+            ..self.read_context(options)
         };
-        let response = self.send_view_read(&context, read.method, &read.request, options);
+        let response = self.send_read(&context, read.method, &read.request, options);
         match response.await {
             Ok(body) => {
                 let update = empty_update(decode::<QueryMeta<'_>>(&body)?.into());
-                Ok(update.with_content(Some(ViewContent::Response(body.into()))))
+                Ok(update.with_content(Some(EntryContent::Response(body.into()))))
             }
             // The token or the prepared query was deleted, so remove the cached response too.
             Err(error)
                 if options.is_watch
                     && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
             {
-                // A view discards an update with an older Raft index than its own, so give the
+                // An entry discards an update with an older Raft index than its own, so give the
                 // removal the highest possible index.
-                Ok(ViewUpdate {
+                Ok(EntryUpdate {
                     index: Index(u64::MAX),
                     last_contact: Duration::ZERO,
                     has_leader: true,
@@ -114,7 +114,7 @@ impl ServerSource {
         &self,
         name: &ServiceName,
         options: &ReadOptions,
-    ) -> Result<ViewUpdate, MethodError> {
+    ) -> Result<EntryUpdate, MethodError> {
         let request = encode(&ServiceRequest {
             service_name: name.as_str().into(),
             // DNS decides for itself whether to omit instances on unreachable nodes.
@@ -124,19 +124,19 @@ impl ServerSource {
         let (method, rows) = (health::ServiceNodes::METHOD, ResponseRows::Health);
         let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
         let exists = fetched.service(name).is_some();
-        Ok(update.with_content(exists.then(|| ViewContent::Service(Box::new(fetched)))))
+        Ok(update.with_content(exists.then(|| EntryContent::Service(Box::new(fetched)))))
     }
 
     async fn fetch_node(
         &self,
         name: &NodeName,
         options: &ReadOptions,
-    ) -> Result<ViewUpdate, MethodError> {
+    ) -> Result<EntryUpdate, MethodError> {
         let request = encode(&NodeRequest { node: name.as_str().into(), ..NodeRequest::default() });
         let (method, rows) = (catalog::NodeServices::METHOD, ResponseRows::NodeServices);
         let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
         let node = fetched.node(name).map(|entry| entry.node.clone());
-        Ok(update.with_content(node.map(ViewContent::Node)))
+        Ok(update.with_content(node.map(EntryContent::Node)))
     }
 
     /// Finds the owner of an address: the first node, in name order, that has the address, or else
@@ -146,7 +146,7 @@ impl ServerSource {
         &self,
         ip: IpAddr,
         options: &ReadOptions,
-    ) -> Result<ViewUpdate, MethodError> {
+    ) -> Result<EntryUpdate, MethodError> {
         let options = &ReadOptions { index: Index::ZERO, ..options.clone() };
         let (method, rows) = (catalog::ListNodes::METHOD, ResponseRows::Nodes);
         let request = address_request(ip, "Address");
@@ -154,14 +154,14 @@ impl ServerSource {
         // A node takes precedence, which also saves the more expensive service query.
         if let Some(entry) = fetched.nodes().next() {
             let owner = AddressOwner::Node(entry.node.name.clone());
-            return Ok(update.with_content(Some(ViewContent::Owner(owner))));
+            return Ok(update.with_content(Some(EntryContent::Owner(owner))));
         }
         let (method, rows) = (internal::ServiceDump::METHOD, ResponseRows::Health);
         let request = address_request(ip, "Service.Address");
         let (fetched, update) = self.fetch_rows(method, &request, rows, options).await?;
         let service = fetched.services().next();
         let owner = service.map(|entry| AddressOwner::Service(entry.name.clone()));
-        Ok(update.with_content(owner.map(ViewContent::Owner)))
+        Ok(update.with_content(owner.map(EntryContent::Owner)))
     }
 
     /// Sends a read. Returns a catalog that contains only the response's rows, and the response's
@@ -172,15 +172,15 @@ impl ServerSource {
         request: &[u8],
         rows: ResponseRows,
         options: &ReadOptions,
-    ) -> Result<(Catalog, ViewUpdate), MethodError> {
-        let context = self.view_context(options);
-        let bytes = self.send_view_read(&context, method, request, options).await?;
+    ) -> Result<(Catalog, EntryUpdate), MethodError> {
+        let context = self.read_context(options);
+        let bytes = self.send_read(&context, method, request, options).await?;
         let mut fragment = Fragment::with_wan_translation(self.0.should_translate(&context));
         let update = empty_update(read_response(&bytes, rows, &mut fragment)?.into());
         Ok((fragment.finish(update.index), update))
     }
 
-    fn view_context(&self, options: &ReadOptions) -> RequestContext {
+    fn read_context(&self, options: &ReadOptions) -> RequestContext {
         RequestContext {
             consistency: options.consistency,
             index: Some(options.index),
@@ -189,7 +189,7 @@ impl ServerSource {
         }
     }
 
-    async fn send_view_read(
+    async fn send_read(
         &self,
         context: &RequestContext,
         method: &str,
@@ -202,8 +202,8 @@ impl ServerSource {
 }
 
 /// Creates an update with a response's metadata and no content.
-fn empty_update(meta: ReadMeta) -> ViewUpdate {
-    ViewUpdate {
+fn empty_update(meta: ReadMeta) -> EntryUpdate {
+    EntryUpdate {
         index: meta.index,
         last_contact: meta.last_contact,
         // A server may still name a leader that it has not heard from for a long time.

@@ -1,5 +1,5 @@
-//! The settings and channels that the view task shares with its watchers. A view is an agent's
-//! cached copy of one catalog entry or API response. The view task manages all views, and each view
+//! The settings and channels that the cache task shares with its watchers. An entry is an agent's
+//! cached copy of one name or API response. The cache task manages all entries, and each entry
 //! has a watcher task that keeps it up to date.
 
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use herald_api::MethodError;
 
-use super::{Config, ViewKey, ViewSource, ViewUpdate};
+use super::{CacheKey, CacheSource, Config, EntryUpdate};
 
-/// Number of consecutive regressions (responses whose Raft index is lower than the view's) after
-/// which a view accepts the lower index. A lagging server causes an occasional regression; servers
+/// Number of consecutive regressions (responses whose Raft index is lower than the entry's) after
+/// which an entry accepts the lower index. A lagging server causes an occasional regression; servers
 /// whose indexes were reset cause one with every response.
 pub(super) const MAX_REGRESSIONS: u8 = 3;
 
 /// Maximum number of concurrent blocking queries. It is a little below the number of concurrent
-/// calls that the connection allows, so that the view of the `consul` service, which serves as the
+/// calls that the connection allows, so that the entry of the `consul` service, which serves as the
 /// heartbeat, can always be read.
 pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
 
@@ -26,41 +26,41 @@ pub(super) const MAX_BLOCKING_QUERIES: usize = 1_000;
 /// counts as stale.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout of a read that updates a view, on top of the time for which it may block.
+/// Timeout of a read that updates an entry, on top of the time for which it may block.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Identifies a fetch (a one-time read of a name) by its view, and by whether the leader must
+/// Identifies a fetch (a one-time read of a name) by its entry, and by whether the leader must
 /// confirm the result.
-pub(super) type FetchKey = (ViewKey, bool);
+pub(super) type FetchKey = (CacheKey, bool);
 
 /// The state that all watchers share.
 #[derive(Clone, derive_more::Debug)]
 pub(super) struct Shared {
     // If the source had to be `Debug`, its vtable would link that of the whole store.
     #[debug(skip)]
-    pub(super) source: Arc<dyn ViewSource>,
+    pub(super) source: Arc<dyn CacheSource>,
     pub(super) config: Config,
     pub(super) reports: mpsc::Sender<ReadReport>,
     /// Permits for blocking queries.
     pub(super) permits: Arc<Semaphore>,
-    /// The current number of views.
-    pub(super) view_count: Arc<AtomicUsize>,
+    /// The current number of entries.
+    pub(super) entry_count: Arc<AtomicUsize>,
     /// Makes all watchers read again soon, because the server to use may have changed.
     pub(super) wakeup: watch::Sender<()>,
 }
 
-/// A report from a fetch or a watcher to the view task.
+/// A report from a fetch or a watcher to the cache task.
 #[derive(Debug)]
 pub(super) enum ReadReport {
     /// A fetch that callers are waiting for has finished.
-    Fetched(FetchKey, Result<ViewUpdate, MethodError>),
-    /// A watcher has read its view again. There is no update if nothing changed.
+    Fetched(FetchKey, Result<EntryUpdate, MethodError>),
+    /// A watcher has read its entry again. There is no update if nothing changed.
     Watched {
-        key: ViewKey,
-        /// Distinguishes this view from earlier views of the same key.
+        key: CacheKey,
+        /// Distinguishes this entry from earlier entries of the same key.
         generation: u64,
         last_contact: Duration,
-        update: Option<ViewUpdate>,
+        update: Option<EntryUpdate>,
     },
     /// A server has responded. Holds the time since that server last heard from the leader.
     Contact(Duration),

@@ -1,4 +1,4 @@
-//! The source of views (an agent's cached copies of catalog entries and API responses): reads from
+//! The source of the cache's entries: reads from
 //! the servers, each about one name, and the updates that these reads return.
 
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::{Consistency, Index, Node};
 
-use super::ViewKey;
+use super::CacheKey;
 
-/// The options of a view read.
+/// The options of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadOptions {
     /// The required consistency.
@@ -27,13 +27,13 @@ pub(crate) struct ReadOptions {
     pub(crate) wait: Duration,
     /// Timeout of the read, on top of the wait.
     pub(crate) timeout: Duration,
-    /// Whether the read updates an existing view, rather than being an initial fetch.
+    /// Whether the read updates an existing entry, rather than being an initial fetch.
     pub(crate) is_watch: bool,
 }
 
 /// A server's response about one name.
 #[derive(Clone, Debug)]
-pub(crate) struct ViewUpdate {
+pub(crate) struct EntryUpdate {
     /// The Raft index at which the result last changed. The content is at least this new.
     pub(crate) index: Index,
     /// How long ago the server had last heard from the leader.
@@ -42,12 +42,12 @@ pub(crate) struct ViewUpdate {
     /// outdated, even if the server returns it repeatedly.
     pub(crate) has_leader: bool,
     /// The data, or `None` if the name does not exist.
-    pub(crate) content: Option<ViewContent>,
+    pub(crate) content: Option<EntryContent>,
 }
 
 /// The data of a name that exists.
 #[derive(Clone, Debug)]
-pub(crate) enum ViewContent {
+pub(crate) enum EntryContent {
     /// All instances of a service, with their nodes and the checks that determine their health.
     Service(Box<Catalog>),
     /// A node.
@@ -58,22 +58,22 @@ pub(crate) enum ViewContent {
     Response(Bytes),
 }
 
-impl ViewUpdate {
+impl EntryUpdate {
     /// Replaces the content.
-    pub(crate) fn with_content(self, content: Option<ViewContent>) -> Self {
+    pub(crate) fn with_content(self, content: Option<EntryContent>) -> Self {
         Self { content, ..self }
     }
 }
 
-/// A view read in flight.
-pub(crate) type UpdateFuture<'a> = BoxFuture<'a, Result<ViewUpdate, MethodError>>;
+/// A read in flight.
+pub(crate) type UpdateFuture<'a> = BoxFuture<'a, Result<EntryUpdate, MethodError>>;
 
-/// The servers that views read from, or a fake in tests.
-pub(crate) trait ViewSource: Send + Sync + 'static {
+/// The servers that the cache reads from, or a fake in tests.
+pub(crate) trait CacheSource: Send + Sync + 'static {
     /// Reads one name.
-    fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a>;
+    fn read<'a>(&'a self, key: &'a CacheKey, options: &'a ReadOptions) -> UpdateFuture<'a>;
 
-    /// Subscribes to changes of what the source may read, which invalidate the views of names.
+    /// Subscribes to changes of what the source may read, which invalidate the entries of names.
     fn invalidations(&self) -> Option<watch::Receiver<()>> {
         None
     }
@@ -89,5 +89,5 @@ pub(crate) trait ViewSource: Send + Sync + 'static {
         index: Index,
         wait: Duration,
         timeout: Duration,
-    ) -> BoxFuture<'_, Option<ViewUpdate>>;
+    ) -> BoxFuture<'_, Option<EntryUpdate>>;
 }

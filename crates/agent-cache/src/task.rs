@@ -1,9 +1,9 @@
-//! The single task that creates, updates and evicts views. A view is a cached copy of one service,
-//! node, address owner or API response, which its own watcher task keeps up to date. The view of
+//! The single task that creates, updates and evicts entries. An entry is a cached copy of one service,
+//! node, address owner or API response, which its own watcher task keeps up to date. The entry of
 //! the `consul` service always exists, because its reads serve as the heartbeat that shows whether
 //! the servers are reachable.
 //!
-//! This file is long because every view event is handled here, one at a time.
+//! This file is long because every event of an entry is handled here, one at a time.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -25,30 +25,30 @@ use herald_store::Reader;
 use herald_store::partial::{AbsentNames, Presence};
 use herald_types::{Consistency, Index, SERVERS_SERVICE};
 
-use super::catalog::{UpdateError, ViewCatalog};
+use super::catalog::{PartialCatalog, UpdateError};
 use super::fetch_limiter::FetchLimiter;
 use super::shared::{
     FetchKey, HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport,
     Shared,
 };
-use super::watcher::ViewWatcher;
+use super::watcher::EntryWatcher;
 use super::{
-    Config, ContactCallback, Dependencies, ReadOptions, ViewContent, ViewError, ViewKey,
-    ViewUpdate, Views,
+    AgentCache, CacheError, CacheKey, Config, ContactCallback, Dependencies, EntryContent,
+    EntryUpdate, ReadOptions,
 };
 
-/// Maximum number of address views, which cache the node or service that has an IP address. They
+/// Maximum number of address entries, which cache the node or service that has an IP address. They
 /// are expensive: a server must scan its catalog to find an address, and no blocking query reports
 /// changes of an address.
 const MAX_ADDRESS_VIEWS: usize = 256;
-/// Time after which an unused view is removed.
+/// Time after which an unused entry is removed.
 const MAX_IDLE: Duration = Duration::from_secs(600);
-/// Time after which an unused address view is removed. It is polled until then.
+/// Time after which an unused address entry is removed. It is polled until then.
 const MAX_ADDRESS_IDLE: Duration = Duration::from_secs(30);
 /// Time after which an unused cached response is removed, as in Consul. A response that is polled
 /// is removed after `MAX_IDLE` instead.
 const MAX_RESPONSE_IDLE: Duration = Duration::from_secs(72 * 3_600);
-/// Interval between scans for unused views.
+/// Interval between scans for unused entries.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of names in the negative cache, which remembers names that do not exist.
@@ -56,7 +56,7 @@ const MAX_MISSING: usize = 4_096;
 /// How long a name stays in the negative cache.
 const MISSING_TTL: Duration = Duration::from_secs(1);
 
-/// Maximum number of initial fetches (the first reads of names that have no view) per second.
+/// Maximum number of initial fetches (the first reads of names that have no entry) per second.
 const FETCHES_PER_SECOND: u32 = 500;
 /// Maximum number of initial fetches in flight.
 const MAX_FETCHES: usize = 64;
@@ -67,16 +67,16 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Capacity of the queue of read reports.
 const MAX_QUEUED_REPORTS: usize = 64;
-/// When the view limit is reached, 1/64 of the views are evicted at once, so that the least
-/// recently used view need not be searched for on every insert.
+/// When the entry limit is reached, 1/64 of the entries are evicted at once, so that the least
+/// recently used entry need not be searched for on every insert.
 const EVICTION_DIVISOR: usize = 64;
 
-type Reply = oneshot::Sender<Result<Presence, ViewError>>;
+type Reply = oneshot::Sender<Result<Presence, CacheError>>;
 
 /// A request for one name.
 #[derive(Debug)]
-pub(super) struct ViewRequest {
-    pub(super) key: ViewKey,
+pub(super) struct EntryRequest {
+    pub(super) key: CacheKey,
     pub(super) kind: RequestKind,
     pub(super) reply: Reply,
 }
@@ -88,24 +88,24 @@ pub(super) enum RequestKind {
     Cached,
     /// Whether it exists, as confirmed by the leader.
     Fresh,
-    /// A view of it, whether or not it exists.
+    /// An entry of it, whether or not it exists.
     Watched,
 }
 
-/// The bookkeeping for one view.
+/// The bookkeeping for one entry.
 #[derive(Debug)]
-struct View {
-    /// Distinguishes this view from earlier views of the same key.
+struct Entry {
+    /// Distinguishes this entry from earlier entries of the same key.
     generation: u64,
     /// The Raft index of the latest accepted response.
     index: Index,
     /// The result of the latest response. It is `None` before the first response, which only the
-    /// view of `consul` has to wait for.
+    /// entry of `consul` has to wait for.
     presence: Option<Presence>,
     /// Number of consecutive responses with an index older than `index`.
     regressions: u8,
     last_used: Instant,
-    /// Stops the view's watcher when dropped.
+    /// Stops the entry's watcher when dropped.
     _watcher: DropGuard,
 }
 
@@ -120,8 +120,8 @@ struct Waiters {
 }
 
 metrics! {
-    /// The counters of the views.
-    struct ViewMetrics {
+    /// The counters of the cache.
+    struct CacheMetrics {
         fetches: Counter = "views_reads", "Requests to servers for DNS names that were not cached";
         rejected: Counter = "views_rejected",
             "Requests for uncached DNS names that the rate or concurrency limit rejected";
@@ -129,30 +129,30 @@ metrics! {
     }
 }
 
-/// The state of all views, owned by the view task.
-pub(super) struct ViewTask {
-    catalog: ViewCatalog,
+/// The state of all entries, owned by the cache task.
+pub(super) struct CacheTask {
+    catalog: PartialCatalog,
     reader: Reader,
     on_contact: ContactCallback,
     /// When a server last responded.
     last_response_at: Option<Instant>,
     /// Whether the server that responded last had lost contact with the leader.
     was_stale: bool,
-    views: HashMap<ViewKey, View>,
-    /// The number of views whose key is an address.
-    address_views: usize,
-    /// The number of views whose key is an API read.
-    response_views: usize,
+    entries: HashMap<CacheKey, Entry>,
+    /// The number of entries whose key is an address.
+    address_entries: usize,
+    /// The number of entries whose key is an API read.
+    response_entries: usize,
     last_generation: u64,
     /// The fetches in flight.
     fetches: HashMap<FetchKey, Waiters>,
     /// Names that servers recently reported as missing.
-    missing: NegativeCache<ViewKey>,
+    missing: NegativeCache<CacheKey>,
     /// The number of names in `missing`, for its gauge.
     missing_count: Arc<AtomicUsize>,
-    /// Names that retain their view even while they do not exist. Each has a view or a fetch in
+    /// Names that retain their entry even while they do not exist. Each has an entry or a fetch in
     /// flight.
-    watched: HashSet<ViewKey>,
+    watched: HashSet<CacheKey>,
     /// The names in `watched` that do not exist, published for DNS.
     absent: AbsentNames,
     responses: ForwardedResponses,
@@ -162,11 +162,11 @@ pub(super) struct ViewTask {
     response_limiter: FetchLimiter,
     shared: Shared,
     reports: mpsc::Receiver<ReadReport>,
-    metrics: ViewMetrics,
+    metrics: CacheMetrics,
     tasks: Tasks,
 }
 
-impl ViewTask {
+impl CacheTask {
     pub(super) fn new(
         config: Config,
         dependencies: Dependencies,
@@ -174,14 +174,14 @@ impl ViewTask {
         tasks: &Tasks,
     ) -> Self {
         let (report_sender, reports) = mpsc::channel(MAX_QUEUED_REPORTS);
-        let (view_count, missing_count) = (Arc::default(), Arc::default());
+        let (entry_count, missing_count) = (Arc::default(), Arc::default());
         #[expect(clippy::cast_precision_loss, reason = "metric values")]
         let gauge = |name: &str, help: &str, count: &Arc<AtomicUsize>| {
             let count = Arc::clone(count);
             metrics.register_gauge_fn(name, help, move || count.load(Ordering::Relaxed) as f64);
         };
         let help = "DNS names that this client agent caches and keeps up to date";
-        gauge("views", help, &view_count);
+        gauge("views", help, &entry_count);
         gauge(
             "views_missing",
             "DNS names that this client agent has cached as nonexistent",
@@ -193,18 +193,18 @@ impl ViewTask {
             permits: Arc::new(Semaphore::new(MAX_BLOCKING_QUERIES)),
             config,
             reports: report_sender,
-            view_count,
+            entry_count,
             wakeup: watch::Sender::new(()),
         };
         let mut task = Self {
-            catalog: ViewCatalog::new(dependencies.writer),
+            catalog: PartialCatalog::new(dependencies.writer),
             reader: dependencies.reader,
             on_contact: dependencies.on_contact,
             last_response_at: None,
             was_stale: false,
-            views: HashMap::new(),
-            address_views: 0,
-            response_views: 0,
+            entries: HashMap::new(),
+            address_entries: 0,
+            response_entries: 0,
             last_generation: 0,
             fetches: HashMap::new(),
             missing: NegativeCache::new(MAX_MISSING, MISSING_TTL),
@@ -216,28 +216,28 @@ impl ViewTask {
             response_limiter: FetchLimiter::new(FETCHES_PER_SECOND, MAX_FETCHES, now),
             shared,
             reports,
-            metrics: ViewMetrics::new(metrics),
+            metrics: CacheMetrics::new(metrics),
             tasks: tasks.clone(),
         };
-        // The view of `consul` exists from the start, because it carries the heartbeat.
+        // The entry of `consul` exists from the start, because it carries the heartbeat.
         if let Ok(servers) = SERVERS_SERVICE.parse() {
-            task.start_view(ViewKey::Service(servers), Index::ZERO, None);
+            task.start_entry(CacheKey::Service(servers), Index::ZERO, None);
         }
         task
     }
 
     /// Creates a handle that shares this task's state and sends it requests through `requests`.
-    pub(super) fn new_handle(&self, requests: mpsc::Sender<ViewRequest>) -> Views {
-        Views {
+    pub(super) fn new_handle(&self, requests: mpsc::Sender<EntryRequest>) -> AgentCache {
+        AgentCache {
             requests,
             wakeup: self.shared.wakeup.clone(),
-            count: Arc::clone(&self.shared.view_count),
+            count: Arc::clone(&self.shared.entry_count),
             absent: self.absent.clone(),
             responses: self.responses.clone(),
         }
     }
 
-    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<ViewRequest>) {
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<EntryRequest>) {
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         let mut invalidations = self.shared.source.invalidations();
         loop {
@@ -251,27 +251,27 @@ impl ViewTask {
                 _ = sweep.tick() => self.sweep(),
                 Some(()) = async { invalidations.as_mut()?.changed().await.ok() } => self.invalidate(),
             }
-            let (missing, views) = (self.missing.len(), self.views.len());
+            let (missing, entries) = (self.missing.len(), self.entries.len());
             self.missing_count.store(missing, Ordering::Relaxed);
-            self.shared.view_count.store(views, Ordering::Relaxed);
+            self.shared.entry_count.store(entries, Ordering::Relaxed);
         }
     }
 
-    fn handle_request(&mut self, request: ViewRequest) {
+    fn handle_request(&mut self, request: EntryRequest) {
         let (now, needs_fresh) = (clock::now(), request.kind == RequestKind::Fresh);
         if request.kind == RequestKind::Watched {
             self.watched.insert(request.key.clone());
             // An entry in the negative cache would answer the request below without ever starting a
-            // view.
+            // entry.
             self.missing.remove(&request.key);
         }
-        let view = self.views.get_mut(&request.key);
-        let cached = view.and_then(|view| Some((view.presence?, view)));
-        // A name that already has a view does not count against the fetch rate.
+        let entry = self.entries.get_mut(&request.key);
+        let cached = entry.and_then(|entry| Some((entry.presence?, entry)));
+        // A name that already has an entry does not count against the fetch rate.
         let is_uncached = cached.is_none();
         if !needs_fresh {
-            if let Some((presence, view)) = cached {
-                view.last_used = now;
+            if let Some((presence, entry)) = cached {
+                entry.last_used = now;
                 return send_reply(request.reply, Ok(presence));
             }
             if self.missing.contains(&request.key, now) {
@@ -289,38 +289,39 @@ impl ViewTask {
             }
             return;
         }
-        let view_key = &fetch_key.0;
-        if self.has_capacity_for(view_key) && self.limiter(view_key).try_acquire(now, is_uncached) {
+        let cache_key = &fetch_key.0;
+        if self.has_capacity_for(cache_key) && self.limiter(cache_key).try_acquire(now, is_uncached)
+        {
             self.start_fetch(fetch_key, vec![request.reply]);
         } else {
             self.metrics.rejected.inc();
-            // Without a view or a fetch, nothing would ever remove the name from `watched`.
-            self.unwatch_without_view(view_key);
-            send_reply(request.reply, Err(ViewError::Busy));
+            // Without an entry or a fetch, nothing would ever remove the name from `watched`.
+            self.unwatch_without_entry(cache_key);
+            send_reply(request.reply, Err(CacheError::Busy));
         }
     }
 
     /// Returns the limiter that admits fetches of this key.
-    fn limiter(&mut self, view_key: &ViewKey) -> &mut FetchLimiter {
-        if view_key.is_read() { &mut self.response_limiter } else { &mut self.name_limiter }
+    fn limiter(&mut self, cache_key: &CacheKey) -> &mut FetchLimiter {
+        if cache_key.is_read() { &mut self.response_limiter } else { &mut self.name_limiter }
     }
 
-    /// Removes the name from `watched`, unless it has a view.
-    fn unwatch_without_view(&mut self, view_key: &ViewKey) {
-        if !self.views.contains_key(view_key) {
-            self.watched.remove(view_key);
+    /// Removes the name from `watched`, unless it has an entry.
+    fn unwatch_without_entry(&mut self, cache_key: &CacheKey) {
+        if !self.entries.contains_key(cache_key) {
+            self.watched.remove(cache_key);
         }
     }
 
     /// Returns whether the limit on concurrent address fetches allows a fetch of this key.
-    fn has_capacity_for(&self, view_key: &ViewKey) -> bool {
-        let is_address = |it: &ViewKey| matches!(it, ViewKey::Address(_));
+    fn has_capacity_for(&self, cache_key: &CacheKey) -> bool {
+        let is_address = |it: &CacheKey| matches!(it, CacheKey::Address(_));
         let in_flight = self.fetches.keys().filter(|(it, _)| is_address(it));
-        !is_address(view_key) || in_flight.count() < MAX_ADDRESS_FETCHES
+        !is_address(cache_key) || in_flight.count() < MAX_ADDRESS_FETCHES
     }
 
     /// Starts a fetch that the limiter has admitted.
-    fn start_fetch(&mut self, (view_key, needs_fresh): FetchKey, waiters: Vec<Reply>) {
+    fn start_fetch(&mut self, (cache_key, needs_fresh): FetchKey, waiters: Vec<Reply>) {
         self.metrics.fetches.inc();
         let options = ReadOptions {
             consistency: if needs_fresh { Consistency::Default } else { Consistency::Stale },
@@ -329,13 +330,13 @@ impl ViewTask {
             timeout: FETCH_TIMEOUT,
             is_watch: false,
         };
-        let entry = self.fetches.entry((view_key.clone(), needs_fresh)).or_default();
+        let entry = self.fetches.entry((cache_key.clone(), needs_fresh)).or_default();
         entry.current = waiters;
         let (source, reports) = (Arc::clone(&self.shared.source), self.shared.reports.clone());
-        // Read in a separate task, so that a slow server does not stall the other views.
+        // Read in a separate task, so that a slow server does not stall the other entries.
         self.tasks.spawn(async move {
-            let outcome = source.read(&view_key, &options).await;
-            let report = ReadReport::Fetched((view_key, needs_fresh), outcome);
+            let outcome = source.read(&cache_key, &options).await;
+            let report = ReadReport::Fetched((cache_key, needs_fresh), outcome);
             // The send fails only when the agent is stopping.
             drop(reports.send(report).await);
         });
@@ -345,18 +346,18 @@ impl ViewTask {
         match report {
             ReadReport::Fetched(key, outcome) => self.finish_fetch(key, outcome),
             ReadReport::Contact(last_contact) => self.record_contact(last_contact),
-            ReadReport::Watched { key: view_key, generation, last_contact, update } => {
-                // Ignore a late report from the watcher of a view that has since been removed.
-                let view = self.views.get(&view_key);
-                if view.is_none_or(|view| view.generation != generation) {
+            ReadReport::Watched { key: cache_key, generation, last_contact, update } => {
+                // Ignore a late report from the watcher of an entry that has since been removed.
+                let entry = self.entries.get(&cache_key);
+                if entry.is_none_or(|entry| entry.generation != generation) {
                     return;
                 }
                 if let Some(update) = update
-                    && let Err(error) = self.apply_update(&view_key, update)
+                    && let Err(error) = self.apply_update(&cache_key, update)
                 {
-                    tracing::error!("{view_key} could not be updated: {error}");
-                    // The view is now out of date and must not be served.
-                    self.evict(&view_key);
+                    tracing::error!("{cache_key} could not be updated: {error}");
+                    // The entry is now out of date and must not be served.
+                    self.evict(&cache_key);
                     return;
                 }
                 self.record_contact(last_contact);
@@ -368,44 +369,44 @@ impl ViewTask {
     /// apply. Names are fetched again at their next use.
     fn invalidate(&mut self) {
         self.missing = NegativeCache::new(MAX_MISSING, MISSING_TTL);
-        let names = self.views.keys().filter(|key| !key.is_read());
-        for view_key in names.cloned().collect::<Vec<_>>() {
-            if let Err(error) = self.remove(&view_key) {
-                tracing::error!("{view_key} could not be evicted: {error}");
+        let names = self.entries.keys().filter(|key| !key.is_read());
+        for cache_key in names.cloned().collect::<Vec<_>>() {
+            if let Err(error) = self.remove(&cache_key) {
+                tracing::error!("{cache_key} could not be evicted: {error}");
             }
-            if is_pinned(&view_key) {
-                self.start_view(view_key, Index::ZERO, None);
+            if is_pinned(&cache_key) {
+                self.start_entry(cache_key, Index::ZERO, None);
             }
         }
     }
 
-    /// Removes a view, unless it is the view of `consul`. The next query fetches the name again.
-    fn evict(&mut self, view_key: &ViewKey) {
-        if !is_pinned(view_key)
-            && let Err(error) = self.remove(view_key)
+    /// Removes an entry, unless it is the entry of `consul`. The next query fetches the name again.
+    fn evict(&mut self, cache_key: &CacheKey) {
+        if !is_pinned(cache_key)
+            && let Err(error) = self.remove(cache_key)
         {
-            tracing::error!("{view_key} could not be evicted: {error}");
+            tracing::error!("{cache_key} could not be evicted: {error}");
         }
     }
 
     /// Applies the result of a finished fetch and replies to its callers.
-    fn finish_fetch(&mut self, key: FetchKey, outcome: Result<ViewUpdate, MethodError>) {
+    fn finish_fetch(&mut self, key: FetchKey, outcome: Result<EntryUpdate, MethodError>) {
         self.limiter(&key.0).release();
         let Some(waiters) = self.fetches.remove(&key) else {
             return;
         };
-        let outcome = outcome.map_err(ViewError::from).and_then(|update| {
+        let outcome = outcome.map_err(CacheError::from).and_then(|update| {
             let last_contact = update.last_contact;
             let presence = self.apply_update(&key.0, update);
             let presence =
-                presence.map_err(|error| ViewError::InvalidResponse(error.to_string()))?;
+                presence.map_err(|error| CacheError::InvalidResponse(error.to_string()))?;
             // Record the contact only after applying, or old data would briefly count as current.
             self.record_contact(last_contact);
             Ok(presence)
         });
         if let Err(error) = &outcome {
             self.metrics.failed.inc();
-            self.unwatch_without_view(&key.0);
+            self.unwatch_without_entry(&key.0);
             tracing::debug!("failed to fetch {}: {error}", key.0);
         }
         for reply in waiters.current {
@@ -435,105 +436,105 @@ impl ViewTask {
     /// Applies a server's update. It is visible to DNS when this returns.
     fn apply_update(
         &mut self,
-        view_key: &ViewKey,
-        update: ViewUpdate,
+        cache_key: &CacheKey,
+        update: EntryUpdate,
     ) -> Result<Presence, UpdateError> {
         let now = clock::now();
         let index = update.index;
-        if let Some(view) = self.views.get_mut(view_key)
-            && let Some(presence) = view.presence
-            && index < view.index
+        if let Some(entry) = self.entries.get_mut(cache_key)
+            && let Some(presence) = entry.presence
+            && index < entry.index
         {
             // An older Raft index usually comes from a lagging server. Accept it only if servers
             // that have a leader report an older index several times in a row.
-            if !(update.has_leader && view.regressions >= MAX_REGRESSIONS) {
+            if !(update.has_leader && entry.regressions >= MAX_REGRESSIONS) {
                 // A server without a leader may repeat old data forever, so its responses do not
                 // count.
-                view.regressions += u8::from(update.has_leader);
+                entry.regressions += u8::from(update.has_leader);
                 return Ok(presence);
             }
             // The servers' state was reset, so the recorded indexes are no longer comparable.
             self.catalog.reset_indexes();
         }
         let Some(content) = update.content else {
-            self.missing.put(view_key.clone(), now);
-            // A watched name gets a view anyway, so that its appearance is noticed.
-            if self.watched.contains(view_key) && !self.views.contains_key(view_key) {
-                self.enforce_count_limit(view_key, now)?;
-                self.start_view(view_key.clone(), index, None);
+            self.missing.put(cache_key.clone(), now);
+            // A watched name gets an entry anyway, so that its appearance is noticed.
+            if self.watched.contains(cache_key) && !self.entries.contains_key(cache_key) {
+                self.enforce_count_limit(cache_key, now)?;
+                self.start_entry(cache_key.clone(), index, None);
             }
-            self.mark_missing(view_key, index)?;
+            self.mark_missing(cache_key, index)?;
             return Ok(Presence::Missing);
         };
-        self.missing.remove(view_key);
-        if !self.views.contains_key(view_key) {
-            self.enforce_count_limit(view_key, now)?;
+        self.missing.remove(cache_key);
+        if !self.entries.contains_key(cache_key) {
+            self.enforce_count_limit(cache_key, now)?;
         }
-        match (view_key, content) {
-            (ViewKey::Service(name), ViewContent::Service(fetched)) => {
+        match (cache_key, content) {
+            (CacheKey::Service(name), EntryContent::Service(fetched)) => {
                 self.catalog.put_service(name, &fetched, index)?;
             }
-            (_, ViewContent::Node(node)) => self.catalog.put_node(&node, index)?,
-            (ViewKey::Address(ip), ViewContent::Owner(owner)) => {
+            (_, EntryContent::Node(node)) => self.catalog.put_node(&node, index)?,
+            (CacheKey::Address(ip), EntryContent::Owner(owner)) => {
                 self.catalog.writer.set_owner(*ip, Some(owner));
             }
-            (ViewKey::Read(read), ViewContent::Response(body)) => {
+            (CacheKey::Read(read), EntryContent::Response(body)) => {
                 let current_at = now.checked_sub(update.last_contact).unwrap_or(now);
                 let response = CachedResponse { body, index, current_at };
                 self.responses.put(read, response);
             }
             // The source never pairs a key with another kind of content.
-            (_, ViewContent::Service(_) | ViewContent::Owner(_) | ViewContent::Response(_)) => {}
+            (_, EntryContent::Service(_) | EntryContent::Owner(_) | EntryContent::Response(_)) => {}
         }
-        match self.views.get_mut(view_key) {
-            Some(view) => {
-                view.index = index;
-                (view.presence, view.regressions) = (Some(Presence::Present), 0);
+        match self.entries.get_mut(cache_key) {
+            Some(entry) => {
+                entry.index = index;
+                (entry.presence, entry.regressions) = (Some(Presence::Present), 0);
             }
-            None => self.start_view(view_key.clone(), index, Some(Presence::Present)),
+            None => self.start_entry(cache_key.clone(), index, Some(Presence::Present)),
         }
-        self.set_absent(view_key, false);
+        self.set_absent(cache_key, false);
         // The size is known only once the data is stored.
-        self.enforce_memory_limit(view_key, now)?;
+        self.enforce_memory_limit(cache_key, now)?;
         Ok(Presence::Present)
     }
 
     /// Records that a name does not exist, and removes its cached data.
-    fn mark_missing(&mut self, view_key: &ViewKey, index: Index) -> Result<(), UpdateError> {
-        let is_watched = self.watched.contains(view_key);
-        match self.views.get_mut(view_key) {
-            // Retain the view and its watcher, and drop only the data.
-            Some(view) if is_watched || is_pinned(view_key) => {
-                view.index = index;
-                (view.presence, view.regressions) = (Some(Presence::Missing), 0);
-                self.set_absent(view_key, is_watched);
-                self.release_data(view_key)
+    fn mark_missing(&mut self, cache_key: &CacheKey, index: Index) -> Result<(), UpdateError> {
+        let is_watched = self.watched.contains(cache_key);
+        match self.entries.get_mut(cache_key) {
+            // Retain the entry and its watcher, and drop only the data.
+            Some(entry) if is_watched || is_pinned(cache_key) => {
+                entry.index = index;
+                (entry.presence, entry.regressions) = (Some(Presence::Missing), 0);
+                self.set_absent(cache_key, is_watched);
+                self.release_data(cache_key)
             }
-            Some(_) => self.remove(view_key),
+            Some(_) => self.remove(cache_key),
             None => Ok(()),
         }
     }
 
     /// Publishes to DNS whether a watched name is missing.
-    fn set_absent(&self, view_key: &ViewKey, is_absent: bool) {
-        if let Some(name) = view_key.catalog_key() {
+    fn set_absent(&self, cache_key: &CacheKey, is_absent: bool) {
+        if let Some(name) = cache_key.catalog_key() {
             self.absent.set(&name, is_absent);
         }
     }
 
-    /// Creates a view and spawns its watcher.
-    fn start_view(&mut self, view_key: ViewKey, index: Index, presence: Option<Presence>) {
-        // The generation identifies this view, so that late reports from an earlier view of the
+    /// Creates an entry and spawns its watcher.
+    fn start_entry(&mut self, cache_key: CacheKey, index: Index, presence: Option<Presence>) {
+        // The generation identifies this entry, so that late reports from an earlier entry of the
         // same name can be ignored.
         self.last_generation += 1;
         let stop = CancellationToken::new();
-        let watcher = ViewWatcher {
+        let watcher = EntryWatcher {
             shared: self.shared.clone(),
-            key: view_key.clone(),
+            key: cache_key.clone(),
             generation: self.last_generation,
             index,
             regressions: 0,
-            is_heartbeat: is_pinned(&view_key),
+            is_heartbeat: is_pinned(&cache_key),
         };
         let stop_signal = stop.clone();
         self.tasks.spawn(async move {
@@ -542,9 +543,9 @@ impl ViewTask {
                 () = watcher.run() => {}
             }
         });
-        self.address_views += usize::from(matches!(view_key, ViewKey::Address(_)));
-        self.response_views += usize::from(view_key.is_read());
-        let view = View {
+        self.address_entries += usize::from(matches!(cache_key, CacheKey::Address(_)));
+        self.response_entries += usize::from(cache_key.is_read());
+        let entry = Entry {
             generation: self.last_generation,
             index,
             presence,
@@ -552,67 +553,71 @@ impl ViewTask {
             last_used: clock::now(),
             _watcher: stop.drop_guard(),
         };
-        self.views.insert(view_key, view);
+        self.entries.insert(cache_key, entry);
     }
 
-    /// Stops a view and releases its data.
-    fn remove(&mut self, view_key: &ViewKey) -> Result<(), UpdateError> {
-        self.watched.remove(view_key);
-        self.set_absent(view_key, false);
-        if self.views.remove(view_key).is_some() {
-            self.address_views -= usize::from(matches!(view_key, ViewKey::Address(_)));
-            self.response_views -= usize::from(view_key.is_read());
+    /// Stops an entry and releases its data.
+    fn remove(&mut self, cache_key: &CacheKey) -> Result<(), UpdateError> {
+        self.watched.remove(cache_key);
+        self.set_absent(cache_key, false);
+        if self.entries.remove(cache_key).is_some() {
+            self.address_entries -= usize::from(matches!(cache_key, CacheKey::Address(_)));
+            self.response_entries -= usize::from(cache_key.is_read());
         }
-        self.release_data(view_key)
+        self.release_data(cache_key)
     }
 
-    fn release_data(&mut self, view_key: &ViewKey) -> Result<(), UpdateError> {
-        match view_key {
-            ViewKey::Service(name) => self.catalog.drop_service(name)?,
-            ViewKey::Node(name) => self.catalog.drop_node(name)?,
-            ViewKey::Address(ip) => self.catalog.writer.set_owner(*ip, None),
-            ViewKey::Read(read) => self.responses.remove(read),
+    fn release_data(&mut self, cache_key: &CacheKey) -> Result<(), UpdateError> {
+        match cache_key {
+            CacheKey::Service(name) => self.catalog.drop_service(name)?,
+            CacheKey::Node(name) => self.catalog.drop_node(name)?,
+            CacheKey::Address(ip) => self.catalog.writer.set_owner(*ip, None),
+            CacheKey::Read(read) => self.responses.remove(read),
         }
         Ok(())
     }
 
-    /// Evicts the least recently used views if the count is at its limit.
-    fn enforce_count_limit(&mut self, view_key: &ViewKey, now: Instant) -> Result<(), UpdateError> {
+    /// Evicts the least recently used entries if the count is at its limit.
+    fn enforce_count_limit(
+        &mut self,
+        cache_key: &CacheKey,
+        now: Instant,
+    ) -> Result<(), UpdateError> {
         // Cached responses are counted in `enforce_memory_limit`.
-        if view_key.is_read() {
+        if cache_key.is_read() {
             return Ok(());
         }
-        let is_address = matches!(view_key, ViewKey::Address(_));
+        let is_address = matches!(cache_key, CacheKey::Address(_));
         let (count, max) = if is_address {
-            (self.address_views, MAX_ADDRESS_VIEWS)
+            (self.address_entries, MAX_ADDRESS_VIEWS)
         } else {
-            let names = self.views.len() - self.response_views;
-            (names, self.shared.config.max_views)
+            let names = self.entries.len() - self.response_entries;
+            (names, self.shared.config.max_entries)
         };
         if count < max {
             return Ok(());
         }
         let oldest = self.oldest_first(now).filter(|key| !key.is_read());
-        // Only evicting an address view frees capacity under the address limit.
-        let oldest = oldest.filter(|it| !is_address || matches!(it, ViewKey::Address(_)));
+        // Only evicting an address entry frees capacity under the address limit.
+        let oldest = oldest.filter(|it| !is_address || matches!(it, CacheKey::Address(_)));
         let evict_count = (count - max + 1).max(max / EVICTION_DIVISOR);
-        oldest.take(evict_count).try_for_each(|view_key| self.remove(&view_key))
+        oldest.take(evict_count).try_for_each(|cache_key| self.remove(&cache_key))
     }
 
-    /// Evicts the least recently used views, except `newest`, until the views fit within their
+    /// Evicts the least recently used entries, except `newest`, until the entries fit within their
     /// memory limit.
-    fn enforce_memory_limit(&mut self, newest: &ViewKey, now: Instant) -> Result<(), UpdateError> {
+    fn enforce_memory_limit(&mut self, newest: &CacheKey, now: Instant) -> Result<(), UpdateError> {
         // Cached responses have their own limits, so that they never evict a DNS name.
         let is_full = |task: &Self| match newest {
-            ViewKey::Read(_) => task.responses.is_full(),
+            CacheKey::Read(_) => task.responses.is_full(),
             _ => task.reader.catalog().bytes() > task.shared.config.max_bytes,
         };
         if !is_full(self) {
             return Ok(());
         }
-        for view_key in self.oldest_first(now).filter(|it| it != newest) {
-            if view_key.is_read() == newest.is_read() {
-                self.remove(&view_key)?;
+        for cache_key in self.oldest_first(now).filter(|it| it != newest) {
+            if cache_key.is_read() == newest.is_read() {
+                self.remove(&cache_key)?;
                 if !is_full(self) {
                     break;
                 }
@@ -621,16 +626,16 @@ impl ViewTask {
         Ok(())
     }
 
-    /// Returns the evictable views, least recently used first.
-    fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = ViewKey> + use<> {
+    /// Returns the evictable entries, least recently used first.
+    fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = CacheKey> + use<> {
         self.refresh_last_used(now);
-        let views = self.views.iter().filter(|(it, _)| !is_pinned(it));
-        let mut oldest: Vec<_> = views.map(|(it, view)| (view.last_used, it.clone())).collect();
+        let entries = self.entries.iter().filter(|(it, _)| !is_pinned(it));
+        let mut oldest: Vec<_> = entries.map(|(it, entry)| (entry.last_used, it.clone())).collect();
         oldest.sort_by_key(|(used, _)| *used);
-        oldest.into_iter().map(|(_, view_key)| view_key)
+        oldest.into_iter().map(|(_, cache_key)| cache_key)
     }
 
-    /// Removes unused views, but only while servers are reachable to fetch them again.
+    /// Removes unused entries, but only while servers are reachable to fetch them again.
     fn sweep(&mut self) {
         let now = clock::now();
         self.missing.sweep(now);
@@ -640,52 +645,52 @@ impl ViewTask {
         if self.last_response_at.is_none_or(|time| now - time > max_silence) {
             return;
         }
-        let views = self.views.iter().filter(|(view_key, view)| {
-            let max_idle = match view_key {
-                ViewKey::Address(_) => MAX_ADDRESS_IDLE,
-                ViewKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
+        let entries = self.entries.iter().filter(|(cache_key, entry)| {
+            let max_idle = match cache_key {
+                CacheKey::Address(_) => MAX_ADDRESS_IDLE,
+                CacheKey::Read(read) if !read.is_polled => MAX_RESPONSE_IDLE,
                 _ => MAX_IDLE,
             };
-            !is_pinned(view_key) && now - view.last_used > max_idle
+            !is_pinned(cache_key) && now - entry.last_used > max_idle
         });
-        let unused: Vec<_> = views.map(|(view_key, _)| view_key.clone()).collect();
-        for view_key in unused {
-            self.evict(&view_key);
+        let unused: Vec<_> = entries.map(|(cache_key, _)| cache_key.clone()).collect();
+        for cache_key in unused {
+            self.evict(&cache_key);
         }
     }
 
-    /// Updates `last_used` of the views that DNS has read since the last call.
+    /// Updates `last_used` of the entries that DNS has read since the last call.
     fn refresh_last_used(&mut self, now: Instant) {
         let dns = self.reader.dns();
-        for (view_key, view) in &mut self.views {
-            let was_used = match view_key {
-                ViewKey::Service(name) => {
+        for (cache_key, entry) in &mut self.entries {
+            let was_used = match cache_key {
+                CacheKey::Service(name) => {
                     // On each use, DNS sets a flag in the slot that holds the name's data;
                     // `take_used` reads and clears the flag.
                     let slot = dns.service(&name.folded());
                     slot.is_some_and(|slot| slot.take_used())
                 }
-                ViewKey::Node(name) => {
+                CacheKey::Node(name) => {
                     let slot = dns.node(&name.folded());
                     slot.is_some_and(|slot| slot.take_used())
                 }
-                ViewKey::Address(ip) => dns.take_owner_used(*ip),
+                CacheKey::Address(ip) => dns.take_owner_used(*ip),
                 // Every use of a cached response arrives as a request, which updates `last_used`.
-                ViewKey::Read(_) => false,
+                CacheKey::Read(_) => false,
             };
             if was_used {
-                view.last_used = now;
+                entry.last_used = now;
             }
         }
     }
 }
 
-/// Returns whether this is the view of `consul`, which is never removed.
-fn is_pinned(view_key: &ViewKey) -> bool {
-    matches!(view_key, ViewKey::Service(name) if name.as_str() == SERVERS_SERVICE)
+/// Returns whether this is the entry of `consul`, which is never removed.
+fn is_pinned(cache_key: &CacheKey) -> bool {
+    matches!(cache_key, CacheKey::Service(name) if name.as_str() == SERVERS_SERVICE)
 }
 
-fn send_reply(reply: Reply, outcome: Result<Presence, ViewError>) {
+fn send_reply(reply: Reply, outcome: Result<Presence, CacheError>) {
     // The caller may have given up.
     drop(reply.send(outcome));
 }

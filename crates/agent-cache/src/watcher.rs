@@ -1,4 +1,4 @@
-//! Keeps one view (a cached copy of a service, node, address owner or API response) up to date with
+//! Keeps one entry (a cached copy of a service, node, address owner or API response) up to date with
 //! a loop of blocking queries.
 
 use std::sync::atomic::Ordering;
@@ -13,34 +13,34 @@ use herald_types::{Consistency, Index};
 use super::shared::{
     HEARTBEAT_INTERVAL, MAX_BLOCKING_QUERIES, MAX_REGRESSIONS, READ_TIMEOUT, ReadReport, Shared,
 };
-use super::{Config, ReadOptions, ViewKey, heartbeat};
+use super::{CacheKey, Config, ReadOptions, heartbeat};
 
-/// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` views.
+/// How long each query waits for a change, while there are at most `MAX_BLOCKING_QUERIES` entries.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// If there are more than `MAX_BLOCKING_QUERIES` views, they take turns, and each gets one query
+/// If there are more than `MAX_BLOCKING_QUERIES` entries, they take turns, and each gets one query
 /// within this time.
 const ROUND_TIME: Duration = Duration::from_secs(20);
 /// Minimum delay before the next read after a regression: a response whose Raft index is lower than
 /// that of the cached data.
 const REGRESSION_DELAY: Duration = Duration::from_secs(3);
-/// How often a polled view, such as that of an address, is read again.
+/// How often a polled entry, such as that of an address, is read again.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Initial backoff after a failure. It doubles with each further failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
-/// Maximum delay between a wake-up and the next read, so that the views do not all read at once. A
+/// Maximum delay between a wake-up and the next read, so that the entries do not all read at once. A
 /// wake-up is a signal to all watchers that the server to use may have changed.
 const WAKEUP_JITTER: Duration = Duration::from_millis(500);
 
 /// Returns how long each blocking query waits. Each query holds one of `MAX_BLOCKING_QUERIES`
-/// permits. If there are more `views` than permits, the wait is shortened, so that every view gets
+/// permits. If there are more `entries` than permits, the wait is shortened, so that every entry gets
 /// a turn.
-fn wait_time(views: usize) -> Duration {
-    if views <= MAX_BLOCKING_QUERIES {
+fn wait_time(entries: usize) -> Duration {
+    if entries <= MAX_BLOCKING_QUERIES {
         return MAX_WAIT;
     }
     let permits = u32::try_from(MAX_BLOCKING_QUERIES).unwrap_or(u32::MAX);
-    let views = u32::try_from(views).unwrap_or(u32::MAX);
-    MAX_WAIT.min(ROUND_TIME * permits / views.max(1))
+    let entries = u32::try_from(entries).unwrap_or(u32::MAX);
+    MAX_WAIT.min(ROUND_TIME * permits / entries.max(1))
 }
 
 /// Returns the exponential backoff after consecutive `failures`, with jitter.
@@ -50,41 +50,41 @@ fn backoff(config: &Config, failures: u32, is_heartbeat: bool) -> Duration {
     jittered(MIN_BACKOFF.saturating_mul(factor).min(max))
 }
 
-/// The task that keeps one view up to date.
+/// The task that keeps one entry up to date.
 #[derive(Debug)]
-pub(super) struct ViewWatcher {
+pub(super) struct EntryWatcher {
     pub(super) shared: Shared,
-    pub(super) key: ViewKey,
-    /// Distinguishes the successive views of one name.
+    pub(super) key: CacheKey,
+    /// Distinguishes the successive entries of one name.
     pub(super) generation: u64,
     /// The Raft index of the latest known data.
     pub(super) index: Index,
     /// Number of consecutive responses with an older index.
     pub(super) regressions: u8,
-    /// Whether this is the view of the `consul` service, whose reads serve as the heartbeat that
+    /// Whether this is the entry of the `consul` service, whose reads serve as the heartbeat that
     /// shows whether servers are reachable.
     pub(super) is_heartbeat: bool,
 }
 
 /// The result of one read.
 enum Outcome {
-    /// The read succeeded, and its result was sent to the view task.
+    /// The read succeeded, and its result was sent to the cache task.
     Reported,
     Failed,
     /// The read was cancelled and is to be sent again.
     Interrupted,
-    /// The view task has stopped.
+    /// The cache task has stopped.
     Stopped,
 }
 
-impl ViewWatcher {
-    /// Runs until the future is dropped or the view task stops.
+impl EntryWatcher {
+    /// Runs until the future is dropped or the cache task stops.
     pub(super) async fn run(mut self) {
         let mut wakeup = self.shared.wakeup.subscribe();
         let mut failures = 0_u32;
         let is_polled = self.key.is_polled();
         loop {
-            // Sleep before the first poll too, because the initial fetch has just read the view.
+            // Sleep before the first poll too, because the initial fetch has just read the entry.
             // After a failure, the backoff replaces this delay.
             if is_polled && failures == 0 {
                 tokio::time::sleep(jittered(POLL_INTERVAL)).await;
@@ -121,9 +121,9 @@ impl ViewWatcher {
         }
     }
 
-    /// Performs one read and reports the result to the view task.
+    /// Performs one read and reports the result to the cache task.
     async fn read(&mut self, is_polled: bool, wakeup: &mut watch::Receiver<()>) -> Outcome {
-        // The heartbeat needs no permit, so that other views cannot starve it. Cached responses
+        // The heartbeat needs no permit, so that other entries cannot starve it. Cached responses
         // take none, so that they cannot make DNS names wait; their number has its own limit.
         let _permit = if self.is_heartbeat || self.key.is_read() {
             None
@@ -133,12 +133,12 @@ impl ViewWatcher {
         let options = ReadOptions {
             consistency: Consistency::Stale,
             // If the last response had an older index, the server's indexes may have been reset. Do
-            // not block then, because they may never reach this view's index.
+            // not block then, because they may never reach this entry's index.
             index: if self.regressions > 0 { Index::ZERO } else { self.index },
             wait: if self.is_heartbeat {
                 HEARTBEAT_INTERVAL
             } else {
-                wait_time(self.shared.view_count.load(Ordering::Relaxed))
+                wait_time(self.shared.entry_count.load(Ordering::Relaxed))
             },
             timeout: READ_TIMEOUT,
             is_watch: true,
@@ -160,13 +160,13 @@ impl ViewWatcher {
                 return Outcome::Failed;
             }
         };
-        // After a response with an older index, the view task may have accepted the older data. It
+        // After a response with an older index, the cache task may have accepted the older data. It
         // must then see this update, even if the index seems unchanged.
         // A response can also change with its token's permissions, which does not move its index.
         let may_differ = is_polled || self.key.is_read();
         let has_changed = may_differ || update.index != self.index || self.regressions > 0;
-        // The view task decides in the same way whether to accept an older index (see
-        // `ViewTask::apply_update`), so that both tasks agree on the view's index.
+        // The cache task decides in the same way whether to accept an older index (see
+        // `CacheTask::apply_update`), so that both tasks agree on the entry's index.
         if update.index < self.index && !(update.has_leader && self.regressions >= MAX_REGRESSIONS)
         {
             self.regressions += u8::from(update.has_leader);
@@ -191,7 +191,7 @@ impl ViewWatcher {
         tokio::select! {
             () = delay => {}
             Ok(()) = wakeup.changed() => {
-                // The heartbeat view retries immediately, because it wakes all the others.
+                // The heartbeat entry retries immediately, because it wakes all the others.
                 if !self.is_heartbeat {
                     tokio::time::sleep(jittered(WAKEUP_JITTER)).await;
                 }
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_shrinks_when_views_exceed_permits() {
+    fn wait_shrinks_when_entries_exceed_permits() {
         assert_eq!(wait_time(1), MAX_WAIT);
         assert_eq!(wait_time(1_000), MAX_WAIT);
         assert_eq!(wait_time(2_000), Duration::from_secs(10));

@@ -1,4 +1,4 @@
-//! The responses cached for `?cached` reads, as the servers sent them. Each response is a view: a
+//! The responses cached for `?cached` reads, as the servers sent them. Each response is an entry: a
 //! cached copy that the agent keeps up to date, usually with a blocking query.
 
 use std::collections::HashMap;
@@ -49,7 +49,7 @@ pub struct CachedResponse {
 }
 
 /// The cached responses of one datacenter. Clones share them, but only the task that manages the
-/// views changes them.
+/// entries changes them.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardedResponses(Arc<Mutex<Inner>>);
 
@@ -62,7 +62,7 @@ struct Inner {
 
 impl ForwardedResponses {
     /// Subscribes to the cached response of `read`, and to its later versions. Returns `None` if
-    /// the read has no view.
+    /// the read has no entry.
     pub fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<CachedResponse>> {
         let inner = self.0.lock();
         inner.by_read.get(read).map(watch::Sender::subscribe)

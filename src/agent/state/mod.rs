@@ -100,7 +100,7 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
-    // A client agent has no storage. It starts DNS only now, because DNS answers from views (local
+    // A client agent has no storage. It starts DNS only now, because DNS answers from its cache (local
     // copies of catalog data) that are fetched from the servers in the pool.
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
@@ -170,18 +170,18 @@ async fn open_client(
 ) -> Result<StateHandles, StartError> {
     let freshness = Arc::new(dns::Freshness::new());
     let tasks = &layers.middle;
-    let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
+    let (api, reader, cache) = client::open_api(config, membership, &freshness, metrics, tasks);
     let failovers = Failovers::start(&api, tasks);
     let policies = dns::upstream::Failovers::Replica(failovers.policies());
     let cluster: Arc<dyn Cluster> = Arc::new(ApiCluster::new(api.clone(), Some(failovers)));
-    let upstream = views.clone().map_or(dns::Upstream::Absent, |views| {
+    let upstream = cache.clone().map_or(dns::Upstream::Absent, |cache| {
         let limiter = dns::PreparedQueryLimiter::default();
-        dns::Upstream::Servers(Arc::new(CachedNames(views)), Arc::clone(&cluster), limiter)
+        dns::Upstream::Servers(Arc::new(CachedNames(cache)), Arc::clone(&cluster), limiter)
     });
     let catalog = (reader.clone(), Arc::clone(&freshness));
     let datacenters = dns::Datacenters::default();
     datacenters.attach(cluster, reader.clone(), policies, metrics, tasks);
-    let cached_reads = CachedReads { local: views, datacenters: datacenters.clone() };
+    let cached_reads = CachedReads { local: cache, datacenters: datacenters.clone() };
     let api = api.with_read_cache(Arc::new(cached_reads));
     let upstream = (upstream, datacenters);
     let dns = dns_setup::start(config, catalog, upstream, metrics, &layers.front).await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use herald_agent_cache::{Failovers, ViewError, ViewKey, Views};
+use herald_agent_cache::{AgentCache, CacheError, CacheKey, Failovers};
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::catalog::ListDatacenters;
 use herald_api::methods::query::ExecuteRequest;
@@ -111,8 +111,8 @@ impl Cluster for ApiCluster {
         tasks: &Tasks,
     ) -> Result<Arc<dyn NameCache>, UpstreamError> {
         let RemoteCatalog { writer, reader, on_contact } = catalog;
-        match Views::start_remote(&self.api, datacenter, writer, reader, on_contact, tasks) {
-            Ok(views) => Ok(Arc::new(CachedNames(views))),
+        match AgentCache::start_remote(&self.api, datacenter, writer, reader, on_contact, tasks) {
+            Ok(cache) => Ok(Arc::new(CachedNames(cache))),
             Err(error) => Err(call_error(&error)),
         }
     }
@@ -120,11 +120,11 @@ impl Cluster for ApiCluster {
 
 /// The cache of one datacenter, as DNS calls it.
 #[derive(Debug)]
-pub(super) struct CachedNames(pub(super) Views);
+pub(super) struct CachedNames(pub(super) AgentCache);
 
 impl NameCache for CachedNames {
     fn fetch(&self, key: CatalogKey, mode: FetchMode) -> UpstreamFuture<'_, Presence> {
-        let key = ViewKey::from(key);
+        let key = CacheKey::from(key);
         Box::pin(async move {
             let presence = match mode {
                 FetchMode::Cached => self.0.fetch(key).await,
@@ -148,7 +148,7 @@ impl NameCache for CachedNames {
 #[derive(Debug)]
 pub(super) struct CachedReads {
     /// The cache of the local datacenter. A server has none.
-    pub(super) local: Option<Views>,
+    pub(super) local: Option<AgentCache>,
     pub(super) datacenters: Datacenters,
 }
 
@@ -168,19 +168,19 @@ impl ReadCache for CachedReads {
 }
 
 /// Finds or starts the cache of a remote datacenter.
-async fn remote_cache(datacenters: &Datacenters, datacenter: &Datacenter) -> Option<Views> {
+async fn remote_cache(datacenters: &Datacenters, datacenter: &Datacenter) -> Option<AgentCache> {
     let cache = datacenters.cache(datacenter).await?;
     // Each of these caches comes from `ApiCluster::start_cache`.
     let any: &dyn Any = &*cache;
     any.downcast_ref::<CachedNames>().map(|names| names.0.clone())
 }
 
-fn fetch_error(error: &ViewError) -> UpstreamError {
+fn fetch_error(error: &CacheError) -> UpstreamError {
     match error {
-        ViewError::Busy => UpstreamError::Busy,
-        ViewError::Stopping => UpstreamError::Stopping,
-        ViewError::InvalidResponse(_) => UpstreamError::InvalidResponse,
-        ViewError::Read(cause) => call_error(cause),
+        CacheError::Busy => UpstreamError::Busy,
+        CacheError::Stopping => UpstreamError::Stopping,
+        CacheError::InvalidResponse(_) => UpstreamError::InvalidResponse,
+        CacheError::Read(cause) => call_error(cause),
     }
 }
 
@@ -198,11 +198,11 @@ mod tests {
     #[test]
     fn dns_can_tell_why_a_fetch_failed() {
         let cases = [
-            (ViewError::Busy, UpstreamError::Busy),
-            (ViewError::Stopping, UpstreamError::Stopping),
-            (ViewError::InvalidResponse(String::new()), UpstreamError::InvalidResponse),
-            (ViewError::Read(MethodError::NoServers), UpstreamError::CallFailed),
-            (ViewError::Read(MethodError::NoPathToDatacenter), UpstreamError::NoPathToDatacenter),
+            (CacheError::Busy, UpstreamError::Busy),
+            (CacheError::Stopping, UpstreamError::Stopping),
+            (CacheError::InvalidResponse(String::new()), UpstreamError::InvalidResponse),
+            (CacheError::Read(MethodError::NoServers), UpstreamError::CallFailed),
+            (CacheError::Read(MethodError::NoPathToDatacenter), UpstreamError::NoPathToDatacenter),
         ];
         for (error, expected) in cases {
             assert_eq!(fetch_error(&error), expected, "{error}");

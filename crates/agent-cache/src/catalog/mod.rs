@@ -1,18 +1,18 @@
-//! The parts of the catalog that a client agent holds, assembled from views: cached copies of
+//! The parts of the catalog that a client agent holds, assembled from entries: cached copies of
 //! single services and nodes.
 //!
 //! An update is a server's response about one name. Each is applied as one command, so that no
 //! reader sees half of it.
 //!
-//! Views that share a node may differ in age. Two views can cover the same data: the node, its
+//! Entries that share a node may differ in age. Two entries can cover the same data: the node, its
 //! checks, or an instance or check that has moved from one service to another. For such data, the
 //! update with the higher Raft index wins, because nothing in an update changed later than its
 //! index.
 //!
-//! **Invariant**: a service is cached completely or not at all. A node is cached only while a view
+//! **Invariant**: a service is cached completely or not at all. A node is cached only while an entry
 //! needs it.
 //!
-//! **Invariant**: nodes are stored without their IDs. DNS does not need them, and two views that
+//! **Invariant**: nodes are stored without their IDs. DNS does not need them, and two entries that
 //! see a renamed node under different names must not conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ pub(super) enum UpdateError {
 
 /// The cached parts of the catalog, each with the Raft index at which it was fetched.
 #[derive(Debug)]
-pub(super) struct ViewCatalog {
+pub(super) struct PartialCatalog {
     pub(super) writer: Writer,
     /// The cached services, each with the Raft index of its latest update.
     services: BTreeMap<ServiceName, Index>,
@@ -49,14 +49,14 @@ pub(super) struct ViewCatalog {
 struct NodeIndexes {
     node: Index,
     checks: Index,
-    /// Whether the node has its own view, in addition to the services on it.
-    has_view: bool,
+    /// Whether the node has its own entry, in addition to the services on it.
+    has_entry: bool,
 }
 
 /// Computes the operations that apply one service update.
 struct ServiceDiff<'a> {
     /// The catalog with the indexes recorded so far.
-    views: &'a ViewCatalog,
+    entries: &'a PartialCatalog,
     /// The cached catalog before this update.
     before: &'a Catalog,
     name: &'a ServiceName,
@@ -67,7 +67,7 @@ struct ServiceDiff<'a> {
     node_indexes: BTreeMap<NodeName, NodeIndexes>,
 }
 
-impl ViewCatalog {
+impl PartialCatalog {
     /// Creates an empty catalog.
     pub(super) fn new(writer: Writer) -> Self {
         Self { writer, services: BTreeMap::new(), nodes: BTreeMap::new() }
@@ -85,7 +85,7 @@ impl ViewCatalog {
     ) -> Result<(), UpdateError> {
         let old_catalog = self.writer.catalog();
         let mut diff = ServiceDiff {
-            views: self,
+            entries: self,
             before: &old_catalog,
             name,
             index,
@@ -126,7 +126,7 @@ impl ViewCatalog {
             self.apply(vec![registration.into()])?;
             indexes.node = index;
         }
-        indexes.has_view = true;
+        indexes.has_entry = true;
         self.nodes.insert(node.name.clone(), indexes);
         Ok(())
     }
@@ -139,7 +139,7 @@ impl ViewCatalog {
         let Some(indexes) = self.nodes.get_mut(name) else {
             return Ok(());
         };
-        indexes.has_view = false;
+        indexes.has_entry = false;
         let catalog = self.writer.catalog();
         let entry = catalog.node(name);
         let has_instances = entry.is_some_and(|it| it.instances().count() > 0);
@@ -219,8 +219,8 @@ impl ServiceDiff<'_> {
     fn put_node(&mut self, entry: &NodeEntry) {
         let name = &entry.node.name;
         let cached_node = self.before.node(name);
-        let mut indexes = self.views.indexes_of(name);
-        // The checks have their own index, because a node view updates the node without them.
+        let mut indexes = self.entries.indexes_of(name);
+        // The checks have their own index, because a node entry updates the node without them.
         if indexes.checks <= self.index {
             indexes.checks = self.index;
             let checks = entry.node_checks();
@@ -233,7 +233,7 @@ impl ServiceDiff<'_> {
                 }
             }
             let mut registration = register_node(&entry.node, checks);
-            // The node's own view may have stored a newer version of the node, even though these
+            // The node's own entry may have stored a newer version of the node, even though these
             // checks are the newest.
             registration.skip_node_update = indexes.node > self.index;
             self.register(registration);
@@ -254,7 +254,7 @@ impl ServiceDiff<'_> {
         if let Some(cached) = cached {
             let cached_service = &cached.service.name;
             // A newer update has already assigned this instance ID to another service.
-            if cached_service != self.name && self.views.index_of(cached_service) > self.index {
+            if cached_service != self.name && self.entries.index_of(cached_service) > self.index {
                 return;
             }
             // Skip unchanged instances: most updates change only a few.
@@ -315,13 +315,13 @@ impl ServiceDiff<'_> {
             return false;
         }
         let owner_index = match entry.owner_of(cached) {
-            Some(instance) => self.views.index_of(&instance.service.name),
-            None => self.views.indexes_of(&entry.node.name).checks,
+            Some(instance) => self.entries.index_of(&instance.service.name),
+            None => self.entries.indexes_of(&entry.node.name).checks,
         };
         owner_index > self.index
     }
 
-    /// Removes the instances missing from the update, and the nodes that no view needs afterwards.
+    /// Removes the instances missing from the update, and the nodes that no entry needs afterwards.
     /// `instances_by_node` holds the update's instances by node.
     fn remove_missing(
         &mut self,
@@ -339,10 +339,10 @@ impl ServiceDiff<'_> {
         }
         for (node, ids) in removed {
             let entry = self.before.node(node);
-            let has_view = self.views.indexes_of(node).has_view;
+            let has_entry = self.entries.indexes_of(node).has_entry;
             let has_other_instances = entry.is_some_and(|it| it.instances().count() > ids.len());
             // Removing the node removes its instances too.
-            if !has_view && !has_other_instances && !instances_by_node.contains_key(node) {
+            if !has_entry && !has_other_instances && !instances_by_node.contains_key(node) {
                 self.remove(Deregistration::Node(node.clone()));
                 continue;
             }

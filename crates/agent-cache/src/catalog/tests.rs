@@ -1,4 +1,4 @@
-//! Checks that a client agent's views (cached copies of single services and nodes), merged into one
+//! Checks that a client agent's entries (cached copies of single services and nodes), merged into one
 //! catalog, match the servers' complete catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ const SERVICES: u8 = 3;
 /// The number of distinct instance IDs per node.
 const IDS: u8 = 2;
 
-/// An event on the servers or in a view. The numbers identify nodes, instances, services and
+/// An event on the servers or in an entry. The numbers identify nodes, instances, services and
 /// checks.
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -38,11 +38,11 @@ enum Step {
     Fetch(u8),
     /// Delivers the in-flight response for a service to the client agent.
     Deliver(u8),
-    /// Evicts the view of a service.
+    /// Evicts the entry of a service.
     Drop(u8),
     /// Reads a node from a server and caches it immediately.
     FetchNode(u8),
-    /// Evicts the view of a node.
+    /// Evicts the entry of a node.
     DropNode(u8),
 }
 
@@ -148,15 +148,15 @@ fn service_update(state: &Catalog, name: &ServiceName) -> Catalog {
     fragment.finish(Index(1))
 }
 
-/// The servers, and a client agent with some views.
+/// The servers, and a client agent with some entries.
 struct TestCatalogs {
     servers: Writer,
     servers_reader: Reader,
-    catalog: ViewCatalog,
+    catalog: PartialCatalog,
     reader: Reader,
-    /// The services that have a view.
-    views: BTreeSet<ServiceName>,
-    /// The nodes that have a view.
+    /// The services that have an entry.
+    entries: BTreeSet<ServiceName>,
+    /// The nodes that have an entry.
     nodes: BTreeSet<NodeName>,
     /// The responses that have been fetched but not yet delivered.
     in_flight: BTreeMap<ServiceName, (Catalog, Index)>,
@@ -169,9 +169,9 @@ impl TestCatalogs {
         Self {
             servers,
             servers_reader,
-            catalog: ViewCatalog::new(writer),
+            catalog: PartialCatalog::new(writer),
             reader,
-            views: BTreeSet::new(),
+            entries: BTreeSet::new(),
             nodes: BTreeSet::new(),
             in_flight: BTreeMap::new(),
         }
@@ -214,7 +214,7 @@ impl TestCatalogs {
         };
         if update.service(name).is_some() {
             self.catalog.put_service(name, &update, index).unwrap();
-            self.views.insert(name.clone());
+            self.entries.insert(name.clone());
         } else {
             self.drop_service(name);
         }
@@ -222,7 +222,7 @@ impl TestCatalogs {
 
     fn drop_service(&mut self, name: &ServiceName) {
         self.catalog.drop_service(name).unwrap();
-        self.views.remove(name);
+        self.entries.remove(name);
         self.in_flight.remove(name);
     }
 
@@ -274,11 +274,11 @@ impl TestCatalogs {
         self.assert_bounded();
     }
 
-    /// Asserts that only what the views need is cached.
+    /// Asserts that only what the entries need is cached.
     fn assert_bounded(&self) {
         let state = self.reader.catalog();
         for entry in state.services() {
-            assert!(self.views.contains(&entry.name), "{:?}", entry.name);
+            assert!(self.entries.contains(&entry.name), "{:?}", entry.name);
             assert!(!entry.is_empty());
         }
         for entry in state.nodes() {
@@ -288,13 +288,13 @@ impl TestCatalogs {
             assert!(self.catalog.nodes.contains_key(name), "{name:?}");
         }
         assert_eq!(self.catalog.nodes.len(), state.nodes().count());
-        assert!(self.catalog.services.keys().eq(&self.views));
+        assert!(self.catalog.services.keys().eq(&self.entries));
     }
 
-    /// Refreshes all views and asserts that DNS gets the same data on the client agent as on the
+    /// Refreshes all entries and asserts that DNS gets the same data on the client agent as on the
     /// servers.
     fn assert_equal(&mut self) {
-        for name in self.views.clone() {
+        for name in self.entries.clone() {
             self.fetch(&name);
             self.deliver(&name);
         }
@@ -302,9 +302,9 @@ impl TestCatalogs {
             self.fetch_node(name);
         }
         for name in (0..SERVICES).map(service_name) {
-            let expected = dns_view(&self.servers_reader, &name);
-            let expected = expected.filter(|_| self.views.contains(&name));
-            assert_eq!(dns_view(&self.reader, &name), expected, "{name:?}");
+            let expected = dns_entry(&self.servers_reader, &name);
+            let expected = expected.filter(|_| self.entries.contains(&name));
+            assert_eq!(dns_entry(&self.reader, &name), expected, "{name:?}");
         }
         for name in self.nodes.iter().map(NodeName::folded) {
             let address = |reader: &Reader| {
@@ -318,7 +318,7 @@ impl TestCatalogs {
 
 /// Describes the DNS data of a service: one line per eligible instance, then the number of critical
 /// and of registered instances.
-fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
+fn dns_entry(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
     let view = slot.load();
     let view = view.as_ref()?;
@@ -342,13 +342,13 @@ fn dns_view(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn merged_views_match_the_servers(steps in steps()) {
+    fn merged_entries_match_the_servers(steps in steps()) {
         let mut world = TestCatalogs::new();
         for step in steps {
             world.step(step);
         }
         world.assert_equal();
-        for name in world.views.clone() {
+        for name in world.entries.clone() {
             world.drop_service(&name);
         }
         for name in world.nodes.clone() {
@@ -394,7 +394,7 @@ fn older_update_does_not_overwrite_a_node() {
     world.deliver(&second);
     world.deliver(&first);
     for name in [first, second] {
-        let lines = dns_view(&world.reader, &name).unwrap();
+        let lines = dns_entry(&world.reader, &name).unwrap();
         assert_eq!(lines, ["1 critical of 1"], "{name:?}");
     }
 }

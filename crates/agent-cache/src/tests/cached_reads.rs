@@ -1,10 +1,10 @@
-//! Tests that the views of `?cached` reads take nothing from those of DNS names.
+//! Tests that the entries of `?cached` reads take nothing from those of DNS names.
 
 use super::*;
 
 /// Returns the key of a read that differs for each `number`.
-fn cached_read(number: usize) -> ViewKey {
-    ViewKey::Read(Arc::new(CachedRead {
+fn cached_read(number: usize) -> CacheKey {
+    CacheKey::Read(Arc::new(CachedRead {
         method: "Health.ServiceNodes",
         request: number.to_string().into_bytes(),
         token: None,
@@ -14,29 +14,29 @@ fn cached_read(number: usize) -> ViewKey {
 
 #[tokio::test(start_paused = true)]
 async fn name_is_fetched_during_a_flood_of_cached_reads() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     let mut requests: Vec<BoxedFetch<'_>> = Vec::new();
     for number in 0..100 {
-        requests.push(Box::pin(world.views.fetch(cached_read(number))));
+        requests.push(Box::pin(world.cache.fetch(cached_read(number))));
     }
     requests.push(Box::pin(world.fetch("web")));
 
     let results = join_requests(requests).await;
 
-    assert!(results.contains(&Err(ViewError::Busy)));
+    assert!(results.contains(&Err(CacheError::Busy)));
     assert_eq!(world.port("web"), Some(80));
 }
 
 #[tokio::test(start_paused = true)]
 async fn cached_reads_evict_no_name() {
-    let world = TestViews::new(Config { max_views: 8, ..Config::default() });
+    let world = TestCache::new(Config { max_entries: 8, ..Config::default() });
     world.servers.set("web", Some(80));
     world.servers.set("db", Some(81));
     world.fetch("web").await.unwrap();
 
     for number in 0..20 {
-        world.views.fetch(cached_read(number)).await.unwrap();
+        world.cache.fetch(cached_read(number)).await.unwrap();
     }
     world.fetch("db").await.unwrap();
 
@@ -46,10 +46,10 @@ async fn cached_reads_evict_no_name() {
 
 #[tokio::test(start_paused = true)]
 async fn cached_reads_delay_no_change_of_a_name() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     // Together, the reads and the names are more than `MAX_BLOCKING_QUERIES`.
     for number in 0..500 {
-        world.views.fetch(cached_read(number)).await.unwrap();
+        world.cache.fetch(cached_read(number)).await.unwrap();
     }
     advance(SECOND).await;
     let names: Vec<_> = (0..=500).map(|number| format!("s{number}")).collect();

@@ -1,12 +1,12 @@
 //! Tests of heartbeats, with which a client agent confirms that the servers are reachable, and of
-//! the blocking queries that keep its views (cached copies of catalog entries) up to date. The
-//! agent always has a view of the `consul` service, and is idle if it has no other.
+//! the blocking queries that keep its cache entries up to date. The
+//! agent always has an entry of the `consul` service, and is idle if it has no other.
 
 use super::*;
 
 /// Waits 5 s to settle, then returns the number of heartbeats, watcher reads and reports of server
 /// contact during the next minute.
-async fn count_calls_for_a_minute(world: &TestViews) -> [usize; 3] {
+async fn count_calls_for_a_minute(world: &TestCache) -> [usize; 3] {
     let servers = &world.servers;
     let take_counts = || {
         [&servers.heartbeats, &servers.watches, &world.contacts]
@@ -21,7 +21,7 @@ async fn count_calls_for_a_minute(world: &TestViews) -> [usize; 3] {
 
 #[tokio::test(start_paused = true)]
 async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.set("consul", Some(8300));
     // No new call is made, yet contact is reported every two seconds.
     assert_eq!(count_calls_for_a_minute(&world).await, [0, 0, 30]);
@@ -35,13 +35,13 @@ async fn idle_agent_stays_fresh_without_calls_and_sees_changes_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
-    for has_view in [true, false] {
-        let world = TestViews::new(Config::default());
+async fn heartbeats_are_periodic_with_other_entries_or_without_a_leader() {
+    for has_entry in [true, false] {
+        let world = TestCache::new(Config::default());
         world.servers.set("consul", Some(8300));
         world.servers.set("web", Some(80));
         advance(SECOND * 5).await;
-        if has_view {
+        if has_entry {
             world.fetch("web").await.unwrap();
         } else {
             world.servers.partitioned.store(true, Ordering::Relaxed);
@@ -54,7 +54,7 @@ async fn heartbeats_are_periodic_with_other_views_or_without_a_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn servers_without_heartbeat_support_are_polled_instead() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.is_consul.store(true, Ordering::Relaxed);
     let counts = count_calls_for_a_minute(&world).await;
     // A watcher read, and a report of contact, every two seconds.
@@ -63,7 +63,7 @@ async fn servers_without_heartbeat_support_are_polled_instead() {
 
 #[tokio::test(start_paused = true)]
 async fn blocking_queries_follow_the_heartbeat_to_another_server() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.set("consul", Some(8300));
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of views (a client agent's cached copies of catalog entries), with fake servers and a
+//! Tests of the cache, with fake servers and a
 //! paused clock.
 
 mod cached_reads;
@@ -33,7 +33,7 @@ struct FakeServers {
     partitioned: AtomicBool,
     /// The number of one-time reads, as opposed to the reads counted in `watches`.
     reads: AtomicUsize,
-    /// The number of reads made by watchers, which keep existing views up to date.
+    /// The number of reads made by watchers, which keep existing entries up to date.
     watches: AtomicUsize,
     heartbeats: AtomicUsize,
     /// Whether the servers act like Consul servers, which do not support heartbeats.
@@ -57,24 +57,24 @@ impl FakeServers {
     }
 
     /// Returns the servers' current response for `key`. The only node is `n1`, at 10.0.0.1.
-    fn current_update(&self, key: &ViewKey) -> ViewUpdate {
+    fn current_update(&self, key: &CacheKey) -> EntryUpdate {
         let last = Index(self.index.lock().max(1));
         let ports = self.ports.lock();
         let content = match key {
-            ViewKey::Service(name) => ports.get(name).map(|(port, index)| {
-                (ViewContent::Service(Box::new(state_of(name, *port))), *index)
+            CacheKey::Service(name) => ports.get(name).map(|(port, index)| {
+                (EntryContent::Service(Box::new(state_of(name, *port))), *index)
             }),
-            ViewKey::Node(name) => {
-                (name.as_str() == "n1").then(|| (ViewContent::Node(Arc::new(node())), Index(1)))
+            CacheKey::Node(name) => {
+                (name.as_str() == "n1").then(|| (EntryContent::Node(Arc::new(node())), Index(1)))
             }
-            ViewKey::Read(_) => Some((ViewContent::Response(bytes::Bytes::new()), Index(1))),
-            ViewKey::Address(ip) => {
+            CacheKey::Read(_) => Some((EntryContent::Response(bytes::Bytes::new()), Index(1))),
+            CacheKey::Address(ip) => {
                 let owner = AddressOwner::Node("n1".parse().unwrap());
                 (*ip == IpAddr::from([10, 0, 0, 1]))
-                    .then_some((ViewContent::Owner(owner), Index(1)))
+                    .then_some((EntryContent::Owner(owner), Index(1)))
             }
         };
-        ViewUpdate {
+        EntryUpdate {
             has_leader: !self.partitioned.load(Ordering::Relaxed),
             index: content.as_ref().map_or(last, |(_, index)| *index),
             last_contact: Duration::ZERO,
@@ -84,9 +84,9 @@ impl FakeServers {
 
     async fn respond(
         &self,
-        key: &ViewKey,
+        key: &CacheKey,
         options: &ReadOptions,
-    ) -> Result<ViewUpdate, MethodError> {
+    ) -> Result<EntryUpdate, MethodError> {
         let count = if options.is_watch { &self.watches } else { &self.reads };
         count.fetch_add(1, Ordering::Relaxed);
         let deadline = clock::now() + options.wait;
@@ -107,8 +107,8 @@ impl FakeServers {
     }
 }
 
-impl ViewSource for FakeServers {
-    fn read<'a>(&'a self, key: &'a ViewKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
+impl CacheSource for FakeServers {
+    fn read<'a>(&'a self, key: &'a CacheKey, options: &'a ReadOptions) -> UpdateFuture<'a> {
         Box::pin(self.respond(key, options))
     }
 
@@ -121,7 +121,7 @@ impl ViewSource for FakeServers {
         index: Index,
         wait: Duration,
         _: Duration,
-    ) -> BoxFuture<'_, Option<ViewUpdate>> {
+    ) -> BoxFuture<'_, Option<EntryUpdate>> {
         self.heartbeats.fetch_add(1, Ordering::Relaxed);
         let deadline = clock::now() + wait;
         Box::pin(async move {
@@ -171,17 +171,17 @@ fn state_of(name: &ServiceName, port: u16) -> herald_store::catalog::Catalog {
     fragment.finish(Index(1))
 }
 
-struct TestViews {
+struct TestCache {
     servers: Arc<FakeServers>,
-    views: Views,
+    cache: AgentCache,
     reader: Reader,
     metrics: Metrics,
-    /// How many times the views have reported contact with a server.
+    /// How many times the cache has reported contact with a server.
     contacts: Arc<AtomicUsize>,
     _tasks: Tasks,
 }
 
-impl TestViews {
+impl TestCache {
     fn new(config: Config) -> Self {
         let servers = Arc::new(FakeServers::default());
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
@@ -191,17 +191,17 @@ impl TestViews {
         let dependencies = Dependencies {
             writer,
             reader: reader.clone(),
-            source: Arc::clone(&servers) as Arc<dyn ViewSource>,
+            source: Arc::clone(&servers) as Arc<dyn CacheSource>,
             on_contact: Arc::new(move |_| {
                 count.fetch_add(1, Ordering::Relaxed);
             }),
         };
-        let views = Views::start(config, dependencies, &metrics, &tasks);
-        Self { servers, views, reader, metrics, contacts, _tasks: tasks }
+        let cache = AgentCache::start(config, dependencies, &metrics, &tasks);
+        Self { servers, cache, reader, metrics, contacts, _tasks: tasks }
     }
 
-    async fn fetch(&self, name: &str) -> Result<Presence, ViewError> {
-        self.views.fetch(service(name)).await
+    async fn fetch(&self, name: &str) -> Result<Presence, CacheError> {
+        self.cache.fetch(service(name)).await
     }
 
     /// Returns the port of the service's instance in the local cache, without fetching it.
@@ -224,8 +224,8 @@ impl TestViews {
     }
 }
 
-fn service(name: &str) -> ViewKey {
-    ViewKey::Service(name.parse().unwrap())
+fn service(name: &str) -> CacheKey {
+    CacheKey::Service(name.parse().unwrap())
 }
 
 async fn advance(time: Duration) {
@@ -236,7 +236,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_requests_share_one_fetch_and_later_ones_need_none() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     let requests = (0..100).map(|_| -> BoxedFetch<'_> { Box::pin(world.fetch("web")) });
     for result in join_requests(requests.collect()).await {
@@ -248,10 +248,10 @@ async fn concurrent_requests_share_one_fetch_and_later_ones_need_none() {
 }
 
 type BoxedFetch<'a> =
-    std::pin::Pin<Box<dyn Future<Output = Result<Presence, ViewError>> + Send + 'a>>;
+    std::pin::Pin<Box<dyn Future<Output = Result<Presence, CacheError>> + Send + 'a>>;
 
 /// Polls all requests concurrently.
-async fn join_requests(mut requests: Vec<BoxedFetch<'_>>) -> Vec<Result<Presence, ViewError>> {
+async fn join_requests(mut requests: Vec<BoxedFetch<'_>>) -> Vec<Result<Presence, CacheError>> {
     let mut results = Vec::new();
     std::future::poll_fn(|context| {
         requests.retain_mut(|it| match it.as_mut().poll(context) {
@@ -268,8 +268,8 @@ async fn join_requests(mut requests: Vec<BoxedFetch<'_>>) -> Vec<Result<Presence
 }
 
 #[tokio::test(start_paused = true)]
-async fn views_track_changes_and_removals() {
-    let world = TestViews::new(Config::default());
+async fn entries_track_changes_and_removals() {
+    let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     world.servers.set("web", Some(81));
@@ -288,7 +288,7 @@ async fn views_track_changes_and_removals() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_name_is_cached_for_one_second() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     for _ in 0..10 {
         assert_eq!(world.fetch("web").await, Ok(Presence::Missing));
     }
@@ -299,40 +299,40 @@ async fn missing_name_is_cached_for_one_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_and_address_owners_are_views_too() {
-    let world = TestViews::new(Config::default());
+async fn nodes_and_address_owners_are_entries_too() {
+    let world = TestCache::new(Config::default());
     let (n1, n2) = ("n1".parse().unwrap(), "n2".parse().unwrap());
-    assert_eq!(world.views.fetch(ViewKey::Node(n1)).await, Ok(Presence::Present));
-    assert_eq!(world.views.fetch(ViewKey::Node(n2)).await, Ok(Presence::Missing));
+    assert_eq!(world.cache.fetch(CacheKey::Node(n1)).await, Ok(Presence::Present));
+    assert_eq!(world.cache.fetch(CacheKey::Node(n2)).await, Ok(Presence::Missing));
     assert!(world.reader.dns().node(b"n1").is_some());
     let ip = IpAddr::from([10, 0, 0, 1]);
     assert_eq!(world.reader.dns().owner_of(ip), None, "not fetched yet");
-    assert_eq!(world.views.fetch(ViewKey::Address(ip)).await, Ok(Presence::Present));
+    assert_eq!(world.cache.fetch(CacheKey::Address(ip)).await, Ok(Presence::Present));
     assert!(world.reader.dns().owner_of(ip).is_some());
     advance(SECOND * 60).await;
     assert_eq!(world.reader.dns().owner_of(ip), None, "evicted as unused");
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_view_is_evicted_and_used_one_stays() {
-    let world = TestViews::new(Config::default());
+async fn unused_entry_is_evicted_and_used_one_stays() {
+    let world = TestCache::new(Config::default());
     world.servers.set("used", Some(80));
     world.servers.set("unused", Some(80));
     world.fetch("used").await.unwrap();
     world.fetch("unused").await.unwrap();
-    // Run for 650 s, which is longer than the ten minutes after which an unused view is evicted.
+    // Run for 650 s, which is longer than the ten minutes after which an unused entry is evicted.
     for _ in 0..130 {
         world.reader.dns().service(b"used").unwrap().mark_used();
         advance(SECOND * 5).await;
     }
     assert_eq!((world.port("used"), world.port("unused")), (Some(80), None));
-    // At least the views of `used` and `consul` remain.
+    // At least the entries of `used` and `consul` remain.
     assert!(world.metric("herald_views ") >= 2.0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn cached_views_survive_an_outage_but_fetching_new_names_fails() {
-    let world = TestViews::new(Config::default());
+async fn cached_entries_survive_an_outage_but_fetching_new_names_fails() {
+    let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     world.servers.down.store(true, Ordering::Relaxed);
@@ -343,8 +343,8 @@ async fn cached_views_survive_an_outage_but_fetching_new_names_fails() {
     assert_eq!(world.contacts.load(Ordering::Relaxed), contacts);
     assert_eq!(world.port("web"), Some(80));
     let error = world.fetch("other").await.unwrap_err();
-    assert_eq!(error, ViewError::Read(MethodError::NoServers));
-    // Once the servers are back, contact resumes within seconds and views in use are updated.
+    assert_eq!(error, CacheError::Read(MethodError::NoServers));
+    // Once the servers are back, contact resumes within seconds and entries in use are updated.
     world.reader.dns().service(b"web").unwrap().mark_used();
     world.servers.down.store(false, Ordering::Relaxed);
     world.servers.set("web", Some(81));
@@ -355,7 +355,7 @@ async fn cached_views_survive_an_outage_but_fetching_new_names_fails() {
 
 #[tokio::test(start_paused = true)]
 async fn flood_of_missing_names_evicts_nothing() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
     world.fetch("web").await.unwrap();
     let (mut missing, mut rejected) = (0, 0);
@@ -365,7 +365,7 @@ async fn flood_of_missing_names_evicts_nothing() {
         for result in join_requests(requests.collect()).await {
             match result {
                 Ok(Presence::Missing) => missing += 1,
-                Err(ViewError::Busy) => rejected += 1,
+                Err(CacheError::Busy) => rejected += 1,
                 other => panic!("{other:?}"),
             }
         }
@@ -373,16 +373,16 @@ async fn flood_of_missing_names_evicts_nothing() {
     assert!(rejected > 10_000 && missing >= 500, "{missing} {rejected}");
     assert_eq!(missing + rejected, 20_000);
     assert_eq!(world.port("web"), Some(80));
-    // 4,096 is the capacity of the negative cache. The only views are those of `web` and `consul`.
+    // 4,096 is the capacity of the negative cache. The only entries are those of `web` and `consul`.
     assert!(world.metric("herald_views_missing ") <= 4_096.0);
     assert!(world.metric("herald_views ") <= 2.0);
     assert!(world.metric("herald_views_rejected_total ") > 10_000.0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn least_recently_used_views_are_evicted_at_the_limit() {
-    let config = Config { max_views: 8, ..Config::default() };
-    let world = TestViews::new(config);
+async fn least_recently_used_entries_are_evicted_at_the_limit() {
+    let config = Config { max_entries: 8, ..Config::default() };
+    let world = TestCache::new(config);
     for number in 0..100 {
         world.servers.set(&format!("s{number}"), Some(80));
     }
@@ -393,21 +393,21 @@ async fn least_recently_used_views_are_evicted_at_the_limit() {
     }
     let cached = (0..100).filter(|it| world.port(&format!("s{it}")).is_some());
     let cached: Vec<_> = cached.collect();
-    // Of the eight views, one is that of `consul`. The others are `s0`, which is in constant use,
+    // Of the eight entries, one is that of `consul`. The others are `s0`, which is in constant use,
     // and the six newest.
     assert_eq!(cached, [0, 94, 95, 96, 97, 98, 99]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn fresh_fetch_does_not_share_a_read_already_in_flight() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     world.servers.set("web", Some(80));
-    let early = world.views.fetch_fresh(service("web"));
+    let early = world.cache.fetch_fresh(service("web"));
     let late = async {
         // The first read is in flight.
         advance(SECOND / 2_000).await;
         world.servers.set("web", Some(81));
-        world.views.fetch_fresh(service("web")).await
+        world.cache.fetch_fresh(service("web")).await
     };
     let (early, late) = tokio::join!(early, late);
     assert_eq!((early, late), (Ok(Presence::Present), Ok(Presence::Present)));
@@ -416,12 +416,12 @@ async fn fresh_fetch_does_not_share_a_read_already_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn index_reset_is_eventually_accepted() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     for port in 80..100 {
         world.servers.set("web", Some(port));
     }
     world.fetch("web").await.unwrap();
-    // Reset the servers' Raft index. The view accepts the lower index only after its blocking query
+    // Reset the servers' Raft index. The entry accepts the lower index only after its blocking query
     // has timed out and several more reads have confirmed it.
     *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
@@ -434,30 +434,30 @@ async fn index_reset_is_eventually_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn older_data_from_leaderless_servers_is_never_accepted() {
-    let world = TestViews::new(Config::default());
+    let world = TestCache::new(Config::default());
     for port in 80..100 {
         world.servers.set("web", Some(port));
     }
     world.fetch("web").await.unwrap();
     world.servers.partitioned.store(true, Ordering::Relaxed);
-    // Reset the servers' Raft index, so that their data looks older than the view's.
+    // Reset the servers' Raft index, so that their data looks older than the entry's.
     *world.servers.index.lock() = 1;
     world.servers.set("web", Some(7));
     for _ in 0..100 {
         advance(SECOND * 5).await;
         world.reader.dns().service(b"web").unwrap().mark_used();
-        let fresh = world.views.fetch_fresh(service("web")).await;
+        let fresh = world.cache.fetch_fresh(service("web")).await;
         assert_eq!((fresh, world.port("web")), (Ok(Presence::Present), Some(99)));
     }
     let watches = world.servers.watches.load(Ordering::Relaxed);
     assert!(watches > 100, "the watcher keeps reading: {watches}");
-    // The view also ignores leaderless servers that report the service as missing: they may never
+    // The entry also ignores leaderless servers that report the service as missing: they may never
     // have received its registration.
     world.servers.set("web", None);
     *world.servers.index.lock() = 3;
     advance(SECOND * 60).await;
     assert_eq!(world.port("web"), Some(99));
-    // The servers have a leader again, so the view accepts their lower indexes as a reset.
+    // The servers have a leader again, so the entry accepts their lower indexes as a reset.
     world.servers.partitioned.store(false, Ordering::Relaxed);
     world.servers.set("web", Some(8));
     advance(SECOND * 130).await;

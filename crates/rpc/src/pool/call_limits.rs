@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CallError, PoolConfig};
 
-/// Maximum number of an agent's own blocking queries at one server. Its views and token watches stay
+/// Maximum number of an agent's own blocking queries at one server. Its cache and token watches stay
 /// below this, unless it watches thousands of names in other datacenters.
 const MAX_OWN_BLOCKING_QUERIES: usize = 4_096;
 

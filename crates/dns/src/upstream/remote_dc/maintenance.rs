@@ -1,6 +1,6 @@
-//! The task that prefetches views for failovers, and stops watching unused datacenters. A view is a
+//! The task that prefetches names for failovers, and stops watching unused datacenters. An entry is a
 //! local copy of one remote service or node that is kept up to date, and a datacenter is *watched*
-//! while this agent keeps views of it. A service's *failover list* names the datacenters that DNS
+//! while this agent keeps a cache of it. A service's *failover list* names the datacenters that DNS
 //! tries while the service has no usable local instance.
 
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a client agent refreshes the list of datacenters while it uses them.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which a datacenter without views is no longer watched.
+/// Time after which a datacenter without entries is no longer watched.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of views per datacenter that are prefetched for failovers. A datacenter has at
-/// most 1,000 views; the rest are left for queries that name the datacenter explicitly.
+/// Maximum number of entries per datacenter that are prefetched for failovers. A datacenter has at
+/// most 1,000 entries; the rest are left for queries that name the datacenter explicitly.
 const MAX_PREFETCHED: usize = 800;
-/// Maximum number of views per datacenter that are prefetched concurrently.
+/// Maximum number of entries per datacenter that are prefetched concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
 
 /// Runs until it is dropped, and sleeps while there is no remote datacenter.
@@ -109,7 +109,7 @@ fn services_to_prefetch(
 }
 
 fn stop_unused(datacenters: &Datacenters) {
-    // The view of the `consul` service always exists, so it does not count as use.
+    // The entry of the `consul` service always exists, so it does not count as use.
     let is_unused = |it: &WatchedDatacenter| {
         let is_idle = |time: &Instant| *time + IDLE_TIMEOUT < clock::now();
         it.cache.count() <= 1 && it.last_used.load().as_deref().is_none_or(is_idle)

@@ -1,17 +1,17 @@
-//! The remote datacenters as DNS sees them: which ones exist, and the views of those that are
-//! queried. A view is a local copy of one service or node that is kept up to date. A datacenter is
-//! *watched* while this agent keeps views of it.
+//! The remote datacenters as DNS sees them: which ones exist, and the caches of those that are
+//! queried. An entry is a local copy of one service or node that is kept up to date. A datacenter is
+//! *watched* while this agent keeps a cache of it.
 //!
 //! Each watched datacenter has its own partial catalog, which holds only the services and nodes
-//! that have views. A `NameCache` fills it. The submodule `remote_state` holds each DNS
-//! worker thread's state for these datacenters. `maintenance` is the task that prefetches views for
+//! that have entries. A `NameCache` fills it. The submodule `remote_state` holds each DNS
+//! worker thread's state for these datacenters. `maintenance` is the task that prefetches names for
 //! failover, and stops watching unused datacenters.
 //!
 //! A service's *failover list* names the datacenters that DNS tries while the service has no usable
 //! local instance.
 //!
 //! **Invariant**: at most [`MAX_WATCHED`] datacenters are watched, and each has a bounded number of
-//! views.
+//! entries.
 //!
 //! **Invariant**: a name in a known datacenter is reported as missing only after a server there has
 //! said so.
@@ -83,14 +83,14 @@ struct Backend {
     tasks: Tasks,
 }
 
-/// The known datacenters, each with its views if it is watched.
+/// The known datacenters, each with its cache if it is watched.
 #[derive(Clone, Debug, Default)]
 struct DatacenterList {
     /// `None` until a client agent has fetched the list from its servers.
     known: Option<BTreeMap<Datacenter, Option<Arc<WatchedDatacenter>>>>,
 }
 
-/// A remote datacenter whose views are being watched.
+/// A remote datacenter that has a cache.
 #[derive(Debug)]
 pub(crate) struct WatchedDatacenter {
     pub(crate) datacenter: Datacenter,
@@ -133,13 +133,13 @@ impl Datacenters {
         tasks.spawn(maintenance::run(self.clone()));
     }
 
-    /// Sets the list of datacenters, and stops the views of any that are no longer in it.
+    /// Sets the list of datacenters, and stops the cache of any that are no longer in it.
     pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
         let local = self.0.backend.get().map(|backend| backend.cluster.datacenter());
         let others = datacenters.into_iter().filter(|it| Some(it) != local);
         self.update(|list| {
             let mut old_entries = list.known.take().unwrap_or_default();
-            // A datacenter that is still listed retains its running views.
+            // A datacenter that is still listed retains its running cache.
             let entry = |name| old_entries.remove_entry(&name).unwrap_or((name, None));
             list.known = Some(others.map(entry).collect());
             for removed in old_entries.into_values().flatten() {
@@ -160,7 +160,7 @@ impl Datacenters {
         backend.is_some_and(|backend| !backend.catalog.is_complete())
     }
 
-    /// Returns the views of the datacenter with this label, if it is watched.
+    /// Returns the datacenter with this label, if it is watched.
     pub(crate) fn watched(&self, label: &[u8]) -> Option<Arc<WatchedDatacenter>> {
         self.0.list.load().find(label)?.1.clone()
     }
@@ -285,7 +285,7 @@ impl Datacenters {
         Some(Arc::clone(&watched.cache))
     }
 
-    /// Returns the views of a known datacenter, starting them if necessary. Must not be called on a
+    /// Returns a known datacenter, and starts its cache if necessary. Must not be called on a
     /// DNS worker thread.
     fn watch(&self, datacenter: &Datacenter) -> Option<Arc<WatchedDatacenter>> {
         let (backend, label) = (self.0.backend.get()?, datacenter.as_str().as_bytes());
@@ -294,7 +294,7 @@ impl Datacenters {
         }
         self.update(|list| {
             let has_capacity = list.watched().count() < MAX_WATCHED;
-            // Check again under the lock, since another task may have started the views in the
+            // Check again under the lock, since another task may have started the cache in the
             // meantime.
             if let Some(entry @ None) = list.known.as_mut().and_then(|it| it.get_mut(datacenter))
                 && has_capacity
@@ -332,7 +332,7 @@ impl DatacenterList {
     /// Lists each datacenter, and whether it is watched.
     fn summary(&self) -> Option<Vec<(&Datacenter, bool)>> {
         let known = self.known.as_ref()?.iter();
-        Some(known.map(|(name, views)| (name, views.is_some())).collect())
+        Some(known.map(|(name, entries)| (name, entries.is_some())).collect())
     }
 }
 

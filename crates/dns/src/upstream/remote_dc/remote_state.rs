@@ -1,6 +1,6 @@
 //! A DNS worker thread's state for remote datacenters: for each, the same kind of settings and
 //! caches as for the local datacenter. A remote datacenter is *watched* while this agent keeps
-//! views of it, which are up-to-date copies of the services and nodes that have been queried.
+//! a cache of it, with up-to-date copies of the services and nodes that have been queried.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ pub(crate) struct RemoteState {
 /// The result of looking up a datacenter on a worker.
 pub(crate) enum RemoteLookup<'a> {
     Found(&'a mut RemoteState),
-    /// The datacenter is known, but this agent keeps no views of it.
+    /// The datacenter is known, but this agent keeps no cache of it.
     Unwatched,
     /// No datacenter has this label.
     Unknown,
@@ -58,7 +58,7 @@ impl RemoteStates {
         self.cached.clear();
     }
 
-    /// Drops the cached state if the list of datacenters has changed. That frees the views of
+    /// Drops the cached state if the list of datacenters has changed. That frees the caches of
     /// datacenters that are no longer watched.
     #[inline]
     pub(crate) fn refresh(&mut self) {
@@ -68,7 +68,7 @@ impl RemoteStates {
         }
     }
 
-    /// Finds the datacenter whose name is the DNS label `label`. With `may_start`, its views are
+    /// Finds the datacenter whose name is the DNS label `label`. With `may_start`, its cache is
     /// started if necessary. A worker thread never sets `may_start`; only the tasks that handle
     /// queries that must wait (the slow path) do.
     #[inline]
