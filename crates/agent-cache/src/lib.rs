@@ -3,7 +3,7 @@
 //! DNS looks up is fetched from the servers once and then kept up to date, so that later queries
 //! are answered from memory.
 //!
-//! The entries together form a local, partial copy of the catalog, whose single `Writer` this module
+//! The entries together form a local, partial copy of the catalog, whose single `Writer` this crate
 //! owns. The first request for a name causes one stale read, which all concurrent callers share. A
 //! name that exists becomes an entry. A blocking query keeps the entry up to date (see the submodule
 //! `watcher`) until the entry has been unused for ten minutes. A name that does not exist is

@@ -40,7 +40,7 @@ use super::{
 /// Maximum number of address entries, which cache the node or service that has an IP address. They
 /// are expensive: a server must scan its catalog to find an address, and no blocking query reports
 /// changes of an address.
-const MAX_ADDRESS_VIEWS: usize = 256;
+const MAX_ADDRESS_ENTRIES: usize = 256;
 /// Time after which an unused entry is removed.
 const MAX_IDLE: Duration = Duration::from_secs(600);
 /// Time after which an unused address entry is removed. It is polled until then.
@@ -261,8 +261,7 @@ impl CacheTask {
         let (now, needs_fresh) = (clock::now(), request.kind == RequestKind::Fresh);
         if request.kind == RequestKind::Watched {
             self.watched.insert(request.key.clone());
-            // An entry in the negative cache would answer the request below without ever starting a
-            // entry.
+            // The negative cache would answer the request below without ever starting an entry.
             self.missing.remove(&request.key);
         }
         let entry = self.entries.get_mut(&request.key);
@@ -589,7 +588,7 @@ impl CacheTask {
         }
         let is_address = matches!(cache_key, CacheKey::Address(_));
         let (count, max) = if is_address {
-            (self.address_entries, MAX_ADDRESS_VIEWS)
+            (self.address_entries, MAX_ADDRESS_ENTRIES)
         } else {
             let names = self.entries.len() - self.response_entries;
             (names, self.shared.config.max_entries)

@@ -100,8 +100,8 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<StateHandles, StartError> {
-    // A client agent has no storage. It starts DNS only now, because DNS answers from its cache (local
-    // copies of catalog data) that are fetched from the servers in the pool.
+    // A client agent has no storage. It starts DNS only now, because DNS answers from a cache that is
+    // filled from the servers in the pool.
     let Some(server) = server else {
         return open_client(config, membership, metrics, layers).await;
     };
@@ -132,8 +132,8 @@ pub(super) async fn open(
         let remote = &server.datacenters;
         let failovers = dns::upstream::Failovers::State(reader.clone());
         remote.attach(Arc::clone(&cluster), reader.clone(), failovers, metrics, tasks);
-        api =
-            api.with_read_cache(Arc::new(CachedReads { local: None, datacenters: remote.clone() }));
+        let cached_reads = CachedReads { local: None, datacenters: remote.clone() };
+        api = api.with_read_cache(Arc::new(cached_reads));
         datacenters::sync_to_dns(remote, &api, wan, tasks);
     }
     apply_memory_limits(api.capacity(), config);

@@ -1,4 +1,4 @@
-//! The parts of the catalog that a client agent holds, assembled from entries: cached copies of
+//! The parts of the catalog that a client agent holds, assembled from cache: cached copies of
 //! single services and nodes.
 //!
 //! An update is a server's response about one name. Each is applied as one command, so that no
@@ -56,7 +56,7 @@ struct NodeIndexes {
 /// Computes the operations that apply one service update.
 struct ServiceDiff<'a> {
     /// The catalog with the indexes recorded so far.
-    entries: &'a PartialCatalog,
+    cache: &'a PartialCatalog,
     /// The cached catalog before this update.
     before: &'a Catalog,
     name: &'a ServiceName,
@@ -85,7 +85,7 @@ impl PartialCatalog {
     ) -> Result<(), UpdateError> {
         let old_catalog = self.writer.catalog();
         let mut diff = ServiceDiff {
-            entries: self,
+            cache: self,
             before: &old_catalog,
             name,
             index,
@@ -219,7 +219,7 @@ impl ServiceDiff<'_> {
     fn put_node(&mut self, entry: &NodeEntry) {
         let name = &entry.node.name;
         let cached_node = self.before.node(name);
-        let mut indexes = self.entries.indexes_of(name);
+        let mut indexes = self.cache.indexes_of(name);
         // The checks have their own index, because a node entry updates the node without them.
         if indexes.checks <= self.index {
             indexes.checks = self.index;
@@ -254,7 +254,7 @@ impl ServiceDiff<'_> {
         if let Some(cached) = cached {
             let cached_service = &cached.service.name;
             // A newer update has already assigned this instance ID to another service.
-            if cached_service != self.name && self.entries.index_of(cached_service) > self.index {
+            if cached_service != self.name && self.cache.index_of(cached_service) > self.index {
                 return;
             }
             // Skip unchanged instances: most updates change only a few.
@@ -315,8 +315,8 @@ impl ServiceDiff<'_> {
             return false;
         }
         let owner_index = match entry.owner_of(cached) {
-            Some(instance) => self.entries.index_of(&instance.service.name),
-            None => self.entries.indexes_of(&entry.node.name).checks,
+            Some(instance) => self.cache.index_of(&instance.service.name),
+            None => self.cache.indexes_of(&entry.node.name).checks,
         };
         owner_index > self.index
     }
@@ -339,7 +339,7 @@ impl ServiceDiff<'_> {
         }
         for (node, ids) in removed {
             let entry = self.before.node(node);
-            let has_entry = self.entries.indexes_of(node).has_entry;
+            let has_entry = self.cache.indexes_of(node).has_entry;
             let has_other_instances = entry.is_some_and(|it| it.instances().count() > ids.len());
             // Removing the node removes its instances too.
             if !has_entry && !has_other_instances && !instances_by_node.contains_key(node) {
