@@ -310,6 +310,8 @@ fn module(target: &str) -> &str {
         // The root and base crates hold several components, so use the module name there. An
         // `events` module also counts as a component of its own.
         (Some("herald" | "herald_base"), Some(part)) | (_, Some(part @ "events")) => part,
+        // Operators know the cache as a part of the API.
+        (Some("herald_agent_cache"), _) => "api",
         (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
         (None, _) => target,
     }
@@ -372,6 +374,7 @@ mod tests {
         assert!(!is_herald_target("heralds") && !is_herald_target("hyper"));
         assert_eq!(module("herald::agent::join"), "agent");
         assert_eq!(module("herald_http::server"), "http");
+        assert_eq!(module("herald_agent_cache::task"), "api");
         assert_eq!(module("herald_base::tls"), "tls");
         assert_eq!(module("herald_local::events"), "events");
         assert_eq!(module("hyper::proto"), "hyper");
