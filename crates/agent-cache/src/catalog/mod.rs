@@ -1,4 +1,4 @@
-//! The parts of the catalog that a client agent holds, assembled from cache: cached copies of
+//! The parts of the catalog that a client agent holds, assembled from entries: cached copies of
 //! single services and nodes.
 //!
 //! An update is a server's response about one name. Each is applied as one command, so that no
