@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
+use herald_types::Transport;
 
 use crate::bench::{Bench, Program, full_or_smoke};
 use crate::daemon::Daemon;

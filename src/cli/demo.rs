@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use herald_client::Transport;
 use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::HttpClient;
+use herald_types::Transport;
 
 use super::interrupt::InterruptListener;
 use super::{VERSION, print};

@@ -4,8 +4,8 @@ use anyhow::{Context, Result, bail};
 use itertools::Itertools;
 use serde_json::Value;
 
-use herald_client::explanation::{ClientAnswer, Explanation, Instances, Records};
 use herald_client::http::encode;
+use herald_wire::explanation::{ClientAnswer, Explanation, Instances, Records};
 
 use super::connection::ConnectionFlags;
 use super::table::{row, table};

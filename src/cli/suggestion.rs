@@ -6,8 +6,8 @@
 use serde_json::{Map, Value};
 
 use herald_base::document::closest_match;
-use herald_client::explanation::Explanation;
 use herald_client::http::{HttpClient, RequestError};
+use herald_wire::explanation::Explanation;
 
 /// Adds a note with a similar name if the explained name does not exist. Does nothing if a request
 /// fails.

@@ -11,9 +11,9 @@ use tracing::Level;
 
 use herald_base::clock::Utc;
 use herald_base::log::Event;
-use herald_client::Transport;
 use herald_client::dns::Question;
 use herald_http as http;
+use herald_types::Transport;
 
 use crate::cli::agent::AgentProcess;
 use crate::cli::program;

@@ -10,9 +10,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout};
 
-use herald_client::Transport;
 use herald_client::dns::{self, Question};
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use super::{PROCESS_TIMEOUT, command, finish, herald, program, run_cli, signal};
 use crate::support::agent::TestAgent;

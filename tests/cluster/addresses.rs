@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
 use herald_client::http::HttpClient;
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use crate::support::cluster::{FAST_TIMERS, SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::loopback;

@@ -11,9 +11,10 @@ use itertools::Itertools as _;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use herald_client::dig;
 use herald_client::dns::{Answer, Question};
-use herald_client::{Transport, dig};
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use crate::support::agent::TestAgent;
 use crate::support::http::{get, request};

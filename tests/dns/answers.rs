@@ -6,8 +6,8 @@ use hickory_proto::op::ResponseCode;
 use serde_json::{Value, json};
 
 use herald::agent::StartError;
-use herald_client::Transport;
 use herald_client::dns::{Answer, Question, send_pipelined, send_query};
+use herald_types::Transport;
 
 use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;

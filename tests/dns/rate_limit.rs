@@ -8,9 +8,9 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 use tokio::net::UdpSocket;
 
-use herald_client::Transport;
 use herald_client::dns::send_query;
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::http::{get, put};

@@ -15,9 +15,10 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use herald_client::dig;
 use herald_client::dns::{Answer, Question, send_pipelined, send_query};
-use herald_client::{Transport, dig};
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::cluster::{TestCluster, wait_until};

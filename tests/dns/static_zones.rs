@@ -10,9 +10,10 @@ use hickory_proto::rr::{Record, RecordType};
 use itertools::Itertools as _;
 use serde_json::json;
 
+use herald_client::dig;
 use herald_client::dns::{Answer, Question, send_query};
-use herald_client::{Transport, dig};
 use herald_testkit::{Directory, Process, Signal, command};
+use herald_types::Transport;
 
 use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;

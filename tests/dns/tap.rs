@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::{TcpStream, UdpSocket};
 
-use herald_client::Transport;
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use super::client_agent::Pair;
 use crate::cli::run_cli;

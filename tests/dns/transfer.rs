@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
 use herald_base::clock;
-use herald_client::Transport;
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::eventually;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_client::Transport;
 use herald_client::dns::{Answer, Question, send_query};
 use herald_testkit::{Directory, Process};
+use herald_types::Transport;
 
 use crate::cli::{Finished, command, finish, program};
 use crate::support::http::{self, Reply};

@@ -9,11 +9,11 @@ use tokio::sync::broadcast;
 
 use herald::agent::{Agent, StartError};
 use herald::config::{Config, Flags, Setting, SettingValue};
-use herald_client::Transport;
 use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::HttpClient;
 use herald_gossip::serf::UserEvent;
 use herald_testkit::Directory;
+use herald_types::Transport;
 
 use super::eventually;
 use super::http::get;

@@ -15,10 +15,11 @@ use hyper::body::Bytes;
 use serde_json::{Value, json};
 
 use herald::agent::GREETING;
+use herald_client::dig;
 use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::{HttpClient, RequestError};
-use herald_client::{Transport, dig};
 use herald_testkit::{Directory, Process, Signal};
+use herald_types::Transport;
 
 use super::loopback;
 

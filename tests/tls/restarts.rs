@@ -10,9 +10,9 @@ use hyper::Method;
 
 use herald_acl::object::new_id;
 use herald_base::task::Tasks;
-use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
 use herald_client::http::{HttpClient, RequestError};
+use herald_types::Transport;
 
 use super::*;
 use crate::acl::ROOT;

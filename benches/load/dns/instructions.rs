@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
+use herald_types::Transport;
 
 use super::engine::{Engine, Mode};
 use crate::bench::{Bench, full_or_smoke, require};

@@ -7,9 +7,9 @@ use anyhow::{Result, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use herald_client::Transport;
 use herald_client::dns::send_query;
 use herald_testkit::cpu_time;
+use herald_types::Transport;
 
 use super::generator::encode_query;
 use super::peers::{

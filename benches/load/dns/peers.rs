@@ -14,9 +14,9 @@ use anyhow::{Result, ensure};
 use itertools::Itertools;
 use serde_json::json;
 
-use herald_client::Transport;
 use herald_client::dns::{Question, send_query};
 use herald_testkit::cpu_time;
+use herald_types::Transport;
 
 use super::engine::{Engine, Mode};
 use super::{Cost, Load, QUESTION};

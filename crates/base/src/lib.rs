@@ -13,6 +13,7 @@
 //! - `rate_limit`: limits on the rate of requests and answers per client.
 //! - `task`: spawning, cancelling and joining tasks and threads.
 //! - `tls`: certificates, trust roots and TLS for RPC, HTTPS, DNS, checks and the CLI.
+//! - `udp`: UDP sockets that talk to one peer.
 
 pub mod activation;
 pub mod clock;
@@ -30,3 +31,4 @@ pub mod random;
 pub mod rate_limit;
 pub mod task;
 pub mod tls;
+pub mod udp;

@@ -2,11 +2,8 @@
 //! `http://…`, `https://…` or `unix://…`.
 
 use std::fmt;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
-
-use tokio::net::UdpSocket;
 
 /// Default port of `http://host` (RFC 9110 §4.2.1).
 const HTTP_PORT: u16 = 80;
@@ -126,20 +123,6 @@ impl FromStr for HttpAddress {
         let address = Self::Plain(target);
         Ok(if is_secure { address.with_tls() } else { address })
     }
-}
-
-/// Opens a UDP socket connected to `peer`, so that it receives only that peer's datagrams and ICMP
-/// errors.
-///
-/// # Errors
-/// The socket cannot be bound or connected.
-pub async fn connect_udp(peer: SocketAddr) -> std::io::Result<UdpSocket> {
-    let socket = match peer {
-        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
-        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
-    };
-    socket.connect(peer).await?;
-    Ok(socket)
 }
 
 #[cfg(test)]

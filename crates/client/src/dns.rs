@@ -13,9 +13,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use herald_base::clock;
+use herald_base::udp::connect_udp;
+use herald_types::Transport;
 
-use super::address::connect_udp;
-use super::{Transport, dig};
+use super::dig;
 
 /// A DNS question as `dig` takes it: a name and a type.
 #[derive(Clone, Debug)]

@@ -28,20 +28,8 @@
 pub mod address;
 pub mod dig;
 pub mod dns;
-pub mod drain;
 pub mod exchange;
-pub mod explanation;
 pub mod http;
 pub mod kv;
 pub mod response;
 pub mod session;
-
-/// The transport of a DNS query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
-#[strum(serialize_all = "lowercase")]
-pub enum Transport {
-    /// One datagram each way.
-    Udp,
-    /// Length-prefixed messages over a connection (RFC 7766).
-    Tcp,
-}

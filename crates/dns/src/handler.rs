@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::config::settings::Settings;
 use crate::upstream::{LookupMiss, UpstreamResults};
-pub use herald_client::Transport;
+pub use herald_types::Transport;
 
 /// Maximum size of a datagram, query or answer.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535;

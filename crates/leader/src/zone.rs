@@ -15,11 +15,11 @@ use tokio::sync::watch;
 
 use herald_base::clock;
 use herald_base::task::Tasks;
-use herald_client::Transport;
 use herald_client::dns::send_query;
 use herald_raft::Raft;
 use herald_store::zone::{self, Serial, Version};
 use herald_store::{Operation, Reader};
+use herald_types::Transport;
 
 use super::duty::{Duty, RETRY_DELAY, propose};
 use super::members::changed;

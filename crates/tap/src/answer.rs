@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use wildmatch::WildMatch;
 
 use herald_base::clock::Utc;
-use herald_client::{Transport, dig};
+use herald_client::dig;
 use herald_types::Network;
+use herald_types::Transport;
 
 /// The size of a DNS header, which the question follows.
 pub(crate) const HEADER_BYTES: usize = 12;

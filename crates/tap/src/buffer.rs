@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use herald_client::Transport;
+use herald_types::Transport;
 
 use crate::answer::{Answer, HEADER_BYTES, is_authoritative, question_name, rcode};
 use crate::{Shared, Tap};

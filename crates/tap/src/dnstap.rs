@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use herald_client::Transport;
+use herald_types::Transport;
 
 use crate::answer::{Answer, is_authoritative};
 use crate::outlet::Tail;

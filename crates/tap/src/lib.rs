@@ -38,9 +38,9 @@ use tokio::task::spawn_blocking;
 use herald_base::clock;
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_client::Transport;
 use herald_store::Reader;
 use herald_types::NodeName;
+use herald_types::Transport;
 
 pub use self::answer::{Filter, Line};
 pub use self::buffer::{Batch, Producer, Sent};

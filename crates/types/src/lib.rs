@@ -4,7 +4,8 @@
 //! - Catalog entries: `node`, `service`, `check`, their `meta` and `passthrough` fields, and `wan`
 //!   (address translation and failover).
 //! - Gossip: `member`, `coordinate`, `version` (of Consul).
-//! - Requests: `context` (token, consistency mode, blocking query), `index`, `timestamp`.
+//! - Requests: `context` (token, consistency mode, blocking query), `index`, `timestamp`, and the
+//!   `transport` of a DNS query.
 //! - Access control: `name_rules`.
 //! - Strings: `duration` and `pattern` (both in Go's syntax), `excerpt`, `inline_string`.
 //!
@@ -35,6 +36,7 @@ mod routing;
 mod service;
 pub mod source;
 mod timestamp;
+mod transport;
 mod version;
 mod wan;
 
@@ -62,5 +64,6 @@ pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
 pub use timestamp::Timestamp;
+pub use transport::Transport;
 pub use version::{Build, CONSUL_VERSION, VERSION_KEY};
 pub use wan::{Failover, FailoverError, find_wan_address, is_served_label};

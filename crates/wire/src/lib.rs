@@ -9,10 +9,15 @@
 //! checked in `validate`, and converted to catalog entries in `model`. `stored` has the records of
 //! keys, sessions, transactions, prepared queries and autopilot.
 //!
+//! `explanation` and `drain` hold responses that only herald has, and only in JSON. The HTTP API
+//! writes them and the command line reads them.
+//!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
 mod body;
 pub mod callers;
+pub mod drain;
+pub mod explanation;
 mod fragment;
 mod header;
 mod internal;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::anyhow;
 use itertools::Itertools as _;
 
-use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 use herald_client::http::{Method, encode};
 use herald_types::duration::{self, SignedDuration};
+use herald_wire::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 
 use super::is_not_found;
 use crate::cli::connection::ConnectionFlags;

@@ -31,7 +31,7 @@ use crate::config::settings::Settings;
 use crate::server::slow_path::SlowPathSources;
 use crate::wire::name::{DomainError, MAX_NAME_BYTES, Name, labels, wire_from_text};
 
-pub use herald_client::explanation::{
+pub use herald_wire::explanation::{
     CheckReport, ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
 };
 

@@ -14,8 +14,8 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use herald_base::clock;
-use herald_client::Transport;
-use herald_client::address::connect_udp;
+use herald_base::udp::connect_udp;
+use herald_types::Transport;
 
 use crate::wire::response;
 

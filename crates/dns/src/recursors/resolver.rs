@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use herald_base::metrics::metrics;
 use herald_base::task::Tasks;
-use herald_client::Transport;
+use herald_types::Transport;
 
 use super::cache::{self, Cache};
 use super::exchange::Request;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 use herald_base::task::Tasks;
-use herald_client::Transport;
+use herald_types::Transport;
 
 use super::exchange::{self, Request, UDP_ATTEMPTS};
 

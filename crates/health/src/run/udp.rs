@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald_client::address::connect_udp;
+use herald_base::udp::connect_udp;
 use herald_client::exchange::format_io_error;
 
 use super::dial::parse_target;

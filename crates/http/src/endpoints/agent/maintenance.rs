@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use herald_api::TokenKind;
 use herald_base::clock;
-use herald_client::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
 use herald_types::{CheckId, NODE_MAINTENANCE, RequestContext, duration};
+use herald_wire::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, LocalCall};
