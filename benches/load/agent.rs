@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
-use herald_client::dns::{Question, send_query};
+use herald_dns_client::{Question, send_query};
 use herald_types::Transport;
 
 use crate::bench::{Bench, Program, full_or_smoke};

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use herald_client::dns::Answer;
+use herald_dns_client::Answer;
 
 use crate::support::agent::TestAgent;
 use crate::support::http::{Reply, get, put};
@@ -134,7 +134,7 @@ mod http {
 mod dns {
     use std::time::Duration;
 
-    use herald_client::dig;
+    use herald_dns_client::dig;
 
     use super::*;
     use herald_testkit::Directory;

@@ -11,7 +11,7 @@ use tracing::Level;
 
 use herald_base::clock::Utc;
 use herald_base::log::Event;
-use herald_client::dns::Question;
+use herald_dns_client::Question;
 use herald_http as http;
 use herald_types::Transport;
 

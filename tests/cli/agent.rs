@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout};
 
-use herald_client::dns::{self, Question};
+use herald_dns_client::{Question, send_query};
 use herald_testkit::Directory;
 use herald_types::Transport;
 
@@ -258,7 +258,7 @@ impl AgentProcess {
     pub(crate) async fn query(&self, question: &str) -> Vec<String> {
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports().1));
         let question: Question = question.parse().unwrap();
-        let answer = dns::send_query(server, Transport::Udp, &question, PROCESS_TIMEOUT).await;
+        let answer = send_query(server, Transport::Udp, &question, PROCESS_TIMEOUT).await;
         answer.unwrap().data()
     }
 

@@ -8,8 +8,8 @@ mod pool;
 
 use serde_json::{Value, json};
 
-use herald_client::dig;
-use herald_client::dns::Answer;
+use herald_dns_client::Answer;
+use herald_dns_client::dig;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 

@@ -6,7 +6,7 @@ use hickory_proto::op::ResponseCode;
 use serde_json::{Value, json};
 
 use herald::agent::StartError;
-use herald_client::dns::{Answer, Question, send_pipelined, send_query};
+use herald_dns_client::{Answer, Question, send_pipelined, send_query};
 use herald_types::Transport;
 
 use crate::support::agent::{TIMEOUT, TestAgent};

@@ -575,7 +575,7 @@ async fn explanations_agree_with_what_dns_answers() {
         let answer = agent.query(question).await;
         // The second entry of `Answers` is for UDP with EDNS, which is how `agent.query` asks.
         let edns_answer = &explained["Answers"][1];
-        let code = herald_client::dig::mnemonic(answer.code());
+        let code = herald_dns_client::dig::mnemonic(answer.code());
         assert_eq!(edns_answer["Status"], json!(code), "{question}");
         assert_eq!(edns_answer["Records"], json!(answer.message.answers.len()), "{question}");
         if let Some(included) = explained["Instances"]["Included"].as_u64() {

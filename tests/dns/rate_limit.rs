@@ -8,7 +8,7 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 use tokio::net::UdpSocket;
 
-use herald_client::dns::send_query;
+use herald_dns_client::send_query;
 use herald_testkit::Directory;
 use herald_types::Transport;
 

@@ -9,7 +9,7 @@ use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use herald_client::dns::{Answer, Question, send_query};
+use herald_dns_client::{Answer, Question, send_query};
 use herald_testkit::Directory;
 use herald_types::Transport;
 

@@ -11,7 +11,7 @@ use hickory_proto::rr::{Name, RecordType};
 use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
-use herald_client::dig;
+use herald_dns_client::dig;
 use herald_types::Transport;
 
 use super::client_agent::Pair;

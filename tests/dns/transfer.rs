@@ -20,7 +20,7 @@ async fn serial(agent: &TestAgent) -> u32 {
 }
 
 /// Returns the first message of a transfer, which holds the whole of a small zone.
-async fn transfer(agent: &TestAgent) -> herald_client::dns::Answer {
+async fn transfer(agent: &TestAgent) -> herald_dns_client::Answer {
     agent.query_over(Transport::Tcp, "consul AXFR".parse().unwrap()).await
 }
 

@@ -3,7 +3,7 @@
 use hickory_proto::op::ResponseCode;
 use serde_json::{Value, json};
 
-use herald_client::dns::Answer;
+use herald_dns_client::Answer;
 
 use crate::support::agent::TestAgent;
 use crate::support::eventually;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_client::dns::{Answer, Question, send_query};
+use herald_dns_client::{Answer, Question, send_query};
 use herald_testkit::{Directory, Process};
 use herald_types::Transport;
 

@@ -9,8 +9,8 @@ use tokio::sync::broadcast;
 
 use herald::agent::{Agent, StartError};
 use herald::config::{Config, Flags, Setting, SettingValue};
-use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::HttpClient;
+use herald_dns_client::{Answer, Question, send_query};
 use herald_gossip::serf::UserEvent;
 use herald_testkit::Directory;
 use herald_types::Transport;

@@ -15,9 +15,9 @@ use hyper::body::Bytes;
 use serde_json::{Value, json};
 
 use herald::agent::GREETING;
-use herald_client::dig;
-use herald_client::dns::{Answer, Question, send_query};
 use herald_client::http::{HttpClient, RequestError};
+use herald_dns_client::dig;
+use herald_dns_client::{Answer, Question, send_query};
 use herald_testkit::{Directory, Process, Signal};
 use herald_types::Transport;
 

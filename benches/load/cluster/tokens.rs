@@ -10,7 +10,7 @@ use itertools::chain;
 use serde_json::json;
 
 use herald_base::clock::monotonic;
-use herald_client::dns::Question;
+use herald_dns_client::Question;
 
 use super::Cluster;
 use crate::agent::{Agent, Launch, connect, registration, wait_until_idle};

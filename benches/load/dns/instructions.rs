@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use herald_client::dns::{Question, send_query};
+use herald_dns_client::{Question, send_query};
 use herald_types::Transport;
 
 use super::engine::{Engine, Mode};

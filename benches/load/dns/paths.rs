@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use herald_client::dns::send_query;
+use herald_dns_client::send_query;
 use herald_testkit::cpu_time;
 use herald_types::Transport;
 

@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use itertools::Itertools;
 use serde_json::json;
 
-use herald_client::dns::{Question, send_query};
+use herald_dns_client::{Question, send_query};
 use herald_testkit::cpu_time;
 use herald_types::Transport;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 
-use herald_client::dns::Question;
+use herald_dns_client::Question;
 
 use super::instructions::Callgrind;
 use super::peers::{KNOT, KNOT_CONFIG, start_name_server, start_with_web};

@@ -26,8 +26,6 @@
 //! - Connection errors are worded as in Go, because operators search for those texts.
 
 pub mod address;
-pub mod dig;
-pub mod dns;
 pub mod exchange;
 pub mod http;
 pub mod kv;

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use herald_base::clock;
 use herald_base::task::Tasks;
-use herald_client::dns::send_query;
+use herald_dns_client::send_query;
 use herald_raft::Raft;
 use herald_store::zone::{self, Serial, Version};
 use herald_store::{Operation, Reader};

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use wildmatch::WildMatch;
 
 use herald_base::clock::Utc;
-use herald_client::dig;
+use herald_dns_client::dig;
 use herald_types::Network;
 use herald_types::Transport;
 

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use herald_client::dig;
+use herald_dns_client::dig;
 
 use super::{Pair, pair, wait_for_records, wait_within};
 use crate::support::http::Reply;

@@ -10,7 +10,7 @@ use hickory_proto::op::Message;
 use itertools::izip;
 
 use herald_base::clock;
-use herald_client::dig;
+use herald_dns_client::dig;
 use herald_types::Datacenter;
 
 use super::{ClientAnswer, Question, Records};
