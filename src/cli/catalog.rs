@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools;
 use serde::Deserialize;
 
-use herald_client::http::{Method, encode};
+use herald_http_client::{Method, encode};
 
 use super::acl::report_missing_permission;
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};

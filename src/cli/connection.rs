@@ -9,8 +9,8 @@ use anyhow::{Context, Result, bail};
 use herald_base::tls::{TlsClient, TlsSettings};
 
 use super::environment::{ADDRESS_FILE, switch, value, variable};
-pub(super) use herald_client::http::with_query;
-use herald_client::http::{HttpAddress, HttpClient, encode};
+pub(super) use herald_http_client::with_query;
+use herald_http_client::{HttpAddress, HttpClient, encode};
 
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

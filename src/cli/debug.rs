@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use herald_archive::Builder;
 use herald_base::{clock, private_file};
-use herald_client::http::{HttpClient, Method};
+use herald_http_client::{HttpClient, Method};
 
 use super::connection::ConnectionFlags;
 use super::flags::parse_duration;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use herald_client::http::HttpClient;
 use herald_dns_client::{Answer, Question, send_query};
+use herald_http_client::HttpClient;
 use herald_types::Transport;
 
 use super::interrupt::InterruptListener;

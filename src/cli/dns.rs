@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use itertools::Itertools as _;
 use serde_json::Value;
 
-use herald_client::http::{HttpClient, encode};
+use herald_http_client::{HttpClient, encode};
 use herald_tap::Line;
 
 use super::connection::ConnectionFlags;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde_json::{Value, json};
 
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 use herald_operator::doctor::{Finding, Status};
 use herald_types::SERVERS_SERVICE;
 

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
-use herald_client::http::{HttpClient, Method, encode};
+use herald_http_client::{HttpClient, Method, encode};
 
 use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use itertools::Itertools;
 use serde_json::Value;
 
-use herald_client::http::encode;
+use herald_http_client::encode;
 use herald_wire::explanation::{ClientAnswer, Explanation, Instances, Records};
 
 use super::connection::ConnectionFlags;

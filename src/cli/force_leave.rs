@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use herald_client::http::encode;
+use herald_http_client::encode;
 
 use super::block_on;
 use super::connection::{ConnectionFlags, with_query};

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use herald_base::clock;
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::flags::parse_duration;

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
-use herald_client::http::encode;
+use herald_http_client::encode;
 
 use super::connection::ConnectionFlags;
 use super::text::escape_lines;

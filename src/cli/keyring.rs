@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::json;
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;

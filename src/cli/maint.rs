@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
-use herald_client::http::{HttpClient, encode};
+use herald_http_client::{HttpClient, encode};
 use herald_types::{NODE_MAINTENANCE, maintained_service};
 
 use super::connection::ConnectionFlags;

@@ -6,9 +6,8 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde::Deserialize;
 
-use herald_client::address::Target;
-use herald_client::http::encode;
 use herald_gossip::tags;
+use herald_http_client::{Target, encode};
 
 use super::acl::report_missing_permission;
 use super::connection::ConnectionFlags;

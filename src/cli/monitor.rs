@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context, Result, bail};
 
-use herald_client::http::{HttpClient, encode};
+use herald_http_client::{HttpClient, encode};
 
 use super::block_on;
 use super::connection::ConnectionFlags;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 use herald_types::Coordinate;
 
 use super::connection::ConnectionFlags;

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value};
 
 use herald_base::document::closest_match;
-use herald_client::http::{HttpClient, RequestError};
+use herald_http_client::{HttpClient, RequestError};
 use herald_wire::explanation::Explanation;
 
 /// Adds a note with a similar name if the explained name does not exist. Does nothing if a request

@@ -9,8 +9,7 @@ use tokio::net::TcpListener;
 
 use herald_base::listen::Endpoint;
 use herald_base::tls::{TlsClient, TlsSettings};
-use herald_client::address::Target;
-use herald_client::http::{HttpAddress, HttpClient};
+use herald_http_client::{HttpAddress, HttpClient, Target};
 use herald_kubernetes::{ApiServer, Replica};
 
 use super::connection::ConnectionFlags;

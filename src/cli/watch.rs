@@ -7,10 +7,10 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::io::AsyncWriteExt;
 use tokio::process::ChildStdin;
 
-use herald_client::exchange::drive;
 use herald_health::subprocess::{
     ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome, is_fatal, shell_command,
 };
+use herald_http_client::exchange::drive;
 
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape;

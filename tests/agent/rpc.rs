@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 
 use crate::support::agent::{TIMEOUT, TestAgent};
 use crate::support::http::get;

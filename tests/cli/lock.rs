@@ -11,8 +11,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use herald_client::http::HttpClient;
 use herald_client::session::{Behavior, SessionClient, SessionLoss};
+use herald_http_client::HttpClient;
 use herald_testkit::Directory;
 
 use super::{Finished, PROCESS_TIMEOUT, command, finish, program, run_cli, signal};

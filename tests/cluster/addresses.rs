@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_client::http::HttpClient;
 use herald_dns_client::{Question, send_query};
+use herald_http_client::HttpClient;
 use herald_testkit::Directory;
 use herald_types::Transport;
 

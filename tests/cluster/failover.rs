@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use herald_base::clock;
-use herald_client::http::{Method, RequestError};
+use herald_http_client::{Method, RequestError};
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;

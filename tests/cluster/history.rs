@@ -28,7 +28,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use herald_base::clock;
-use herald_client::http::{HttpClient, RequestError};
+use herald_http_client::{HttpClient, RequestError};
 
 use super::locks::{self, Locks};
 use super::watchers::Watchers;

@@ -18,7 +18,7 @@ use todc_utils::{Action, History, Specification, WGLChecker};
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_client::http::{HttpClient, Method, RequestError};
+use herald_http_client::{HttpClient, Method, RequestError};
 
 /// The node that owns all sessions. It has no agent.
 pub(super) const NODE: &str = "node-locks";

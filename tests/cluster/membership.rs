@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use herald_base::clock;
-use herald_client::http::{HttpClient, Method, RequestError};
+use herald_http_client::{HttpClient, Method, RequestError};
 
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::*;
 

@@ -8,8 +8,7 @@ mod pool;
 
 use serde_json::{Value, json};
 
-use herald_dns_client::Answer;
-use herald_dns_client::dig;
+use herald_dns_client::{Answer, dig};
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 

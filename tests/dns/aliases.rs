@@ -11,8 +11,7 @@ use itertools::Itertools as _;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use herald_dns_client::dig;
-use herald_dns_client::{Answer, Question};
+use herald_dns_client::{Answer, Question, dig};
 use herald_testkit::Directory;
 use herald_types::Transport;
 

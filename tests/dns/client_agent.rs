@@ -7,8 +7,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use herald_base::clock;
-use herald_dns_client::Answer;
-use herald_dns_client::dig;
+use herald_dns_client::{Answer, dig};
 
 use crate::support::agent::TestAgent;
 use crate::support::eventually;

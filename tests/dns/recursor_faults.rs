@@ -15,8 +15,7 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use herald_dns_client::dig;
-use herald_dns_client::{Answer, Question, send_pipelined, send_query};
+use herald_dns_client::{Answer, Question, dig, send_pipelined, send_query};
 use herald_testkit::Directory;
 use herald_types::Transport;
 

@@ -10,8 +10,7 @@ use hickory_proto::rr::{Record, RecordType};
 use itertools::Itertools as _;
 use serde_json::json;
 
-use herald_dns_client::dig;
-use herald_dns_client::{Answer, Question, send_query};
+use herald_dns_client::{Answer, Question, dig, send_query};
 use herald_testkit::{Directory, Process, Signal, command};
 use herald_types::Transport;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_client::http::encode;
+use herald_http_client::encode;
 
 use crate::support::agent::TestAgent;
 use crate::support::http::{Connection, Reply, get, put};

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixDatagram};
 use tokio::time::timeout;
 
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 
 use super::*;
 use crate::support::cluster::TestCluster;

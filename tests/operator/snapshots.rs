@@ -185,7 +185,7 @@ async fn servers_end_equal_if_one_is_killed_during_a_restore_under_load() {
         let watch = wait_until(async || {
             let woken = witness.get(&format!("/v1/kv/a?index={index}&wait=5m")).await;
             assert!(
-                !matches!(woken, Err(herald_client::http::RequestError::Timeout(..)))
+                !matches!(woken, Err(herald_http_client::RequestError::Timeout(..)))
                     || cli(witness, "kv get a").await.out != "saved\n"
             );
             woken.is_ok_and(|it| it[0]["Value"] == "c2F2ZWQ=")

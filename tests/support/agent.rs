@@ -9,9 +9,9 @@ use tokio::sync::broadcast;
 
 use herald::agent::{Agent, StartError};
 use herald::config::{Config, Flags, Setting, SettingValue};
-use herald_client::http::HttpClient;
 use herald_dns_client::{Answer, Question, send_query};
 use herald_gossip::serf::UserEvent;
+use herald_http_client::HttpClient;
 use herald_testkit::Directory;
 use herald_types::Transport;
 

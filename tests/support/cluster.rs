@@ -15,9 +15,8 @@ use hyper::body::Bytes;
 use serde_json::{Value, json};
 
 use herald::agent::GREETING;
-use herald_client::http::{HttpClient, RequestError};
-use herald_dns_client::dig;
-use herald_dns_client::{Answer, Question, send_query};
+use herald_dns_client::{Answer, Question, dig, send_query};
+use herald_http_client::{HttpClient, RequestError};
 use herald_testkit::{Directory, Process, Signal};
 use herald_types::Transport;
 

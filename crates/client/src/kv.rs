@@ -9,7 +9,7 @@ use itertools::Itertools;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 
-use super::http::{HttpClient, Method, RequestError, encode, require_ok, with_query};
+use herald_http_client::{HttpClient, Method, RequestError, encode, require_ok, with_query};
 
 /// A key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

@@ -9,9 +9,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use herald_base::clock;
+use herald_http_client::{HttpClient, Method, RequestError, encode, with_query};
 use herald_types::duration;
-
-use super::http::{HttpClient, Method, RequestError, encode, with_query};
 
 /// Delay before a failed renewal is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use herald_client::responses;
+use herald_http_client::responses;
 use herald_types::Status;
 
 use crate::registry;

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use herald_base::clock;
-use herald_client::http::{RequestError, encode};
+use herald_http_client::{RequestError, encode};
 use herald_local::{ChangeError, PersistError, ServiceDefinition};
 use herald_types::{ServiceId, Status};
 

@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 use herald_base::clock;
 use herald_base::document::keys;
 use herald_base::task::Tasks;
-use herald_client::http::{HttpAddress, HttpClient, Lines, RequestError};
+use herald_http_client::{HttpAddress, HttpClient, Lines, RequestError};
 use herald_local::Local;
 use herald_types::{ServiceId, Status, TokenSecret};
 

@@ -22,9 +22,9 @@ use herald_acl::{AccessControl, TokenKind};
 use herald_base::clock;
 use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
-use herald_client::http::{HttpClient, RequestError};
 use herald_client::kv::{Condition, KvClient};
 use herald_health::subprocess::{ProcessEvent, Subprocess, shell_command};
+use herald_http_client::{HttpClient, RequestError};
 use herald_local::events::Events;
 use herald_types::NodeName;
 

@@ -57,9 +57,9 @@ use herald_base::metrics::Metrics;
 use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
 use herald_base::tls::Tls;
-use herald_client::http::HttpClient;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
+use herald_http_client::HttpClient;
 use herald_local::Local;
 use herald_local::events::Events;
 

@@ -7,9 +7,8 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use herald_client::http::{HttpClient, Method, RequestError, encode};
-use herald_client::response::or_default;
-use herald_client::responses;
+use herald_http_client::response::or_default;
+use herald_http_client::{HttpClient, Method, RequestError, encode, responses};
 use herald_types::{SERVICE_DRAIN, Status, source};
 
 use crate::annotations::{SOURCE, Template};

@@ -13,9 +13,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use herald_base::clock;
-use herald_client::http::{HttpClient, RequestError, encode};
-use herald_client::response::or_default;
-use herald_client::responses;
+use herald_http_client::response::or_default;
+use herald_http_client::{HttpClient, RequestError, encode, responses};
 
 use crate::objects::{Key, Metadata, Node, Service, Slice};
 

@@ -17,7 +17,7 @@ use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
 use herald_base::task::Tasks;
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 
 use crate::catalog::Catalog;
 use crate::objects::{Key, PREFIX, Service, Slice};

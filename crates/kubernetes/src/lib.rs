@@ -34,9 +34,9 @@ use tokio::time::{sleep, timeout};
 
 use herald_base::clock;
 use herald_base::metrics::Metrics;
-use herald_client::http::{HttpClient, RequestError};
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::SessionClient;
+use herald_http_client::{HttpClient, RequestError};
 use herald_types::{NameError, NodeName};
 
 use self::catalog::{Catalog, WriteError};

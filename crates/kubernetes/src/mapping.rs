@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_client::responses;
+use herald_http_client::responses;
 use herald_types::{Address, NameError, ServiceId, Status, source};
 
 use crate::annotations::{self, DefaultPort, SOURCE, Settings, Template};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use herald_client::responses;
+use herald_http_client::responses;
 
 /// The prefix of the annotations, which are those of consul-k8s.
 pub(crate) const PREFIX: &str = "consul.hashicorp.com/service-";

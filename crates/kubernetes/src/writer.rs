@@ -104,7 +104,7 @@ impl<'a> Writer<'a> {
                 let started = clock::now();
                 self.accept(self.catalog.read().await?);
                 index = changed;
-                Ok::<_, herald_client::http::RequestError>(started.elapsed())
+                Ok::<_, herald_http_client::RequestError>(started.elapsed())
             };
             let read = read.await;
             if let (false, Err(error)) = (std::mem::replace(&mut is_logged, read.is_err()), &read) {

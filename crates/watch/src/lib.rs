@@ -24,8 +24,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_base::metrics::{Metrics, metrics, set_count};
 use herald_base::task::Tasks;
-use herald_client::http::HttpClient;
 use herald_health::{CheckRunner, RunnerConfig};
+use herald_http_client::HttpClient;
 
 pub use definition::WatchDefinition;
 pub use subject::{ReadError, Subject, WatchOptions, to_pretty_json};

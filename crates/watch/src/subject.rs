@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::value::RawValue;
 
-use herald_client::http::{HttpClient, Method, RequestError, encode, with_query};
 use herald_client::kv::{BlockingQuery, Entry, Indexed, KvClient};
+use herald_http_client::{HttpClient, Method, RequestError, encode, with_query};
 
 /// The wait time of a blocking query.
 const BLOCKING_WAIT: Duration = Duration::from_secs(300);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde_json::value::RawValue;
 
-use herald_client::http::HttpClient;
 use herald_client::kv::Indexed;
+use herald_http_client::HttpClient;
 
 use super::subject::{ReadError, Subject};
 

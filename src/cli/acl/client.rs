@@ -5,7 +5,7 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::object::{ANONYMOUS_ID, is_uuid};
-use herald_client::http::{HttpClient, Method, RequestError, encode};
+use herald_http_client::{HttpClient, Method, RequestError, encode};
 
 use super::format::items;
 use super::kind::{Kind, POLICY, ROLE, TOKEN};

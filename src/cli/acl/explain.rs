@@ -5,7 +5,7 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::Resource;
-use herald_client::http::{HttpClient, Method, encode};
+use herald_http_client::{HttpClient, Method, encode};
 
 use super::client::AclFlags;
 use super::format::{FormatFlag, items, text};

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Map, Value, json};
 
 use herald_base::private_file;
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::client::AclFlags;
 use super::fields::load_secret;

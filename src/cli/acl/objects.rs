@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use herald_client::http::{Method, encode};
+use herald_http_client::{Method, encode};
 
 use super::client::{AclFlags, Key};
 use super::format::{OutputFlags, text};

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::client::AclFlags;
 use super::fields::load_secret;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde_json::json;
 
-use herald_client::http::{Method, encode};
+use herald_http_client::{Method, encode};
 
 use super::client::AclFlags;
 use super::format::{FormatFlag, OutputFlags, text};

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use itertools::{Itertools as _, chain};
 use serde_json::{Value, json};
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::client::AclFlags;
 use super::fields::{NoFlag, load_secret, set};

@@ -8,7 +8,7 @@ use itertools::Itertools as _;
 use serde::Deserialize;
 
 use herald_base::document::parse_domain;
-use herald_client::http::HttpAddress;
+use herald_http_client::HttpAddress;
 
 use crate::cli::block_on;
 use crate::cli::connection::ConnectionFlags;

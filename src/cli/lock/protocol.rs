@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use herald_base::clock;
-use herald_client::http::RequestError;
 use herald_client::kv::{BlockingQuery, Condition, Entry, Indexed, KvClient};
+use herald_http_client::RequestError;
 
 /// The `Flags` value that marks a lock's key.
 const LOCK_FLAGS: u64 = 3_304_740_253_564_472_344;

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use herald_acl::object::{Object as _, Policy};
 use herald_archive::{self as archive, MAX_STATE_BYTES};
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 use herald_import::Imported;
 use herald_operator::doctor::{Finding, Status};
 use herald_store::State;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 use herald_types::duration;
 
 use super::Target;

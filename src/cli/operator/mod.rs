@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::members::Member;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde_json::Value;
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::Target;
 use crate::cli::table::{row, table};

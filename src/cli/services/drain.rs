@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use itertools::Itertools as _;
 
-use herald_client::http::{Method, encode};
+use herald_http_client::{Method, encode};
 use herald_types::duration::{self, SignedDuration};
 use herald_wire::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Map, Value, json};
 
-use herald_client::http::{RequestError, encode};
+use herald_http_client::{RequestError, encode};
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::text::escape;

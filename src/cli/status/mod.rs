@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use herald_base::clock;
-use herald_client::http::{HttpClient, Method, RequestError};
+use herald_http_client::{HttpClient, Method, RequestError};
 
 use super::connection::{ConnectionFlags, FIRST_CLIENT};
 use super::flags::parse_duration;

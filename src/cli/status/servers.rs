@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_base::clock;
-use herald_client::http::{HttpClient, RequestError};
+use herald_http_client::{HttpClient, RequestError};
 
 use crate::cli::operator::upgrade;
 use crate::cli::print;

@@ -14,8 +14,7 @@ use url::{Position, Url};
 
 use herald_base::clock;
 use herald_base::tls::{TlsClient, TlsSettings};
-use herald_client::address::{HttpAddress, Target};
-use herald_client::http::{HttpClient, HttpResponse, Method};
+use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, Target};
 
 use super::signature::{Algorithm, PublicKey, SignedJwt};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde::Deserialize;
 
-use herald_client::http::Method;
+use herald_http_client::Method;
 
 use super::request::{AwsError, Request};
 use super::signature::Credentials;

@@ -15,7 +15,7 @@ use roxmltree::{Document, Node};
 use url::form_urlencoded;
 
 use herald_base::clock;
-use herald_client::http::{HttpResponse, Method};
+use herald_http_client::{HttpResponse, Method};
 
 pub use self::request::AwsError;
 use self::request::Request;

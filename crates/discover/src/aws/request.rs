@@ -8,8 +8,7 @@ use hyper::header::{HOST, HeaderName, HeaderValue};
 use url::{Position, Url};
 
 use herald_base::tls::{TlsClient, TlsSettings};
-use herald_client::address::Target;
-use herald_client::http::{HttpAddress, HttpClient, HttpResponse, Method, RequestError};
+use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, RequestError, Target};
 
 /// Maximum size of a response. A page of 1,000 instances has about 10 MB.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;

@@ -81,7 +81,7 @@ fn authenticate(key: &[u8], text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use herald_client::http::Method;
+    use herald_http_client::Method;
 
     use super::*;
 

@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use herald_base::clock;
-use herald_client::address::Target;
-use herald_client::exchange::format_io_error;
+use herald_http_client::Target;
+use herald_http_client::exchange::format_io_error;
 
 use super::Deadline;
 use super::address_filter::AddressFilter;

@@ -11,8 +11,8 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST};
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
-use herald_client::exchange::{self, Body, format_io_error};
-use herald_client::http::encode;
+use herald_http_client::encode;
+use herald_http_client::exchange::{self, Body, format_io_error};
 
 use super::script::{status_from_exit_code, timeout_message};
 use super::{RunContext, RunResult, report};

@@ -7,7 +7,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Request, StatusCode};
 
-use herald_client::exchange::drive;
+use herald_http_client::exchange::drive;
 
 use super::dial::parse_target;
 use super::tls::TlsOptions;

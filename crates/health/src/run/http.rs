@@ -10,8 +10,8 @@ use hyper::header::{
 use hyper::{Method, Request, Response, StatusCode};
 use url::{Position, Url};
 
-use herald_client::address::Target;
-use herald_client::exchange::{self, Body, RequestLabel};
+use herald_http_client::Target;
+use herald_http_client::exchange::{self, Body, RequestLabel};
 use herald_types::Status;
 
 use super::address_filter::ALLOW_KEY;

@@ -4,8 +4,8 @@ use futures_util::TryFutureExt;
 use h2::client::{Builder, Connection, SendRequest};
 use hyper::body::Bytes;
 
-use herald_client::address::Target;
-use herald_client::exchange::{IoStream, drive};
+use herald_http_client::Target;
+use herald_http_client::exchange::{IoStream, drive};
 
 use super::dial::parse_target;
 use super::tls::TlsOptions;

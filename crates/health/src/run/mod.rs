@@ -28,8 +28,8 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use herald_base::clock;
-use herald_client::address::Target;
-use herald_client::exchange::IoStream;
+use herald_http_client::Target;
+use herald_http_client::exchange::IoStream;
 use herald_types::excerpt::truncate_lossy;
 use herald_types::{Address, Network, Status};
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use herald_base::udp::connect_udp;
-use herald_client::exchange::format_io_error;
+use herald_http_client::exchange::format_io_error;
 
 use super::dial::parse_target;
 use super::{Deadline, RunContext, RunResult, passing};

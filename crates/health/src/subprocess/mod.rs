@@ -31,7 +31,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
 use herald_base::log::warn_if_unsupported;
-use herald_client::exchange::{drive, format_io_error};
+use herald_http_client::exchange::{drive, format_io_error};
 
 pub use environment::{Account, Restrictions};
 pub use foreground::{ForegroundProcess, SignalPolicy, StdinMode, WaitOutcome};

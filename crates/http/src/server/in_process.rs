@@ -12,7 +12,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::mpsc;
 
 use herald_base::task::Tasks;
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 
 /// Maximum number of connections queued for serving. Further callers wait, up to their timeout.
 const BACKLOG: usize = 32;

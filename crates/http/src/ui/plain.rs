@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 
 use herald_api::CatalogSubset;
 use herald_api::methods::status::Leader;
-use herald_client::http::encode;
+use herald_http_client::encode;
 use herald_store as store;
 use herald_store::catalog::{Instance, NodeEntry, ServiceEntry};
 use herald_types::{Consistency, Member, Status};

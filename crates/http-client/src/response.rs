@@ -10,7 +10,7 @@ macro_rules! responses {
         #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
         #[serde(default)]
         pub(crate) struct $name {
-            $(#[serde(rename = $key, deserialize_with = "herald_client::response::or_default")] pub(crate) $field: $kind,)*
+            $(#[serde(rename = $key, deserialize_with = "herald_http_client::response::or_default")] pub(crate) $field: $kind,)*
         }
     )*};
 }

@@ -10,18 +10,16 @@ use bytes::BytesMut;
 use data_encoding::BASE64;
 use futures_util::future::BoxFuture;
 use http_body_util::{Full, StreamBody};
-pub use hyper::Method;
 use hyper::body::{Bytes, Frame};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, USER_AGENT};
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::DuplexStream;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 
-use super::address::Target;
-pub use super::address::{HttpAddress, HttpAddressError};
+use super::address::{HttpAddress, Target};
 use super::exchange::{self, Body, IoStream, RequestLabel, format_io_error};
 use herald_base::tls::TlsClient;
 
@@ -156,8 +154,11 @@ impl HttpClient {
         Ok((response.headers, content))
     }
 
-    /// Decodes a JSON response body.
-    pub(super) fn decode<T: DeserializeOwned>(
+    /// Decodes the JSON body of the response to `method` at `path`.
+    ///
+    /// # Errors
+    /// [`RequestError::Json`].
+    pub fn decode<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -406,7 +407,10 @@ async fn collect(
 }
 
 /// Turns any status other than 200 into an error.
-pub(super) fn require_ok(response: HttpResponse) -> Result<HttpResponse, RequestError> {
+///
+/// # Errors
+/// [`RequestError::Status`].
+pub fn require_ok(response: HttpResponse) -> Result<HttpResponse, RequestError> {
     match response.status {
         StatusCode::OK => Ok(response),
         status => Err(RequestError::Status { status, text: response.text() }),
