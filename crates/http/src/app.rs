@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use axum::http::Uri;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use herald_api::encode_limiter::EncodeLimiter;
@@ -20,8 +19,7 @@ use herald_local::events::Events;
 use crate::control::Control;
 use crate::encoded::EncodedResponse;
 use crate::endpoints::agent::rejection_log;
-use crate::error::{ApiError, ApiResult};
-use crate::server::body;
+use crate::server::body_budget::{BodyBudget, BodyLimits};
 use crate::server::metrics::HttpMetrics;
 use crate::server::path::KV_PREFIX;
 
@@ -46,9 +44,9 @@ pub(crate) struct App {
     /// Prometheus output is enabled if this is positive.
     pub(crate) prometheus_retention: Duration,
     /// Default size and time limits for a request body.
-    pub(crate) body_limits: body::BodyLimits,
+    pub(crate) body_limits: BodyLimits,
     /// Memory budget shared by all request bodies.
-    pub(crate) body_budget: body::BodyBudget,
+    pub(crate) body_budget: BodyBudget,
     /// Limits the number of `/v1/agent/monitor` streams per client address.
     pub(crate) log_subscribers: Arc<ConnectionLimiter>,
     /// Limits how many large responses are encoded at once, since each takes a thread and much
@@ -69,7 +67,7 @@ pub(crate) type SharedApp = Arc<App>;
 
 impl App {
     /// Returns the body limits for `uri`. KV values and transactions have their own size limits.
-    pub(crate) fn body_limits_for(&self, uri: &Uri) -> body::BodyLimits {
+    pub(crate) fn body_limits_for(&self, uri: &Uri) -> BodyLimits {
         let limits = self.api.limits();
         let max_bytes = match uri.path() {
             // This body is streamed, and the leader limits what it may expand to.
@@ -78,17 +76,6 @@ impl App {
             path if path.starts_with(KV_PREFIX) => limits.max_value_bytes,
             _ => return self.body_limits,
         };
-        body::BodyLimits { max_bytes, ..self.body_limits }
+        BodyLimits { max_bytes, ..self.body_limits }
     }
-}
-
-/// Runs `work` on a blocking thread, so that it does not stall other requests.
-///
-/// # Errors
-/// 500: the agent is stopping.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> ApiResult<T> {
-    let result = spawn_blocking(work).await;
-    result.map_err(|_| ApiError::stopping())
 }

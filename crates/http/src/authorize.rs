@@ -12,9 +12,9 @@ use herald_local::{Local, LocalCheck, LocalState};
 use herald_types::{CheckId, RequestContext, ServiceId};
 
 use crate::app::App;
-use crate::endpoints::acl::is_acl_path;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Call, ClientAddr, own_token, token_context};
+use crate::extensions::ClientAddr;
+use crate::extract::{Call, own_token, token_context};
 use crate::query::Query;
 
 impl Call {
@@ -217,4 +217,9 @@ fn without_token_id(path: &str) -> String {
         *id = "{id}";
     }
     segments.join("/")
+}
+
+/// Returns whether `path` needs ACLs to be enabled.
+pub(crate) fn is_acl_path(path: &str) -> bool {
+    ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"].iter().any(|it| path.starts_with(it))
 }

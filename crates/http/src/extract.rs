@@ -2,7 +2,6 @@
 //!
 //! All input is validated here, or rejected with 400, before it reaches a handler.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,24 +11,18 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use herald_api::{Api, MethodError, TokenKind, Write};
-use herald_base::document::{self, Dialect, Fields, Node, Problem};
+use herald_base::document::Problem;
 use herald_types::duration::{self, SignedDuration};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use super::SharedApp;
 use super::error::{ApiError, ApiResult};
+use super::extensions::PathTail;
+use super::presentation::Presentation;
 use super::query::{Query, quote_truncated};
+use super::request_body::{ApiBody, RawBody, decode_body_with_unknown};
 use crate::endpoints::agent::rejection_log::Caller;
-use crate::routes::Presentation;
 use crate::server::body;
-
-/// The client's address, which the server adds to each request's extensions.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ClientAddr(pub(crate) SocketAddr);
-
-/// The path after a route's prefix, percent-decoded once. It may be empty or contain slashes.
-#[derive(Clone, Debug)]
-pub(crate) struct PathTail(pub(crate) String);
 
 /// Extractor for the parsed head of a request, together with the shared components (`app`) that
 /// handlers call.
@@ -56,22 +49,9 @@ pub(crate) struct Call {
 /// the consistency and blocking query parameters, even if their values are invalid.
 pub(crate) struct LocalCall(pub(crate) Call);
 
-/// A type that can be decoded from a request body.
-pub(crate) trait ApiBody: Sized {
-    /// Whether unknown fields are rejected or ignored.
-    const DIALECT: Dialect;
-
-    /// The function that builds the value from the known fields of the body.
-    const READER: fn(&mut Fields<'_>) -> Self;
-}
-
 /// A request body, decoded as JSON and validated regardless of its `Content-Type`.
 #[derive(Debug)]
 pub(crate) struct ApiJson<T>(pub(crate) T);
-
-/// An undecoded request body, read within the body limits.
-#[derive(Debug)]
-pub(crate) struct RawBody(pub(crate) Vec<u8>);
 
 impl Call {
     /// Returns the path after the route's prefix, or a `Missing {what}` error if it is empty.
@@ -175,20 +155,6 @@ impl FromRequest<SharedApp> for RawBody {
 /// 400 `Request decode failed: …`, naming the field, value and limit.
 pub(crate) fn decode_body<T: ApiBody>(bytes: &[u8]) -> ApiResult<T> {
     decode_body_with_unknown(bytes).map(|(body, _)| body)
-}
-
-/// Decodes a body, and also returns the path of an ignored unknown field, if any.
-///
-/// # Errors
-/// As [`decode_body`].
-pub(crate) fn decode_body_with_unknown<T: ApiBody>(bytes: &[u8]) -> ApiResult<(T, Option<String>)> {
-    Ok(read_body(document::json::parse_body(bytes)?)?)
-}
-
-/// Like [`decode_body_with_unknown`], for a body that is already parsed.
-pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
-    // Only the first error is reported.
-    document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
 }
 
 impl From<Problem> for ApiError {

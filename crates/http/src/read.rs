@@ -5,7 +5,9 @@ use std::time::Duration;
 use axum::http::header::HeaderValue;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryFutureExt as _;
+use serde::Serialize;
 
+use herald_acl::{Permission, Viewer};
 use herald_api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
 };
@@ -21,6 +23,7 @@ use super::error::{ApiError, ApiResult};
 use super::extract::{Call, LocalCall};
 use super::json::{self, Json};
 use super::query::Query;
+use super::read_headers::set_read_headers;
 use super::reply;
 use super::routes::Finished;
 
@@ -205,7 +208,7 @@ impl Get {
     /// Adds the headers of a read to a response that was not built by [`Get::respond`].
     pub(crate) fn with_read_headers(&self, mut response: Response, meta: ReadMeta) -> Response {
         let consistency = self.reports_consistency.then(|| self.reported_consistency());
-        reply::set_read_headers(response.headers_mut(), &self.app, meta, consistency);
+        set_read_headers(response.headers_mut(), &self.app, meta, consistency);
         self.with_cache_headers(response, meta)
     }
 
@@ -294,6 +297,17 @@ fn parse_selectors<'a>(
         },
         ..ServiceRequest::default()
     })
+}
+
+/// Responds with the rows that `viewer` has let through. Seeing all rows would take `needed`.
+pub(crate) fn visible_rows(
+    rows: impl Serialize,
+    viewer: &Viewer,
+    needed: &[Permission<'_>],
+) -> Response {
+    let mut response = Json(rows).into_response();
+    reply::set_filtered_header(response.headers_mut(), viewer.marks_filtered(needed));
+    response
 }
 
 #[cfg(test)]

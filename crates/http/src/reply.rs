@@ -5,43 +5,19 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use axum::http::header::{AGE, HeaderName, HeaderValue};
 
-use herald_api::ReadMeta;
 use herald_types::{Consistency, Index};
-
-use crate::app::App;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
 const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
-const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 const FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
-const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
 /// Adds the cache headers for `?cached`: a hit with its `age`, or a miss if that is `None`.
 pub(crate) fn set_cache_headers(headers: &mut HeaderMap, age: Option<Duration>) {
     let outcome = HeaderValue::from_static(age.map_or("MISS", |_| "HIT"));
     headers.insert(CACHE, outcome);
     headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
-}
-
-/// Adds the headers of a successful read: index, freshness, consistency and address translation.
-pub(crate) fn set_read_headers(
-    headers: &mut HeaderMap,
-    app: &App,
-    meta: ReadMeta,
-    consistency: Option<Consistency>,
-) {
-    set_index_header(headers, meta.index);
-    set_freshness_headers(headers, meta.known_leader, meta.last_contact);
-    if let Some(consistency) = consistency {
-        headers.insert(CONSISTENCY, HeaderValue::from_static(consistency_name(consistency)));
-    }
-    set_filtered_header(headers, meta.is_filtered);
-    // This tells clients that rows from remote datacenters carry WAN addresses.
-    if app.api.translates_wan_addresses() {
-        headers.insert(TRANSLATE, HeaderValue::from_static("true"));
-    }
 }
 
 /// Adds the header that says that the caller's token could hide rows, if it could.

@@ -1,57 +1,32 @@
 //! The route table, and the middleware that wraps every route.
 
-use std::io::Write as _;
-
 use axum::Router;
-use axum::body::{Body, Bytes};
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{RawPathParams, Request, State};
 use axum::handler::Handler;
-use axum::http::header::{
-    ACCEPT_ENCODING, ALLOW, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName,
-    HeaderValue, VARY,
-};
+use axum::http::header::{ACCEPT_ENCODING, ALLOW, HeaderName};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, put};
-use flate2::Compression;
-use flate2::write::GzEncoder;
-use http_body_util::BodyExt;
 
-use super::app::{App, SharedApp, run_blocking};
-use super::authorize::AuditedRequest;
+use super::app::{App, SharedApp};
+use super::authorize::{AuditedRequest, is_acl_path};
 use super::error::{ApiError, ApiResult};
-use super::extract::PathTail;
-use super::json;
+use super::extensions::PathTail;
+use super::presentation::Presentation;
 use super::query::Query;
+use super::server::body_budget::BodyPermit;
 use super::unsupported;
-use crate::endpoints::acl::is_acl_path;
 use crate::server::body;
 
 const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
-const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
-/// Reports the default ACL policy. Without ACLs, everything is allowed.
-const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 const READ_METHODS: &str = "OPTIONS,GET";
 const WRITE_METHODS: &str = "OPTIONS,PUT";
-/// Response bodies larger than this are indented and compressed on a blocking thread.
-const MAX_INLINE_BYTES: usize = 64 * 1024;
-
-/// A body below this size fits in one packet either way, so it is not compressed.
-const MIN_GZIP_BYTES: usize = 1_400;
 
 /// Marks a response that already has its [`Presentation`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Finished;
-
-/// What every response to a request gets: indentation, compression and the common headers.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Presentation {
-    is_pretty: bool,
-    pub(crate) accepts_gzip: bool,
-    default_policy: &'static str,
-}
 
 /// A function that adds a group's routes.
 pub(crate) type RouteGroup = fn(Routes) -> Routes;
@@ -172,7 +147,7 @@ async fn common_middleware(
             request.extensions_mut().insert(PathTail(tail));
             // The permit keeps the request body charged to the memory budget until the handler
             // returns. A handler that waits, for example for a write, still has the body in memory.
-            let _permit = body::BodyPermit::attach(&mut request);
+            let _permit = BodyPermit::attach(&mut request);
             next.run(request).await
         }
         Err(error) => error.into_response(),
@@ -231,65 +206,6 @@ impl Presentation {
             default_policy: if acl.enabled { acl.default_policy.into() } else { "allow" },
         }
     }
-
-    pub(crate) fn set_common_headers(self, headers: &mut HeaderMap) {
-        headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
-        // Responses can echo user data, which a browser must not reinterpret as HTML.
-        headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
-        headers.insert(DEFAULT_POLICY, HeaderValue::from_static(self.default_policy));
-    }
-
-    /// Indents a JSON body and compresses it, as requested, and updates its `headers`.
-    pub(crate) fn transform(self, headers: &mut HeaderMap, mut body: Bytes) -> Bytes {
-        // Any declared length is that of the original body.
-        headers.remove(CONTENT_LENGTH);
-        if self.is_pretty && headers.get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE) {
-            body = json::indent(&body).into();
-        }
-        // The web console's files are already compressed.
-        if self.accepts_gzip
-            && body.len() >= MIN_GZIP_BYTES
-            && !headers.contains_key(CONTENT_ENCODING)
-        {
-            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-            // A response is often compressed for one reader only, so speed matters more than size.
-            body = gzip(&body, Compression::fast());
-        }
-        body
-    }
-
-    /// Applies [`Presentation::transform`] to a response.
-    async fn transform_response(self, response: Response) -> Response {
-        // Streams have no known length and pass through unchanged, as do empty bodies.
-        let length = axum::body::HttpBody::size_hint(response.body()).exact().unwrap_or(0);
-        let may_compress = self.accepts_gzip && length >= MIN_GZIP_BYTES as u64;
-        if length == 0 || !(self.is_pretty || may_compress) {
-            return response;
-        }
-        let (mut parts, body) = response.into_parts();
-        let Ok(collected) = body.collect().await else {
-            return ApiError::internal("response body ended early").into_response();
-        };
-        let transform = move || {
-            let body = self.transform(&mut parts.headers, collected.to_bytes());
-            Response::from_parts(parts, Body::from(body))
-        };
-        // A large body would stall the other requests on this runtime thread.
-        if length <= MAX_INLINE_BYTES as u64 {
-            return transform();
-        }
-        run_blocking(transform).await.into_response()
-    }
-}
-
-/// Compresses bytes in memory.
-pub(super) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), level);
-    encoder
-        .write_all(bytes)
-        .and_then(|()| encoder.finish())
-        .expect("compressing into memory does not fail")
-        .into()
 }
 
 /// Returns whether `Accept-Encoding` (RFC 9110 §12.5.3) lists gzip with a weight above zero. No
@@ -310,6 +226,8 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::header::HeaderValue;
+
     use super::*;
 
     #[test]

@@ -13,8 +13,9 @@ use herald_api::methods::operator::{
 use herald_base::document::{Dialect, Field, Fields};
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, Call, RawBody, decode_body};
+use crate::extract::{Call, decode_body};
 use crate::json::Json;
+use crate::request_body::{ApiBody, RawBody};
 use crate::routes::Routes;
 
 /// Adds this group's routes.

@@ -15,9 +15,10 @@ use herald_types::{Consistency, Failover, NodeName, RequestContext, SERF_HEALTH,
 
 use crate::SharedApp;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, ApiJson, Call, RawBody};
+use crate::extract::{ApiJson, Call};
 use crate::json::{self, Json};
 use crate::read::{Get, lookup_local};
+use crate::request_body::{ApiBody, RawBody};
 use crate::routes::Routes;
 
 /// Response header of a deregistration. It names the node that had the removed entry, if that
@@ -222,7 +223,8 @@ mod tests {
 
     use super::*;
     use crate::arbitrary;
-    use crate::extract::{decode_body, decode_body_with_unknown};
+    use crate::extract::decode_body;
+    use crate::request_body::decode_body_with_unknown;
     use herald_store::catalog::{Deregistration, Registration};
     use herald_types::{CheckType, Status, Weights};
 

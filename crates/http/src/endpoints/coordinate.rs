@@ -11,10 +11,11 @@ use herald_api::methods::coordinate::{
 use herald_base::document::{Dialect, Fields};
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, ApiJson, Call, LocalCall};
+use crate::extract::{ApiJson, Call, LocalCall};
 use crate::json::{self, EMPTY_LIST, Json};
 use crate::query::{Query, quote_truncated};
 use crate::read::{Get, lookup_local};
+use crate::request_body::ApiBody;
 use crate::routes::Routes;
 
 /// Adds this group's routes.

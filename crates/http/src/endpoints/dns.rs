@@ -13,7 +13,8 @@ use herald_tap::Filter;
 use super::agent::monitor;
 use crate::App;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Call, ClientAddr, LocalCall};
+use crate::extensions::ClientAddr;
+use crate::extract::{Call, LocalCall};
 use crate::json::Json;
 use crate::routes::Routes;
 

@@ -15,11 +15,12 @@ use herald_gossip::serf::SerfError;
 use herald_local::events::{Event, EventError};
 use herald_types::Index;
 
-use super::agent::visible_rows;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Call, RawBody};
+use crate::extract::Call;
 use crate::json::Json;
+use crate::read::visible_rows;
 use crate::reply;
+use crate::request_body::RawBody;
 use crate::routes::Routes;
 
 /// The `X-Consul-Index` of an empty event list. Clients treat 0 as "no index" and would never

@@ -13,9 +13,10 @@ use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, ApiJson, Call, LocalCall};
+use crate::extract::{ApiJson, Call, LocalCall};
 use crate::json::Json;
 use crate::query::{Query, parse_bool, quote_truncated};
+use crate::request_body::ApiBody;
 use crate::routes::Routes;
 
 /// Adds this group's route.

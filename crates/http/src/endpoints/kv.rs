@@ -18,10 +18,11 @@ use herald_store::kv::Verb;
 use herald_types::duration;
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Call, RawBody};
+use crate::extract::Call;
 use crate::json::{self, Json};
 use crate::query::{Query, parse_bool};
 use crate::read::Get;
+use crate::request_body::RawBody;
 use crate::routes::Routes;
 
 /// Response header with the remaining lock-delay of a rejected lock attempt.

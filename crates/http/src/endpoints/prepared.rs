@@ -14,11 +14,12 @@ use herald_base::document::{Dialect, Fields};
 use herald_types::Consistency;
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, ApiJson, Call};
+use crate::extract::{ApiJson, Call};
 use crate::json::{self, Json};
 use crate::query::quote_truncated;
 use crate::read::Get;
 use crate::reply;
+use crate::request_body::ApiBody;
 use crate::routes::Routes;
 
 /// Adds this group's routes.

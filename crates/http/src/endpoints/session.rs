@@ -17,10 +17,11 @@ use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
 
 use crate::SharedApp;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, Call, RawBody, read_body};
+use crate::extract::Call;
 use crate::json::{self, Json};
 use crate::query::escape_truncated;
 use crate::read::Get;
+use crate::request_body::{ApiBody, RawBody, read_body};
 use crate::routes::Routes;
 
 /// The default lock-delay of a session.

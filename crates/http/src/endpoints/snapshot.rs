@@ -11,7 +11,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::Call;
-use crate::reply;
+use crate::read_headers::set_read_headers;
 use crate::routes::Routes;
 
 /// Adds this group's routes.
@@ -35,7 +35,7 @@ async fn save(call: Call) -> ApiResult<Response> {
     let body = Body::from_stream(ReaderStream::with_capacity(archive, 64 << 10));
     let mut response = ([(CONTENT_TYPE, "application/x-gzip")], body).into_response();
     let consistency = Some(call.context.consistency);
-    reply::set_read_headers(response.headers_mut(), &call.app, meta, consistency);
+    set_read_headers(response.headers_mut(), &call.app, meta, consistency);
     Ok(response)
 }
 

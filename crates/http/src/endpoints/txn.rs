@@ -17,7 +17,8 @@ use herald_base::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
 use herald_types::Consistency;
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, Call, RawBody, read_body};
+use crate::extract::Call;
+use crate::request_body::{ApiBody, RawBody, read_body};
 use crate::routes::Routes;
 use crate::server::response_budget::OverBudget;
 use crate::{json, reply};

@@ -22,7 +22,7 @@ use crate::endpoints::keyring::KeyBody;
 use crate::endpoints::prometheus::TargetGroup;
 use crate::endpoints::session::SessionBody;
 use crate::endpoints::txn::TxnBody;
-use crate::extract::ApiBody;
+use crate::request_body::ApiBody;
 
 /// Returns the schemas of request bodies, response rows and their nested records.
 pub(super) fn named_schemas() -> NamedSchemas {

@@ -1,6 +1,6 @@
 //! Reads request bodies within limits on size, time and total memory across requests.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Bytes, HttpBody};
@@ -8,10 +8,10 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_LENGTH;
 use http_body_util::BodyExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
+use super::body_budget::{BodyBudget, BodyLimits, BodyPermit};
 use super::metrics::Limit;
-use crate::MAX_CONNECTIONS;
 use crate::app::App;
 use crate::error::{ApiError, ApiResult};
 
@@ -19,55 +19,6 @@ use crate::error::{ApiError, ApiResult};
 const MAX_DISCARD_BYTES: usize = 64 * 1024;
 /// Maximum time to spend discarding them.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Size and time limits for one request body.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BodyLimits {
-    /// Maximum body size, in bytes.
-    pub(crate) max_bytes: usize,
-    /// Time allowed for the whole body to arrive.
-    pub(crate) timeout: Duration,
-}
-
-/// Memory budget shared by all request bodies, from their first byte until their handlers return.
-#[derive(Debug)]
-pub(crate) struct BodyBudget {
-    permits: Arc<Semaphore>,
-    /// How much of each body is not charged. A body is read before its token is checked, so anyone
-    /// can exhaust the budget, and that must not stop check updates and registrations.
-    exempt_bytes: usize,
-}
-
-impl BodyBudget {
-    /// Creates a budget of `max_bytes` bytes.
-    pub(crate) fn new(max_bytes: usize) -> Self {
-        // `Semaphore::new` panics above `MAX_PERMITS`.
-        let permits = max_bytes.min(Semaphore::MAX_PERMITS);
-        Self {
-            permits: Arc::new(Semaphore::new(permits)),
-            // The exempt bytes of one body on each connection add up to the budget once more.
-            exempt_bytes: max_bytes / MAX_CONNECTIONS,
-        }
-    }
-}
-
-/// Request extension in which [`read`] stores the body's share of the [`BodyBudget`]. The share is
-/// released when the last clone is dropped.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct BodyPermit(Arc<OnceLock<OwnedSemaphorePermit>>);
-
-impl BodyPermit {
-    /// Adds an empty permit to `request` and returns a clone of it, which keeps the body's share
-    /// reserved for as long as the caller holds it. Returns `None` if there is no body.
-    pub(crate) fn attach(request: &mut Request) -> Option<Self> {
-        if request.body().is_end_stream() {
-            return None;
-        }
-        let permit = Self::default();
-        request.extensions_mut().insert(permit.clone());
-        Some(permit)
-    }
-}
 
 /// Rejects a body by its `Content-Length`, before any of it is read.
 ///
@@ -191,6 +142,7 @@ fn too_large(actual_size: &str, max_bytes: usize) -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::MAX_CONNECTIONS;
 
     #[test]
     fn small_body_is_accepted_while_large_ones_exhaust_the_budget() {

@@ -23,7 +23,7 @@ use herald_base::tls::Tls;
 
 use super::connection::{Phase, RequestBody, ResponseBody, linger};
 use super::metrics::Limit;
-use super::{Server, handle_request, serve_http1};
+use super::requests::{Server, handle_request, serve_http1};
 use crate::error::ApiError;
 
 /// Maximum concurrent requests on one connection. Clients open another connection for more.

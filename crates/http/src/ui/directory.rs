@@ -11,7 +11,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::Semaphore;
 
-use crate::app::run_blocking;
+use crate::blocking::run_blocking;
 use crate::error::{ApiError, ApiResult};
 use crate::query::decode_percent;
 

@@ -18,7 +18,7 @@ use herald_store as store;
 use herald_store::catalog::{Instance, NodeEntry, ServiceEntry};
 use herald_types::{Consistency, Member, Status};
 
-use crate::app::run_blocking;
+use crate::blocking::run_blocking;
 use crate::error::ApiResult;
 use crate::extract::LocalCall;
 use crate::server::path::escape_html;

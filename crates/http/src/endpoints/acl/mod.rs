@@ -2,6 +2,7 @@
 //! manages tokens, policies, roles, auth methods and binding rules.
 
 pub(crate) mod objects;
+mod request;
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,6 @@ use serde_json::json;
 use herald_acl::object::{Policy, TemplateVariables, Token};
 use herald_acl::template::{self, Template};
 use herald_acl::{Access, Permission, Resource, TokenKind};
-use herald_api::Write;
 use herald_api::methods::acl::{
     Bootstrap, GetReplicationStatus, Login, LoginRequest, Logout, ReplicationStatus, ResetFindings,
     Suggest, Suggestion,
@@ -21,10 +21,12 @@ use herald_api::methods::acl::{
 use herald_base::document::{self, Dialect, Fields, quote_truncated};
 use herald_types::TokenSecret;
 
-use crate::app::run_blocking;
+use self::request::write;
+use crate::blocking::run_blocking;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, ApiJson, Call, LocalCall, RawBody, decode_body};
+use crate::extract::{ApiJson, Call, LocalCall, decode_body};
 use crate::json::Json;
+use crate::request_body::{ApiBody, RawBody};
 use crate::routes::Routes;
 
 const POST: &str = "OPTIONS,POST";
@@ -43,17 +45,6 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .methods_prefix("/v1/acl/templated-policy/preview/", post(preview), POST)
         .methods("/v1/internal/acl/authorize", post(authorize), POST)
         .write_prefix("/v1/agent/token/", set_agent_token)
-}
-
-/// Returns whether `path` needs ACLs to be enabled.
-pub(crate) fn is_acl_path(path: &str) -> bool {
-    ["/v1/acl/", "/v1/agent/token/", "/v1/internal/acl/"].iter().any(|it| path.starts_with(it))
-}
-
-/// Executes a write, whose invalid input gets 400 on a client agent too.
-async fn write<M: Write>(call: &Call, method: M) -> ApiResult<M::Reply> {
-    let result = call.app.api.write(&call.context, method).await;
-    Ok(result.map_err(herald_api::MethodError::restore_invalid)?)
 }
 
 /// Body of `PUT /v1/acl/bootstrap`.

@@ -14,11 +14,12 @@ use herald_api::{MethodError, ReadMeta, RowIter, Write as _};
 use herald_base::document::{Dialect, Fields};
 use herald_store::acl::Kind;
 
-use super::write;
+use super::request::write;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{ApiBody, ApiJson, Call};
+use crate::extract::{ApiJson, Call};
 use crate::json::Json;
 use crate::read::Get;
+use crate::request_body::ApiBody;
 use crate::routes::Routes;
 
 /// Adds this group's routes.

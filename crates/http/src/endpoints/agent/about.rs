@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use herald_api::Resource;
 
-use crate::app::{SharedApp, run_blocking};
+use crate::app::SharedApp;
+use crate::blocking::run_blocking;
 use crate::error::ApiResult;
 use crate::extract::LocalCall;
 use crate::json::Json;

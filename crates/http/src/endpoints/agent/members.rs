@@ -14,11 +14,11 @@ use herald_types::{Consistency, MemberStatus, RequestContext};
 
 use super::filter::{parse_filter, respond_filtered};
 use super::shape::AgentMember;
-use super::visible_rows;
 use crate::App;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, LocalCall};
 use crate::query::{Query, quote_truncated};
+use crate::read::visible_rows;
 use crate::routes::Routes;
 
 /// How long `force-leave` looks for an unknown member in the catalog.

@@ -14,7 +14,7 @@ use serde::Serialize;
 use herald_base::clock;
 use herald_base::metrics::{Family, Kind, Sample};
 
-use crate::app::run_blocking;
+use crate::blocking::run_blocking;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::LocalCall;
 use crate::json::Json;

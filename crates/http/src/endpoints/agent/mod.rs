@@ -22,7 +22,7 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use herald_acl::{Access, Permission, Resource, Viewer};
+use herald_acl::{Access, Resource};
 use herald_api::filter::{CheckRow, RowKind, ServiceRow};
 use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
@@ -39,9 +39,10 @@ use self::shape::{AgentCheck, AgentMember};
 use crate::SharedApp;
 use crate::authorize::can_read_check;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Call, LocalCall, RawBody};
+use crate::extract::{Call, LocalCall};
 use crate::json::{self, Json};
-use crate::reply;
+use crate::read::visible_rows;
+use crate::request_body::RawBody;
 use crate::routes::Routes;
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -186,17 +187,6 @@ async fn checks(LocalCall(call): LocalCall) -> ApiResult<Response> {
         visible_rows(response, &viewer, &[Resource::Service.read_all(), Resource::Node.read(node)])
     })
     .await
-}
-
-/// Responds with the rows that `viewer` has let through. Seeing all rows would take `needed`.
-pub(crate) fn visible_rows(
-    rows: impl Serialize,
-    viewer: &Viewer,
-    needed: &[Permission<'_>],
-) -> Response {
-    let mut response = Json(rows).into_response();
-    reply::set_filtered_header(response.headers_mut(), viewer.marks_filtered(needed));
-    response
 }
 
 /// `GET /v1/agent/service/:id?wait`: Returns one service registered with this agent.

@@ -18,7 +18,8 @@ use herald_base::log::Format;
 
 use crate::App;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Call, ClientAddr, LocalCall};
+use crate::extensions::ClientAddr;
+use crate::extract::{Call, LocalCall};
 use crate::query::escape_truncated;
 use crate::routes::Routes;
 

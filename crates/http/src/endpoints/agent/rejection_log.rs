@@ -11,8 +11,9 @@ use herald_base::document::{Value, json};
 use herald_base::log::{OncePerHour, OncePerMinute};
 
 use crate::error::ApiResult;
-use crate::extract::{ApiBody, ClientAddr, RawBody, decode_body_with_unknown};
+use crate::extensions::ClientAddr;
 use crate::query::{escape_truncated, quote_truncated};
+use crate::request_body::{ApiBody, RawBody, decode_body_with_unknown};
 
 /// Maximum number of characters logged from a rejection reason.
 const MAX_REASON_CHARS: usize = 300;

@@ -7,7 +7,7 @@ use herald_base::document::{Dialect, Fields};
 use herald_local::{CheckDefinition, DefinitionError, RawCheck, RawService, ServiceDefinition};
 
 use crate::error::{ApiError, ApiResult};
-use crate::extract::ApiBody;
+use crate::request_body::ApiBody;
 
 /// Body of `PUT /v1/agent/service/register`.
 #[derive(Debug)]

@@ -1,0 +1,16 @@
+//! Runs work that may block outside the threads that serve requests.
+
+use tokio::task::spawn_blocking;
+
+use crate::error::{ApiError, ApiResult};
+
+/// Runs `work` on a blocking thread, so that it does not stall other requests.
+///
+/// # Errors
+/// 500: the agent is stopping.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> ApiResult<T> {
+    let result = spawn_blocking(work).await;
+    result.map_err(|_| ApiError::stopping())
+}

@@ -1,0 +1,32 @@
+//! Decodes request bodies that have been read.
+
+use herald_base::document::{self, Dialect, Fields, Node, Problem};
+
+use crate::error::ApiResult;
+
+/// A type that can be decoded from a request body.
+pub(crate) trait ApiBody: Sized {
+    /// Whether unknown fields are rejected or ignored.
+    const DIALECT: Dialect;
+
+    /// The function that builds the value from the known fields of the body.
+    const READER: fn(&mut Fields<'_>) -> Self;
+}
+
+/// An undecoded request body, read within the body limits.
+#[derive(Debug)]
+pub(crate) struct RawBody(pub(crate) Vec<u8>);
+
+/// Decodes a body, and also returns the path of an ignored unknown field, if any.
+///
+/// # Errors
+/// As `decode_body`.
+pub(crate) fn decode_body_with_unknown<T: ApiBody>(bytes: &[u8]) -> ApiResult<(T, Option<String>)> {
+    Ok(read_body(document::json::parse_body(bytes)?)?)
+}
+
+/// Like [`decode_body_with_unknown`], for a body that is already parsed.
+pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
+    // Only the first error is reported.
+    document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
+}

@@ -1,0 +1,73 @@
+//! Serves encoded responses, and answers a repeated read from the cache before it reaches the
+//! router.
+
+use axum::body::{Body, HttpBody};
+use axum::http::{HeaderMap, Method, Request};
+use axum::response::Response;
+
+use herald_api::{Cacheable, ReadMeta};
+use herald_types::Consistency;
+
+use crate::app::App;
+use crate::encoded::{EncodedResponse, response_form};
+use crate::extract::{parse_context, token_context};
+use crate::presentation::Presentation;
+use crate::query::Query;
+use crate::read_headers::set_read_headers;
+use crate::routes::validate_namespace;
+use crate::server::response_budget::MAX_EXEMPT_HTTP2_BYTES;
+
+/// The paths whose responses are cached.
+const CACHED_PATHS: [&str; 3] = ["/v1/kv/", "/v1/health/", "/v1/catalog/"];
+
+impl EncodedResponse {
+    /// Builds the response for one caller.
+    pub(crate) fn to_response(
+        &self,
+        app: &App,
+        meta: ReadMeta,
+        consistency: Consistency,
+    ) -> Response {
+        let mut response = Response::new(Body::from(self.body.bytes.clone()));
+        *response.status_mut() = self.status;
+        let build = || self.read_headers(app, meta, consistency);
+        let (usual, headers) = self.usual_headers.get_or_init(|| ((meta, consistency), build()));
+        *response.headers_mut() =
+            if *usual == (meta, consistency) { headers.clone() } else { build() };
+        // The budget charges all senders of these bytes once. Small responses are exempt from it.
+        if self.size() > MAX_EXEMPT_HTTP2_BYTES {
+            response.extensions_mut().insert(self.body.clone());
+        }
+        response
+    }
+
+    fn read_headers(&self, app: &App, mut meta: ReadMeta, consistency: Consistency) -> HeaderMap {
+        meta.is_filtered &= self.options.filtering;
+        let consistency = self.options.consistency.then_some(consistency);
+        let mut headers = self.headers.clone();
+        set_read_headers(&mut headers, app, meta, consistency);
+        headers
+    }
+}
+
+/// Answers a read whose response is cached and still current. This takes half the CPU time of the
+/// way through the router, which handles everything else, including every error.
+pub(crate) fn cached_response(app: &App, request: &Request<impl HttpBody>) -> Option<Response> {
+    let (path, headers) = (request.uri().path(), request.headers());
+    let may_be_cached = request.method() == Method::GET
+        && CACHED_PATHS.iter().any(|prefix| path.starts_with(prefix))
+        && request.body().is_end_stream();
+    if !may_be_cached {
+        return None;
+    }
+    let query = Query::parse(request.uri().query().unwrap_or_default()).ok()?;
+    // `?cached` has headers of its own, both in the request and in the response.
+    if query.has("cached") || validate_namespace(&query, headers).is_err() {
+        return None;
+    }
+    let mut context = token_context(&app.api, headers, &query);
+    parse_context(&mut context, &query).ok()?;
+    let form = response_form(path, &query, Presentation::new(app, headers, &query));
+    let (encoded, meta) = app.api.read_cached(&context, &app.responses, &form)?;
+    Some(encoded.to_response(app, meta, context.consistency))
+}
