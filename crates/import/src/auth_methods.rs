@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 
 use herald_acl::object::AuthMethod;
 
-use crate::commands::{LogEntry, field};
+use super::entry::{LogEntry, LogPosition, field};
 use crate::log::Log;
-use crate::server::LogPosition;
 
 /// The type bytes of the commands that write and delete auth methods.
 const SET: u8 = 27;

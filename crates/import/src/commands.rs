@@ -15,12 +15,12 @@ use herald_wire::stored::kv::KeyRecord;
 use herald_wire::stored::query::PreparedQuery;
 use herald_wire::stored::session::SessionRecord;
 use herald_wire::stored::txn::TxnOperation;
-use herald_wire::{Blob, Decode, DecodeError, DeregisterRequest, Text, record, response_field};
+use herald_wire::{Decode, DecodeError, DeregisterRequest, Text, record};
 
 use crate::connect_ca;
 use crate::converter::{CatalogRecord, Converter};
+use crate::entry::{LogEntry, field, unlimited};
 use crate::left_out::type_name;
-use crate::rows::unlimited;
 
 /// The bit of a type byte which says that a server may ignore the command if it does not know it.
 const MAY_IGNORE: u8 = 0x80;
@@ -29,15 +29,6 @@ const MAY_IGNORE: u8 = 0x80;
 const CHECKPOINT_PREFIX: [u8; 8] = 0xafd1_f9d6_0392_a503_u64.to_le_bytes();
 
 record! {
-    /// An entry of the log. Type 0 is a command, and type 5 a change of the servers.
-    LogEntry<'a> {
-        "Index" index: u64,
-        "Term" term: u64,
-        "Type" entry_type: u8,
-        "Data" data: Blob<'a>,
-        "Extensions" extensions: Blob<'a>,
-    }
-
     /// A token in the API from before Consul 1.4.
     LegacyToken<'a> {
         "ID" secret: Text<'a>,
@@ -58,11 +49,6 @@ struct PartHeader {
     position: u64,
     #[prost(uint64, tag = "3")]
     count: u64,
-}
-
-/// Decodes one field of a command.
-pub(crate) fn field<'a, T: Decode<'a>>(body: &'a [u8], name: &str) -> Result<T, DecodeError> {
-    T::read(&mut unlimited(response_field(body, name)?.remaining()))
 }
 
 impl Converter {

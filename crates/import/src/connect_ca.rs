@@ -1,12 +1,10 @@
 //! Collects Consul's Connect CA, which has signed the certificates of agents with `auto_encrypt`. It
 //! becomes herald's CA of client agents.
 
-use herald_store::cluster::{self, AgentCa, AgentRoot};
-use herald_types::Index;
+use herald_store::cluster::{AgentCa, AgentRoot};
 use herald_wire::{Decode as _, DecodeError, record};
 
-use crate::converter::Converter;
-use crate::rows::unlimited;
+use super::entry::unlimited;
 
 /// The type of the commands that change the CA.
 pub(crate) const COMMAND_TYPE: u8 = 13;
@@ -73,7 +71,7 @@ impl ConnectCa {
     }
 
     /// Returns the CA with the key of its active root, and without any other key.
-    fn convert(&self) -> Option<AgentCa> {
+    pub(crate) fn convert(&self) -> Option<AgentCa> {
         let active = self.roots.iter().find(|root| root.is_active)?;
         let mut authority = AgentCa::default();
         if !active.cluster_id.is_empty() {
@@ -107,21 +105,6 @@ impl ProviderState {
         let is_own_intermediate = |pem: &String| pem.trim() == self.intermediate.trim();
         self.root.trim() == root.certificate.trim()
             && (self.intermediate.is_empty() || root.intermediates.iter().any(is_own_intermediate))
-    }
-}
-
-impl Converter {
-    /// Adds the CA to the state, if Consul has one. `index` is the last one that Consul has used.
-    pub(crate) fn import_connect_ca(&mut self, index: Index) {
-        let Some(authority) = self.connect_ca.convert() else {
-            return;
-        };
-        if authority.roots.iter().all(|root| root.key.is_empty()) {
-            self.left_out.add("mesh CA keys in an external provider");
-        }
-        let operation = cluster::Operation::SetAgentCa(Box::new(authority), Index::ZERO);
-        let applied = self.import.apply(index, vec![operation.into()]);
-        self.keep("mesh CA", "roots", applied);
     }
 }
 

@@ -22,8 +22,8 @@ use herald_wire::{HealthCheck, Node, NodeService, RegisterRequest, Text, record}
 
 use crate::auth_methods::AuthMethods;
 use crate::connect_ca::ConnectCa;
+use crate::entry::LogPosition;
 use crate::left_out::LeftOut;
-use crate::server::LogPosition;
 
 record! {
     /// A node, with at most one service and any number of checks.
@@ -230,5 +230,20 @@ impl Converter {
             return None;
         }
         Some(object.to_operation(Mode::Overwrite).into())
+    }
+}
+
+impl Converter {
+    /// Adds the CA to the state, if Consul has one. `index` is the last one that Consul has used.
+    pub(crate) fn import_connect_ca(&mut self, index: Index) {
+        let Some(authority) = self.connect_ca.convert() else {
+            return;
+        };
+        if authority.roots.iter().all(|root| root.key.is_empty()) {
+            self.left_out.add("mesh CA keys in an external provider");
+        }
+        let operation = cluster::Operation::SetAgentCa(Box::new(authority), Index::ZERO);
+        let applied = self.import.apply(index, vec![operation.into()]);
+        self.keep("mesh CA", "roots", applied);
     }
 }

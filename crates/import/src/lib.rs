@@ -28,6 +28,7 @@ mod commands;
 mod connect_ca;
 mod converter;
 mod directory;
+mod entry;
 mod error;
 mod left_out;
 mod log;
@@ -42,9 +43,10 @@ pub use self::agent::AgentFiles;
 use self::converter::Converter;
 pub use self::converter::Imported;
 pub use self::directory::{Directory, Takeover, own_directory};
+pub use self::entry::LogPosition;
 pub use self::error::ImportError;
 pub use self::left_out::LeftOut;
-pub use self::server::{LogPosition, read_server};
+pub use self::server::read_server;
 
 /// Converts an archive that Consul has saved.
 ///

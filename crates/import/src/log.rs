@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use herald_wire::Decode as _;
 
 use crate::bolt::Bolt;
-use crate::commands::LogEntry;
+use crate::entry::{LogEntry, unlimited};
 use crate::error::{ImportError, InFile as _};
-use crate::rows::unlimited;
 use crate::wal;
 
 /// The log in the format `boltdb`, within the data directory.

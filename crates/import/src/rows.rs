@@ -14,6 +14,7 @@ use herald_wire::{Blob, Decode, DecodeError, Text, record, response_field};
 
 use crate::auth_methods::AuthMethods;
 use crate::converter::{CatalogRecord, Converter};
+use crate::entry::unlimited;
 
 record! {
     /// The index at which one of Consul's tables last changed.
@@ -45,13 +46,6 @@ impl Deferred {
         let name = method.name.to_ascii_lowercase();
         self.methods.insert(name, method);
     }
-}
-
-/// Returns a reader without the limits that protect a server from large requests.
-pub(crate) fn unlimited(bytes: &[u8]) -> Reader<'_> {
-    let mut reader = Reader::new(bytes);
-    reader.entry_budget = Some(usize::MAX);
-    reader
 }
 
 impl Converter {

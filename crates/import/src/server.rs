@@ -3,45 +3,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use data_encoding::BASE64;
 use serde::Deserialize;
 
 use crate::auth_methods;
 use crate::converter::{Converter, Imported};
+use crate::entry::LogPosition;
 use crate::error::{ImportError, InFile as _};
 use crate::log::Log;
 
 /// The checksum of snapshots, which Go calls ECMA.
 pub(crate) static CRC: crc::Crc<u64, crc::Table<16>> =
     crc::Crc::<u64, crc::Table<16>>::new(&crc::CRC_64_XZ);
-
-/// The end of a log. Of a majority of servers, the one with the highest has every committed write.
-/// The text form is `TERM-INDEX`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct LogPosition {
-    /// The term of the last entry.
-    pub term: u64,
-    /// The index of the last entry.
-    pub index: u64,
-}
-
-impl std::fmt::Display for LogPosition {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}-{}", self.term, self.index)
-    }
-}
-
-impl FromStr for LogPosition {
-    type Err = std::num::ParseIntError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (term, index) = text.split_once('-').unwrap_or_default();
-        Ok(Self { term: term.parse()?, index: index.parse()? })
-    }
-}
 
 /// A snapshot's `meta.json`.
 #[derive(Deserialize)]

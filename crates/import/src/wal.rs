@@ -23,8 +23,8 @@ use serde::Deserialize;
 
 use herald_wire::Blob;
 
+use super::entry::LogEntry;
 use crate::bolt::Bolt;
-use crate::commands::LogEntry;
 use crate::error::{ImportError, InFile as _};
 
 /// The magic number, three zeros and the version.
