@@ -1,5 +1,6 @@
 //! The configuration of an auth method of type `jwt`, and the verification of a JWT (RFC 7519).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -10,7 +11,7 @@ use herald_types::duration::{self, SignedDuration};
 
 use super::keys::{self, Key, KeyCache, KeySource, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL};
 use super::signature::{Algorithm, PublicKey, SignedJwt};
-use super::{Claims, weak};
+use super::weak;
 use crate::object::AnyValue;
 
 /// Maximum length of a JWT, in bytes.
@@ -249,6 +250,14 @@ fn leeway(field: &Field<'_>) -> Option<f64> {
         value => field.ok_or_reject(value.as_f64().ok_or("expected a duration"))? / 1e9,
     };
     (seconds != 0.0).then_some(seconds.max(0.0))
+}
+
+/// The claims of a verified JWT, under the names that the auth method maps them to. A claim that
+/// the JWT lacks has no entry.
+#[derive(Debug, Default)]
+pub struct Claims {
+    pub(super) values: BTreeMap<String, String>,
+    pub(super) lists: BTreeMap<String, Vec<Arc<str>>>,
 }
 
 #[cfg(test)]

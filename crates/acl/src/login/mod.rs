@@ -12,27 +12,18 @@ mod signature;
 mod weak;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use herald_base::document::quote_truncated;
 use herald_filter::ClaimsRow;
 use herald_store::acl::{Acl, Kind};
 
-pub use self::jwt::JwtConfig;
+pub use self::jwt::{Claims, JwtConfig};
 pub use self::keys::KeyCache;
 use crate::object::{
     AuthMethod, BindingRule, Link, NodeIdentity, Object as _, ServiceIdentity, TemplateVariables,
     TemplatedPolicy, Token,
 };
 use crate::template::{self, Template};
-
-/// The claims of a verified JWT, under the names that the auth method maps them to. A claim that
-/// the JWT lacks has no entry.
-#[derive(Debug, Default)]
-pub struct Claims {
-    values: BTreeMap<String, String>,
-    lists: BTreeMap<String, Vec<Arc<str>>>,
-}
 
 /// What a binding rule grants.
 #[derive(Clone, Copy, strum::EnumString)]

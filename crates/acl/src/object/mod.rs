@@ -4,6 +4,8 @@
 //! shown with the current name, and vanish with what they point to.
 
 mod auth_method;
+mod auth_validation;
+mod builtins;
 mod grants;
 mod policy;
 mod token;
@@ -18,6 +20,7 @@ use herald_store::acl::{self as store, Acl, Kind, Mode, ObjectRow, Operation};
 use herald_wire::{Decode, Encode, decode, encode};
 
 pub use self::auth_method::{AuthMethod, BindingRule};
+pub use self::builtins::missing_builtins;
 pub use self::grants::{Link, NodeIdentity, ServiceIdentity, TemplateVariables, TemplatedPolicy};
 pub use self::policy::{MANAGEMENT_POLICY_ID, Policy, Role};
 pub use self::token::{ANONYMOUS_ID, ANONYMOUS_SECRET, HIDDEN_SECRET, Token};
@@ -100,14 +103,6 @@ pub trait Object:
         };
         Operation::Put(Self::KIND, object, mode)
     }
-}
-
-/// Returns the operations that create the built-in objects which `acl` lacks.
-pub fn missing_builtins(acl: &Acl) -> Vec<Operation> {
-    let policies = Policy::builtins().map(|mut it| it.seal(Mode::IfMissing));
-    let all = policies.into_iter().chain([Token::anonymous().seal(Mode::IfMissing)]);
-    let is_missing = |it: &Operation| matches!(it, Operation::Put(kind, it, _) if acl.find(*kind, &it.id).is_none());
-    all.filter(is_missing).collect()
 }
 
 /// Returns whether `id` is that of a built-in object, which cannot be deleted.
