@@ -6,11 +6,12 @@ use herald_base::document::keys::{Keys as _, Setter, Source};
 use herald_base::document::{self, Dialect, Node, Problem};
 use herald_dns as dns;
 
+use super::closed_cluster::resolve;
 use super::error::ConfigError;
 use super::identity::{HostSettings, Identity};
 use super::restart_keys::RestartKeys;
 use super::warnings::warnings;
-use super::{Config, Flags, advertise, certificates, interfaces, recursors, security, unsupported};
+use super::{Config, Flags, advertise, certificates, interfaces, recursors, unsupported};
 
 /// The validated values of all settings. Each `Setter` is a function that overwrites the defaults
 /// in a struct with the configured values. The setters are applied in this order, because the
@@ -82,7 +83,7 @@ pub(super) fn assemble(
     dns::Settings::new(config.dns_options.clone())?;
 
     // This comes first, because `certificates::load` closes an HTTPS port that has no certificate.
-    security::resolve(&mut config, tree)?;
+    resolve(&mut config, tree)?;
     certificates::load(&mut config, tree)?;
     let local: Vec<IpAddr> = interfaces::all().iter().map(|interface| interface.address).collect();
     set_source_addresses(&mut config, host.bind, &local);

@@ -54,7 +54,9 @@ mod addresses;
 mod advertise;
 mod assemble;
 mod certificates;
+mod closed_cluster;
 mod error;
+mod flags;
 mod identity;
 mod interfaces;
 mod level;
@@ -93,15 +95,15 @@ use herald_types::Network;
 use herald_watch as watch;
 
 pub use error::ConfigError;
+pub use flags::{FileVersions, Flags, Format, Setting, SettingValue};
 pub use herald_base::document::Problem;
 use identity::HostSettings;
 pub use identity::Identity;
 pub use identity::raft_directory;
 pub use level::Level;
-pub use load::{
-    ASSUMED_DATA_DIR, FileVersions, Flags, Format, ServiceFile, Setting, SettingValue,
-    read_services, read_services_to_remove,
-};
+#[cfg(fuzzing)]
+pub use load::parse_hcl;
+pub use load::{ASSUMED_DATA_DIR, ServiceFile, read_services, read_services_to_remove};
 pub use membership::resolve_key_argument;
 pub use membership::{Gossip, Join, Pool};
 pub use node_id::NodeIdFileError;
@@ -289,27 +291,6 @@ keys! {
 }
 
 impl Config {
-    /// Loads the configuration from `flags` and the files they name.
-    ///
-    /// # Errors
-    /// Returns the errors found, each with its file, line and setting.
-    pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
-        let file_versions = flags.file_versions();
-        let (tree, warnings) = load::merge(flags)?;
-        Ok(Self { file_versions, ..assemble::assemble(&tree, &warnings, flags)? })
-    }
-
-    /// Loads files that may hold only part of a configuration, such as one service. Use the result
-    /// for [`Config::validate`], not for starting an agent.
-    ///
-    /// # Errors
-    /// As [`Config::load`], except that `data_dir` may be missing.
-    pub fn load_partial(flags: &Flags) -> Result<Self, ConfigError> {
-        let (tree, mut warnings) = load::merge(flags)?;
-        let tree = load::fill_missing(tree, &mut warnings)?;
-        assemble::assemble(&tree, &warnings, flags)
-    }
-
     /// Returns the effective configuration after a reload: `self` with the reloadable settings of
     /// `new`.
     #[must_use]
@@ -406,14 +387,6 @@ impl Config {
         dns::Settings::new(options)?;
         Ok(())
     }
-}
-
-/// Parses HCL and validates its settings like a configuration file, for fuzzing.
-#[cfg(fuzzing)]
-pub fn parse_hcl(text: &str) -> Result<serde_json::Value, Problem> {
-    let node = herald_base::document::hcl::parse("fuzz.hcl", text)?;
-    drop(assemble::read(&node));
-    Ok(node.to_json())
 }
 
 #[cfg(any(test, feature = "test-support"))]
