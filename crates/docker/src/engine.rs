@@ -9,8 +9,6 @@ use serde_json::Value;
 use herald_http_client::responses;
 use herald_types::Status;
 
-use crate::registry;
-
 /// The signals from 1 on. Containers have Linux's numbers, also if the agent runs on another system.
 const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP \
     TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
@@ -72,8 +70,8 @@ impl Container {
     }
 
     /// Returns its health, and the word that explains it.
-    pub(crate) fn health(&self) -> (registry::Health, &str) {
-        use registry::Health::{Down, Running};
+    pub(crate) fn health(&self) -> (crate::health::Health, &str) {
+        use crate::health::Health::{Down, Running};
         match (&*self.state.status, &*self.state.health.status) {
             ("running", "" | "none") => (Running(Status::Passing), "running"),
             ("running", "healthy") => (Running(Status::Passing), "healthy"),

@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use herald_base::clock;
@@ -18,89 +16,14 @@ use herald_http_client::{RequestError, encode};
 use herald_local::{ChangeError, PersistError, ServiceDefinition};
 use herald_types::{ServiceId, Status};
 
-use crate::Shared;
 use crate::engine::{Container, Phase};
+use crate::health::Health;
 use crate::mapping::{self, Skip};
-use crate::registry::Health;
+use crate::shared::{Failure, Mailbox, Shared};
 
 /// A container that still runs this long after its stop signal, and after its own timeout, has ignored it.
 const STOP_TIME: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// The action for a container that has instances, but is not in a list.
-pub(crate) const MISSING: &str = "missing";
-
-/// What has happened to a container since its follower last looked.
-#[derive(Debug, Default)]
-pub(crate) struct Mailbox {
-    mail: Mutex<Option<Mail>>,
-    arrived: Notify,
-    /// Interrupts an inspection.
-    urgent: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Mail {
-    has_died: bool,
-    /// Whether it has died or was not listed. It then counts as critical if it cannot be inspected.
-    is_missing: bool,
-    /// The signals since it last died.
-    signals: Vec<String>,
-    /// The last failure that an event has announced.
-    failure: Option<Failure>,
-}
-
-/// A failure that an event announces.
-#[derive(Clone, Copy, Debug)]
-enum Failure {
-    Paused,
-    Unhealthy,
-}
-
-impl Failure {
-    fn health(self) -> Health {
-        match self {
-            Self::Paused => Health::Down,
-            Self::Unhealthy => Health::Running(Status::Critical),
-        }
-    }
-
-    /// Returns the word for the check's output.
-    fn word(self) -> &'static str {
-        match self {
-            Self::Paused => "paused",
-            Self::Unhealthy => "unhealthy",
-        }
-    }
-}
-
-impl Mailbox {
-    /// Has the container inspected, because of an event with this action and signal, or of none.
-    pub(crate) fn post(&self, action: &str, signal: &str) {
-        let mut mail = self.mail.lock();
-        let mail = mail.get_or_insert_default();
-        match action {
-            "die" => {
-                *mail = Mail { has_died: true, is_missing: true, ..Mail::default() };
-            }
-            "kill" if !mail.signals.iter().any(|it| it == signal) => {
-                mail.signals.push(signal.to_owned());
-            }
-            "pause" => mail.failure = Some(Failure::Paused),
-            "health_status: unhealthy" => mail.failure = Some(Failure::Unhealthy),
-            MISSING => mail.is_missing = true,
-            _ => {}
-        }
-        if mail.failure.is_some() || !mail.signals.is_empty() {
-            self.urgent.notify_waiters();
-        }
-        self.arrived.notify_one();
-    }
-
-    pub(crate) fn has_mail(&self) -> bool {
-        self.mail.lock().is_some()
-    }
-}
 
 /// The task of one container.
 pub(crate) struct Follower<'a> {

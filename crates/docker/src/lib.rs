@@ -10,17 +10,19 @@
 //! - Only instances that this crate has registered are touched.
 //! - A container whose inspection hangs delays no other.
 
+mod config;
 mod engine;
 #[cfg(test)]
 mod fixture;
 mod follower;
+mod health;
 mod mapping;
 mod registry;
+mod shared;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,20 +32,23 @@ use futures_util::stream::FuturesUnordered;
 use itertools::Itertools as _;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use herald_base::clock;
-use herald_base::document::keys;
 use herald_base::task::Tasks;
 use herald_http_client::{HttpAddress, HttpClient, Lines, RequestError};
 use herald_local::Local;
-use herald_types::{ServiceId, Status, TokenSecret};
+use herald_types::{ServiceId, Status};
 
-use self::engine::{Container, Event, Phase, Summary};
-use self::follower::{Follower, Mailbox};
+use self::engine::{Event, Phase, Summary};
+use self::follower::Follower;
+use self::health::Health;
 use self::mapping::Host;
-use self::registry::{Health, Registry};
+use self::registry::Registry;
+use self::shared::{MISSING, Shared};
+
+pub use self::config::Config;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often all containers are inspected.
@@ -55,37 +60,6 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of inspections in flight.
 const MAX_INSPECTIONS: usize = 64;
-
-keys! {
-    /// Which containers are registered, and at which addresses.
-    #[derive(Clone, Debug)]
-    pub struct Config {
-        /// Registers the containers that have the label `SERVICE_NAME`. See [Docker and Podman](docker.md).
-        enabled: bool => key("docker.enabled"),
-        /// The socket of the Docker or Podman engine.
-        socket: PathBuf = PathBuf::from("/var/run/docker.sock") => key("docker.socket"),
-        /// Registers all containers that have ports. Those without a name are named after their image.
-        all: bool => key("docker.all"),
-        /// Registers containers with their addresses in this network and their own ports. Default: with their
-        /// published ports.
-        network: Option<String> => key("docker.network"),
-        /// The ACL token with which containers are registered. Default: as for services in configuration files.
-        token: Option<TokenSecret> => key("docker.token"),
-    }
-}
-
-/// What the followers share.
-struct Shared {
-    config: Config,
-    host: Host,
-    engine: HttpClient,
-    registry: Registry,
-    inspections: Semaphore,
-    /// Those of the containers that have a follower, or are about to get one.
-    mailboxes: Mutex<HashMap<String, Arc<Mailbox>>>,
-    /// The containers that need a follower, and the notification that there are some.
-    unfollowed: (Mutex<Vec<String>>, Notify),
-}
 
 /// The registration of containers, before it has started.
 #[derive(derive_more::Debug)]
@@ -136,11 +110,6 @@ impl Containers {
 }
 
 impl Shared {
-    async fn inspect(&self, path: &str) -> Result<Container, RequestError> {
-        let _permit = self.inspections.acquire().await;
-        self.engine.get(path).await
-    }
-
     /// Has a container inspected.
     fn post(&self, id: &str, action: &str, signal: &str) {
         let mut mailboxes = self.mailboxes.lock();
@@ -260,7 +229,7 @@ impl Shared {
                 .map(|(id, _)| id.clone());
             let missing = self.registry.containers().into_iter().filter(|it| !new.contains_key(it));
             changed.for_each(|id| self.post(&id, "", ""));
-            missing.for_each(|id| self.post(&id, follower::MISSING, ""));
+            missing.for_each(|id| self.post(&id, MISSING, ""));
             sleep(interval).await;
         }
     }

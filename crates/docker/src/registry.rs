@@ -15,6 +15,7 @@ use herald_local::{
 };
 use herald_types::{CheckId, Service, ServiceId, Status, TokenSecret, source};
 
+use crate::health::Health;
 use crate::mapping::SOURCE;
 
 const CHECK_NAME: &str = "container";
@@ -23,26 +24,6 @@ const TTL: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The reason of the drain of a container that is down. It tells that drain from an operator's.
 const DRAIN_REASON: &str = "The container is stopping or not running";
-
-/// What is known about a container's health.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Health {
-    /// It runs, and its check has this status.
-    Running(Status),
-    /// It is stopping, paused or gone. Its instances are also drained, or the guard (`dns-min-healthy`) would take
-    /// this for a failure of the check and keep them in DNS.
-    Down,
-}
-
-impl Health {
-    /// Returns the status of the check `container`.
-    pub(crate) fn status(self) -> Status {
-        match self {
-            Self::Running(status) => status,
-            Self::Down => Status::Critical,
-        }
-    }
-}
 
 /// Registers and removes instances on behalf of containers.
 #[derive(Debug)]
