@@ -24,6 +24,7 @@
 mod evaluate;
 mod field;
 mod lexer;
+mod limits;
 mod parser;
 mod resolve;
 mod row;
@@ -38,18 +39,10 @@ use self::evaluate::Predicate;
 use self::lexer::SyntaxError;
 
 pub use self::field::{Row, RowKind};
+pub use self::limits::{MAX_CONDITIONS, MAX_FILTER_BYTES, MAX_NESTING, MAX_REGEXES};
 pub use self::row::{
     CatalogRow, CheckRow, ClaimsRow, HealthRow, MemberRow, NodeRow, ServiceRow, check_row,
 };
-
-/// Maximum length of a filter, in bytes.
-pub const MAX_FILTER_BYTES: usize = 8 * 1024;
-/// Maximum nesting depth of parentheses and `not`.
-pub const MAX_NESTING: usize = 64;
-/// Maximum number of conditions in one filter.
-pub const MAX_CONDITIONS: usize = 256;
-/// Maximum number of regular expressions in one filter.
-pub const MAX_REGEXES: usize = 16;
 
 /// An invalid filter. No state changed, and a retry fails the same way. The messages match
 /// Consul's, because clients display them.
@@ -106,20 +99,6 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Compiles `text` into a filter for rows of `kind`. Regular expressions use Go's syntax and
-    /// are unanchored.
-    ///
-    /// # Errors
-    /// [`FilterError`] if the filter is invalid or empty. Do not call this for a request without a
-    /// filter.
-    pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
-        // Check the length first, to bound the work of parsing.
-        if text.len() > MAX_FILTER_BYTES {
-            return Err(FilterError::Length(text.len()));
-        }
-        resolve::resolve(&parser::parse(text)?, kind)
-    }
-
     /// Returns whether `row` passes the filter. Does not allocate, except for the cache that a
     /// regular expression reuses between rows.
     pub fn matches<R: Row>(&self, row: &R) -> bool {

@@ -6,8 +6,9 @@ use herald_types::Pattern;
 
 use super::evaluate::{Comparison, Condition, Predicate};
 use super::field::{FieldType, RowKind, SelectorTarget};
+use super::limits::MAX_FILTER_BYTES;
 use super::syntax::{self, Expression, Operator};
-use super::{Filter, FilterError, MAX_REGEXES};
+use super::{Filter, FilterError, MAX_REGEXES, parser};
 
 /// Type-checks each condition against the field that it selects.
 ///
@@ -138,5 +139,21 @@ fn parse_bool(text: &str) -> Result<bool, String> {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
         _ => Err(format!("strconv.ParseBool: parsing {text:?}: invalid syntax")),
+    }
+}
+
+impl Filter {
+    /// Compiles `text` into a filter for rows of `kind`. Regular expressions use Go's syntax and
+    /// are unanchored.
+    ///
+    /// # Errors
+    /// [`FilterError`] if the filter is invalid or empty. Do not call this for a request without a
+    /// filter.
+    pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
+        // Check the length first, to bound the work of parsing.
+        if text.len() > MAX_FILTER_BYTES {
+            return Err(FilterError::Length(text.len()));
+        }
+        resolve(&parser::parse(text)?, kind)
     }
 }
