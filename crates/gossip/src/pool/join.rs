@@ -1,15 +1,10 @@
-//! Joins a pool, once or with retries.
+//! Makes one attempt to join a pool.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use rand::RngExt;
-
-use herald_base::clock;
 use herald_types::{Member, MemberStatus};
 
-use super::Pool;
 use super::config::{Scope, is_allowed};
 use super::exchange::{inspect_pool, push_pull};
 use super::outgoing::JoinFailure;
@@ -17,10 +12,6 @@ use super::shared::Shared;
 use crate::serf::SavedState;
 use crate::swim::Name;
 use crate::transport::resolve;
-
-/// Minimum delay before the next attempt to join an agent that closed the stream because it was
-/// busy.
-const BUSY_RETRY_DELAY: Duration = Duration::from_millis(750);
 
 /// How many unknown members of the LAN pool are tried after a successful rejoin. This exceeds the number
 /// of servers, which may all have restarted together.
@@ -37,16 +28,6 @@ pub struct JoinOutcome {
     /// Number of agents that were joined.
     pub reached: usize,
     /// The targets that failed, each with its reason.
-    pub failed: Vec<(JoinTarget, JoinFailure)>,
-}
-
-/// No agent was reached within the allowed number of attempts.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no agent joined in {attempts} attempts, the last one: {}", format_join_failures(.failed))]
-pub struct RetryError {
-    /// Attempts that were made.
-    pub attempts: u32,
-    /// The targets that the last attempt did not reach, each with its reason.
     pub failed: Vec<(JoinTarget, JoinFailure)>,
 }
 
@@ -144,59 +125,4 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
             }
         }
     }
-}
-
-/// Retries joining the agents that `targets` finds, until at least one is reached, and returns the
-/// number of agents joined. `targets` is called at most once per `interval`, because it may send
-/// requests to a cloud's API.
-///
-/// `interval` is the delay between attempts. It is capped at about a second if a target was too
-/// busy to respond, as when many agents start together. A `max_attempts` of 0 retries forever. Each
-/// failed attempt is logged; reporting the final result is up to the caller.
-///
-/// # Errors
-/// No target was reached in `max_attempts` attempts.
-pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
-    pool: &Pool,
-    targets: impl Fn() -> F,
-    interval: Duration,
-    max_attempts: u32,
-) -> Result<usize, RetryError> {
-    let scope = pool.shared.scope.as_str();
-    let mut attempts: u32 = 0;
-    let mut found = targets().await;
-    let mut found_at = clock::now();
-    loop {
-        // `true` skips the user events from before the join, so that they are not delivered as if
-        // they were new.
-        let outcome = pool.join(&found, true).await;
-        if outcome.reached > 0 {
-            return Ok(outcome.reached);
-        }
-        let failed = outcome.failed;
-        attempts = attempts.saturating_add(1);
-        if max_attempts != 0 && attempts >= max_attempts {
-            return Err(RetryError { attempts, failed });
-        }
-        let pause = retry_delay(interval, &failed);
-        let reasons = format_join_failures(&failed);
-        tracing::warn!(pool = scope, "no agent joined, next attempt in {pause:?}: {reasons}");
-        tokio::time::sleep(pause).await;
-        if clock::now().duration_since(found_at) >= interval {
-            found = targets().await;
-            found_at = clock::now();
-        }
-    }
-}
-
-/// Returns the delay before the next attempt. A busy target closes the stream, and the delay is
-/// then shorter. Jitter spreads out the agents that such a target rejected at the same time.
-fn retry_delay(interval: Duration, failed: &[(JoinTarget, JoinFailure)]) -> Duration {
-    let is_closed =
-        |(_, failure): &(JoinTarget, JoinFailure)| matches!(failure, JoinFailure::Closed(_));
-    if !failed.iter().any(is_closed) {
-        return interval;
-    }
-    let jitter_ms = u64::from(rand::rng().random::<u8>()) * 2;
-    interval.min(BUSY_RETRY_DELAY + Duration::from_millis(jitter_ms))
 }

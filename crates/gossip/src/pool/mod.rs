@@ -15,6 +15,7 @@ mod allowlist;
 mod backlog;
 mod config;
 mod driver;
+mod error;
 mod exchange;
 mod inbound;
 mod join;
@@ -23,6 +24,7 @@ mod liveness;
 mod log_limit;
 mod metrics;
 mod outgoing;
+mod retry;
 mod shared;
 
 use std::net::SocketAddr;
@@ -33,13 +35,15 @@ use tokio::sync::oneshot::Sender;
 use tokio::sync::{broadcast, watch};
 
 pub use config::{GossipPoolConfig, Scope};
-pub use join::{JoinOutcome, JoinTarget, RetryError, format_join_failures, retry_join};
+pub use error::{PoolError, StartError};
+pub use join::{JoinOutcome, JoinTarget, format_join_failures};
 pub use keys::KeyReport;
 pub use outgoing::JoinFailure;
+pub use retry::{RetryError, retry_join};
 
 use super::admission::Admission;
 use super::coordinate::Coordinate;
-use super::serf::{self, Input, KeyOperation, LamportTime, Outcome, Query, UserEvent};
+use super::serf::{Input, KeyOperation, LamportTime, Outcome, Query, UserEvent};
 use super::snapshot::SnapshotFile;
 use super::swim::{self, FastProbeInput, Reachability};
 use herald_base::metrics::Metrics;
@@ -48,41 +52,6 @@ use herald_types::Member;
 
 use driver::Driver;
 use shared::{Command, Shared};
-
-/// A pool failed to start. Nothing is left running.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The port could not be bound, for example because another program uses it.
-    #[error("cannot listen on {address} for gossip: {source}")]
-    Bind {
-        /// The bind address.
-        address: SocketAddr,
-        /// The underlying error.
-        source: std::io::Error,
-    },
-    /// The tags are too long.
-    #[error(transparent)]
-    Tags(#[from] serf::SerfError),
-    /// A file of the pool cannot be read or written.
-    #[error("cannot use {path}: {source}")]
-    File {
-        /// The file's path.
-        path: String,
-        /// The underlying error.
-        source: std::io::Error,
-    },
-}
-
-/// A pool operation failed and had no effect.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PoolError {
-    /// The protocol rejected the operation.
-    #[error(transparent)]
-    Serf(#[from] serf::SerfError),
-    /// The agent is stopping.
-    #[error("the agent is stopping")]
-    Stopped,
-}
 
 /// A handle to a running pool. Clones share the pool.
 #[derive(Clone, derive_more::Debug)]

@@ -21,7 +21,7 @@
 //!
 //! **Invariant**: a prober that was stalled for several beats restarts its probe rounds.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -29,10 +29,12 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::delegate::StepContext;
-use super::gossip::{Recipient, max_protocol_version};
+use super::fast_prober::{FastProbeInput, Helper, ProbeRound, Target, report};
+use super::gossip::max_protocol_version;
 use super::members::{LOCAL_SLOT, Slot};
+use super::node::Recipient;
 use super::probe::STREAM_PING_SINCE;
-use super::{Event, Name, Reachability, Swim, SwimState};
+use super::{Name, Swim, SwimState};
 use crate::actions::{StreamRequest, Time};
 use crate::wire::{IndirectPing, Message, Ping};
 
@@ -64,108 +66,6 @@ const WATCHED_PER_BEAT: usize = 32;
 const WATCHED_STREAM_BEATS: usize = 4;
 /// Number of ordinary nodes used as helpers if there is only one prober.
 const FALLBACK_HELPERS: usize = 2;
-
-/// An input to the fast prober.
-#[derive(Clone, Debug)]
-pub enum FastProbeInput {
-    /// Replace the set of probers.
-    SetProbers(Vec<Name>),
-    /// A connection to the named node has closed. If the node's host also refuses a TCP ping, the
-    /// node is reported unreachable at once.
-    Disconnected(Name),
-    /// Replace the set of watched nodes. Each is pinged until it acks.
-    Watch(Vec<Name>),
-}
-
-/// A node being pinged, and the sequence number shared by all direct pings to it.
-#[derive(Clone, Debug)]
-struct Target {
-    name: Name,
-    sequence: u32,
-}
-
-/// A node that pings the target of a round on behalf of this one.
-#[derive(Clone, Copy, Debug)]
-struct Helper {
-    address: SocketAddr,
-    sequence: u32,
-    nacked: bool,
-}
-
-/// One attempt to reach a node.
-#[derive(Debug)]
-struct ProbeRound {
-    target: Target,
-    /// Whether a connection to the node has closed.
-    disconnected: bool,
-    /// The number of the round's next beat.
-    beat: u32,
-    helpers: Vec<Helper>,
-}
-
-impl ProbeRound {
-    fn has_sequence(&self, sequence: u32) -> bool {
-        self.target.sequence == sequence || self.helpers.iter().any(|it| it.sequence == sequence)
-    }
-
-    fn nacks(&self) -> usize {
-        self.helpers.iter().filter(|helper| helper.nacked).count()
-    }
-}
-
-/// The probers of the pool, and this node's work if it is one of them.
-#[derive(Debug, Default)]
-pub(super) struct FastProber {
-    probers: Vec<Name>,
-    running: Vec<ProbeRound>,
-    queued: VecDeque<ProbeRound>,
-    /// Watched nodes, in the order in which they are pinged.
-    watched: VecDeque<Target>,
-    /// `None` while there is no work.
-    pub(super) next_beat: Option<Time>,
-    /// Number of beats so far, used to rotate through the helpers.
-    beats: usize,
-}
-
-impl FastProber {
-    /// Records a helper's nack.
-    pub(super) fn on_nack(&mut self, sequence: u32) {
-        let mut helpers = self.running.iter_mut().flat_map(|it| &mut it.helpers);
-        if let Some(helper) = helpers.find(|helper| helper.sequence == sequence) {
-            helper.nacked = true;
-        }
-    }
-
-    /// Ends the probe round or the watch that an ack belongs to.
-    pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
-        self.running.retain(|it| !it.has_sequence(sequence));
-        let index = self.watched.iter().position(|it| it.sequence == sequence);
-        if let Some(target) = index.and_then(|index| self.watched.remove(index)) {
-            report(step, target, true);
-        }
-    }
-
-    /// Handles a refused TCP ping. The refusal counts only if a connection to the target has also
-    /// closed, because a local packet filter may refuse all new connections.
-    pub(super) fn on_stream_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
-        let is_conclusive = |it: &ProbeRound| it.disconnected && it.target.sequence == sequence;
-        if let Some(index) = self.running.iter().position(is_conclusive) {
-            report(step, self.running.remove(index).target, false);
-        }
-    }
-
-    /// Returns how many helpers must nack so that they and this prober are a majority of the
-    /// probers. The result is at least one.
-    fn nacks_needed(&self) -> usize {
-        (self.probers.len() / 2).max(1)
-    }
-}
-
-/// Notifies the layer above whether `target` is reachable.
-fn report(step: &mut StepContext<'_>, target: Target, reachable: bool) {
-    let node = target.name;
-    step.notify(Event::Reachability(&Reachability { node, reachable }));
-}
 
 impl Swim {
     pub(super) fn handle_fast_probe_input(&mut self, now: Time, input: FastProbeInput) {

@@ -4,34 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::delegate::StepContext;
 use super::members::{NodeRecord, Slot};
+use super::node::Recipient;
 use super::packet_budget::write_payload;
 use super::{LeavePhase, PacketBudget, Swim, SwimState};
 use crate::actions::Time;
 use crate::wire::{Message, Versions};
-
-/// The destination of a packet.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Recipient {
-    pub(super) address: SocketAddr,
-    /// Whether the packet may carry broadcasts, which only members receive. Any other address may
-    /// be forged, so it gets only the message itself. An attacker thus cannot use this node to
-    /// amplify a flood.
-    pub(super) is_member: bool,
-}
-
-impl Recipient {
-    /// Returns a recipient whose packets also carry broadcasts.
-    pub(super) fn member(address: SocketAddr) -> Self {
-        let is_member = true;
-        Self { address, is_member }
-    }
-
-    /// Returns a recipient that gets only the message itself, without broadcasts.
-    pub(super) fn bare(address: SocketAddr) -> Self {
-        let is_member = false;
-        Self { address, is_member }
-    }
-}
 
 impl Swim {
     /// Sends a message. Packets to members also carry as many broadcasts as fit.

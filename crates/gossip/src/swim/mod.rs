@@ -17,12 +17,16 @@ mod broadcast;
 mod config;
 mod delegate;
 mod fast_probe;
+mod fast_prober;
 mod gossip;
 mod members;
 mod merge;
+mod name_claims;
 mod name_conflicts;
+mod node;
 mod packet_budget;
 mod probe;
+mod probe_state;
 mod state_updates;
 mod suspicion;
 #[cfg(test)]
@@ -32,6 +36,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fast_prober::FastProber;
+use name_claims::NameClaims;
+use probe_state::Probes;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -40,56 +47,17 @@ pub use super::notice::Reachability;
 pub use broadcast::BroadcastQueue;
 pub use config::SwimConfig;
 pub use delegate::{Delegate, Event};
-pub use fast_probe::FastProbeInput;
+pub use fast_prober::FastProbeInput;
+pub use node::Node;
 pub(crate) use packet_budget::PART_HEADER_BYTES;
 pub use packet_budget::PacketBudget;
 pub use suspicion::SuspicionBounds;
 
 use super::actions::{Actions, Time};
 use super::admission::AdmissionError;
-use super::wire::{Alive, MAX_META_BYTES, Message, Ping, PingSource, PushPull, Versions};
+use super::wire::{MAX_META_BYTES, Message, PushPull};
 use delegate::StepContext;
-use fast_probe::FastProber;
 use members::{NodeTable, Slot};
-use name_conflicts::NameClaims;
-use probe::Probes;
-
-/// A node's description of itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
-    /// The node's name.
-    pub name: Name,
-    /// The node's UDP and TCP address.
-    pub address: SocketAddr,
-    /// Opaque metadata from the layer above.
-    pub meta: Arc<[u8]>,
-    /// The protocol versions that the node supports.
-    pub versions: Versions,
-}
-
-impl Node {
-    /// Builds the alive message for this node.
-    fn alive(&self, incarnation: u32) -> Alive<'_> {
-        Alive {
-            incarnation,
-            node: &self.name,
-            address: self.address,
-            meta: &self.meta,
-            versions: self.versions,
-        }
-    }
-
-    /// Returns this node as the reply address of a ping.
-    fn source(&self) -> PingSource<'_> {
-        let (address, node) = (self.address, &*self.name);
-        PingSource { address, node }
-    }
-
-    /// Builds a ping from this node to `node`.
-    fn ping<'a>(&'a self, node: &'a str, sequence: u32) -> Message<'a> {
-        Message::Ping(Ping { sequence, node, source: Some(self.source()) })
-    }
-}
 
 /// Number of probe intervals without a message from any peer after which this node counts as
 /// isolated. Live peers both ack and send probes, so some message arrives within that time.

@@ -6,19 +6,16 @@
 //! notified of the other. A rejected claim is retained for a while, and reconsidered when the
 //! holder stops responding.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::delegate::StepContext;
-use super::gossip::Recipient;
 use super::members::{LOCAL_SLOT, NodeRecord, Slot};
+use super::name_claims::{Claim, MAX_CLAIMS, PendingPing};
+use super::node::Recipient;
 use super::{Event, Name, Node, Swim};
-use crate::actions::{StreamRequest, Time};
+use crate::actions::StreamRequest;
 use crate::wire::{Accusation, Message};
-
-/// Maximum number of tracked claims. Further claimants must try again later.
-const MAX_CLAIMS: usize = 256;
 /// Minimum time to wait for the holder's ack before a claim succeeds.
 const MIN_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between pings of the holder for one claim.
@@ -26,106 +23,8 @@ const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// When the holder is gone, a rejected claim succeeds only if the claimant last made it within this
 /// time.
 const FRESH_CLAIM_AGE: Duration = Duration::from_secs(60);
-/// How long a rejected claim is retained.
-const CLAIM_TTL: Duration = Duration::from_secs(10 * 60);
 /// Minimum interval between conflict notifications for one claim.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A claim on a name that another node holds.
-#[derive(Clone, Debug)]
-struct Claim {
-    /// The claimant.
-    node: Node,
-    incarnation: u32,
-    /// When the claim was last made.
-    last_claimed: Time,
-    /// When the holder was last pinged.
-    last_pinged: Time,
-    /// The sequence number and deadline of the ping in flight.
-    pending_ping: Option<(u32, Time)>,
-    /// Whether the claim was rejected because the holder acked.
-    rejected: bool,
-    /// Whether a node with this name, possibly the claimant, has since announced a leave.
-    withdrawn: bool,
-    /// Until this time, conflict notifications are suppressed.
-    quiet_until: Time,
-}
-
-/// A ping, sent over both UDP and TCP, that checks whether the named node is still alive.
-#[derive(Clone, Debug)]
-struct PendingPing {
-    name: Name,
-    sequence: u32,
-    deadline: Time,
-}
-
-/// All claims, keyed by name and claimant address, and all challenges, oldest first.
-#[derive(Debug, Default)]
-pub(super) struct NameClaims {
-    all: BTreeMap<(Name, SocketAddr), Claim>,
-    /// A challenge is a ping that checks whether a node is still alive, after another node has
-    /// appeared with the same node ID under a different name.
-    challenges: Vec<PendingPing>,
-}
-
-impl NameClaims {
-    /// Returns the earliest deadline of any ping in flight.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        let pending = self.all.values().filter_map(|claim| claim.pending_ping);
-        let challenges = self.challenges.iter().map(|challenge| challenge.deadline);
-        pending.map(|(_, until)| until).chain(challenges).min()
-    }
-
-    /// Extends all running deadlines by `time`.
-    pub(super) fn postpone(&mut self, time: Duration) {
-        for claim in self.all.values_mut() {
-            if let Some((_, deadline)) = &mut claim.pending_ping {
-                *deadline += time;
-            }
-        }
-        for challenge in &mut self.challenges {
-            challenge.deadline += time;
-        }
-    }
-
-    /// Whether a node at `ip` was denied `name` because its holder responds.
-    pub(super) fn is_rejected(&self, name: &str, ip: IpAddr) -> bool {
-        let mut claims = self.all.values();
-        claims.any(|claim| {
-            claim.rejected && *claim.node.name == *name && claim.node.address.ip() == ip
-        })
-    }
-
-    /// Expires old claims if the table is full. Returns whether another claim fits.
-    fn ensure_capacity(&mut self, now: Time) -> bool {
-        if self.all.len() >= MAX_CLAIMS {
-            self.expire(now);
-        }
-        self.all.len() < MAX_CLAIMS
-    }
-
-    fn expire(&mut self, now: Time) {
-        self.all.retain(|_, claim| {
-            claim.pending_ping.is_some() || now.saturating_sub(claim.last_claimed) <= CLAIM_TTL
-        });
-    }
-
-    /// Returns the key of a claim whose ping in flight satisfies `predicate`, which receives the
-    /// ping's sequence number and deadline.
-    fn find_by_ping(&self, predicate: impl Fn(u32, Time) -> bool) -> Option<(Name, SocketAddr)> {
-        let is_match = |(sequence, deadline): (u32, Time)| predicate(sequence, deadline);
-        let is_pending = |claim: &Claim| claim.pending_ping.is_some_and(is_match);
-        let mut claims = self.all.iter();
-        claims.find_map(|(key, claim)| is_pending(claim).then(|| key.clone()))
-    }
-
-    /// Removes the challenge with this ping sequence number and returns the node's name.
-    fn take_challenge(&mut self, sequence: u32) -> Option<Name> {
-        let index =
-            (self.challenges.iter()).position(|challenge| challenge.sequence == sequence)?;
-        Some(self.challenges.remove(index).name)
-    }
-}
 
 impl Swim {
     /// Handles a node that claims, from a different address, the name of the node at `slot` in the

@@ -5,14 +5,14 @@
 //! Servers additionally act as *fast probers* (see `fast_probe`): when told that a node has missed
 //! a ping, they run a quick *probe round* of their own to find out whether it is reachable.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use super::delegate::StepContext;
-use super::gossip::{Recipient, max_protocol_version};
+use super::gossip::max_protocol_version;
+use super::node::Recipient;
+use super::probe_state::{Probe, RelayedPing};
 use super::{Event, Name, Swim, SwimState};
-use crate::actions::{StreamRequest, Time};
+use crate::actions::StreamRequest;
 use crate::wire::{Accusation, Ack, IndirectPing, Message, Ping, PingSource};
 
 /// Maximum number of relayed pings in flight. The oldest is evicted for a new one.
@@ -31,131 +31,6 @@ const UNREACHED_WARN_THRESHOLD: u32 = 30;
 pub(super) const STREAM_PING_SINCE: u8 = 3;
 /// The first protocol version that supports nacks.
 const NACK_SINCE: u8 = 4;
-
-/// The probe in flight.
-#[derive(Clone, Debug)]
-struct Probe {
-    name: Name,
-    sequence: u32,
-    sent_at: Time,
-    /// When to send the indirect pings; `None` once they have been sent.
-    indirect_at: Option<Time>,
-    /// Number of nacks expected from the helpers, the nodes that were asked for an indirect ping.
-    /// `nacks` counts those received.
-    nacks_expected: u32,
-    nacks: u32,
-}
-
-/// A ping sent on behalf of another node.
-#[derive(Clone, Copy, Debug)]
-struct RelayedPing {
-    /// The sequence number of this node's ping.
-    sequence: u32,
-    /// The requester's sequence number, which it expects in the ack.
-    requester_sequence: u32,
-    reply_to: Recipient,
-    /// Whether the requester wants a nack on failure.
-    nack: bool,
-    acked: bool,
-    expires: Time,
-}
-
-/// The probe schedule and the pings in flight.
-#[derive(Debug)]
-pub(super) struct Probes {
-    running: Option<Probe>,
-    /// The node and sequence number of the last probe that was acked over TCP.
-    last_tcp_ack: Option<(Name, u32)>,
-    /// Number of probes that were acked since a ping last arrived.
-    acked_since_pinged: u32,
-    /// When the current probe ends and the next one starts.
-    pub(super) next: Time,
-    /// The pings relayed for other nodes, oldest first. All have the same timeout, and their
-    /// sequence numbers increase.
-    relayed: VecDeque<RelayedPing>,
-    pub(super) sequence: u32,
-}
-
-impl Probes {
-    /// Creates a schedule whose first probe is at `first`. Sequence numbers continue after
-    /// `sequence`.
-    pub(super) fn new(first: Time, sequence: u32) -> Self {
-        Self {
-            running: None,
-            last_tcp_ack: None,
-            acked_since_pinged: 0,
-            next: first,
-            relayed: VecDeque::new(),
-            sequence,
-        }
-    }
-
-    pub(super) fn deadline(&self) -> Time {
-        let indirect_at = self.running.as_ref().and_then(|probe| probe.indirect_at);
-        let expires = self.relayed.front().map(|relayed| relayed.expires);
-        let others = [indirect_at, expires].into_iter().flatten();
-        others.fold(self.next, Time::min)
-    }
-
-    /// Extends all running deadlines by `time`.
-    pub(super) fn postpone(&mut self, time: Duration) {
-        self.next += time;
-        if let Some(probe) = &mut self.running
-            && let Some(indirect_at) = &mut probe.indirect_at
-        {
-            *indirect_at += time;
-        }
-        for relayed in &mut self.relayed {
-            relayed.expires += time;
-        }
-    }
-
-    /// Counts a helper's nack, which shows that the path to the helper works.
-    pub(super) fn on_nack(&mut self, sequence: u32) {
-        if let Some(probe) = &mut self.running
-            && probe.sequence == sequence
-            && probe.nacks < probe.nacks_expected
-        {
-            probe.nacks += 1;
-        }
-    }
-
-    /// Returns the target and sequence number of the probe in flight.
-    #[cfg(test)]
-    pub(super) fn running(&self) -> Option<(Name, u32)> {
-        let running = self.running.as_ref();
-        running.map(|probe| (probe.name.clone(), probe.sequence))
-    }
-
-    /// Returns the number of relayed pings in flight.
-    #[cfg(test)]
-    pub(super) fn relayed_count(&self) -> usize {
-        self.relayed.len()
-    }
-
-    /// Takes the probe in flight if it has this sequence number.
-    fn finish(&mut self, sequence: u32) -> Option<Probe> {
-        self.running.take_if(|probe| probe.sequence == sequence)
-    }
-
-    pub(super) fn next_sequence(&mut self) -> u32 {
-        self.sequence = self.sequence.wrapping_add(1);
-        self.sequence
-    }
-
-    /// Marks a relayed ping as acked, and returns the requester's sequence number and address.
-    /// Returns `None` for a duplicate or late ack.
-    fn complete_relay(&mut self, sequence: u32) -> Option<(u32, Recipient)> {
-        let first = self.relayed.front()?.sequence;
-        // Sequence numbers wrap, so search by distance from the oldest.
-        let distance = sequence.wrapping_sub(first);
-        let distance_of = |relayed: &RelayedPing| relayed.sequence.wrapping_sub(first);
-        let found = self.relayed.binary_search_by_key(&distance, distance_of);
-        let relayed = self.relayed.get_mut(found.ok()?).filter(|it| !it.acked)?;
-        relayed.acked = true;
-        Some((relayed.requester_sequence, relayed.reply_to))
-    }
-}
 
 impl Swim {
     /// Runs the probe timers that are due.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use herald_base::msgpack::{ReadError, Reader, Writer};
 
-use super::{MessageError, PingSource, Versions};
+use super::MessageError;
 
 /// Maximum length of a node name in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
@@ -141,4 +141,23 @@ impl From<ReadError> for MessageError {
             ReadError::Depth => "values are nested too deeply",
         })
     }
+}
+
+/// A node's protocol versions: the minimum, maximum and current version of memberlist, then of
+/// serf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Versions(pub [u8; 6]);
+
+impl Versions {
+    /// The versions that herald supports.
+    pub const OWN: Self = Self([1, 5, 2, 2, 5, 4]);
+}
+
+/// The sender of a ping, which receives the ack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PingSource<'a> {
+    /// The address to reply to.
+    pub address: SocketAddr,
+    /// The sender's name; may be empty.
+    pub node: &'a str,
 }

@@ -13,15 +13,7 @@ use super::fields::{
 };
 use super::{MessageError, kind};
 
-/// A node's protocol versions: the minimum, maximum and current version of memberlist, then of
-/// serf.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Versions(pub [u8; 6]);
-
-impl Versions {
-    /// The versions that herald supports.
-    pub const OWN: Self = Self([1, 5, 2, 2, 5, 4]);
-}
+pub use super::fields::{PingSource, Versions};
 
 /// One message of a packet, borrowing from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumDiscriminants, strum::VariantNames)]
@@ -47,15 +39,6 @@ pub enum Message<'a> {
     Dead(Accusation<'a>),
     /// An opaque message for serf, the layer above memberlist.
     User(&'a [u8]),
-}
-
-/// The sender of a ping, which receives the ack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PingSource<'a> {
-    /// The address to reply to.
-    pub address: SocketAddr,
-    /// The sender's name; may be empty.
-    pub node: &'a str,
 }
 
 /// Checks whether `node` is alive.

@@ -8,8 +8,10 @@ use arc_swap::ArcSwapOption;
 
 use super::compression::{Compressor, Decompressor, read_compressed};
 use super::encryption::{Ciphers, ENCRYPTION_OVERHEAD};
-use super::{Message, MessageError, kind};
+use super::{Message, kind};
 use crate::keyring::Keyring;
+
+pub use super::error::DropReason;
 
 /// The framing settings for a pool's packets and streams.
 #[derive(Clone, Debug)]
@@ -25,30 +27,6 @@ pub struct WireSettings {
     pub verify_incoming: bool,
     /// Whether to encrypt outgoing data. Applies only with keys. Default true.
     pub verify_outgoing: bool,
-}
-
-/// Why a packet or stream, or the rest of one, was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum DropReason {
-    /// The label does not match this pool's.
-    #[error("label does not match")]
-    Label,
-    /// No key decrypts it.
-    #[error("no installed key decrypts it")]
-    Key,
-    /// The checksum is wrong.
-    #[error("invalid checksum")]
-    Checksum,
-    /// It is malformed or exceeds a limit.
-    #[error("{0}")]
-    Malformed(&'static str),
-}
-
-impl From<MessageError> for DropReason {
-    fn from(MessageError(reason): MessageError) -> Self {
-        Self::Malformed(reason)
-    }
 }
 
 /// Maximum total decompressed size of one packet.

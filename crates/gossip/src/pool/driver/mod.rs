@@ -34,7 +34,9 @@ use super::shared::{Command, QueryResponses, Shared};
 use super::{StartError, exchange, inbound, join, keys};
 use crate::actions::{Actions, Time};
 use crate::admission::Admission;
-use crate::serf::{Input, Outcome, QueryId, SavedState, Serf, SerfError};
+use crate::serf::{
+    Input, MemberChange, Outcome, QueryId, SavedMember, SavedState, Serf, SerfError,
+};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::swim::{self, FastProbeInput, Name};
 use crate::tags::Server;
@@ -459,5 +461,28 @@ fn warn_if_encryption_not_enforced(config: &GossipPoolConfig) {
     }
     if config.keyring.is_some() && !config.wire.verify_outgoing {
         tracing::warn!(pool, "packets are sent without encryption");
+    }
+}
+
+impl Driver {
+    /// Writes a change of a member of the WAN pool to the snapshot.
+    fn save_wan_member(&self, change: MemberChange, member: &Member) {
+        // Save nothing while this node is leaving: the snapshot's `leave` record clears the saved
+        // state, and a later record would add a member again.
+        let should_save = self.shared.scope == Scope::Wan
+            && self.leave_waiters.is_empty()
+            && *member.name != *self.shared.name;
+        let Some(snapshot) = self.snapshot.as_ref().filter(|_| should_save) else {
+            return;
+        };
+        // Members that left or were reaped must not be restored.
+        let is_gone = matches!(change, MemberChange::Left | MemberChange::Reaped);
+        let saved = (!is_gone).then(|| SavedMember {
+            address: SocketAddr::new(member.address, member.port),
+            tags: (*member.tags).clone(),
+            versions: member.versions,
+            failed_at: (change == MemberChange::Failed).then(|| clock::since_epoch().as_secs()),
+        });
+        snapshot.save_member(&member.name, saved);
     }
 }

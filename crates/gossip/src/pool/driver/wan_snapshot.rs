@@ -4,16 +4,12 @@
 //! servers while they are down, DNS queries for that datacenter would return NXDOMAIN. If the
 //! servers of both datacenters restarted, neither side would ever reconnect.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use herald_base::clock;
-use herald_types::Member;
 
-use super::Driver;
 use crate::actions::Time;
-use crate::pool::config::Scope;
-use crate::serf::{MemberChange, SavedMember, SavedState, Serf};
+use crate::serf::{SavedMember, SavedState, Serf};
 use crate::snapshot::Snapshot;
 
 /// Restores the members from before the restart. Each counts as failed until it is heard from.
@@ -39,28 +35,5 @@ pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Sn
         snapshot.save_member(name, Some(member.clone()));
         let failed_for = Duration::from_secs(now.saturating_sub(failed_at));
         protocol.restore(Time::ZERO, name, member, failed_for);
-    }
-}
-
-impl Driver {
-    /// Writes a change of a member of the WAN pool to the snapshot.
-    pub(super) fn save_wan_member(&self, change: MemberChange, member: &Member) {
-        // Save nothing while this node is leaving: the snapshot's `leave` record clears the saved
-        // state, and a later record would add a member again.
-        let should_save = self.shared.scope == Scope::Wan
-            && self.leave_waiters.is_empty()
-            && *member.name != *self.shared.name;
-        let Some(snapshot) = self.snapshot.as_ref().filter(|_| should_save) else {
-            return;
-        };
-        // Members that left or were reaped must not be restored.
-        let is_gone = matches!(change, MemberChange::Left | MemberChange::Reaped);
-        let saved = (!is_gone).then(|| SavedMember {
-            address: SocketAddr::new(member.address, member.port),
-            tags: (*member.tags).clone(),
-            versions: member.versions,
-            failed_at: (change == MemberChange::Failed).then(|| clock::since_epoch().as_secs()),
-        });
-        snapshot.save_member(&member.name, saved);
     }
 }

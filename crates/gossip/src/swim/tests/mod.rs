@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::actions::StreamRequest;
-use crate::wire::{Accusation, Alive, MessageError, PushPullNode};
+use crate::wire::{Accusation, Alive, MessageError, PushPullNode, Versions};
 
 /// A delegate that records its events.
 #[derive(Default)]
