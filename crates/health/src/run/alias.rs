@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use herald_types::Status;
+use herald_types::excerpt::truncate_lossy;
 
-use super::{Deadline, RunResult, passing, report, truncate_lossy};
+use super::deadline::Deadline;
+use super::{RunResult, passing, report};
 use crate::CheckResult;
 
 /// Timeout of one lookup.

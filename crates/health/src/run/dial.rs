@@ -14,8 +14,8 @@ use herald_base::clock;
 use herald_http_client::Target;
 use herald_http_client::exchange::format_io_error;
 
-use super::Deadline;
 use super::address_filter::AddressFilter;
+use super::deadline::Deadline;
 
 /// Maximum concurrent name lookups. A lookup in the system resolver cannot be cancelled, and holds
 /// its permit until it returns.

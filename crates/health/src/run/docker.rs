@@ -13,6 +13,7 @@ use tokio::net::UnixStream;
 
 use herald_http_client::encode;
 use herald_http_client::exchange::{self, Body, format_io_error};
+use herald_types::excerpt::truncate_lossy;
 
 use super::script::{status_from_exit_code, timeout_message};
 use super::{RunContext, RunResult, report};
@@ -80,7 +81,7 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
     // The status is sufficient as an error message, so ignore a body that cannot be read.
     let error_body = read_json(response.into_body()).await.unwrap_or_default();
     let message = error_body.get("message").and_then(Value::as_str);
-    let message = super::truncate_lossy(message.unwrap_or_default().as_bytes(), MAX_ERROR_BYTES);
+    let message = truncate_lossy(message.unwrap_or_default().as_bytes(), MAX_ERROR_BYTES);
     Err(format!("container engine: {status}: {message}"))
 }
 

@@ -13,11 +13,12 @@ use url::{Position, Url};
 use herald_http_client::Target;
 use herald_http_client::exchange::{self, Body, RequestLabel};
 use herald_types::Status;
+use herald_types::excerpt::truncate_lossy;
 
 use super::address_filter::ALLOW_KEY;
 use super::secrets::{basic_credentials, redact_url};
 use super::tls::{Alpn, TlsOptions};
-use super::{RunContext, RunResult, report, truncate_lossy};
+use super::{RunContext, RunResult, report};
 use crate::{CheckResult, HttpCheck};
 
 /// Maximum redirects followed.

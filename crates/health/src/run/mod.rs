@@ -8,7 +8,9 @@
 
 mod address_filter;
 mod alias;
+mod deadline;
 mod dial;
+mod dispatch;
 mod docker;
 mod grpc;
 mod http;
@@ -25,25 +27,20 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_http_client::Target;
 use herald_http_client::exchange::IoStream;
-use herald_types::excerpt::truncate_lossy;
 use herald_types::{Address, Network, Status};
 
+use super::CheckResult;
 use super::subprocess::Restrictions;
-use super::{CheckKind, CheckResult, HttpCheck, Schedule};
 
 pub use self::alias::{AliasResolver, AliasTarget, AliasedCheck};
+use self::deadline::Deadline;
 use self::dial::Dialer;
 pub use self::secrets::Secrets;
 pub use self::tls::{AgentTls, TrustRoots};
-use self::tls::{Alpn, CheckTls, TlsOptions};
-
-/// Maximum size of a failure message.
-const MAX_FAILURE_BYTES: usize = 4_096;
+use self::tls::{CheckTls, TlsOptions};
 
 /// Host-specific settings of the runners.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -76,36 +73,6 @@ pub enum CheckOrigin<'a> {
         /// The address of the check's service, if it has one.
         service_address: Option<&'a Address>,
     },
-}
-
-/// The deadline of a run.
-#[derive(Clone, Copy, Debug)]
-struct Deadline {
-    at: Instant,
-    timeout: Duration,
-}
-
-impl Deadline {
-    fn after(timeout: Duration) -> Self {
-        // Cap the timeout at a day, so that the addition cannot overflow.
-        let longest = Duration::from_secs(86_400);
-        Self { at: clock::now() + timeout.min(longest), timeout }
-    }
-
-    /// Awaits `work`. Returns `None` if the deadline passes first.
-    async fn within<T>(self, work: impl Future<Output = T>) -> Option<T> {
-        tokio::time::timeout_at(self.at, work).await.ok()
-    }
-
-    /// Awaits `work`. If the deadline passes first, fails with the message from `on_timeout`.
-    async fn within_or_else<T>(
-        self,
-        work: impl Future<Output = Result<T, String>>,
-        on_timeout: impl FnOnce(Duration) -> String,
-    ) -> Result<T, String> {
-        let outcome = self.within(work).await;
-        outcome.unwrap_or_else(|| Err(on_timeout(self.timeout)))
-    }
 }
 
 /// The shared resources and the limits of one run.
@@ -202,97 +169,6 @@ impl CheckRunner {
     /// Sets the environment and the user of the programs that checks run.
     pub fn set_restrictions(&self, restrictions: Restrictions) {
         self.restrictions.store(restrictions.into());
-    }
-
-    /// Sends the request that `http` describes, as an HTTP check would. This is for callers that
-    /// are not checks. Returns the output that a check would have, but without a long path.
-    ///
-    /// # Errors
-    /// No response within `timeout`, or a status other than 2xx.
-    pub async fn request(&self, http: &HttpCheck, timeout: Duration) -> Result<Box<str>, Box<str>> {
-        let run = RunContext {
-            runner: self,
-            deadline: Deadline::after(timeout),
-            max_output_bytes: MAX_FAILURE_BYTES,
-            origin: CheckOrigin::File,
-        };
-        // Reusing the HTTP check's code also blocks link-local and cloud metadata addresses, and
-        // restricts redirects to the same host and port.
-        let result = http::run(run, http).await;
-        let secrets = Secrets::of_webhook(http);
-        match result {
-            Ok(report) if report.status == Status::Passing => {
-                Ok(secrets.mask(&report.output).into())
-            }
-            Ok(report) => Err(secrets.mask(&report.output).into()),
-            Err(problem) => Err(secrets.mask(&problem).into()),
-        }
-    }
-
-    /// Executes one run of a check, retaining at most `max_output_bytes` of the peer's output.
-    /// `resolver` looks up the target of an alias.
-    ///
-    /// TTL and maintenance checks never run; passing one here yields a critical result.
-    pub async fn run(
-        &self,
-        kind: &CheckKind,
-        origin: CheckOrigin<'_>,
-        max_output_bytes: usize,
-        resolver: &impl AliasResolver,
-    ) -> CheckResult {
-        // The future is boxed, because it takes 16 kB, which every caller's future would too.
-        let outcome = Box::pin(self.dispatch(kind, origin, max_output_bytes, resolver)).await;
-        let secrets = Secrets::of(kind);
-        match outcome {
-            Ok(result) => report(result.status, secrets.mask(&result.output)),
-            Err(failure) => {
-                // A failure message may quote the peer, so truncate it.
-                let failure = secrets.mask(&failure);
-                let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
-                report(Status::Critical, output)
-            }
-        }
-    }
-
-    /// Calls the runner for `kind`.
-    async fn dispatch(
-        &self,
-        kind: &CheckKind,
-        origin: CheckOrigin<'_>,
-        max_output_bytes: usize,
-        resolver: &impl AliasResolver,
-    ) -> RunResult {
-        let run = |schedule: &Schedule| RunContext {
-            runner: self,
-            deadline: Deadline::after(schedule.timeout),
-            max_output_bytes,
-            origin,
-        };
-        match kind {
-            CheckKind::Http(schedule, check) => http::run(run(schedule), check).await,
-            CheckKind::Tcp { schedule, target, tls, tls_skip_verify, tls_server_name } => {
-                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
-                tcp::run(run(schedule), target, tls.then_some(tls_options)).await
-            }
-            CheckKind::Udp(schedule, target) => udp::run(run(schedule), target).await,
-            CheckKind::Grpc { schedule, target, tls, tls_skip_verify, tls_server_name } => {
-                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
-                grpc::run(run(schedule), target, tls.then_some(tls_options)).await
-            }
-            CheckKind::H2Ping { schedule, target, tls, tls_skip_verify, tls_server_name } => {
-                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
-                http2::ping(run(schedule), target, tls.then_some(tls_options)).await
-            }
-            CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,
-            CheckKind::OsService(schedule, name) => script::os_service(run(schedule), name).await,
-            CheckKind::Docker { schedule, container, args, .. } => {
-                docker::run(run(schedule), container, args).await
-            }
-            CheckKind::Alias { node, service } => {
-                alias::run(resolver, node, service, max_output_bytes).await
-            }
-            CheckKind::Ttl(_) | CheckKind::Maintenance => Err("this check does not run".to_owned()),
-        }
     }
 }
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 use herald_base::udp::connect_udp;
 use herald_http_client::exchange::format_io_error;
 
+use super::deadline::Deadline;
 use super::dial::parse_target;
-use super::{Deadline, RunContext, RunResult, passing};
+use super::{RunContext, RunResult, passing};
 
 /// How long to wait for a "port unreachable" error, which takes one round trip.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);

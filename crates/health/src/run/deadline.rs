@@ -1,0 +1,37 @@
+//! The time by which a run must end.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_base::clock;
+
+/// The deadline of a run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Deadline {
+    pub(super) at: Instant,
+    pub(super) timeout: Duration,
+}
+
+impl Deadline {
+    pub(super) fn after(timeout: Duration) -> Self {
+        // Cap the timeout at a day, so that the addition cannot overflow.
+        let longest = Duration::from_secs(86_400);
+        Self { at: clock::now() + timeout.min(longest), timeout }
+    }
+
+    /// Awaits `work`. Returns `None` if the deadline passes first.
+    pub(super) async fn within<T>(self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::time::timeout_at(self.at, work).await.ok()
+    }
+
+    /// Awaits `work`. If the deadline passes first, fails with the message from `on_timeout`.
+    pub(super) async fn within_or_else<T>(
+        self,
+        work: impl Future<Output = Result<T, String>>,
+        on_timeout: impl FnOnce(Duration) -> String,
+    ) -> Result<T, String> {
+        let outcome = self.within(work).await;
+        outcome.unwrap_or_else(|| Err(on_timeout(self.timeout)))
+    }
+}

@@ -1,0 +1,112 @@
+//! Passes a check to the runner for its type.
+
+use std::time::Duration;
+
+use herald_types::Status;
+use herald_types::excerpt::truncate_lossy;
+
+use super::alias::AliasResolver;
+use super::deadline::Deadline;
+use super::secrets::Secrets;
+use super::tls::{Alpn, TlsOptions};
+use super::{
+    CheckOrigin, CheckRunner, RunContext, RunResult, alias, docker, grpc, http, http2, report,
+    script, tcp, udp,
+};
+use crate::{CheckKind, CheckResult, HttpCheck, Schedule};
+
+/// Maximum size of a failure message.
+const MAX_FAILURE_BYTES: usize = 4_096;
+
+impl CheckRunner {
+    /// Sends the request that `http` describes, as an HTTP check would. This is for callers that
+    /// are not checks. Returns the output that a check would have, but without a long path.
+    ///
+    /// # Errors
+    /// No response within `timeout`, or a status other than 2xx.
+    pub async fn request(&self, http: &HttpCheck, timeout: Duration) -> Result<Box<str>, Box<str>> {
+        let run = RunContext {
+            runner: self,
+            deadline: Deadline::after(timeout),
+            max_output_bytes: MAX_FAILURE_BYTES,
+            origin: CheckOrigin::File,
+        };
+        // Reusing the HTTP check's code also blocks link-local and cloud metadata addresses, and
+        // restricts redirects to the same host and port.
+        let result = http::run(run, http).await;
+        let secrets = Secrets::of_webhook(http);
+        match result {
+            Ok(report) if report.status == Status::Passing => {
+                Ok(secrets.mask(&report.output).into())
+            }
+            Ok(report) => Err(secrets.mask(&report.output).into()),
+            Err(problem) => Err(secrets.mask(&problem).into()),
+        }
+    }
+
+    /// Executes one run of a check, retaining at most `max_output_bytes` of the peer's output.
+    /// `resolver` looks up the target of an alias.
+    ///
+    /// TTL and maintenance checks never run; passing one here yields a critical result.
+    pub async fn run(
+        &self,
+        kind: &CheckKind,
+        origin: CheckOrigin<'_>,
+        max_output_bytes: usize,
+        resolver: &impl AliasResolver,
+    ) -> CheckResult {
+        // The future is boxed, because it takes 16 kB, which every caller's future would too.
+        let outcome = Box::pin(self.dispatch(kind, origin, max_output_bytes, resolver)).await;
+        let secrets = Secrets::of(kind);
+        match outcome {
+            Ok(result) => report(result.status, secrets.mask(&result.output)),
+            Err(failure) => {
+                // A failure message may quote the peer, so truncate it.
+                let failure = secrets.mask(&failure);
+                let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
+                report(Status::Critical, output)
+            }
+        }
+    }
+
+    /// Calls the runner for `kind`.
+    async fn dispatch(
+        &self,
+        kind: &CheckKind,
+        origin: CheckOrigin<'_>,
+        max_output_bytes: usize,
+        resolver: &impl AliasResolver,
+    ) -> RunResult {
+        let run = |schedule: &Schedule| RunContext {
+            runner: self,
+            deadline: Deadline::after(schedule.timeout),
+            max_output_bytes,
+            origin,
+        };
+        match kind {
+            CheckKind::Http(schedule, check) => http::run(run(schedule), check).await,
+            CheckKind::Tcp { schedule, target, tls, tls_skip_verify, tls_server_name } => {
+                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
+                tcp::run(run(schedule), target, tls.then_some(tls_options)).await
+            }
+            CheckKind::Udp(schedule, target) => udp::run(run(schedule), target).await,
+            CheckKind::Grpc { schedule, target, tls, tls_skip_verify, tls_server_name } => {
+                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
+                grpc::run(run(schedule), target, tls.then_some(tls_options)).await
+            }
+            CheckKind::H2Ping { schedule, target, tls, tls_skip_verify, tls_server_name } => {
+                let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
+                http2::ping(run(schedule), target, tls.then_some(tls_options)).await
+            }
+            CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,
+            CheckKind::OsService(schedule, name) => script::os_service(run(schedule), name).await,
+            CheckKind::Docker { schedule, container, args, .. } => {
+                docker::run(run(schedule), container, args).await
+            }
+            CheckKind::Alias { node, service } => {
+                alias::run(resolver, node, service, max_output_bytes).await
+            }
+            CheckKind::Ttl(_) | CheckKind::Maintenance => Err("this check does not run".to_owned()),
+        }
+    }
+}
