@@ -16,6 +16,7 @@
 
 #[cfg(any(feature = "bpf", test))]
 mod dependencies;
+mod error;
 #[cfg(any(feature = "bpf", test))]
 mod frequent;
 #[cfg(any(feature = "bpf", test))]
@@ -29,22 +30,7 @@ use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
 use herald_dns::{Handle, Sources};
 
-/// Why the kernel does not answer. Nothing is attached, and the sockets answer as usual.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The program was not compiled.
-    #[error("this binary was built without the Cargo feature `kernel`")]
-    NotBuilt,
-    /// The kernel did not accept the program.
-    #[error("cannot load the program, which needs Linux 6.6, CAP_BPF and CAP_NET_ADMIN: {0}")]
-    Load(String),
-    /// The program cannot run on this interface, for this reason.
-    #[error("cannot attach the program to {0}: {1}")]
-    Attach(String, String),
-    /// The thread cannot be spawned.
-    #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
-}
+pub use self::error::StartError;
 
 /// Has the kernel answer on `interfaces` for the DNS server `dns`, from its `sources`, until `tasks`
 /// stop. Does nothing without interfaces. If it is not possible, logs why.
