@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use herald_base::clock;
 use herald_base::tls::{Tls, load_key};
-use herald_types::{NodeName, Timestamp};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use herald_types::Timestamp;
 use rcgen::ExtendedKeyUsagePurpose;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject as _;
@@ -20,8 +19,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::time::ASN1Time;
 
-use self::request::alternative_names;
 pub use self::request::{RequestError, SigningRequest, create_request};
+use self::request::{alternative_names, spiffe_id};
 use crate::authority::{
     Authority, ca_params, certificate_pem, common_params, generate_key, key_pem,
 };
@@ -30,8 +29,6 @@ use crate::error::PkiError;
 
 /// Lifetime of a new root: ten years, as in Consul.
 const ROOT_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
-/// The characters of a node name that are escaped in a SPIFFE ID.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// What Consul's agents are told about a certificate. Binary values are written as `0a:1b:…`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -194,11 +191,6 @@ pub fn join_pem<'a>(texts: impl IntoIterator<Item = &'a str>) -> String {
         joined.push('\n');
     }
     joined
-}
-
-fn spiffe_id(trust_domain: &str, datacenter: &str, node: &NodeName) -> String {
-    let node = utf8_percent_encode(node.as_str(), ESCAPED);
-    format!("spiffe://{trust_domain}/agent/client/dc/{datacenter}/id/{node}")
 }
 
 fn colon_hex(bytes: &[u8]) -> String {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use herald_base::tls::node_of_spiffe_id;
 use herald_types::NodeName;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use rcgen::{CertificateParams, KeyPair, SanType, SubjectPublicKeyInfo};
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -12,7 +12,6 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer as _;
 
-use super::spiffe_id;
 use crate::error::PkiError;
 
 /// Maximum size of a request in PEM, in bytes.
@@ -146,6 +145,14 @@ fn is_reserved(name: &str, domain: &str) -> bool {
     }
     let domain = domain.trim_matches('.').to_ascii_lowercase();
     name.ends_with(&domain) && name.split('.').any(|label| label == "server")
+}
+
+/// The characters of a node name that are escaped in a SPIFFE ID.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+pub(super) fn spiffe_id(trust_domain: &str, datacenter: &str, node: &NodeName) -> String {
+    let node = utf8_percent_encode(node.as_str(), ESCAPED);
+    format!("spiffe://{trust_domain}/agent/client/dc/{datacenter}/id/{node}")
 }
 
 #[cfg(test)]

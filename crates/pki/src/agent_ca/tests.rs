@@ -3,6 +3,8 @@ use std::net::IpAddr;
 use rcgen::{CertificateParams, SanType};
 use x509_parser::extensions::GeneralName;
 
+use herald_types::NodeName;
+
 use super::*;
 use crate::fixtures::{Agent, assert_signed_by, certificates};
 
