@@ -35,6 +35,7 @@
 //! - The calls on a stream are answered in order, one at a time.
 
 mod admission;
+mod archive;
 mod codec;
 mod connection;
 mod dial;
@@ -58,13 +59,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use herald_base::conn_limit::quota::SharedBytes;
 
+pub use self::archive::{Archive, Upload};
 pub use self::dial::{dial, dial_from};
 pub use self::drain::Drain;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallClass, CallError, Pool, PoolConfig};
 pub use self::retries::RetryBudget;
 pub use self::rotation::{Caller, CallerError, RotatePolicy, Rotation};
-pub use self::snapshot::{Archive, SnapshotClient, Upload, copy};
+pub use self::snapshot::{SnapshotClient, copy};
 
 /// The first byte of a connection, which selects its protocol.
 pub mod protocol {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use super::archive::{Archive, Upload};
 use super::codec::{FrameError, MemoryBudget, ValueReader};
 use super::serve::{PeerContext, linger};
 use super::{Call, IoStream, Service};
@@ -17,12 +18,6 @@ use super::{Call, IoStream, Service};
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// How long a transfer may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The bytes of an archive.
-pub type Archive = Box<dyn AsyncRead + Send + Unpin>;
-
-/// An archive that is being received, and is read while its request is handled.
-pub type Upload<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
 
 /// A snapshot connection to a server, on which nothing has been requested yet.
 pub struct SnapshotClient(pub(super) Box<dyn IoStream>);

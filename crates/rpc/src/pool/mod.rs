@@ -11,12 +11,14 @@
 //! result.
 
 mod call_limits;
+mod config;
+mod error;
 mod mux;
 mod probe;
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,88 +28,25 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use herald_base::clock;
 use herald_base::metrics::{GaugeGuard, Metrics, metrics};
 use herald_base::task::Tasks;
-use herald_base::tls::Tls;
 
 pub use self::call_limits::CallClass;
 use self::call_limits::CallLimits;
+use self::config::MAX_RESPONSE_MEMORY;
+pub use self::config::PoolConfig;
+pub use self::error::CallError;
 use self::mux::{CallStream, InFlightGuard, Mux};
 use self::probe::Probe;
 use super::codec::MemoryBudget;
 use super::dial::{self, dial_from};
 use super::snapshot::SnapshotClient;
 use super::yamux::{Opener, Settings};
-use super::{IoStream, RATE_LIMIT_EXCEEDED, protocol};
-
-/// Maximum bytes of partly read responses, across all muxes. The limit is high because a listing of
-/// KV keys can be as large as the whole store.
-const MAX_RESPONSE_MEMORY: usize = 2 << 30;
-
-/// Limits and timeouts of a pool.
-#[derive(Clone, Debug, smart_default::SmartDefault)]
-pub struct PoolConfig {
-    /// Timeout for connecting. Default 10 s.
-    #[default(Duration::from_secs(10))]
-    pub dial_timeout: Duration,
-    /// A mux with no calls is closed after this time. Default 127 s.
-    #[default(Duration::from_secs(127))]
-    pub idle_timeout: Duration,
-    /// Maximum idle streams retained per mux. Default 32.
-    #[default(32)]
-    pub max_idle_streams: usize,
-    /// Maximum concurrent calls to one server, apart from blocking queries. Further calls wait.
-    /// Default 256.
-    #[default(256)]
-    pub max_calls: usize,
-    /// Maximum number of callers' blocking queries at one server. Further ones fail. Default
-    /// 16,384, the most connections that the HTTP API accepts.
-    #[default(16_384)]
-    pub max_blocking_queries: usize,
-    /// Maximum size of a response, in bytes. Default 2 GiB.
-    #[default(MAX_RESPONSE_MEMORY)]
-    pub max_response_bytes: usize,
-    /// TLS for connections to servers. The default, `None`, uses plaintext.
-    pub tls: Option<Tls>,
-    /// Local address to connect from. The default, `None`, lets the OS choose.
-    pub source: Option<IpAddr>,
-    /// The yamux settings, which say when an idle server is pinged and when it is considered dead.
-    pub mux: Settings,
-}
-
-/// Why a call failed. The messages match Consul's, because clients recognise them.
-#[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum CallError {
-    /// No connection or stream was available in time. Nothing was sent, so a retry is safe.
-    #[error("rpc error getting client: failed to get conn: {source}")]
-    Connect {
-        /// The server that was called.
-        server: SocketAddr,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Too many blocking queries are open. Nothing was sent, so a retry is safe.
-    #[error("{RATE_LIMIT_EXCEEDED}: {limit} blocking queries to one server are open already")]
-    TooManyQueries {
-        /// The maximum number.
-        limit: usize,
-    },
-    /// The server returned an error. Its message says whether state changed.
-    #[error("rpc error making call: {0}")]
-    Remote(String),
-    /// The stream or connection broke, or the response was invalid. The call may have been
-    /// executed.
-    #[error("rpc error making call: {0}")]
-    Broken(#[source] io::Error),
-    /// The call timed out. It may have been executed.
-    #[error("rpc error making call: no answer within {0:?}")]
-    Deadline(Duration),
-}
+use super::{IoStream, protocol};
 
 metrics! {
     /// Metrics for outbound calls, shared by all of an agent's pools.
@@ -428,3 +367,37 @@ fn evicted_error() -> io::Error {
 
 #[cfg(test)]
 mod tests;
+
+/// The interval between pings, which is also their timeout.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl Pool {
+    /// Waits until the server at `address` misses a ping. No ping is sent during the first second.
+    pub(crate) async fn wait_until_unresponsive(&self, address: SocketAddr) {
+        if self.inner.config.mux.ping_interval <= INTERVAL {
+            // The yamux keepalive is fast enough with this setting. It is also more accurate, since
+            // it is not misled by a ping that is queued on a slow link.
+            return std::future::pending().await;
+        }
+        let started = clock::now();
+        // Wait first, so that calls that complete quickly cause no ping.
+        sleep(INTERVAL).await;
+        let server = self.inner.server_state(address);
+        let mut probe = server.probe.lock().await;
+        // A ping that was sent for another waiting call also ends this wait, if it failed after
+        // this call started.
+        while probe.last_missed.is_none_or(|missed| missed < started) {
+            sleep_until(probe.last_sent.map_or(started, |sent| sent + INTERVAL)).await;
+            let deadline = *probe.last_sent.insert(clock::now()) + INTERVAL;
+            // Use a separate limit, since the waiting calls may hold all the permits of the pool.
+            let inner = &self.inner;
+            let limits = CallLimits::new(CallClass::OwnShort, &inner.config);
+            // 0x80 is an empty msgpack map.
+            let ping = inner.call(address, &limits, "Status.Ping", &[0x80], deadline);
+            // An error response also shows that the server is alive.
+            if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {
+                probe.last_missed = Some(clock::now());
+            }
+        }
+    }
+}

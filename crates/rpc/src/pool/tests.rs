@@ -5,13 +5,16 @@
 //! The name of a method tells `TestServer` how to respond. `Test.Echo` returns the request, and
 //! `Test.Park` never responds, so a call to it stays "parked".
 
+use std::net::IpAddr;
+use std::time::Duration;
+
 use futures_util::FutureExt;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{pause, resume};
 
-use herald_base::tls::TlsConfig;
+use herald_base::tls::{Tls, TlsConfig};
 
 use super::*;
 use crate::test_server::{EMPTY_REQUEST, TIMEOUT, TestServer, far_deadline};

@@ -18,6 +18,7 @@ mod driver;
 mod frame;
 mod opener;
 mod receive;
+mod server;
 mod shared;
 mod state;
 mod stream;
@@ -28,21 +29,17 @@ mod timers;
 mod wake_list;
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 
-use self::driver::Driver;
-use self::shared::Shared;
-use self::state::{MuxState, Side};
-use crate::IoStream;
+use self::state::MuxState;
 
 pub use self::opener::Opener;
+pub use self::server::serve;
+pub(crate) use self::server::serve_until;
 pub use self::stream::Stream;
-
-/// The receive window: how many bytes a side may send on a stream before the other reads any.
-pub const WINDOW: u32 = 262_144;
+pub use self::stream_state::WINDOW;
 
 /// Limits and timeouts of a mux.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -89,33 +86,4 @@ pub enum CloseReason {
     #[error(transparent)]
     #[strum(serialize = "failed")]
     Io(#[from] io::Error),
-}
-
-/// Runs the accepting side of a mux until it closes, passing each stream that the peer opens to
-/// `accept`, which must not block. Dropping the future closes the mux and its streams.
-pub async fn serve(
-    connection: impl IoStream,
-    settings: Settings,
-    accept: impl FnMut(Stream) + Send,
-) -> CloseReason {
-    serve_until(connection, settings, std::future::pending(), accept).await
-}
-
-/// Like [`serve`], but once `going_away` completes, asks the peer to open no more streams.
-pub(crate) async fn serve_until(
-    connection: impl IoStream,
-    settings: Settings,
-    going_away: impl Future<Output = ()>,
-    accept: impl FnMut(Stream) + Send,
-) -> CloseReason {
-    let max_streams = settings.max_streams;
-    let state = MuxState::new(Side::Accepting { max_streams });
-    let shared = Arc::new(Shared::new(settings.apply_to(state)));
-    let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
-    let mut running = std::pin::pin!(driver.run(accept));
-    tokio::select! {
-        close_reason = &mut running => return close_reason,
-        () = going_away => shared.with(MuxState::go_away),
-    }
-    running.await
 }

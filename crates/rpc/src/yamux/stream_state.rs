@@ -13,7 +13,6 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::ReadBuf;
 use tokio_util::sync::CancellationToken;
 
-use super::WINDOW;
 use super::buffer::{ByteCounter, ByteQueue};
 use super::frame::{Flags, Header, Kind, Violation};
 use super::wake_list::WakeList;
@@ -506,3 +505,6 @@ fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
         None => *slot = Some(cx.waker().clone()),
     }
 }
+
+/// The receive window: how many bytes a side may send on a stream before the other reads any.
+pub const WINDOW: u32 = 262_144;
