@@ -3,6 +3,7 @@
 //! Source: "gRPC over HTTP2".
 
 use std::future::poll_fn;
+use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
 use h2::server::SendResponse;
@@ -13,8 +14,6 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 
 use herald_api::MethodError;
-
-use crate::{MAX_REQUEST_BYTES, REQUEST_TIMEOUT};
 
 /// The size of what precedes a message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -170,10 +169,14 @@ fn response(mut headers: HeaderMap) -> Response<()> {
     response
 }
 
+/// How long a peer may take for the HTTP/2 preface, and for each request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a request's headers, and of its message.
+pub(crate) const MAX_REQUEST_BYTES: u16 = 8_192;
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use proptest::prelude::{any, proptest};
     use tokio::time::timeout;
 

@@ -24,27 +24,25 @@
 mod fixtures;
 mod grpc;
 pub mod messages;
+mod server;
 mod subscriber;
 mod topic;
 
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
-
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 
 use herald_api::Api;
 use herald_base::conn_limit::quota::QuotaPool;
-use herald_base::metrics::{Metrics, metrics};
+use herald_base::metrics::Metrics;
 use herald_base::rate_limit::RequestLimiter;
 use herald_base::task::Tasks;
 use herald_raft::Raft;
 use herald_rpc::{BoxFuture, ConnectionHandler, IoStream};
 use herald_store::Reader;
 
-use self::grpc::{Code, Responder, Status};
+use self::grpc::{Code, MAX_REQUEST_BYTES, REQUEST_TIMEOUT, Responder, Status};
+use self::server::{Server, StreamingMetrics};
 use self::topic::Topics;
 
 /// The path of the method.
@@ -56,37 +54,6 @@ const MAX_SUBSCRIPTIONS_PER_PEER: u16 = 16_384;
 
 /// Maximum size of the buffers of all snapshots that are being sent. One address may use a quarter.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
-
-/// How long a server without a leader keeps a connection.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a peer may take for the HTTP/2 preface, and for each request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum size of a request's headers, and of its message.
-const MAX_REQUEST_BYTES: u16 = 8_192;
-
-metrics! {
-    /// Metrics of the streaming backend.
-    struct StreamingMetrics {
-        open: Gauge = "subscriptions", "Open subscriptions of Consul agents' streaming backend";
-        events: Counter = "subscription_events", "Changes that were sent to subscribers";
-        resets: Counter = "subscription_resets",
-            "Subscriptions that had to begin again: they were too slow, their permissions changed, or a snapshot was restored";
-    }
-}
-
-/// What the subscriptions of a server share.
-struct Server {
-    api: Api,
-    topics: Arc<Topics>,
-    raft: Raft,
-    limiter: Arc<RequestLimiter>,
-    quota: QuotaPool,
-    snapshot_bytes: QuotaPool,
-    metrics: StreamingMetrics,
-    tasks: Tasks,
-}
 
 struct Handler(Arc<Server>);
 
@@ -107,18 +74,6 @@ pub fn handler(
         metrics: StreamingMetrics::new(metrics),
         tasks: tasks.clone(),
     })))
-}
-
-impl Server {
-    /// Waits until this server has been without a leader for longer than an election takes. An agent
-    /// tries another server only when its connection ends.
-    async fn cut_off(&self) {
-        while {
-            self.raft.leader_lost().await;
-            tokio::time::sleep(LEADERLESS_TIMEOUT).await;
-            !self.raft.status().leader_lost
-        } {}
-    }
 }
 
 impl ConnectionHandler for Handler {

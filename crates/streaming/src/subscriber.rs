@@ -20,8 +20,8 @@ use herald_wire::{ServiceRequest, parse_non_empty};
 
 use crate::grpc::{self, Code, Responder, Status};
 use crate::messages::{Event, SubscribeRequest, TOPIC_HEALTH, TOPIC_MESH};
+use crate::server::{Server, StreamingMetrics};
 use crate::topic::{Change, Key, Subscription, Update, Version, frame_change};
-use crate::{Server, StreamingMetrics};
 
 /// The size from which the messages of a snapshot are sent, instead of collecting more.
 const CHUNK_BYTES: usize = 16 << 10;

@@ -1,0 +1,53 @@
+//! The state that all subscriptions of a server share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_api::Api;
+use herald_base::conn_limit::quota::QuotaPool;
+use herald_base::metrics::metrics;
+use herald_base::rate_limit::RequestLimiter;
+use herald_base::task::Tasks;
+use herald_raft::Raft;
+
+use crate::topic::Topics;
+
+/// How long a server without a leader keeps a connection.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+metrics! {
+    /// Metrics of the streaming backend.
+    pub(crate) struct StreamingMetrics {
+        pub(crate) open: Gauge = "subscriptions", "Open subscriptions of Consul agents' streaming backend";
+        pub(crate) events: Counter = "subscription_events", "Changes that were sent to subscribers";
+        pub(crate) resets: Counter = "subscription_resets",
+            "Subscriptions that had to begin again: they were too slow, their permissions changed, or a snapshot was restored";
+    }
+}
+
+/// What the subscriptions of a server share.
+pub(crate) struct Server {
+    pub(crate) api: Api,
+    pub(crate) topics: Arc<Topics>,
+    pub(crate) raft: Raft,
+    pub(crate) limiter: Arc<RequestLimiter>,
+    pub(crate) quota: QuotaPool,
+    pub(crate) snapshot_bytes: QuotaPool,
+    pub(crate) metrics: StreamingMetrics,
+    pub(crate) tasks: Tasks,
+}
+
+impl Server {
+    /// Waits until this server has been without a leader for longer than an election takes. An agent
+    /// tries another server only when its connection ends.
+    pub(crate) async fn cut_off(&self) {
+        while {
+            self.raft.leader_lost().await;
+            tokio::time::sleep(LEADERLESS_TIMEOUT).await;
+            !self.raft.status().leader_lost
+        } {}
+    }
+}
