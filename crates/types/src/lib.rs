@@ -22,6 +22,7 @@ mod context;
 mod coordinate;
 pub mod duration;
 pub mod excerpt;
+mod failover;
 mod index;
 mod inline_string;
 mod member;
@@ -47,12 +48,14 @@ pub use check::{
 };
 pub use context::{CachePolicy, Consistency, RequestContext, TokenSecret};
 pub use coordinate::{Coordinate, CoordinateError};
+pub use failover::{Failover, FailoverError};
 pub use index::Index;
 pub use inline_string::InlineString;
 pub use member::{Member, MemberStatus};
 pub use meta::{Meta, MetaError};
 pub use name::{
-    CheckId, Datacenter, DatacenterError, NameError, NodeName, ServiceId, ServiceName, is_dns_label,
+    CheckId, Datacenter, DatacenterError, NameError, NodeName, SERVERS_SERVICE, ServiceId,
+    ServiceName, is_dns_label,
 };
 pub use name_rules::{NameRules, Visibility};
 pub use network::{Network, NetworkError};
@@ -60,10 +63,8 @@ pub use node::{Node, NodeId, NodeIdError, SEGMENT_KEY};
 pub use passthrough::PassthroughFields;
 pub use pattern::{Pattern, PatternError};
 pub use routing::{Locality, LocalityMode, RoutingHints, is_localhost};
-pub use service::{
-    SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
-};
+pub use service::{Service, TaggedAddress, TaggedAddresses, Weights, WeightsError};
 pub use timestamp::Timestamp;
 pub use transport::Transport;
 pub use version::{Build, CONSUL_VERSION, VERSION_KEY};
-pub use wan::{Failover, FailoverError, find_wan_address, is_served_label};
+pub use wan::{find_wan_address, is_served_label};

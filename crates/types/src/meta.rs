@@ -122,6 +122,16 @@ fn pair_problem(key: &str, value: &str, allowed: fn(char) -> bool) -> Option<&'s
     }
 }
 
+impl Failover {
+    /// Parses the list from service metadata. Returns `None` if the key is absent.
+    ///
+    /// # Errors
+    /// [`FailoverError`].
+    pub fn from_meta(meta: &Meta) -> Result<Option<Self>, FailoverError> {
+        meta.get(Self::KEY).map(str::parse).transpose()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -298,6 +298,9 @@ impl FromStr for Datacenter {
     }
 }
 
+/// The ID and name of the service that every server registers for itself.
+pub const SERVERS_SERVICE: &str = "consul";
+
 #[cfg(test)]
 mod tests {
     use super::*;

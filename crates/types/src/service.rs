@@ -5,9 +5,6 @@ use std::sync::Arc;
 
 use super::{Address, Meta, PassthroughFields, ServiceId, ServiceName};
 
-/// The ID and name of the service that every server registers for itself.
-pub const SERVERS_SERVICE: &str = "consul";
-
 /// The DNS weights of an instance (RFC 2782). The instance's health decides which one is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Weights {

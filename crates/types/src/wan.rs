@@ -1,56 +1,6 @@
-//! Cross-datacenter settings of nodes and services: WAN address translation and failover.
+//! Translates the addresses of nodes and services for callers in other datacenters.
 
-use std::str::FromStr;
-use std::sync::Arc;
-
-use itertools::Itertools as _;
-
-use super::{Address, Datacenter, DatacenterError, Meta, Node, Service};
-
-/// Maximum number of failover datacenters for one service.
-const MAX_DATACENTERS: usize = 8;
-
-/// The datacenters that DNS tries, in order, while a service has no eligible local instance.
-#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref, derive_more::Display)]
-#[display("{}", _0.iter().format(","))]
-pub struct Failover(Arc<[Datacenter]>);
-
-/// The value of [`Failover::KEY`] is not a valid list of datacenters.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FailoverError {
-    /// An entry is not a valid datacenter name.
-    #[error("Invalid meta {key}: {0}", key = Failover::KEY)]
-    Name(#[from] DatacenterError),
-    /// There are too many entries.
-    #[error("Invalid meta {key}: {0} datacenters, at most {MAX_DATACENTERS} are allowed", key = Failover::KEY)]
-    Count(usize),
-}
-
-impl Failover {
-    /// The service metadata key that holds the list.
-    pub const KEY: &str = "dns-failover";
-
-    /// Parses the list from service metadata. Returns `None` if the key is absent.
-    ///
-    /// # Errors
-    /// [`FailoverError`].
-    pub fn from_meta(meta: &Meta) -> Result<Option<Self>, FailoverError> {
-        meta.get(Self::KEY).map(str::parse).transpose()
-    }
-}
-
-/// Parses comma-separated names. An empty string is an empty list.
-impl FromStr for Failover {
-    type Err = FailoverError;
-
-    fn from_str(text: &str) -> Result<Self, FailoverError> {
-        let names = text.trim().split_terminator(',').map(str::trim);
-        match names.clone().count() {
-            count if count > MAX_DATACENTERS => Err(FailoverError::Count(count)),
-            _ => Ok(Self(names.map(str::parse).try_collect()?)),
-        }
-    }
-}
+use super::{Address, Node, Service};
 
 /// The labels of the tagged addresses to use from other datacenters, in order of preference. Users
 /// set `wan`; agents add `wan_ipv4` and `wan_ipv6`.
@@ -124,6 +74,7 @@ fn is_second_address(v6: &Address, wan: &Address, lan: &Address) -> bool {
 mod tests {
     use super::*;
     use crate::TaggedAddress;
+    use crate::failover::Failover;
 
     #[test]
     fn failover_parses_a_bounded_datacenter_list() {

@@ -8,16 +8,17 @@
 //! Source: <https://pkg.go.dev/regexp/syntax>.
 
 mod class;
+mod error;
 mod parser;
 #[cfg(test)]
 mod tests;
 
 use regex_automata::meta::Regex;
 
+pub use self::error::PatternError;
+
 /// Maximum size of one compiled expression in bytes. `.{1000}` and `\pL{1,63}` fit.
 const MAX_COMPILED_BYTES: usize = 2 << 20;
-/// Maximum nesting of groups and repetitions. The engine's compiler recurses over them.
-const MAX_DEPTH: usize = 64;
 
 /// A compiled regular expression. Matching is unanchored and linear in the length of the input.
 #[derive(Clone, Debug)]
@@ -26,21 +27,6 @@ pub struct Pattern {
     /// The number of capture groups. It is stored separately, because the engine's count omits the
     /// group in `(a){0}`.
     group_count: usize,
-}
-
-/// The expression is invalid or exceeds a limit.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PatternError {
-    /// A syntax error that Go reports too. Holds the reason and the input from the offending
-    /// position.
-    #[error("error parsing regexp: {0}: `{1}`")]
-    Syntax(&'static str, String),
-    /// Groups or repetitions nest too deeply.
-    #[error("error parsing regexp: it nests more than {MAX_DEPTH} deep")]
-    TooDeep,
-    /// The compiled expression needs too much memory.
-    #[error("the compiled expression needs more than {0} bytes")]
-    TooLarge(usize),
 }
 
 impl Pattern {

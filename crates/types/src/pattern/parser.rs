@@ -3,7 +3,8 @@
 
 use regex_syntax::hir::{Capture, Class, ClassUnicode, Dot, Hir, Look, Repetition};
 
-use super::{MAX_DEPTH, PatternError, class};
+use super::error::MAX_DEPTH;
+use super::{PatternError, class};
 
 /// Maximum repetition count, and maximum product of nested counts, as in Go.
 const MAX_REPEATS: u32 = 1_000;

@@ -1,5 +1,6 @@
 //! Tests that regular expressions follow Go's syntax, and that their size and depth are limited.
 
+use super::error::MAX_DEPTH;
 use super::*;
 
 #[test]
