@@ -59,6 +59,8 @@ mod restart;
 mod runs;
 mod scheduler;
 mod shared;
+mod start_error;
+mod startup;
 mod state;
 mod sync;
 
@@ -70,12 +72,8 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use herald_api::Api;
-use herald_base::clock;
 use herald_base::conn_limit::quota::Quota;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
-use herald_health::{CheckRunner, RunnerConfig};
+use herald_health::CheckRunner;
 use herald_types::{CheckId, Locality, Meta, Node, NodeName, ServiceId, TokenSecret};
 
 use self::change::{Change, Rejection};
@@ -89,7 +87,7 @@ pub use self::error::{
 };
 pub use self::files::{FileDefinitions, FilesError, Located};
 pub use self::journal::{FileError, OpenError, Registrations, Storage, boot_id};
-use self::journal_writer::{JournalWriter, MAX_BACKLOG_BYTES, MAX_QUEUED_CHANGES, QueuedChange};
+use self::journal_writer::{MAX_BACKLOG_BYTES, MAX_QUEUED_CHANGES, QueuedChange};
 pub use self::node::node_entry;
 pub use self::parse::DefinitionError;
 #[cfg(any(test, feature = "test-support"))]
@@ -97,26 +95,15 @@ pub use self::parse::fixture::CHECK_FIELDS;
 pub use self::parse::{RawCheck, RawService};
 pub use self::restart::RestartReporter;
 use self::shared::{Shared, sleep_until};
+pub use self::start_error::StartError;
+pub use self::startup::{start, start_with_storage, validate};
+use self::state::catalog_id;
 pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;
 pub use herald_health::{CheckKind, CheckKindError, CheckResult, CheckSettings};
 
 /// How long a TTL update waits for the disk before it is acknowledged anyway.
 const REPORT_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The local registry of services and checks could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// A duration or number that must be positive is zero.
-    #[error("{what} must be greater than zero")]
-    Zero {
-        /// The setting.
-        what: &'static str,
-    },
-    /// The journal on disk cannot be used.
-    #[error(transparent)]
-    Journal(#[from] OpenError),
-}
 
 /// A handle to the services and checks of this node. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -129,95 +116,6 @@ pub struct Local {
     backlog: Quota,
     /// The token of the caller for whom this handle makes changes.
     author: Option<TokenSecret>,
-}
-
-/// Starts the check timer and the task that syncs the catalog.
-///
-/// # Errors
-/// [`StartError`] if the configuration is unusable.
-pub fn start(
-    config: Config,
-    api: Api,
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Local, StartError> {
-    let storage = Storage::open(config.data_dir.as_deref())?;
-    let local = start_with_storage(storage, config, api, metrics, tasks)?;
-    local.shared.is_loaded.send_replace(true);
-    Ok(local)
-}
-
-/// Like [`start`], but with storage that is already open. No check runs and nothing is synced until
-/// the first [`Local::load`], since the services of the files would count as removed.
-///
-/// # Errors
-/// [`StartError::Zero`].
-pub fn start_with_storage(
-    Storage(journal): Storage,
-    config: Config,
-    api: Api,
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Local, StartError> {
-    config.validate()?;
-    let shared = Arc::new(Shared::new(&config, metrics));
-    let journal_queue = journal.map(|(journal_files, content)| {
-        let wall_time = clock::since_epoch();
-        shared.change(|core, now| core.restore(now, wall_time, content));
-        JournalWriter::start(Arc::clone(&shared), journal_files, metrics, tasks)
-    });
-    let runner = Arc::new(CheckRunner::new(RunnerConfig::default()));
-    config.limits.apply_to(&runner);
-    let runs = runs::RunDispatcher {
-        shared: Arc::clone(&shared),
-        api: api.clone(),
-        runner: Arc::clone(&runner),
-        tasks: tasks.clone(),
-        metrics: runs::CheckRunMetrics::new(metrics),
-    };
-    runs.start(&config.limits);
-    let local = Local {
-        shared: Arc::clone(&shared),
-        runner,
-        journal_queue,
-        backlog: Quota::new(MAX_BACKLOG_BYTES),
-        author: None,
-    };
-    if api.access().is_dry_run() {
-        tasks.spawn(dry_run::run(Arc::clone(&shared), api.clone()));
-    }
-    let sync = sync::Syncer {
-        shared: Arc::clone(&shared),
-        local: local.clone(),
-        api,
-        config: config.sync,
-        metrics: sync::SyncMetrics::new(metrics),
-    };
-    tasks.spawn(async move {
-        sync.shared.wait_until_loaded().await;
-        sync.run().await;
-    });
-    tasks.spawn(async move {
-        shared.wait_until_loaded().await;
-        shared.run_timer().await;
-    });
-    Ok(local)
-}
-
-/// Validates definitions from files as [`Local::load`] would on an agent started with `config`.
-/// Changes nothing, in memory or on disk.
-///
-/// # Errors
-/// [`FilesError`] if such an agent would fail to start.
-pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), FilesError> {
-    let (limits, node) = (config.limits.clone(), config.node.name.clone());
-    // The last argument seeds the schedule of check runs, which does not matter here.
-    let mut core = Core::new(limits.clone(), config.server, node, 0);
-    // A check may belong to a service that was registered over HTTP.
-    let content = config.data_dir.as_deref().map(journal::peek);
-    let now = clock::now();
-    core.restore(now, clock::since_epoch(), content.unwrap_or_default());
-    core.load(now, definitions, limits)
 }
 
 impl Local {
@@ -459,5 +357,38 @@ impl Local {
         let sync_done = synced.wait_for(|synced| *synced >= generation);
         // On timeout the change remains in effect, and its sync continues in the background.
         drop(tokio::time::timeout(self.shared.ack_timeout, sync_done).await);
+    }
+}
+
+impl Local {
+    /// Checks that the servers have not refused the latest change of a service, such as its removal.
+    ///
+    /// # Errors
+    /// [`SyncRefused`].
+    pub fn ensure_service_not_refused(&self, id: &ServiceId) -> Result<(), SyncRefused> {
+        if self.shared.refused.lock().services.contains(id) {
+            return Err(SyncRefused);
+        }
+        Ok(())
+    }
+
+    /// Like [`Local::ensure_service_not_refused`], for a check. A refused one is first sent again with this
+    /// handle's token, because repeating a maintenance changes nothing, and so causes no sync.
+    ///
+    /// # Errors
+    /// [`SyncRefused`].
+    pub async fn ensure_check_not_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
+        let id = catalog_id(id);
+        let is_refused = || self.shared.refused.lock().checks.contains(&id);
+        if !is_refused() {
+            return Ok(());
+        }
+        let author = self.author.clone();
+        self.change(|core, _| core.with_author(author, |core| core.mark_check_dirty(id.clone())))
+            .await;
+        if is_refused() {
+            return Err(SyncRefused);
+        }
+        Ok(())
     }
 }

@@ -9,45 +9,10 @@ use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{CheckId, ServiceId};
 
 use super::pending::DirtyEntries;
-use super::state::catalog_id;
-use super::{Local, SyncRefused};
-
-impl Local {
-    /// Checks that the servers have not refused the latest change of a service, such as its removal.
-    ///
-    /// # Errors
-    /// [`SyncRefused`].
-    pub fn ensure_service_not_refused(&self, id: &ServiceId) -> Result<(), SyncRefused> {
-        if self.shared.refused.lock().services.contains(id) {
-            return Err(SyncRefused);
-        }
-        Ok(())
-    }
-
-    /// Like [`Local::ensure_service_not_refused`], for a check. A refused one is first sent again with this
-    /// handle's token, because repeating a maintenance changes nothing, and so causes no sync.
-    ///
-    /// # Errors
-    /// [`SyncRefused`].
-    pub async fn ensure_check_not_refused(&self, id: &CheckId) -> Result<(), SyncRefused> {
-        let id = catalog_id(id);
-        let is_refused = || self.shared.refused.lock().checks.contains(&id);
-        if !is_refused() {
-            return Ok(());
-        }
-        let author = self.author.clone();
-        self.change(|core, _| core.with_author(author, |core| core.mark_check_dirty(id.clone())))
-            .await;
-        if is_refused() {
-            return Err(SyncRefused);
-        }
-        Ok(())
-    }
-}
 
 /// The IDs that refused entries have in the catalog.
 #[derive(Debug, Default)]
-pub(super) struct RefusedEntries {
+pub(crate) struct RefusedEntries {
     pub(super) services: BTreeSet<ServiceId>,
     pub(super) checks: BTreeSet<CheckId>,
 }
@@ -55,7 +20,7 @@ pub(super) struct RefusedEntries {
 impl RefusedEntries {
     /// Adds the entry of a refused operation. For the registration of a service, that is only the
     /// service, because its checks are then sent on their own.
-    pub(super) fn add(&mut self, operation: &Operation) {
+    pub(crate) fn add(&mut self, operation: &Operation) {
         match operation {
             Operation::Register(registration) => {
                 if let Some(service) = &registration.service {
@@ -75,17 +40,17 @@ impl RefusedEntries {
     }
 
     /// Removes the entries in `work`, which has been sent again.
-    pub(super) fn forget(&mut self, work: &DirtyEntries) {
+    pub(crate) fn forget(&mut self, work: &DirtyEntries) {
         self.services.retain(|id| !work.services.contains(id));
         self.checks.retain(|id| !work.checks.contains(id));
     }
 
-    pub(super) fn merge(&mut self, mut other: Self) {
+    pub(crate) fn merge(&mut self, mut other: Self) {
         self.services.append(&mut other.services);
         self.checks.append(&mut other.checks);
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.services.len() + self.checks.len()
     }
 }

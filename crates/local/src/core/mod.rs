@@ -6,22 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use entry_tokens::Authors;
+use file_entries::FileEntries;
+use first_run::FirstRunLimiter;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use reserved::{is_removed_by_registration, reject_reserved_check};
 use tokio::time::Instant;
+use unsaved::UnsavedChanges;
 
 use herald_health::{CheckInput, CheckMachine, CheckResult, Timers};
 use herald_types::{
     Check, CheckId, NodeName, SERVERS_SERVICE, Service, ServiceId, Status, TokenSecret,
 };
 
+mod entry_tokens;
+mod file_entries;
 mod files;
+mod first_run;
 mod ids;
 mod log;
 mod maintenance;
 mod persist;
+mod reserved;
 mod runs;
 mod tokens;
+mod unsaved;
 
 use super::Limits;
 use super::aliases::AliasIndex;
@@ -30,13 +40,9 @@ use super::error::{RegisterError, ReportError, UnknownCheck, UnknownService};
 use super::pending::DirtyEntries;
 use super::scheduler::RunQueue;
 use super::state::{LocalCheck, LocalState, catalog_id};
-use files::FileEntries;
+pub(crate) use entry_tokens::{EntryToken, EntryTokens};
 pub use maintenance::ServiceMaintenance;
-use maintenance::{is_removed_by_registration, reject_reserved_check};
-use persist::UnsavedChanges;
-use runs::FirstRunLimiter;
-use tokens::Authors;
-pub(crate) use tokens::{EntryToken, EntryTokens, SyncTokens};
+pub(crate) use tokens::SyncTokens;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {

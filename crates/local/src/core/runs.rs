@@ -12,28 +12,6 @@ use herald_types::{CheckId, ServiceId};
 use super::super::scheduler::{RunClass, RunJob};
 use super::Core;
 
-/// The minimum interval between the first runs of two checks.
-const FIRST_RUN_SPACING: Duration = Duration::from_millis(20);
-
-/// Lets new checks run immediately, so that new services are discoverable quickly. It allows at
-/// most 50 such runs per second, since there may be thousands of new checks at startup.
-#[derive(Debug, Default)]
-pub(super) struct FirstRunLimiter {
-    next: Option<Instant>,
-}
-
-impl FirstRunLimiter {
-    /// Reserves a time for the early run of a new check. Returns `None` if that time would not
-    /// precede `scheduled`, the check's first regular run.
-    fn reserve(&mut self, now: Instant, scheduled: Instant) -> Option<Instant> {
-        let at = self.next.map_or(now, |next| next.max(now));
-        (at < scheduled).then(|| {
-            self.next = Some(at + FIRST_RUN_SPACING);
-            at
-        })
-    }
-}
-
 impl Core {
     /// Returns whether any runs of this class are queued.
     pub(crate) fn has_queued_runs(&self, class: RunClass) -> bool {
@@ -91,7 +69,7 @@ impl Core {
     }
 
     /// Schedules a check at a random offset within its interval. A critical check keeps its service
-    /// from being discovered, so it also runs as soon as [`FirstRunLimiter`] allows. An alias
+    /// from being discovered, so it also runs as soon as `FirstRunLimiter` allows. An alias
     /// check, which mirrors the health of another service or node, only reads state, so it starts
     /// immediately.
     pub(super) fn schedule(&mut self, now: Instant, id: &CheckId, kind: &CheckKind) {

@@ -7,39 +7,15 @@
 //! A change that a caller makes to an existing entry is sent with that caller's token first. The
 //! entry's own may have expired, and the history should name who made the change.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use herald_api::TokenKind;
 use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 
 use super::Core;
+use super::entry_tokens::{Authors, EntryToken, EntryTokens};
 use crate::pending::DirtyEntries;
 use crate::state::catalog_id;
-
-/// The token of a service or check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum EntryToken {
-    /// The token that it was registered with.
-    Own(TokenSecret),
-    /// One of the agent's tokens, which may change at any time.
-    Agent(TokenKind),
-}
-
-/// The tokens of services and checks, by ID.
-#[derive(Debug, Default)]
-pub(crate) struct EntryTokens {
-    pub(crate) services: BTreeMap<ServiceId, EntryToken>,
-    pub(crate) checks: BTreeMap<CheckId, EntryToken>,
-}
-
-/// The tokens of the callers whose changes have yet to be synced.
-#[derive(Debug, Default)]
-pub(crate) struct Authors {
-    /// The token of the caller whose change is being applied.
-    current: Option<TokenSecret>,
-    tokens: EntryTokens,
-}
 
 /// The tokens for one round of syncing.
 #[derive(Debug)]
@@ -173,16 +149,6 @@ impl Core {
         }
         let own = self.service_tokens.get(id).cloned().map(EntryToken::Own);
         Some(own.unwrap_or_else(|| agent_token(self.files.defines_service(id))))
-    }
-}
-
-impl EntryToken {
-    /// Returns the secret, or `None` for the anonymous token.
-    pub(crate) fn secret(&self, api: &herald_api::Api) -> Option<TokenSecret> {
-        match self {
-            Self::Own(token) => Some(token.clone()),
-            Self::Agent(kind) => api.access().tokens.get(*kind),
-        }
     }
 }
 

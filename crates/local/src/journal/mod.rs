@@ -8,102 +8,33 @@
 //! configuration files are not persisted, only the results of their checks. The file `boot` names
 //! the boot of the machine that the results are from, and `lock` restricts the directory to one agent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, TryLockError};
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Duration;
 
 use herald_health::CheckResult;
 use herald_store::catalog::NodeEntry;
-use herald_types::{CheckId, Service, ServiceId, TokenSecret};
+use herald_types::{CheckId, ServiceId};
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 
 mod boot;
+mod content;
+mod error;
 mod file;
 mod json;
 mod record;
 
 pub use boot::boot_id;
+pub(super) use content::JournalContent;
+pub use error::{FileError, OpenError};
 use file::{Journal, JournalKind};
 pub(super) use record::{Record, SavedHealth};
 
 const REGISTRATIONS: JournalKind = JournalKind { name: "registrations", durable: true };
 const CHECKS: JournalKind = JournalKind { name: "checks", durable: false };
-
-/// An I/O error on a journal file.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot {what} {}: {source}", .path.display())]
-pub struct FileError {
-    /// `read`, `write` or `open`.
-    pub what: &'static str,
-    /// The file.
-    pub path: PathBuf,
-    /// The underlying error.
-    #[source]
-    pub source: io::Error,
-}
-
-impl FileError {
-    fn new(what: &'static str, path: &Path, source: io::Error) -> Self {
-        Self { what, path: path.to_owned(), source }
-    }
-}
-
-/// The journals could not be opened; their contents were not changed.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// A file cannot be read or written.
-    #[error(transparent)]
-    File(#[from] FileError),
-    /// Another agent has locked the directory.
-    #[error("{} is in use by another agent", .path.display())]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// A later version of herald wrote the file.
-    #[error(
-        "{} has version {version}, but this build supports only {known}: run the release that wrote it, or move the file away",
-        .path.display()
-    )]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its version.
-        version: u32,
-        /// The latest version that this build knows.
-        known: u32,
-    },
-}
-
-/// The state that replaying the journals produces.
-#[derive(Debug, Default)]
-pub(super) struct JournalContent {
-    pub(super) services: BTreeMap<ServiceId, (Arc<Service>, Option<TokenSecret>)>,
-    pub(super) checks: BTreeMap<CheckId, Arc<CheckDefinition>>,
-    /// The last result of each check.
-    pub(super) states: BTreeMap<CheckId, SavedHealth>,
-}
-
-impl JournalContent {
-    /// Applies a record. Later records override earlier ones.
-    pub(super) fn apply(&mut self, record: Record) {
-        match record {
-            Record::Service(service, token) => {
-                self.services.insert(service.id.clone(), (service, token));
-            }
-            Record::Check(id, check) => drop(self.checks.insert(id, check)),
-            Record::RemoveService(id) => drop(self.services.remove(&id)),
-            Record::RemoveCheck(id) => drop(self.checks.remove(&id)),
-            Record::State(id, health) => drop(self.states.insert(id, health)),
-            Record::RemoveState(id) => drop(self.states.remove(&id)),
-        }
-    }
-}
 
 /// Reads the registrations in `data_dir` without locking or changing the files, so it is safe while
 /// an agent uses them. Returns empty content if they cannot be read.

@@ -6,7 +6,7 @@
 //! the catalog, services removed for being critical too long, and HTTP registrations that a
 //! configuration file has replaced.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use super::super::config::Limits;
 use super::super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::journal::{JournalContent, Record, Registrations, SavedHealth};
+use super::unsaved::SavedReport;
 use super::{Core, ServiceMaintenance, is_removed_by_registration};
 
 /// The check name under which the journal stores an expiring drain. A drain is a temporary service
@@ -27,70 +28,6 @@ use super::{Core, ServiceMaintenance, is_removed_by_registration};
 /// then ends when that time is over. Earlier builds can read a check with a special name, whereas
 /// they could not read a new record type.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
-
-/// The IDs whose journal records may be out of date, and the data still to be restored after
-/// startup.
-#[derive(Debug, Default)]
-pub(super) struct UnsavedChanges {
-    /// Whether there is a journal.
-    enabled: bool,
-    services: BTreeSet<ServiceId>,
-    checks: BTreeSet<CheckId>,
-    /// The checks whose state (status and output) in the journal may be out of date.
-    states: BTreeSet<CheckId>,
-    /// The number of check state changes since startup.
-    state_changes: u64,
-    /// The saved results of checks that have not been registered again yet.
-    saved_reports: BTreeMap<CheckId, SavedReport>,
-    /// Persisted checks whose service is missing until the configuration files are loaded.
-    waiting: BTreeMap<CheckId, Arc<CheckDefinition>>,
-}
-
-/// The last result of a check before the restart.
-#[derive(Clone, Debug)]
-pub(super) struct SavedReport {
-    pub(super) report: CheckResult,
-    /// When the result expires, according to the current wall clock.
-    pub(super) until: Option<Instant>,
-}
-
-impl UnsavedChanges {
-    pub(super) fn mark_service(&mut self, id: &ServiceId) {
-        if self.enabled {
-            self.services.insert(id.clone());
-        }
-    }
-
-    pub(super) fn mark_check(&mut self, id: &CheckId) {
-        if self.enabled {
-            self.checks.insert(id.clone());
-            self.states.insert(id.clone());
-        }
-    }
-
-    pub(super) fn mark_state(&mut self, id: &CheckId) {
-        if self.enabled {
-            self.state_changes += 1;
-            self.states.insert(id.clone());
-        }
-    }
-
-    /// Takes the result that a check had before the restart.
-    pub(super) fn take_saved_report(&mut self, id: &CheckId) -> Option<SavedReport> {
-        self.saved_reports.remove(id)
-    }
-
-    /// Returns whether a check with this ID is waiting for its service.
-    pub(super) fn is_waiting(&self, id: &CheckId) -> bool {
-        self.waiting.contains_key(id)
-    }
-
-    /// Returns whether a check with this ID is waiting for a service other than `service`.
-    pub(super) fn is_waiting_for_other(&self, id: &CheckId, service: &ServiceId) -> bool {
-        let waiting = self.waiting.get(id);
-        waiting.is_some_and(|check| check.service_id.as_ref() != Some(service))
-    }
-}
 
 impl Registrations {
     /// Describes each service and check that the agent `node` would skip when it restores them.

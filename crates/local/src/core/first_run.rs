@@ -1,0 +1,27 @@
+//! Spaces the first runs of new checks.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The minimum interval between the first runs of two checks.
+const FIRST_RUN_SPACING: Duration = Duration::from_millis(20);
+
+/// Lets new checks run immediately, so that new services are discoverable quickly. It allows at
+/// most 50 such runs per second, since there may be thousands of new checks at startup.
+#[derive(Debug, Default)]
+pub(super) struct FirstRunLimiter {
+    next: Option<Instant>,
+}
+
+impl FirstRunLimiter {
+    /// Reserves a time for the early run of a new check. Returns `None` if that time would not
+    /// precede `scheduled`, the check's first regular run.
+    pub(super) fn reserve(&mut self, now: Instant, scheduled: Instant) -> Option<Instant> {
+        let at = self.next.map_or(now, |next| next.max(now));
+        (at < scheduled).then(|| {
+            self.next = Some(at + FIRST_RUN_SPACING);
+            at
+        })
+    }
+}
