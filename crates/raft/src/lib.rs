@@ -46,8 +46,10 @@
 
 mod codec;
 mod commit_times;
+mod config;
 mod core;
 mod error;
+mod hints;
 mod lease;
 mod log_store;
 mod network;
@@ -61,112 +63,44 @@ mod signals;
 #[cfg(test)]
 mod simulated;
 mod snapshots;
+mod startup;
 mod state_machine;
 pub mod status;
 #[cfg(test)]
 mod tests;
+mod transport;
 pub mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use herald_base::document::Field;
-use herald_base::document::keys;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
 use herald_rpc::ConnectionHandler;
-use herald_store::{Command, Outcome, Writer};
-use herald_types::{Consistency, Index, NodeId, RequestContext};
+use herald_store::{Command, Outcome};
+use herald_types::{Consistency, Index, RequestContext};
 
 pub use error::{ChangeError, FreshnessError, ProposeError, StartError};
 #[cfg(fuzzing)]
 pub use log_store::reencode_entry;
 // These are exported only for the log's benchmark.
+pub use config::{CompactionConfig, Config, QueueLimits};
+pub use hints::AddressHints;
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
 pub use problem::Problem;
 pub use proposer::LOCAL_APPLY_TIMEOUT;
-pub use proposer::QueueLimits;
 pub use recover::{RecoverError, StoppedServer};
 pub use recovery_proof::RecoveryProof;
 #[cfg(fuzzing)]
 pub use snapshots::reencode_header;
+pub use startup::{start, start_single_node, start_single_node_at};
 pub use status::{Role, Server, Status};
 pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
-
-keys! {
-    /// When the log is compacted. A snapshot is also taken after 64 MiB of commands.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct CompactionConfig {
-        /// Number of log entries after which a server takes the next snapshot. 0 selects the
-        /// default.
-        snapshot_threshold: u64 = 65_536 => key_with("raft_snapshot_threshold", parse_entry_count),
-        /// Number of log entries that a server keeps after taking a snapshot, limited to 64 MiB in
-        /// total. A follower that lags further behind is sent the snapshot instead. 0 selects the
-        /// default.
-        trailing_logs: u64 = 10_240 => key_with("raft_trailing_logs", parse_entry_count),
-    }
-}
-
-/// Parses a number of entries. As in Consul, 0 means the default.
-fn parse_entry_count(field: &mut Field<'_>) -> Option<u64> {
-    field.integer(0..=16_777_216).filter(|count| *count > 0)
-}
-
-keys! {
-    /// The Raft settings of a server.
-    #[derive(Clone, Debug)]
-    pub struct Config {
-        /// The id of this server.
-        id: ServerId = id,
-        /// This server's name and address, as announced to the others at bootstrap.
-        peer: Peer = peer,
-        /// Directory for the log and snapshots. `None` keeps both in memory (`-dev`).
-        directory: Option<PathBuf> = directory,
-        /// Scales the Raft timeouts. With any value from 1 to 5, the leader sends a heartbeat every
-        /// 100 ms, and an election starts after 600 to 800 ms without one. Values from 6 to 10
-        /// lengthen these times, up to double at 10.
-        multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
-        /// When snapshots are taken, and how much of the log is retained.
-        compaction: CompactionConfig => nested(),
-        /// How long a request waits for the cluster to have a leader. On a server that has lost its
-        /// leader, reads fail sooner, within 2 s of the loss.
-        hold_timeout: Duration = Duration::from_secs(7)
-            => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", as_go_duration),
-        /// Limits of the proposal queue.
-        queue_limits: QueueLimits,
-        /// How often the server looks for problems. Ten checks in a row make one count as lasting.
-        monitor_interval: Duration = Duration::from_secs(1),
-        /// TLS for connections to other servers, if configured.
-        tls: Option<Tls>,
-        /// Local address to connect to other servers from. The default, `None`, lets the OS choose.
-        source: Option<IpAddr>,
-    }
-    pub fn new(id: ServerId, peer: Peer, directory: Option<PathBuf>);
-}
-
-impl Config {
-    /// Returns the settings for a single server with an in-memory log, for tests and `-dev`.
-    pub fn in_memory(id: NodeId, name: &str, address: SocketAddr) -> Self {
-        let name = name.to_owned();
-        Self { multiplier: 1, ..Self::new(id.into(), Peer { name, address }, None) }
-    }
-}
-
-/// Server addresses from gossip. They are tried when a server is not at the address that the log
-/// records for it.
-pub trait AddressHints: Send + Sync + 'static {
-    /// Returns the address that gossip has for the server, if any.
-    fn address(&self, id: ServerId) -> Option<SocketAddr>;
-}
 
 /// `()` gives no hints, so only the addresses in the log are used.
 impl AddressHints for () {
@@ -200,61 +134,6 @@ pub struct Raft {
     status: watch::Receiver<Arc<Status>>,
     handler: Arc<dyn ConnectionHandler>,
     commit_times: commit_times::CommitTimes,
-}
-
-/// Starts Raft from `storage`, applying commands through `writer`. On return, the log has been
-/// applied up to the last known commit index.
-///
-/// # Errors
-/// [`StartError`].
-pub async fn start(
-    storage: Storage,
-    writer: Writer,
-    hints: Arc<dyn AddressHints>,
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Raft, StartError> {
-    // The network is created before the node, so it learns the cluster id through a channel once
-    // the node has one.
-    let (cluster, cluster_rx) = watch::channel(None);
-    let (id, tls) = (storage.config.id, storage.config.tls.clone());
-    let source = storage.config.source;
-    let network = network::Network::new(id, cluster_rx, hints, tls, source, metrics, tasks);
-    let peer_client: Arc<dyn peer::PeerClient> = Arc::new(network.peer_client());
-    let transport = (network, peer_client, cluster);
-    node::start(storage, writer, transport, metrics, tasks).await
-}
-
-/// Starts a single-server cluster with an in-memory log. The server is the leader on return.
-///
-/// # Panics
-/// A thread cannot be spawned.
-pub async fn start_single_node(writer: Writer, metrics: &Metrics, tasks: &Tasks) -> Raft {
-    let address = SocketAddr::from(([127, 0, 0, 1], 8300));
-    start_single_node_at(address, writer, metrics, tasks).await
-}
-
-/// Like [`start_single_node`], with `address` as the server's advertised address.
-///
-/// # Panics
-/// A thread cannot be spawned.
-pub async fn start_single_node_at(
-    address: SocketAddr,
-    writer: Writer,
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Raft {
-    let config = Config::in_memory(NodeId::random(), "alone", address);
-    let servers = BTreeMap::from([(config.id, config.peer.clone())]);
-    let storage = Storage::open(config, tasks).await;
-    let storage = storage.expect("an in-memory log always opens");
-    // `()` provides no address hints.
-    // The future is boxed because it holds the whole state, which every caller's would otherwise too.
-    let raft = Box::pin(start(storage, writer, Arc::new(()), metrics, tasks)).await;
-    let raft = raft.expect("threads can be spawned");
-    let bootstrapped = raft.bootstrap(servers).await;
-    bootstrapped.expect("a new log can be bootstrapped");
-    raft
 }
 
 impl Raft {

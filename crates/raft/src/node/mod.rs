@@ -24,16 +24,21 @@ mod storage;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::DropGuard;
 
-use super::core::Core;
+use herald_base::clock;
+use herald_types::{Consistency, Index};
+
+use super::FreshnessError;
+use super::core::{Core, Destination};
 use super::log_store::LogStore;
 use super::proposer::ForwardInbox;
 use super::snapshots::SnapshotStore;
 use super::types::Peer;
 
-pub(super) use start::{Transport, start};
+pub(super) use super::transport::Transport;
+pub(super) use start::start;
 pub use storage::Storage;
 
 /// One server's Raft node.
@@ -54,4 +59,69 @@ pub(super) struct Node {
     membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// Stops the thread when dropped.
     shutdown_guard: DropGuard,
+}
+
+impl Node {
+    /// The fast path for default reads on the leader. It uses the lease or joins one round, without
+    /// spawning a task or starting a timer. Returns `None` if the read must wait or retry.
+    pub(crate) async fn try_lease_read(&self, consistency: Consistency) -> Option<Index> {
+        if consistency != Consistency::Default || !self.core.status.borrow().is_leader() {
+            return None;
+        }
+        if let Some(index) = self.core.leased_read_index() {
+            return Some(index);
+        }
+        let (sender, response) = oneshot::channel();
+        // Any failure falls back to `wait_until_fresh`, which retries and picks the error.
+        self.reads.leased.try_send(sender).ok()?;
+        let index = self.core.unless_stuck(response).await?.ok()?.ok()?;
+        (index <= *self.core.applied.borrow()).then_some(index)
+    }
+
+    /// Waits until the local state is as fresh as `consistency` requires, and returns a Raft index
+    /// that is applied locally.
+    pub(crate) async fn wait_until_fresh(
+        &self,
+        consistency: Consistency,
+    ) -> Result<Index, FreshnessError> {
+        let queue = match consistency {
+            Consistency::Stale | Consistency::Default => &self.reads.leased,
+            Consistency::Consistent => &self.reads.confirmed,
+        };
+        let deadline = clock::now() + self.core.hold_timeout;
+        loop {
+            let (sender, response) = oneshot::channel();
+            // Reject the read if the queue is full, so that pending reads stay bounded.
+            queue.try_send(sender).map_err(|error| match error {
+                mpsc::error::TrySendError::Full(_) => FreshnessError::NotReady,
+                mpsc::error::TrySendError::Closed(_) => FreshnessError::NoLeader,
+            })?;
+            let round = async {
+                let index = response.await.unwrap_or(Err(FreshnessError::NoLeader))?;
+                self.core.wait_applied(index).await;
+                Ok(index)
+            };
+            let round = tokio::select! {
+                biased;
+                // Waiting until `deadline` is meant for elections. If this server is partitioned,
+                // the other servers keep writing. The caller must find that out in time to query
+                // another server or to give up a lock that it holds.
+                () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
+                round = tokio::time::timeout_at(deadline, round) => round,
+            };
+            let error = match round {
+                Ok(Ok(index)) => return Ok(index),
+                Ok(Err(error)) => error,
+                Err(_) if matches!(self.core.destination(), Destination::NoLeader) => {
+                    FreshnessError::NoLeader
+                }
+                Err(_) => FreshnessError::NotReady,
+            };
+            // With a full disk this server cannot follow any leader, so retrying is pointless.
+            if self.core.is_disk_full() || clock::now() >= deadline {
+                return Err(error);
+            }
+            self.core.wait_for_leader().await;
+        }
+    }
 }

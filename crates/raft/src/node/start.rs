@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::network::NetSnapshot;
-use openraft::{RaftMetrics, RaftNetworkFactory};
+use openraft::RaftMetrics;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -24,8 +23,8 @@ use crate::peer::PeerClient;
 use crate::problem::Problems;
 use crate::proposer;
 use crate::signals::Signals;
-use crate::snapshots::SnapshotImage;
 use crate::state_machine::{ApplyProgress, StateMachine, recover};
+use crate::transport::Transport;
 use crate::types::{ServerId, Types};
 use crate::{Raft, StartError, network};
 
@@ -34,14 +33,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum wait for openraft to report the log that it has read.
 const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A network over which openraft can send entries, votes and snapshots.
-pub(crate) trait Transport:
-    RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>
-{
-    /// Sets where the network reports on the requests that it sends.
-    fn with_signals(self, signals: Signals) -> Self;
-}
 
 /// The transport for openraft, the client for other requests, and the channel that tells both which
 /// cluster id to send in handshakes.

@@ -5,6 +5,7 @@
 //! **Invariant**: callers cannot use up the capacity for this server's own commands, such as the leader's
 //! changes of node health and its expiries of sessions.
 
+mod queue;
 mod sender;
 
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
-use smart_default::SmartDefault;
+use queue::{Caller, ForwardedBatch, QueuedCommand};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
@@ -23,6 +24,7 @@ use herald_base::metrics::{Metrics, metrics};
 use herald_store::{Command, Outcome, stored};
 use herald_types::RequestContext;
 
+use super::config::QueueLimits;
 use super::core::{Core, SubmitError};
 use super::error::ProposeError;
 use sender::Batcher;
@@ -48,22 +50,6 @@ const RESERVED_QUEUE_LENGTH: usize = 256;
 pub(super) const BACKLOG_FULL: ProposeError =
     ProposeError::Backlog { max_bytes: MAX_BACKLOG_BYTES };
 
-/// Limits of the proposal queue.
-#[derive(Clone, Debug, SmartDefault)]
-pub struct QueueLimits {
-    /// Maximum queued commands. Further ones are rejected immediately, except that this server's
-    /// own have a reserve. Default 4,096.
-    #[default(4_096)]
-    pub max_queue_length: usize,
-    /// Maximum commands from this server's own callers in a batch. Default 512. On the leader,
-    /// commands that other servers have forwarded can make a batch longer.
-    #[default(512)]
-    pub max_batch_length: usize,
-    /// How long to wait for an outcome if the request has no deadline. Default 10 s.
-    #[default(Duration::from_secs(10))]
-    pub deadline: Duration,
-}
-
 /// Queues commands.
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
@@ -82,58 +68,6 @@ metrics! {
             "Commands rejected because too many were queued";
         timeouts: Counter = "raft_command_timeouts", "Commands not applied in time";
     }
-}
-
-/// A command in the queue.
-#[derive(Debug)]
-struct QueuedCommand {
-    command: Bytes,
-    /// The command's share of the backlog quota. The caller also holds it, so that it lasts across
-    /// retries.
-    reservation: Arc<Reservation>,
-    caller: Caller,
-}
-
-/// A caller waiting for an outcome. If this value is dropped without a response, the caller is sent
-/// an error.
-#[derive(Debug)]
-struct Caller {
-    responder: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
-    /// Whether the command was passed to a leader, and so may have been applied.
-    sent: bool,
-    /// Whether the command must fail instead of being forwarded if this server is not the leader.
-    /// See [`RequestContext::leader_only`].
-    leader_only: bool,
-}
-
-impl Caller {
-    fn is_cancelled(&self) -> bool {
-        self.responder.as_ref().is_none_or(oneshot::Sender::is_closed)
-    }
-
-    fn respond(mut self, result: Result<Outcome, SubmitError>) {
-        if let Some(responder) = self.responder.take() {
-            // The caller may have been cancelled.
-            drop(responder.send(result));
-        }
-    }
-}
-
-impl Drop for Caller {
-    fn drop(&mut self) {
-        let error = if self.sent { SubmitError::Unknown } else { SubmitError::Stopped };
-        if let Some(responder) = self.responder.take() {
-            drop(responder.send(Err(error)));
-        }
-    }
-}
-
-/// Commands that a follower has forwarded to this server as its leader.
-#[derive(Debug)]
-struct ForwardedBatch {
-    commands: Vec<Bytes>,
-    reservation: Arc<Reservation>,
-    responder: oneshot::Sender<Vec<Result<Outcome, SubmitError>>>,
 }
 
 /// Receives commands forwarded by other servers. Clones share the queue.

@@ -13,40 +13,36 @@
 pub(super) mod activity;
 mod applied_bytes;
 mod failure;
+mod progress;
 mod recovery;
 mod thread;
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use activity::{Activity, Work};
-use applied_bytes::AppliedBytes;
+use activity::Work;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
-use parking_lot::{Mutex, MutexGuard};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use recovery::AppliedPosition;
 use thread::{ApplyThread, CommittedEntry};
-use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 
 use herald_base::clock;
-use herald_base::metrics::{Metrics, metrics};
 use herald_base::task::Tasks;
 use herald_store::{State, Writer};
 use herald_types::Index;
 
 use super::log_store::is_disk_full;
-use super::problem::{Problem, ProblemKind, Problems};
+use super::problem::{Problem, ProblemKind};
 use super::snapshots::{
     LoadedSnapshot, SnapshotError, SnapshotImage, SnapshotStore, SnapshotWithMeta, write,
 };
 use super::types::{ApplyResult, LogId, SnapshotMeta, StoredMembership, Types};
 
+pub(super) use progress::ApplyProgress;
 pub(super) use recovery::recover;
 
 /// Maximum entries applied and published together.
@@ -58,65 +54,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum delay between retries while the disk is full. It is longer, because each attempt uses
 /// disk space that the log needs.
 const MAX_DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(300);
-
-metrics! {
-    /// Metrics for applying commands and taking snapshots.
-    struct ApplyMetrics {
-        snapshot_seconds: Histogram = "raft_snapshot_seconds", "Time to take one snapshot",
-            Histogram::new(exponential_buckets(0.001, 4.0, 10));
-        snapshot_failures: Counter = "raft_snapshot_failures",
-            "Failed attempts to write or install a snapshot; each is retried";
-        commands: Counter = "raft_commands_applied", "Commands applied to the catalog";
-        apply_seconds: Histogram = "raft_apply_seconds",
-            "Time to apply one batch of commands and make the result visible to reads",
-            Histogram::new(exponential_buckets(0.000_01, 4.0, 10));
-    }
-}
-
-/// The progress and the metrics of the state machine.
-#[derive(Clone, Debug)]
-pub(super) struct ApplyProgress {
-    /// The index up to which everything is applied and published.
-    pub(super) applied: watch::Sender<Index>,
-    /// Notified when enough has been applied that a snapshot may be due.
-    pub(super) compaction_check: Arc<Notify>,
-    pub(super) activity: Activity,
-    applied_bytes: Arc<Mutex<AppliedBytes>>,
-    snapshot_bytes: Arc<AtomicU64>,
-    metrics: ApplyMetrics,
-    problems: Problems,
-}
-
-impl ApplyProgress {
-    pub(super) fn new(metrics: &Metrics, problems: Problems) -> Self {
-        let snapshot_bytes = Arc::<AtomicU64>::default();
-        let gauge_value = Arc::clone(&snapshot_bytes);
-        #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
-        metrics.register_gauge_fn(
-            "raft_snapshot_bytes",
-            "Size of the latest snapshot taken by this server",
-            move || gauge_value.load(Ordering::Relaxed) as f64,
-        );
-        Self {
-            applied: watch::channel(Index::ZERO).0,
-            compaction_check: Arc::default(),
-            activity: Activity::default(),
-            applied_bytes: Arc::default(),
-            snapshot_bytes,
-            metrics: ApplyMetrics::new(metrics),
-            problems,
-        }
-    }
-
-    /// Locks the tracker of applied bytes, which says whether a snapshot is due.
-    ///
-    /// openraft drops a request for a snapshot while it is already taking one. The caller must
-    /// therefore consult the tracker at every `compaction_check` notification, and repeat its
-    /// request for as long as a snapshot is due.
-    pub(super) fn applied_bytes(&self) -> MutexGuard<'_, AppliedBytes> {
-        self.applied_bytes.lock()
-    }
-}
 
 /// The store, as openraft's state machine.
 #[derive(Debug)]
@@ -157,7 +94,7 @@ impl StateMachine {
 
     /// Returns the lock that is held while commands are applied.
     #[cfg(test)]
-    pub(super) fn applier(&self) -> Arc<Mutex<impl Send + use<>>> {
+    pub(super) fn applier(&self) -> Arc<parking_lot::Mutex<impl Send + use<>>> {
         Arc::clone(&self.thread.applier)
     }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use herald_base::conn_limit::quota::Reservation;
 use herald_store::Outcome;
 
-use super::{Caller, ForwardedBatch, QueuedCommand};
+use super::queue::{Caller, ForwardedBatch, QueuedCommand};
 use crate::ProposeError;
 use crate::core::{Core, Destination, SubmitError};
 use crate::peer::PeerError;

@@ -1,0 +1,16 @@
+//! What a node needs from the network, which tests replace.
+
+use openraft::RaftNetworkFactory;
+use openraft::network::NetSnapshot;
+
+use crate::signals::Signals;
+use crate::snapshots::SnapshotImage;
+use crate::types::Types;
+
+/// A network over which openraft can send entries, votes and snapshots.
+pub(crate) trait Transport:
+    RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = SnapshotImage>>
+{
+    /// Sets where the network reports on the requests that it sends.
+    fn with_signals(self, signals: Signals) -> Self;
+}
