@@ -5,7 +5,7 @@ use herald_base::msgpack::Reader;
 use herald_store::catalog::fragment::{CheckOwner, Fragment, RowIndexes};
 use herald_types::{Index, NodeName};
 
-use super::model::tags;
+use super::convert::tags;
 use super::value::response_reader;
 use super::{
     CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,

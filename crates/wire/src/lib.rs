@@ -16,6 +16,8 @@
 
 mod body;
 pub mod callers;
+mod check_definition;
+mod convert;
 pub mod drain;
 pub mod explanation;
 mod fragment;
@@ -32,6 +34,7 @@ pub mod record;
 mod reply;
 mod request;
 mod service;
+mod service_parts;
 mod status;
 pub mod stored;
 mod validate;
@@ -39,18 +42,21 @@ mod value;
 mod write;
 
 pub use self::body::{NO_MESH, discard_common_fields, discard_token};
+pub use self::check_definition::*;
+pub use self::convert::{meta_to_wire, non_empty, parse_non_empty, text_or_empty};
 pub use self::fragment::{ResponseRows, read_response};
 pub use self::header::{Header, WriteHeader, with_header};
 pub use self::internal::*;
-pub use self::model::{RegisterError, parse_non_empty};
+pub use self::model::RegisterError;
 pub use self::node::*;
 pub use self::passthrough::{check_schedule, mesh_role, without_dropped_fields};
-pub use self::ports::{PortsError, ServicePort};
+pub use self::ports::PortsError;
 pub use self::query::*;
 #[cfg(any(test, feature = "test-support"))]
 pub use self::reply::*;
 pub use self::request::*;
 pub use self::service::*;
+pub use self::service_parts::*;
 pub use self::status::*;
 pub use self::value::{
     Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Raw, RawStruct, Text, check_length,

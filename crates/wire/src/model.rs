@@ -4,17 +4,16 @@
 //! defaults, so that rows from other servers are tolerated; `validate` rejects such values in
 //! registrations.
 
-use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use herald_types::{
-    self as types, Address, Check, CheckDefinition, CheckType, Meta, NameError, NodeIdError,
-    StatusError, WeightsError,
+    self as types, Address, Check, CheckDefinition, CheckType, NameError, NodeIdError, StatusError,
+    WeightsError,
 };
 
+use super::convert::{meta, pairs, parse_non_empty};
 use super::passthrough::{CheckPassthrough, PassthroughRecord as _};
-use super::{HealthCheck, HealthCheckDefinition, Map, Node, PortsError, Text};
+use super::{HealthCheck, HealthCheckDefinition, Node, PortsError, Text};
 
 /// Why a registration that decoded correctly was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,26 +117,6 @@ impl HealthCheck<'_> {
             passthrough: passthrough.to_stored(),
         })
     }
-}
-
-/// Parses a request field in which the empty string means a missing value.
-///
-/// # Errors
-/// The text is not empty and does not parse as `T`.
-pub fn parse_non_empty<T: FromStr>(text: &str) -> Result<Option<T>, T::Err> {
-    (!text.is_empty()).then(|| text.parse()).transpose()
-}
-
-pub(super) fn tags(list: Option<Vec<Text<'_>>>) -> Vec<Arc<str>> {
-    list.into_iter().flatten().map(Arc::from).collect()
-}
-
-pub(super) fn meta(map: Option<Map<'_, Text<'_>>>) -> Meta {
-    Meta::from_pairs(pairs(map).map(|(key, value)| (key.into(), value.into())))
-}
-
-pub(super) fn pairs<T>(map: Option<Map<'_, T>>) -> impl Iterator<Item = (Text<'_>, T)> {
-    map.into_iter().flat_map(|map| map.0)
 }
 
 fn definition(definition: HealthCheckDefinition<'_>) -> CheckDefinition {

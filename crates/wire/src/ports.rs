@@ -5,21 +5,12 @@
 
 use herald_base::document::quote_truncated;
 
-use super::{NodeService, Text, record};
+use super::NodeService;
 
 /// Maximum number of named ports of one instance.
 const MAX_PORTS: usize = 256;
 /// Maximum length of a port's name.
 const MAX_NAME_BYTES: usize = 255;
-
-record! {
-    /// A named port of a service.
-    ServicePort<'a> {
-        "Name" name: Text<'a>,
-        "Port" port: i64,
-        "Default" is_default: bool,
-    }
-}
 
 /// The named ports of a registration are invalid. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,6 +88,7 @@ impl NodeService<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::service_parts::ServicePort;
     use crate::{decode, encode};
 
     fn service(port: i64, ports: &[(&str, i64, bool)]) -> NodeService<'static> {

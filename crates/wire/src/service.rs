@@ -5,10 +5,13 @@ use herald_types::{
     self as types, Address, Datacenter, NameError, Service, Status, TaggedAddress, TaggedAddresses,
 };
 
-use super::model::{meta, pairs, parse_non_empty, tags};
-use super::node::{meta_to_wire, non_empty, tagged_addresses_to_wire, tags_to_wire, text_or_empty};
+use super::convert::{
+    locality_to_wire, meta, meta_to_wire, non_empty, pairs, parse_non_empty,
+    tagged_addresses_to_wire, tags, tags_to_wire, text_or_empty,
+};
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
-use super::{HealthCheck, Map, Node, Raw, RawStruct, ServicePort, Text, record};
+use super::service_parts::{Locality, Proxy, ServiceAddress, ServiceConnect, Weights};
+use super::{HealthCheck, Map, Node, ServicePort, Text, record};
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
@@ -37,60 +40,6 @@ record! {
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
         "LocallyRegisteredAsSidecar" locally_registered_as_sidecar: bool => hidden,
-    }
-
-    /// A tagged address of a service.
-    ServiceAddress<'a> {
-        "Address" address: Text<'a>,
-        "Port" port: i64,
-    }
-
-    /// The cloud region and zone in which an instance runs.
-    Locality<'a> {
-        "Region" region: Text<'a>,
-        "Zone" zone: Text<'a>,
-    }
-
-    /// An instance's weights in DNS answers, by health status.
-    Weights {
-        "Passing" passing: i64,
-        "Warning" warning: i64,
-    }
-
-    /// Whether a service joins the mesh natively.
-    ServiceConnect<'a> {
-        "Native" native: bool => omit_zero,
-        "SidecarService" sidecar_service: Raw<'a> => hidden,
-        "PeerMeta" peer_meta: RawStruct<'a> [rpc_omit_zero] => hidden,
-    }
-
-    /// The configuration of a mesh proxy, passed through unchanged.
-    Proxy<'a> {
-        "Config" config: Raw<'a>,
-        "DestinationServiceID" destination_service_id: Text<'a>,
-        "DestinationServiceName" destination_service_name: Text<'a>,
-        "Expose" expose: Expose<'a>,
-        "LocalServiceAddress" local_service_address: Text<'a>,
-        "LocalServicePort" local_service_port: i64,
-        "MeshGateway" mesh_gateway: MeshGateway<'a>,
-        "Upstreams" upstreams: Raw<'a>,
-        "AccessLogs" access_logs: RawStruct<'a> [rpc_omit_zero],
-        "EnvoyExtensions" envoy_extensions: Raw<'a> [rpc_omit_zero],
-        "LocalServiceSocketPath" local_service_socket_path: Text<'a> [rpc_omit_zero],
-        "Mode" mode: Text<'a> [rpc_omit_zero],
-        "MutualTLSMode" mutual_tls_mode: Text<'a> [rpc_omit_zero],
-        "TransparentProxy" transparent: RawStruct<'a> [rpc_omit_zero],
-    }
-
-    /// The paths that a proxy exposes.
-    Expose<'a> {
-        "Checks" checks: bool,
-        "Paths" paths: Raw<'a>,
-    }
-
-    /// How a proxy reaches other datacenters.
-    MeshGateway<'a> {
-        "Mode" mode: Text<'a>,
     }
 
     /// A service joined with its node.
@@ -289,12 +238,6 @@ impl<'a> CheckServiceNode<'a> {
     }
 }
 
-impl From<herald_types::Weights> for Weights {
-    fn from(weights: herald_types::Weights) -> Self {
-        Self { passing: weights.passing.into(), warning: weights.warning.into() }
-    }
-}
-
 /// Converts a service's tagged addresses for a row.
 fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
     let pairs = service.tagged_addresses.iter().flat_map(|all| all.iter());
@@ -368,6 +311,39 @@ impl<'a> AgentService<'a> {
             locality: row.locality,
             content_hash: None,
             datacenter: datacenter.as_str().into(),
+        }
+    }
+}
+
+record! {
+    /// A node with its services and checks.
+    NodeInfo<'a> {
+        "ID" id: Text<'a>,
+        "Node" node: Text<'a>,
+        "Address" address: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Locality" locality: Option<Locality<'a>> [rpc_omit_zero] => omit_zero,
+        "Services" services: Option<Vec<NodeService<'a>>> => list,
+        "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
+    }
+}
+
+impl<'a> NodeInfo<'a> {
+    /// Creates the row for a catalog node with its services and checks.
+    pub fn new(entry: &'a NodeEntry) -> Self {
+        let node = &*entry.node;
+        let to_row =
+            |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));
+        Self {
+            address: node.address.to_string().into(),
+            checks: non_empty(entry.checks().map(|entry| to_row(entry)).collect()),
+            id: text_or_empty(node.id),
+            locality: locality_to_wire(node),
+            meta: meta_to_wire(&node.meta),
+            node: node.name.as_str().into(),
+            services: non_empty(entry.instances().map(|it| NodeService::new(it)).collect()),
+            tagged_addresses: tagged_addresses_to_wire(node),
         }
     }
 }

@@ -3,7 +3,7 @@
 use herald_store::catalog::{Deregistration, Registration};
 use herald_types::Check;
 
-use super::node::{
+use super::convert::{
     locality_to_wire, meta_to_wire, non_empty, tagged_addresses_to_wire, text_or_empty,
 };
 use super::{DeregisterRequest, HealthCheck, NodeService, RegisterRequest};

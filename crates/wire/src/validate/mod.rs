@@ -5,7 +5,8 @@ use herald_types::{
     Address, Check, CheckType, Datacenter, NodeId, NodeName, Service, Status, Weights,
 };
 
-use super::model::{RegisterError, parse_non_empty};
+use super::convert::parse_non_empty;
+use super::model::RegisterError;
 use super::{
     DeregisterRequest, Encode as _, HealthCheck, HealthCheckDefinition, Node, NodeService,
     RegisterRequest,
