@@ -35,6 +35,7 @@
 //! This file is long because it is the one place that lists all tables and their operations.
 
 pub mod acl;
+mod apply;
 pub mod capacity;
 pub mod catalog;
 mod change;
@@ -60,17 +61,15 @@ mod watch;
 mod writer;
 pub mod zone;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use derive_more::From;
 use itertools::chain;
 use serde::{Deserialize, Serialize};
 
-use self::catalog::NodeEvent;
 use self::catalog::snapshot::NodeExtension;
-use self::change::{ApplyContext, ApplyError, PrefixShape};
-use self::session::SessionId;
+use self::change::PrefixShape;
 use self::stored::{Decoder, Record, StoredError};
 use self::table::AnyTable;
 use herald_types::{Index, NodeName, Timestamp};
@@ -426,153 +425,6 @@ impl State {
     fn node_extension_mut(&mut self) -> &mut impl NodeExtension {
         &mut self.coordinates
     }
-
-    /// Applies one operation and lets the other tables react. `published` is the state that readers
-    /// see until the current batch is published.
-    fn apply(
-        &mut self,
-        operation: Operation,
-        published: &Self,
-        changes: &mut Changes,
-    ) -> Result<Option<Reply>, ApplyError<StoreError>> {
-        let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut changes.names };
-        let mut session_nodes = BTreeSet::new();
-        match operation {
-            // A follower may propose this before it has applied the announcement of the restart.
-            Operation::Catalog(catalog::Operation::SetUnreachable(node, true))
-                if self.cluster.is_restarting(node.as_str()) => {}
-            Operation::Catalog(mut operation) => {
-                self.sessions.set_check_statuses(&mut operation);
-                self.cluster.admit(&operation).map_err(ApplyError::rejected)?;
-                let readmitted = self.cluster.readmitted_by(&operation);
-                // Copy-on-write: readers may still hold this catalog.
-                let catalog = Arc::make_mut(&mut self.catalog);
-                let changes = &mut changes.catalog;
-                let applied = catalog.apply(operation, ctx.index, &published.catalog, changes);
-                applied.map_err(ApplyError::widen)?;
-                readmitted.inspect(|key| self.cluster.readmit(key, ctx));
-            }
-            Operation::Coordinate(coordinates) => {
-                self.coordinates.apply(coordinates, &self.catalog, ctx);
-            }
-            Operation::Key(operation) => {
-                let applied = self.kv.apply(operation, &self.sessions, ctx);
-                applied.map_err(ApplyError::rejected)?;
-            }
-            Operation::ExpireLockDelays(delays) => self.kv.expire_delays(&delays, ctx),
-            Operation::Session(session::Operation::Create(session)) => {
-                session_nodes.insert(session.node.clone());
-                let created = self.sessions.create(*session, &self.catalog, ctx);
-                created.map_err(ApplyError::rejected)?;
-            }
-            Operation::Session(session::Operation::Invalidate(id)) => {
-                session_nodes.extend(self.invalidate_session(id, ctx));
-            }
-            Operation::Query(operation) => {
-                let applied = self.queries.apply(operation, &self.sessions, ctx);
-                applied.map_err(ApplyError::rejected)?;
-            }
-            Operation::Transaction(steps) => {
-                // A transaction applies its steps through this function, so the tables have already
-                // reacted.
-                let results =
-                    txn::apply(self, steps, published, changes).map_err(ApplyError::widen)?;
-                return Ok(Some(Reply::Transaction(results)));
-            }
-            Operation::Cluster(operation) => {
-                return cluster::apply(self, operation, published, changes).map(|()| None);
-            }
-            Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, ctx),
-            Operation::Zone(version) => self.zone.publish(version, ctx),
-            Operation::Acl(operation) => {
-                self.acl.apply(operation, ctx).map_err(ApplyError::rejected)?;
-            }
-            Operation::Time(time) => changes.catalog.time = time,
-            Operation::Author(accessor) => changes.author = accessor,
-            Operation::RecordLeader(leader, term) => {
-                self.history.record_leader((leader, term), changes.catalog.time, ctx);
-            }
-        }
-        // React within the same command, so that a change and its consequences share one log index.
-        self.react(session_nodes, published, changes)?;
-        Ok(None)
-    }
-
-    /// Runs `command`, then records its catalog changes in the DNS zone, if one is published.
-    fn with_revision<T>(
-        &mut self,
-        changes: &mut Changes,
-        command: impl FnOnce(&mut Self, &mut Changes) -> T,
-    ) -> T {
-        // Holding on to the old catalog forces copy-on-write, so avoid it while there is no zone.
-        if self.zone.version().is_none() {
-            return command(self, changes);
-        }
-        let old_catalog = Arc::clone(&self.catalog);
-        // The dirty set lists the catalog entries that the batch has changed so far. Put it aside,
-        // so that the zone sees only the entries that this command changes.
-        let batch_dirty = std::mem::take(&mut changes.catalog.dirty);
-        let outcome = command(self, changes);
-        let command_dirty = std::mem::replace(&mut changes.catalog.dirty, batch_dirty);
-        let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut changes.names };
-        let (catalogs, time) = ((&*old_catalog, &*self.catalog), changes.catalog.time);
-        self.zone.revise(catalogs, &command_dirty, time, ctx);
-        // The DNS views are rebuilt once per batch and still need this command's dirty entries.
-        changes.catalog.dirty.extend(command_dirty);
-        outcome
-    }
-
-    /// Lets the tables react to an operation and to each other, until nothing changes any more.
-    /// `session_nodes` are the nodes on which the operation has created or invalidated a session.
-    fn react(
-        &mut self,
-        mut session_nodes: BTreeSet<NodeName>,
-        published: &Self,
-        changes: &mut Changes,
-    ) -> Result<(), ApplyError<StoreError>> {
-        let index = self.latest_index();
-        // A session check that turns critical invalidates further sessions. This ends, because no
-        // reaction creates one.
-        loop {
-            let ctx = &mut ApplyContext { index, changed: &mut changes.names };
-            for transition in changes.catalog.transitions.drain(..) {
-                self.history.react(&transition, changes.catalog.time, &changes.author, ctx);
-            }
-            for event in changes.catalog.events.drain(..) {
-                self.coordinates.react(&event, ctx);
-                for id in self.sessions.invalidated_by(&event) {
-                    session_nodes.extend(self.invalidate_session(id, ctx));
-                }
-                // A renamed node keeps its checks, but not its sessions.
-                if let NodeEvent::Renamed { to, .. } = event {
-                    session_nodes.insert(to);
-                }
-            }
-            let Some(node) = session_nodes.pop_first() else {
-                return Ok(());
-            };
-            let entry = self.catalog.node(&node);
-            if let Some(update) = entry.and_then(|entry| self.sessions.check_update(entry)) {
-                let catalog = Arc::make_mut(&mut self.catalog);
-                let applied =
-                    catalog.apply(update, index, &published.catalog, &mut changes.catalog);
-                applied.map_err(ApplyError::widen)?;
-            }
-        }
-    }
-
-    /// Removes a session, releases its locks and deletes its prepared queries. Returns its node, or
-    /// `None` if there is no such session.
-    fn invalidate_session(
-        &mut self,
-        id: SessionId,
-        ctx: &mut ApplyContext<'_>,
-    ) -> Option<NodeName> {
-        let session = self.sessions.remove(id, ctx)?;
-        self.kv.release_session(&session, ctx);
-        self.queries.remove_for_session(id, ctx);
-        Some(session.node)
-    }
 }
 
 /// The changes made by a batch of commands.
@@ -585,4 +437,18 @@ struct Changes {
     author: Arc<str>,
     /// Whether the state was replaced, so that the other fields no longer say what has changed.
     is_restore: bool,
+}
+
+impl State {
+    /// Returns a function that estimates the round-trip time from `origin` to a node, or `None` if
+    /// `origin` has no coordinate.
+    pub fn rtt_estimator(
+        &self,
+        origin: &NodeName,
+    ) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
+        let coordinate_of =
+            |node: &NodeName| Some(self.coordinates.for_node(node)?.value.coordinate);
+        let origin = coordinate_of(origin)?;
+        Some(move |node: &NodeName| Some(origin.distance(&coordinate_of(node)?)))
+    }
 }

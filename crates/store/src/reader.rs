@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use tokio::sync::watch;
 
 use herald_types::Index;
 
+use super::catalog::WatchKey;
 use super::catalog::index::DnsIndex;
 use super::watch::{Watcher, Watches};
 use super::{Phase, Scope, State};
@@ -48,5 +50,37 @@ impl Reader {
     /// the state after this call, or a change may be missed.
     pub fn watch(&self, scope: &Scope) -> Watcher {
         self.shared.watches.watch(scope)
+    }
+}
+
+impl Reader {
+    /// Returns the current phase.
+    pub fn phase(&self) -> Phase {
+        *self.shared.phase.borrow()
+    }
+
+    /// Subscribes to the phase.
+    pub fn subscribe_phase(&self) -> watch::Receiver<Phase> {
+        self.shared.phase.subscribe()
+    }
+
+    /// Sets the phase.
+    pub fn set_phase(&self, phase: Phase) {
+        self.shared.phase.send_if_modified(|old| std::mem::replace(old, phase) != phase);
+    }
+
+    /// Returns whether a read of `scopes` from `state` may wrongly suggest that a service does not
+    /// exist. Reads of nodes never do, which lets agents find out what they have to register.
+    pub fn may_be_incomplete(&self, state: &State, scopes: &[Scope]) -> bool {
+        let lacks_services = |scope: &Scope| match scope {
+            Scope::Catalog(WatchKey::Services | WatchKey::Checks) => true,
+            Scope::Catalog(
+                WatchKey::ServiceInstances(name)
+                | WatchKey::ServiceChecks(name)
+                | WatchKey::ServiceHealth(name),
+            ) => state.catalog.service(name).is_none(),
+            _ => false,
+        };
+        self.phase() != Phase::Ready && scopes.iter().any(lacks_services)
     }
 }

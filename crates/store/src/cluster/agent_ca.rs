@@ -5,12 +5,10 @@
 //! **Invariant**: a restore never replaces the active root, and no backup has a key. Unless ACLs deny
 //! by default, any client agent can save and restore.
 
-use herald_types::{Index, Timestamp};
+use herald_types::Timestamp;
 
-use super::{Cluster, KIND_AGENT_CA};
-use crate::change::{ApplyContext, NameScope};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, record};
-use crate::table::{Row, Table, Value};
+use crate::table::Value;
 
 /// The CA of client agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,47 +54,6 @@ impl AgentRoot {
     /// Returns whether certificates from this root are accepted at the time `now`.
     pub fn is_trusted(&self, now: Timestamp) -> bool {
         self.trusted_until.is_none_or(|end| now < end)
-    }
-}
-
-impl Cluster {
-    /// Returns the CA of client agents, if the cluster has one.
-    pub fn agent_ca(&self) -> Option<&Row<AgentCa>> {
-        self.agent_ca.get("")
-    }
-
-    /// Returns what to watch to see a change of the CA of client agents.
-    pub fn agent_ca_scope() -> NameScope {
-        Table::<KIND_AGENT_CA, AgentCa>::name_scope("")
-    }
-
-    pub(super) fn set_agent_ca(&mut self, new: AgentCa, seen: Index, ctx: &mut ApplyContext<'_>) {
-        // Two servers may each create a root. The first wins, and both then sign with it.
-        if self.agent_ca().map_or(Index::ZERO, |row| row.modify_index) == seen {
-            self.agent_ca.put("", new, ctx);
-        }
-    }
-
-    /// Removes the CA's key, without recording a change.
-    pub(super) fn remove_agent_ca_key(&mut self) {
-        self.agent_ca.amend("", |authority| {
-            for root in &mut authority.roots {
-                root.key.clear();
-            }
-        });
-    }
-
-    /// Gives these tables, which come from a snapshot, the CA of the `running` cluster if it has one.
-    /// The snapshot's roots then become replaced roots.
-    pub(super) fn adopt_agent_ca(&mut self, running: &Self, ctx: &mut ApplyContext<'_>) {
-        let Some(running) = running.agent_ca() else {
-            return;
-        };
-        let mut merged = running.value.clone();
-        if let Some(saved) = self.agent_ca() {
-            merged.keep_trusting(&saved.value.roots);
-        }
-        self.agent_ca.put("", merged, ctx);
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod agent_ca;
 mod autopilot;
+mod execute;
 mod restart;
 mod restore;
 
@@ -20,13 +21,12 @@ use herald_types::{Index, NodeName, Service, ServiceId};
 
 pub use self::agent_ca::{AgentCa, AgentRoot};
 pub use self::autopilot::Autopilot;
+pub(super) use self::execute::apply;
 pub use self::restart::{RESTART_GRACE, Restart};
-use self::restore::Source;
 use crate::catalog::{self, Deregistration};
-use crate::change::{ApplyContext, ApplyError, InvariantViolation, NameScope};
+use crate::change::{ApplyContext, NameScope};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 use crate::table::{AnyTable, Row, Table, Value};
-use crate::{Changes, LATEST_KIND, State, StoreError};
 
 /// The kind of this module's operations, and the number of its first table.
 pub const KIND: u16 = 34;
@@ -273,72 +273,6 @@ fn key(node: &NodeName, id: &ServiceId) -> String {
     format!("{}:{node}{id}", node.as_str().len()).to_ascii_lowercase()
 }
 
-pub(super) fn apply(
-    state: &mut State,
-    operation: Operation,
-    published: &State,
-    changes: &mut Changes,
-) -> Result<(), ApplyError<StoreError>> {
-    let ctx = &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
-    let cluster = &mut state.cluster;
-    match operation {
-        // The leader raises the format only if all servers can read it, so this server was
-        // downgraded afterwards. The following entries would be unreadable too.
-        Operation::SetFormat(format) if format.kind > LATEST_KIND => {
-            return Err(
-                InvariantViolation("the cluster's format needs a later release of herald").into()
-            );
-        }
-        Operation::SetFormat(format) if format.kind <= cluster.format_kind() => {}
-        Operation::SetFormat(format) => cluster.format.put("", format, ctx),
-        Operation::SetAutopilot(settings, expected) => {
-            let stored = cluster.autopilot();
-            if stored.map_or(Index::ZERO, |row| row.modify_index) != expected {
-                return Err(ApplyError::rejected(ClusterError::Conflict));
-            }
-            let created = stored.map_or(ctx.index, |row| row.value.1);
-            cluster.autopilot.put("", (settings, created), ctx);
-        }
-        Operation::Remove(node, id) => {
-            // Nothing brings back an instance of a node that never had an agent.
-            let entry = state.catalog.node(&node).filter(|it| restore::has_agent(it));
-            let service = entry.and_then(|it| {
-                Some((Service::clone(&it.instance(&id)?.service), it.node.id?.as_u128()))
-            });
-            // A second removal must not lift the first, as a plain deregistration would.
-            let service =
-                service.or_else(|| Some(cluster.removed.get(&key(&node, &id))?.value.clone()));
-            let deregister =
-                catalog::Operation::Deregister(Deregistration::Service(node.clone(), id));
-            state.apply(deregister.into(), published, changes)?;
-            if let Some(service) = service {
-                let ctx =
-                    &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
-                state.cluster.keep_out(&node, service, ctx);
-            }
-        }
-        Operation::Stage(upload, number, chunk) => cluster.stage(upload, number, chunk, ctx),
-        Operation::Restore(upload, count) => {
-            *state = restore::restored(state, (upload, count), Source::Backup, published)?;
-            changes.is_restore = true;
-        }
-        Operation::Import(.., true) if state.catalog.node_count() > 0 => {
-            let reason = "the catalog is no longer empty".to_owned();
-            return Err(ApplyError::rejected(ClusterError::Restore(reason)));
-        }
-        Operation::Import(upload, count, _) => {
-            *state = restore::restored(state, (upload, count), Source::Consul, published)?;
-            changes.is_restore = true;
-        }
-        Operation::Discard => cluster.staged = Table::default(),
-        Operation::BeginRestart(restart) => cluster.begin_restart(restart, ctx),
-        Operation::EndRestart(restart) => cluster.end_restart(&restart, ctx),
-        Operation::SetAgentCa(new, seen) => cluster.set_agent_ca(*new, seen, ctx),
-        Operation::IssueCertificate => {}
-    }
-    Ok(())
-}
-
 impl Value for Format {}
 impl Value for (Autopilot, Index) {}
 impl Value for (Service, u128) {}
@@ -359,3 +293,78 @@ numbered!(
 
 #[cfg(test)]
 mod tests;
+
+impl Cluster {
+    /// Returns the CA of client agents, if the cluster has one.
+    pub fn agent_ca(&self) -> Option<&Row<AgentCa>> {
+        self.agent_ca.get("")
+    }
+
+    /// Returns what to watch to see a change of the CA of client agents.
+    pub fn agent_ca_scope() -> NameScope {
+        Table::<KIND_AGENT_CA, AgentCa>::name_scope("")
+    }
+
+    fn set_agent_ca(&mut self, new: AgentCa, seen: Index, ctx: &mut ApplyContext<'_>) {
+        // Two servers may each create a root. The first wins, and both then sign with it.
+        if self.agent_ca().map_or(Index::ZERO, |row| row.modify_index) == seen {
+            self.agent_ca.put("", new, ctx);
+        }
+    }
+
+    /// Removes the CA's key, without recording a change.
+    fn remove_agent_ca_key(&mut self) {
+        self.agent_ca.amend("", |authority| {
+            for root in &mut authority.roots {
+                root.key.clear();
+            }
+        });
+    }
+
+    /// Gives these tables, which come from a snapshot, the CA of the `running` cluster if it has one.
+    /// The snapshot's roots then become replaced roots.
+    fn adopt_agent_ca(&mut self, running: &Self, ctx: &mut ApplyContext<'_>) {
+        let Some(running) = running.agent_ca() else {
+            return;
+        };
+        let mut merged = running.value.clone();
+        if let Some(saved) = self.agent_ca() {
+            merged.keep_trusting(&saved.value.roots);
+        }
+        self.agent_ca.put("", merged, ctx);
+    }
+}
+
+impl Cluster {
+    /// Returns whether the agent of the node with this name is in the grace period of a restart.
+    pub fn is_restarting(&self, node: &str) -> bool {
+        self.restarts.count() > 0 && self.restarts.get(&row_name(node)).is_some()
+    }
+
+    /// Iterates over the restarts that are in their grace period.
+    pub fn restarts(&self) -> impl Iterator<Item = &Restart> {
+        self.restarts.list("").map(|(_, row)| &row.value)
+    }
+
+    /// Returns what to watch to see a restart begin or end.
+    pub fn restarts_scope() -> NameScope {
+        Table::<KIND_RESTART, Restart>::prefix_scope("")
+    }
+
+    fn begin_restart(&mut self, restart: Restart, ctx: &mut ApplyContext<'_>) {
+        let name = row_name(restart.node.as_str());
+        self.restarts.put(&name, restart, ctx);
+    }
+
+    fn end_restart(&mut self, restart: &Restart, ctx: &mut ApplyContext<'_>) {
+        let name = row_name(restart.node.as_str());
+        let stored = self.restarts.get(&name);
+        if stored.is_some_and(|row| row.value == *restart) {
+            self.restarts.remove(&name, ctx);
+        }
+    }
+}
+
+fn row_name(node: &str) -> String {
+    node.to_ascii_lowercase()
+}

@@ -3,7 +3,10 @@ use herald_types::{Check, CheckType, Meta, Node, NodeId, SEGMENT_KEY, SERF_HEALT
 use super::*;
 use crate::catalog::{Registration, WatchKey};
 use crate::zone::{Serial, Version};
-use crate::{Command, Outcome, Reader, Scope, Writer, acl, kv, open_server, snapshot, stored};
+use crate::{
+    Command, LATEST_KIND, Outcome, Reader, Scope, StoreError, Writer, acl, kv, open_server,
+    snapshot, stored,
+};
 
 /// A store whose commands pass through the encoding of the log.
 struct Store(Writer, Reader);

@@ -1,7 +1,5 @@
 //! The network coordinates of nodes. A coordinate is removed and renamed with its node.
 
-use std::time::Duration;
-
 use herald_types::{Coordinate, NodeName};
 
 use super::catalog::snapshot::NodeExtension;
@@ -12,7 +10,7 @@ use super::table::{Row, Table, Value};
 
 /// The number that identifies this table among the tables, and its operation in the Raft log. In a
 /// snapshot, each coordinate is stored with its node.
-pub(super) const KIND: u16 = 3;
+pub(crate) const KIND: u16 = 3;
 
 /// Coordinates by lowercase node name.
 pub type Coordinates = Table<KIND, NodeCoordinate>;
@@ -29,20 +27,6 @@ pub struct NodeCoordinate {
 
 impl Value for NodeCoordinate {}
 
-impl super::State {
-    /// Returns a function that estimates the round-trip time from `origin` to a node, or `None` if
-    /// `origin` has no coordinate.
-    pub fn rtt_estimator(
-        &self,
-        origin: &NodeName,
-    ) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
-        let coordinate_of =
-            |node: &NodeName| Some(self.coordinates.for_node(node)?.value.coordinate);
-        let origin = coordinate_of(origin)?;
-        Some(move |node: &NodeName| Some(origin.distance(&coordinate_of(node)?)))
-    }
-}
-
 impl Coordinates {
     /// Returns the coordinate of a node.
     pub fn for_node(&self, node: &NodeName) -> Option<&Row<NodeCoordinate>> {
@@ -54,7 +38,7 @@ impl Coordinates {
         Self::name_scope(&key(node))
     }
 
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         coordinates: Vec<NodeCoordinate>,
         catalog: &Catalog,
@@ -75,7 +59,7 @@ impl Coordinates {
         }
     }
 
-    pub(super) fn react(&mut self, event: &NodeEvent, ctx: &mut ApplyContext<'_>) {
+    pub(crate) fn react(&mut self, event: &NodeEvent, ctx: &mut ApplyContext<'_>) {
         match event {
             NodeEvent::Removed(node) => self.remove(&key(node), ctx),
             NodeEvent::Renamed { from, to } => {

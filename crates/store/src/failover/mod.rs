@@ -7,13 +7,16 @@
 //!
 //! **Invariant**: there are at most [`MAX_ROWS`] rows.
 
+mod policies;
+
 use herald_types::{Failover, NodeName, ServiceId, ServiceName};
 
-use super::catalog::{self, Catalog, Registration};
+use super::catalog::{Catalog, Registration};
 use super::change::ApplyContext;
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
-use super::{Command, Operation as AnyOperation, txn};
+
+pub use self::policies::with_policies;
 
 /// The number that identifies this table among the tables, and its operation in the Raft log.
 pub(super) const KIND: u16 = 24;
@@ -57,34 +60,6 @@ impl Operation {
                     .is_ok_and(|it| it.as_ref() == Some(&self.failover))
         })
     }
-}
-
-/// Prepends a failover operation to `command` for each registration that has a failover policy (a
-/// list of datacenters) in its metadata.
-pub fn with_policies(mut command: Command) -> Command {
-    let mut policies = Vec::new();
-    for operation in &command.operations {
-        match operation {
-            AnyOperation::Catalog(catalog::Operation::Register(it)) => {
-                policies.extend(Operation::from_registration(it));
-            }
-            AnyOperation::Transaction(steps) => {
-                policies.extend(steps.iter().filter_map(|step| match step {
-                    txn::Step::Catalog(step) => {
-                        Operation::from_registration(step.registration.as_ref()?)
-                    }
-                    txn::Step::Key(_) => None,
-                }));
-            }
-            _ => {}
-        }
-    }
-    let policies = policies.into_iter().map(Box::new);
-    let policies = policies.map(AnyOperation::Failover);
-    // The failover operations must come first, so that they see each instance as it was before this
-    // command.
-    command.operations.splice(..0, policies);
-    command
 }
 
 impl Failovers {

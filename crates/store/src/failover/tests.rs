@@ -5,7 +5,9 @@ use herald_types::{Address, Meta, Node, Service, Timestamp};
 
 use super::*;
 use crate::catalog::Deregistration;
-use crate::{LATEST_KIND, Writer, open_server, snapshot, stored};
+use crate::{
+    Command, LATEST_KIND, Operation as AnyOperation, Writer, catalog, open_server, snapshot, stored,
+};
 
 /// Builds a registration of instance `id` of service `name`, with `failover` as the failover policy
 /// in its metadata.

@@ -9,9 +9,9 @@
 use std::collections::BTreeSet;
 
 use herald_base::msgpack::{ReadError, Reader, read_map};
-use herald_types::{Check, CheckType, Node, NodeName, Status};
+use herald_types::{Check, Node, NodeName, Status};
 
-use super::Sessions;
+use super::{Sessions, is_session_check};
 use crate::catalog::{NodeEntry, Operation, Registration};
 
 impl Sessions {
@@ -66,11 +66,6 @@ impl Sessions {
         let rows = ids.filter_map(|id| self.find(id));
         rows.map(|row| &*row.value.name).collect()
     }
-}
-
-/// Returns whether `check` has the type `session`.
-pub(super) fn is_session_check(check: &Check) -> bool {
-    check.check_type == CheckType::Session
 }
 
 /// Returns `check` with the status that sessions of these `names` imply, or `None` if it has that.

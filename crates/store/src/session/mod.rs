@@ -15,9 +15,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use herald_types::{CheckId, NodeIdError, NodeName, Status};
+use herald_types::{Check, CheckId, CheckType, NodeIdError, NodeName, Status};
 
-use self::checks::is_session_check;
 use super::catalog::{Catalog, NodeEvent};
 use super::change::{ApplyContext, NameScope};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record, stored_as};
@@ -279,3 +278,8 @@ record!(Session, "bytes after the last field of a session" {
 });
 
 numbered!(Operation, "operation on a session": 0 = Create(session), 1 = Invalidate(id));
+
+/// Returns whether `check` has the type `session`.
+fn is_session_check(check: &Check) -> bool {
+    check.check_type == CheckType::Session
+}

@@ -4,6 +4,7 @@
 //! Unlike the rest of a view, this is never rebuilt, because it remembers when each instance failed.
 //! That time is this agent's own observation, and not part of the replicated state.
 
+mod member;
 mod ports;
 mod routes;
 
@@ -15,33 +16,22 @@ use std::time::Instant;
 use imbl::OrdMap;
 
 use herald_base::clock;
-use herald_types::{NodeName, RoutingHints, ServiceId, ServiceName, Status};
+use herald_types::{RoutingHints, ServiceName, Status};
 
+use self::member::InstanceKey;
+pub(super) use self::member::Member;
 pub use self::ports::NamedPort;
 pub(super) use self::ports::PortCache;
 use self::ports::PortIndex;
 pub(super) use self::routes::RouteCache;
-pub use self::routes::{Guard, GuardReason, RouteKey, RoutePolicy, Routes};
-use super::instance::{CheckSummary, Instance};
+pub use self::routes::{Guard, RouteKey, RoutePolicy, Routes};
 use super::keyed::Multiset;
-use super::view::{InstanceView, NodeView, instance_view};
+use super::view::{InstanceView, instance_view};
 
 /// When this process opened its catalog. A failure that it has not seen counts from then.
 pub(super) static STARTED: LazyLock<Instant> = LazyLock::new(clock::monotonic);
 
 const LOG_INTERVAL_SECONDS: u64 = 600;
-
-/// An instance on its node.
-#[derive(Clone, Copy)]
-pub(super) struct Member<'a> {
-    pub(super) instance: &'a Instance,
-    pub(super) node: &'a Arc<NodeView>,
-    pub(super) is_unreachable: bool,
-    /// Its own checks, and those of its node.
-    pub(super) summary: CheckSummary,
-}
-
-type InstanceKey = (NodeName, ServiceId);
 
 /// The routing data of one service.
 ///
@@ -216,4 +206,13 @@ impl Routing {
         }
         true
     }
+}
+
+/// How many of a name's instances are critical. Those in maintenance are not counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{critical} of {instances} instances are critical")]
+pub struct GuardReason {
+    // Every query resets one of these, so it is small.
+    critical: u32,
+    instances: u32,
 }

@@ -13,7 +13,8 @@ use imbl::OrdMap;
 use herald_base::msgpack::{ReadError, Reader, read_map};
 use herald_types::Service;
 
-use super::{InstanceKey, Member};
+use super::Member;
+use super::member::InstanceKey;
 
 /// Maximum number of ports of one service whose views are saved.
 const MAX_SAVED: usize = 64;

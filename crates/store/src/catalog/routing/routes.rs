@@ -17,7 +17,7 @@ use arc_swap::ArcSwapOption;
 use herald_base::clock;
 use herald_types::Locality;
 
-use super::{Excluded, Routing};
+use super::{Excluded, GuardReason, Routing};
 use crate::catalog::subset::Subset;
 use crate::catalog::view::InstanceView;
 
@@ -55,15 +55,6 @@ pub struct Guard {
     pub added: Vec<Arc<InstanceView>>,
     /// The reason.
     pub reason: GuardReason,
-}
-
-/// How many of a name's instances are critical. Those in maintenance are not counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{critical} of {instances} instances are critical")]
-pub struct GuardReason {
-    // Every query resets one of these, so it is small.
-    critical: u32,
-    instances: u32,
 }
 
 /// Maximum number of names of one service whose routes are saved.
