@@ -2,7 +2,6 @@
 //! The question takes the same path as a real query: first to a responder, which answers from
 //! memory, and then if necessary to the slow path, which may wait for other servers.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use herald_base::clock;
 use herald_dns_client::dig;
 use herald_types::Datacenter;
 
-use super::{ClientAnswer, Question, Records};
+use super::{CLIENT_ADDRESS, ClientAnswer, Question, Records};
 use crate::answer::{Responder, Sources};
 use crate::config::settings::Settings;
 use crate::handler::{Action, Handler, MAX_MESSAGE_BYTES, ReceivedQuery, Transport};
@@ -25,8 +24,6 @@ use crate::wire::question::CLASS_IN;
 
 /// The EDNS size that most clients advertise.
 const EDNS_BYTES: u16 = 1232;
-/// The source address of the simulated queries, which determines the UDP size limit.
-pub(super) const CLIENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// Maximum wait for the upstream: the servers that are asked for data that is missing from memory.
 pub(super) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Index in [`CLIENTS`] of the client whose records are shown.

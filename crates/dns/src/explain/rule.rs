@@ -9,9 +9,9 @@ use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;
 use herald_types::NodeName;
 
-use super::answers::{CLIENT_ADDRESS, UPSTREAM_TIMEOUT};
+use super::answers::UPSTREAM_TIMEOUT;
 use super::routing::{self, Routed};
-use super::{Ttl, describe_ttl, truncate};
+use super::{CLIENT_ADDRESS, Ttl, describe_ttl, truncate};
 use crate::answer::instances::lookup::{self, NoMatch};
 use crate::answer::prepared;
 use crate::answer::query_name::{
