@@ -4,6 +4,8 @@
 //! The command runs as a child process, because PID 1 inherits the orphaned processes of script
 //! checks and must reap them. If the agent itself were PID 1, its reaping would also consume the
 //! exit statuses that its checks wait for.
+//!
+//! This file is part of a cycle because the command runs other commands of the table that lists it.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -12,7 +14,9 @@ use anyhow::Result;
 
 use herald_health::subprocess::{ForegroundProcess, SignalPolicy, Signals, StdinMode, WaitOutcome};
 
-use super::{COMMANDS, Exit, block_on, environment, unknown_command, unsupported};
+use super::exit::Exit;
+use super::top_level::COMMANDS;
+use super::{block_on, environment, unknown_command, unsupported};
 
 /// No signal interrupts the wait for the child process: the child decides what each signal means,
 /// and the container engine decides how long a stop may take.

@@ -11,9 +11,10 @@ use herald_operator::doctor::{Finding, Status};
 use herald_types::SERVERS_SERVICE;
 
 use super::connection::ConnectionFlags;
+use super::exit::Exit;
 use super::table::{row, table};
 use super::text::Format;
-use super::{Exit, block_on, print};
+use super::{block_on, print};
 
 /// How long this host's resolver may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -20,9 +20,10 @@ use herald_types::duration::{self, SignedDuration};
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::event::Recipients;
+use super::exit::Exit;
 use super::interrupt::InterruptListener;
 use super::text::{StreamEscaper, escape};
-use super::{Exit, block_on, print};
+use super::{block_on, print};
 use herald_exec::{Job, JobLocation, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";

@@ -13,7 +13,7 @@ use itertools::Itertools;
 use herald_base::document::closest_match;
 use herald_types::duration::{self, SignedDuration};
 
-use super::Exit;
+use super::exit::Exit;
 
 /// Maximum line length of help text.
 const HELP_WIDTH: usize = 80;

@@ -11,9 +11,10 @@ use herald_http_client::{Target, encode};
 
 use super::acl::report_missing_permission;
 use super::connection::ConnectionFlags;
+use super::exit::Exit;
 use super::table::{row, table};
 use super::text::format_pairs;
-use super::{Exit, block_on, print};
+use super::{block_on, print};
 use crate::agent::OPEN_NOTICE;
 
 /// Lists the members of the cluster, as seen by an agent.

@@ -9,7 +9,8 @@ use herald_base::document::page::{assert_sections, sources, table};
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::environment::ADDRESS_FILE;
 use super::flags::is_boolean;
-use super::{COMMANDS, Command, Definition};
+use super::top_level::COMMANDS;
+use super::{Command, Definition};
 
 /// A flag or argument as typed, and its help text.
 type Row = [String; 2];

@@ -1,10 +1,14 @@
 //! The whole command line as one clap definition, assembled from the definitions of the individual
 //! commands. Completions and manual pages are generated from it.
+//!
+//! This file is part of a cycle because the commands that describe the command line are themselves
+//! in the table of commands.
 
 use clap::{Arg, ArgAction};
 
 use super::flags::{is_boolean, strip_backticks};
-use super::{COMMANDS, Command, Definition, VERSION};
+use super::top_level::COMMANDS;
+use super::{Command, Definition, VERSION};
 
 /// Returns the definition of `herald` with all its commands.
 pub(super) fn tree() -> clap::Command {

@@ -3,7 +3,7 @@
 
 use anyhow::anyhow;
 
-use super::Exit;
+use super::exit::Exit;
 
 /// Returns the error for an unsupported command, or `None` if `name` is not one.
 pub(super) fn rejection(name: &str) -> Option<Exit> {
@@ -21,7 +21,7 @@ pub(super) fn rejection(name: &str) -> Option<Exit> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::COMMANDS;
+    use crate::cli::top_level::COMMANDS;
 
     #[test]
     fn no_command_is_both_supported_and_unsupported() {

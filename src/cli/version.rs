@@ -4,7 +4,8 @@ use serde_json::json;
 
 use herald_types::CONSUL_VERSION;
 
-use super::{Exit, VERSION, environment, flags, print};
+use super::exit::Exit;
+use super::{VERSION, environment, flags, print};
 use crate::agent::{REVISION, build_date};
 
 /// Prints the version.

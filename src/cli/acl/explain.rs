@@ -11,8 +11,9 @@ use super::client::AclFlags;
 use super::format::{FormatFlag, items, text};
 use super::kind::TOKEN;
 use crate::cli::connection::parameter;
+use crate::cli::exit::Exit;
 use crate::cli::table::{row, table};
-use crate::cli::{Exit, block_on, print};
+use crate::cli::{block_on, print};
 
 /// Shows whether the token that this command uses has a permission, and which rule decides that.
 /// The exit code is 0 if the token has the permission, and 2 if it does not.

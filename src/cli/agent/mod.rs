@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 pub(super) use options::Options;
 
-use super::{Exit, environment, flags, format_error, print};
+use super::exit::Exit;
+use super::{environment, flags, format_error, print};
 use crate::agent::logging::{self, LogGate};
 use crate::agent::{Agent, ExitReason, GREETING, banner, recovery_files};
 use crate::config::{Config, Flags, Leave, Setting, SettingValue};

@@ -29,8 +29,9 @@ use herald_types::excerpt::truncate_utf8;
 
 use self::protocol::Lock;
 use super::connection::{ConnectionFlags, ReadFlags};
+use super::exit::Exit;
 use super::text::escape_lines;
-use super::{Exit, block_on, format_error, print};
+use super::{block_on, format_error, print};
 
 /// The default session name quotes the program's command line and the prefix. Each is cut to this
 /// many bytes.

@@ -23,8 +23,9 @@ use herald_store::State;
 
 use self::auth_methods::ListedMethod;
 use super::connection::ConnectionFlags;
+use super::exit::Exit;
 use super::text::Format;
-use super::{Command, Exit, block_on, commands, doctor};
+use super::{Command, block_on, commands, doctor};
 use crate::config::{Config, Flags};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use herald_http_client::Method;
 use herald_types::duration;
 
-use super::Target;
+use super::target::Target;
 use crate::cli::flags::{parse_bool, parse_duration};
 use crate::cli::table::{row, table};
 use crate::cli::text::{Format, escape, plain};

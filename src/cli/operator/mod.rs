@@ -2,15 +2,17 @@
 
 mod autopilot;
 mod recover;
+mod target;
 pub(super) mod upgrade;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
 use herald_http_client::Method;
 
-use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
+use self::target::Target;
+use super::connection::parameter;
 use super::members::Member;
 use super::table::{row, table};
 use super::text::plain;
@@ -37,46 +39,6 @@ const RAFT: [Command; 4] = commands! {
     "recover" => recover::run(recover::Options): "Recovers a cluster that has lost its quorum",
     "transfer-leader" => transfer_leader(TransferOptions): "Makes another server the leader",
 };
-
-/// The flags that select a datacenter's servers.
-#[derive(Debug, clap::Args)]
-struct Target {
-    #[command(flatten)]
-    connection: ConnectionFlags,
-    #[command(flatten)]
-    read: ReadFlags,
-}
-
-impl Target {
-    /// Sends a request to `/v1/operator/PATH`, and returns the JSON response, or null if it is empty.
-    fn request(
-        &self,
-        method: Method,
-        path: &str,
-        mut parameters: Vec<String>,
-        body: &Value,
-    ) -> Result<Value> {
-        parameters.extend(self.read.parameters());
-        let path = with_query(&format!("/v1/operator/{path}"), &parameters);
-        let response = block_on(self.connection.client()?.send_json(method, &path, body))?;
-        let response = response.map_err(|error| {
-            if error.to_string().contains("rpc: can't find ") {
-                anyhow!("the leader runs an earlier release, which does not have this")
-            } else {
-                error.into()
-            }
-        })?;
-        Ok(if response.body.is_empty() {
-            Value::Null
-        } else {
-            serde_json::from_slice(&response.body)?
-        })
-    }
-
-    fn get(&self, path: &str) -> Result<Value> {
-        self.request(Method::GET, path, Vec::new(), &Value::Null)
-    }
-}
 
 /// Lists the cluster's servers: which is the leader, which are dead, which vote, and how far each is
 /// behind.

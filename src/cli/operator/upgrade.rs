@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use herald_http_client::Method;
 
-use super::Target;
+use super::target::Target;
 use crate::cli::table::{row, table};
 use crate::cli::text::{items, plain};
 use crate::cli::{Command, commands, print};

@@ -5,14 +5,14 @@ use std::time::Duration;
 use anyhow::anyhow;
 use itertools::Itertools as _;
 
-use herald_http_client::{Method, encode};
+use herald_http_client::{Method, RequestError, encode};
 use herald_types::duration::{self, SignedDuration};
 use herald_wire::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 
-use super::is_not_found;
 use crate::cli::connection::ConnectionFlags;
+use crate::cli::exit::Exit;
 use crate::cli::text::escape;
-use crate::cli::{Exit, block_on, print};
+use crate::cli::{block_on, print};
 
 /// Exit code if the agent applied the change but not every server confirmed it.
 const EXIT_UNCONFIRMED: u8 = 2;
@@ -91,4 +91,11 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
         Ok(SignedDuration::NonNegative(wait)) if !wait.is_zero() && wait <= MAX_WAIT => Ok(wait),
         _ => Err(format!("expected a duration above 0s and up to {max}")),
     }
+}
+
+/// Returns whether `error` is a 404 whose text starts with `message`. A 404 with any other text
+/// means that the endpoint itself does not exist.
+pub(super) fn is_not_found(error: &RequestError, message: &str) -> bool {
+    matches!(error, RequestError::Status { status, text }
+        if status.as_u16() == 404 && text.starts_with(message))
 }

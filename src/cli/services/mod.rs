@@ -9,11 +9,13 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Map, Value, json};
 
-use herald_http_client::{RequestError, encode};
+use herald_http_client::encode;
 
+use self::drain::is_not_found;
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
+use super::exit::Exit;
 use super::text::escape;
-use super::{Command, Exit, block_on, commands, print};
+use super::{Command, block_on, commands, print};
 use crate::config::{self, ServiceFile};
 
 const FLAGS_AND_FILES: &str = "Specify services with either flags or files, not both.";
@@ -142,13 +144,6 @@ fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
             ". Only the agent that registered a service can remove it: see -http-addr.".to_owned()
         }
     }
-}
-
-/// Returns whether `error` is a 404 whose text starts with `message`. A 404 with any other text
-/// means that the endpoint itself does not exist.
-fn is_not_found(error: &RequestError, message: &str) -> bool {
-    matches!(error, RequestError::Status { status, text }
-        if status.as_u16() == 404 && text.starts_with(message))
 }
 
 fn string_field<'a>(service: &'a Value, key: &str) -> Option<&'a str> {

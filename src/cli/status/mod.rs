@@ -13,12 +13,13 @@ use herald_base::clock;
 use herald_http_client::{HttpClient, Method, RequestError};
 
 use super::connection::{ConnectionFlags, FIRST_CLIENT};
+use super::exit::Exit;
 use super::flags::parse_duration;
 use super::interrupt::InterruptListener;
 use super::members::{self, Member};
 use super::table::{row, table};
 use super::text::{Format, escape, format_since, truncate_to_seconds};
-use super::{Exit, block_on, print};
+use super::{block_on, print};
 
 /// Wait time of the blocking query for `-watch`. It is short because a change among the Raft voters
 /// does not wake the query.

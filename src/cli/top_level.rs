@@ -1,0 +1,117 @@
+//! The table of top-level commands, and the function that runs one of them.
+
+use super::exit::Exit;
+use super::{
+    Command, acl, agent, catalog, commands, completion, connection, container, debug, demo, dns,
+    doctor, event, exec, explain, force_leave, format_error, forward_config, history, info, join,
+    join_secret, keygen, keyring, kv, leave, list, lock, maint, man, members, migrate, monitor,
+    operator, print, reload, rtt, services, snapshot, status, sync, text, tls, unknown_command,
+    unsupported, validate, version, watch,
+};
+
+pub(super) const COMMANDS: [Command; 41] = commands! {
+    "acl" => [acl::COMMANDS, "Manages access control."]: "Manages tokens, policies and roles",
+    "agent" => {agent::run, agent::Options}: "Runs an agent: HTTP, DNS, checks",
+    "catalog" => [catalog::COMMANDS, "Shows the contents of the catalog, and removes instances."]:
+        "Shows datacenters, nodes and services",
+    "completion" => completion::run(completion::Options): "Prints completions for a shell",
+    "container" => container::run(container::Options): "Runs a command as the first process of a container",
+    "debug" => debug::run(debug::Options): "Writes an archive for a bug report",
+    "demo" => demo::run(demo::Options): "Starts an agent, registers services and queries them over DNS",
+    "dns" => [dns::COMMANDS, "Shows what DNS is asked, and by whom."]: "Shows DNS queries and the callers of services",
+    "doctor" => doctor::run(doctor::Options): "Looks for common faults, and says how to fix them",
+    "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
+    "exec" => exec::run(exec::Options): "Runs a command on the agents that allow it",
+    "explain" => explain::run(explain::Options): "Explains how a DNS question is answered",
+    "force-leave" => force_leave::run(force_leave::Options):
+        "Marks a failed member as left",
+    "forward-config" => forward_config::run(forward_config::Options):
+        "Prints resolver settings that forward to herald",
+    "history" => history::run(history::Options): "Lists what has changed, and when",
+    "info" => info::run(info::Options): "Shows an agent's statistics",
+    "join" => join::run(join::Options): "Makes an agent join a cluster",
+    "join-secret" => join_secret::run(join_secret::Options): "Shows or rotates the secrets of a closed cluster",
+    "keygen" => keygen::run(keygen::Options): "Generates a gossip encryption key",
+    "keyring" => keyring::run(keyring::Options): "Manages gossip encryption keys",
+    "kv" => [kv::COMMANDS, "Reads, writes and deletes keys."]: "Reads, writes and deletes keys",
+    "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
+    "lock" => lock::run(lock::Options): "Runs a program while holding a lock",
+    "login" => acl::login(acl::LoginOptions): "Exchanges a JWT for a token",
+    "logout" => acl::logout(acl::LogoutOptions): "Deletes a token that a login has created",
+    "maint" => maint::run(maint::Options): "Controls maintenance mode of a node or service",
+    "man" => man::run(man::Options): "Writes manual pages",
+    "members" => members::run(members::Options): "Lists the members of the cluster",
+    "migrate" => [migrate::COMMANDS, "Prepares the move from Consul."]: "Checks what a move from Consul would change",
+    "monitor" => monitor::run(monitor::Options): "Streams an agent's log",
+    "operator" => [operator::COMMANDS, "Cluster administration tools."]:
+        "Manages the cluster's servers",
+    "reload" => reload::run(reload::Options): "Reloads an agent's configuration",
+    "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
+    "services" => [services::COMMANDS, "Registers, drains and deregisters services with an agent."]:
+        "Registers and deregisters services with an agent",
+    "snapshot" => [snapshot::COMMANDS, "Saves, checks and restores backups of the servers' state."]:
+        "Saves, checks and restores backups",
+    "status" => status::run(status::Options): "Shows what is down, why, and since when",
+    "sync" => [sync::COMMANDS, "Keeps the catalog equal to another system."]: "Registers the Services of Kubernetes",
+    "tls" => [tls::COMMANDS, "Creates a certificate authority and certificates."]:
+        "Creates a certificate authority and certificates",
+    "validate" => validate::run(validate::Options): "Validates configuration files",
+    "version" => {version::run, version::Options}: "Prints the version",
+    "watch" => watch::run(watch::Options):
+        "Shows keys, services or events, or runs a program at each change",
+};
+
+/// Runs the command in `arguments`, which exclude the program name, and returns the exit code.
+pub fn run(arguments: &[String]) -> u8 {
+    match dispatch(arguments) {
+        Ok(()) => 0,
+        Err(Exit::Help(text)) => {
+            print(&text);
+            0
+        }
+        Err(Exit::Code(code)) => code,
+        Err(Exit::Error(error)) => {
+            // The message may quote untrusted text from an agent.
+            let message = format_error(&error);
+            eprintln!("{}{}", text::escape_lines(&message), connection::tls_hint(&message));
+            if message.contains("No cluster leader") {
+                status::explain_missing_leader();
+            }
+            1
+        }
+    }
+}
+
+fn dispatch(arguments: &[String]) -> Result<(), Exit> {
+    let Some((name, rest)) = arguments.split_first() else {
+        eprint!("{}", overview());
+        return Err(Exit::Code(127));
+    };
+    if let Some(flag) = name.strip_prefix('-') {
+        // The version and help flags are the only ones allowed before a command.
+        return match flag.trim_start_matches('-') {
+            "v" | "version" => version::run(&[]),
+            "h" | "help" => Err(Exit::Help(overview())),
+            _ => {
+                eprintln!("Invalid flags before the subcommand. If these flags are for");
+                eprintln!("the subcommand, please put them after the subcommand.\n");
+                eprintln!("{}", overview());
+                Err(Exit::Code(1))
+            }
+        };
+    }
+    // Consul commands that herald lacks get a reason instead of a spelling suggestion.
+    if let Some(error) = unsupported::rejection(name) {
+        return Err(error);
+    }
+    let Some(command) = COMMANDS.iter().find(|command| command.name == name) else {
+        eprintln!("{}", unknown_command("herald", &COMMANDS, name));
+        return Err(Exit::Code(127));
+    };
+    (command.run)(name, rest)
+}
+
+fn overview() -> String {
+    let usage = "Usage: herald [--version] [--help] <command> [<args>]\n\n";
+    format!("{usage}Available commands are:\n{}\n", list(&COMMANDS))
+}
