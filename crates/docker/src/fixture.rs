@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use herald_api::{Api, Servers};
 use herald_base::metrics::Metrics;
 use herald_base::task::Tasks;
-use herald_client::http::HttpClient;
+use herald_http_client::HttpClient;
 use herald_local::{ServiceDefinition, ServiceMaintenance};
 use herald_rpc::PoolConfig;
 use herald_types::{Address, Node, ServiceId, Status};
