@@ -1,0 +1,237 @@
+//! Tests against messages captured from real agents or replayed against them.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use herald_base::msgpack::Reader;
+
+use super::*;
+use crate::serf::message::MessageError;
+use crate::serf::state::PushPullState;
+
+/// A recorded serf message, and the result of decoding it with an independent reference decoder.
+struct Recorded {
+    id: String,
+    /// Whether the message was captured from a real agent rather than constructed.
+    captured: bool,
+    bytes: Vec<u8>,
+    decoded: Value,
+}
+
+/// Loads the recorded packets and streams from `tests/vectors/gossip`.
+fn load_vectors() -> Vec<Value> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/gossip");
+    ["packets_plain", "packets_encrypted", "constructed", "wan", "hostile", "streams_plain"]
+        .into_iter()
+        .flat_map(|name| {
+            let text = std::fs::read_to_string(directory.join(format!("{name}.json"))).unwrap();
+            let Value::Array(vectors) = serde_json::from_str(&text).unwrap() else {
+                panic!("{name} is not an array");
+            };
+            vectors
+        })
+        .collect()
+}
+
+fn unhex(text: &str) -> Vec<u8> {
+    data_encoding::HEXLOWER.decode(text.as_bytes()).unwrap()
+}
+
+/// Strips checksum, compression and compound framing, and appends the packet's messages in order.
+fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
+    // memberlist's type bytes: 12 is a checksum, 9 compression and 7 a compound message.
+    match bytes[0] {
+        12 => unframe(&bytes[5..], messages),
+        9 => unframe(&inflate(&bytes[1..]), messages),
+        7 => {
+            let count = usize::from(bytes[1]);
+            let (lengths, mut rest) = bytes[2..].split_at(2 * count);
+            for length in lengths.chunks(2) {
+                let length = usize::from(u16::from_be_bytes([length[0], length[1]]));
+                let Some((part, tail)) = rest.split_at_checked(length) else {
+                    return;
+                };
+                unframe(part, messages);
+                rest = tail;
+            }
+        }
+        _ => messages.push(bytes.to_vec()),
+    }
+}
+
+/// Decompresses the body of a memberlist compression message, a msgpack map with LZW data in `Buf`.
+fn inflate(map: &[u8]) -> Vec<u8> {
+    let mut packed: &[u8] = &[];
+    read_map(&mut Reader::new(map), |key, value| {
+        if key == b"Buf" {
+            packed = value.bytes()?;
+        }
+        Ok(key == b"Buf")
+    })
+    .unwrap();
+    let mut decoder = weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8);
+    decoder.decode(packed).unwrap()
+}
+
+/// Appends one entry for each message in the reference decoder's output, in the same order as
+/// `unframe`. The entry is the serf message, or `None` for one of memberlist's own messages.
+fn collect_serf_messages<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
+    if let Some(inner) = tree.get("inner") {
+        return collect_serf_messages(inner, found);
+    }
+    if let Some(parts) = tree.get("parts").and_then(Value::as_array) {
+        return parts.iter().for_each(|part| collect_serf_messages(part, found));
+    }
+    found.push(tree.get("user"));
+}
+
+/// Returns the serf messages of all recorded UDP packets that are valid and have no memberlist
+/// label header.
+fn recorded() -> Vec<Recorded> {
+    let mut recorded = Vec::new();
+    for vector in load_vectors() {
+        if vector["transport"] != "udp" || vector["expect"]["decode"] != "ok" {
+            continue;
+        }
+        let decoded = &vector["decoded"];
+        let plain = decoded["plain_hex"].as_str().unwrap_or(vector["hex"].as_str().unwrap());
+        if vector["label"].is_string() {
+            continue;
+        }
+        let (mut messages, mut trees) = (Vec::new(), Vec::new());
+        unframe(&unhex(plain), &mut messages);
+        collect_serf_messages(&decoded["message"], &mut trees);
+        for (message, tree) in messages.iter().zip(trees) {
+            let Some(tree) = tree else { continue };
+            assert_eq!(message[0], USER);
+            recorded.push(Recorded {
+                id: vector["id"].as_str().unwrap().to_owned(),
+                captured: vector["origin"] == "captured",
+                bytes: message[1..].to_vec(),
+                decoded: tree.clone(),
+            });
+        }
+    }
+    recorded
+}
+
+/// Returns a message's kind (as the reference decoder names it), its Lamport time, and the name of
+/// its node, event or query.
+fn summarize(message: &Message<'_>) -> (&'static str, LamportTime, String) {
+    match message {
+        Message::Leave(leave) => ("leave", leave.time, leave.node.to_owned()),
+        Message::Join(join) => ("join", join.time, join.node.to_owned()),
+        Message::Event(event) => ("userEvent", event.time, event.name.to_owned()),
+        Message::Query(query) => ("query", query.time, query.name.to_owned()),
+        Message::Response(response) => ("queryResponse", response.time, response.from.to_owned()),
+        Message::Relay(relay) => ("relay", 0, relay.node.to_owned()),
+    }
+}
+
+#[test]
+fn recorded_messages_match_reference_decoder() {
+    let recorded = recorded();
+    assert!(recorded.len() > 100, "{}", recorded.len());
+    for Recorded { id, bytes, decoded, .. } in recorded {
+        if id == "hostile/h-event-giant" {
+            assert!(Message::decode(&bytes).is_err());
+            continue;
+        }
+        let message = Message::decode(&bytes).unwrap_or_else(|cause| panic!("{id}: {cause}"));
+        let (kind, time, subject) = summarize(&message);
+        assert_eq!(decoded["serf"], kind, "{id}");
+        if kind == "relay" {
+            assert_eq!(decoded["header"]["DestName"], subject, "{id}");
+            continue;
+        }
+        let body = &decoded["body"];
+        assert_eq!(body["LTime"], time, "{id}");
+        let key = match kind {
+            "leave" | "join" => "Node",
+            "queryResponse" => "From",
+            _ => "Name",
+        };
+        assert_eq!(body[key], subject, "{id}");
+    }
+}
+
+#[test]
+fn captured_messages_reencode_identically() {
+    let mut kinds = std::collections::BTreeSet::new();
+    for recorded in recorded().iter().filter(|recorded| recorded.captured) {
+        let message = Message::decode(&recorded.bytes).unwrap();
+        let mut reencoded = Vec::new();
+        message.encode(&mut reencoded);
+        assert_eq!(reencoded, recorded.bytes, "{}: {message:?}", recorded.id);
+        kinds.insert(summarize(&message).0);
+    }
+    let all = ["join", "leave", "query", "queryResponse", "relay", "userEvent"];
+    assert!(kinds.iter().eq(all.iter()), "{kinds:?}");
+}
+
+#[test]
+fn recorded_states_match_reference_decoder() {
+    let mut count = 0;
+    for vector in load_vectors() {
+        let decoded = &vector["decoded"];
+        let tree = decoded.get("inner").unwrap_or(decoded);
+        let state = &tree["user_state"]["body"];
+        if vector["transport"] != "tcp" || !state.is_object() || !vector["key"].is_null() {
+            continue;
+        }
+        let bytes = unhex(vector["hex"].as_str().unwrap());
+        // Type 9 is a compressed message.
+        let plain = if bytes[0] == 9 { inflate(&bytes[1..]) } else { bytes };
+        let length = tree["header"]["UserStateLen"].as_u64().unwrap();
+        let length = usize::try_from(length).unwrap();
+        let id = &vector["id"];
+        // The serf state is the last part of a push/pull.
+        let parsed = PushPullState::decode(&plain[plain.len() - length..]).unwrap();
+        assert_eq!(state["LTime"], parsed.time, "{id}");
+        assert_eq!(state["EventLTime"], parsed.event_time, "{id}");
+        assert_eq!(state["QueryLTime"], parsed.query_time, "{id}");
+        let times: serde_json::Map<_, _> = (parsed.statuses.iter())
+            .map(|(name, time)| ((*name).to_owned(), (*time).into()))
+            .collect();
+        assert_eq!(state["StatusLTimes"], Value::Object(times), "{id}");
+        let left = state["LeftMembers"].as_array().cloned().unwrap_or_default();
+        assert_eq!(left, parsed.left, "{id}");
+        let slots = state["Events"]["non_nil"].as_array();
+        let events = slots.map_or(0, |slots| {
+            slots.iter().map(|slot| slot["Events"].as_array().map_or(0, Vec::len)).sum()
+        });
+        assert_eq!(events, parsed.events.len(), "{id}: {}", state["Events"]);
+        count += 1;
+    }
+    assert!(count > 20, "{count}");
+}
+
+#[test]
+fn hostile_recorded_messages_are_harmless() {
+    let mut harness = Harness::new();
+    for recorded in recorded() {
+        harness.receive_bytes(&recorded.bytes);
+    }
+    // One of the messages has an absurdly large Lamport time, which must not advance the clock.
+    assert!(harness.layer.event_clock.time() < 1 << 32);
+    assert_eq!(harness.status("own").map(|(status, _)| status), Some(MemberStatus::Alive));
+    // Some queries ask for responses to be sent to addresses of non-members. No such response may
+    // be sent.
+    assert_eq!(harness.take_packets(), []);
+}
+
+/// Reads a msgpack map, calling `take` with each key. `take` returns `true` if it has read the
+/// value; otherwise the value is skipped.
+fn read_map<'a>(
+    reader: &mut Reader<'a>,
+    mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,
+) -> Result<(), MessageError> {
+    for _ in 0..reader.map()? {
+        let key = reader.bytes()?;
+        if !take(key, reader)? {
+            reader.skip()?;
+        }
+    }
+    Ok(())
+}

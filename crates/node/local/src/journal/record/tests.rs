@@ -1,0 +1,158 @@
+use proptest::prelude::*;
+
+use herald_health::{CheckKind, CheckSettings};
+use herald_types::{
+    Address, Meta, PassthroughFields, Status, TaggedAddress, TaggedAddresses, Weights,
+};
+
+use super::*;
+use crate::definition::tests::service;
+
+fn settings() -> impl Strategy<Value = CheckSettings> {
+    let interval = (1..1_000_000_000_000_u64).prop_map(Duration::from_nanos);
+    let texts = || proptest::collection::vec(".{0,12}", 1..4);
+    // `kind`, a number below 11, selects the check type in the `match` below.
+    let kinds = (0..11_u8, "[^\0]{1,24}", texts(), any::<[bool; 3]>());
+    (interval, kinds).prop_map(|(time, (kind, text, args, [tls, skip, redirects]))| {
+        let mut settings = CheckSettings { tls_skip_verify: skip, ..CheckSettings::default() };
+        match kind {
+            0 => settings.ttl = time,
+            1 => settings.alias_service = text,
+            2 => (settings.alias_node, settings.alias_service) = (text.clone(), text),
+            _ => {
+                settings.interval = time;
+                settings.timeout = time / 2;
+                match kind {
+                    3 => {
+                        settings.header = vec![(text.clone(), args)];
+                        (settings.method, settings.body) = ("purge".into(), text.clone());
+                        settings.disable_redirects = redirects;
+                        (settings.http, settings.tls_server_name) = (text.clone(), text);
+                    }
+                    4 => settings.tcp = text,
+                    5 => settings.udp = text,
+                    6 => (settings.grpc, settings.grpc_use_tls) = (text, tls),
+                    7 => (settings.h2ping, settings.h2ping_use_tls) = (text, tls),
+                    8 => settings.args = args,
+                    9 => {
+                        settings.shell = text.clone();
+                        (settings.docker_container_id, settings.args) = (text, args);
+                    }
+                    _ => settings.os_service = text,
+                }
+            }
+        }
+        settings
+    })
+}
+
+fn checks() -> impl Strategy<Value = CheckDefinition> {
+    let numbers = (any::<[u32; 3]>(), any::<Option<u32>>(), any::<Option<u16>>());
+    (settings(), ".{0,20}", numbers, any::<bool>()).prop_map(
+        |(settings, text, (counts, after, bytes), of_service)| CheckDefinition {
+            name: text.clone().into(),
+            notes: text.into(),
+            status: of_service.then_some(Status::Warning),
+            service_id: of_service.then(|| "web-1".parse().unwrap()),
+            deregister_critical_service_after: after.map(|secs| Duration::from_secs(secs.into())),
+            success_before_passing: counts[0],
+            failures_before_warning: counts[1],
+            failures_before_critical: counts[2],
+            max_output_bytes: bytes.map(usize::from),
+            ..CheckDefinition::new(CheckKind::from_settings(settings).unwrap())
+        },
+    )
+}
+
+fn services() -> impl Strategy<Value = Service> {
+    let meta = proptest::collection::btree_map("[a-z]{1,8}", ".{0,20}", 0..4);
+    let tags = proptest::collection::vec("[^\0]{0,12}", 0..4);
+    let address = prop_oneof![Just("10.0.0.1"), Just("2001:db8::1"), Just("db.example")];
+    let numbers = (any::<u16>(), 1..u16::MAX, any::<u16>(), any::<bool>());
+    (meta, tags, address, numbers).prop_map(
+        |(meta, tags, address_text, (port, passing, warning, set_optional_fields))| {
+            let mut web = service("web", "web-1");
+            let address = Address::from_text(address_text);
+            let tagged = TaggedAddress { address, port };
+            let tagged = TaggedAddresses::from([("lan".into(), tagged)]);
+            web.tagged_addresses = set_optional_fields.then(|| Box::new(tagged));
+            web.meta = Meta::from_pairs(meta);
+            web.tags = tags.into_iter().map(Into::into).collect();
+            (web.address, web.port) = (Address::from_text(address_text), port);
+            web.weights = Weights { passing, warning };
+            web.enable_tag_override = set_optional_fields;
+            web.passthrough =
+                PassthroughFields::new(port.to_be_bytes()).filter(|_| set_optional_fields);
+            web
+        },
+    )
+}
+
+fn round_trip(records: &[Record]) -> Vec<Record> {
+    let mut line = Vec::new();
+    write(records, &mut line);
+    assert_eq!(line.pop(), Some(b'\n'));
+    assert!(!line.contains(&b'\n'), "a line contains no line break");
+    read(&line).unwrap()
+}
+
+proptest! {
+    #[test]
+    fn records_round_trip(
+        service in services(), check in checks(), output in ".{0,40}", until in any::<Option<u32>>(),
+    ) {
+        let id: CheckId = "service:web-1".parse().unwrap();
+        let report = CheckResult { status: Status::Critical, output: output.into() };
+        let until = until.map(|secs| Duration::from_secs(secs.into()));
+        let records = [
+            Record::Service(Arc::new(service), until.map(|_| "secret".into())),
+            Record::Check(id.clone(), Arc::new(check)),
+            Record::RemoveService("web-1".parse().unwrap()),
+            Record::RemoveCheck(id.clone()),
+            Record::State(id.clone(), SavedHealth { report, until }),
+            Record::RemoveState(id),
+        ];
+        prop_assert_eq!(round_trip(&records), records);
+    }
+
+    #[test]
+    fn arbitrary_bytes_never_panic(line in any::<Vec<u8>>()) {
+        drop(read(&line));
+        // Repeat with a valid checksum, so that the bytes reach the parser.
+        let mut summed = format!("{:08x} ", crc32c::crc32c(&line)).into_bytes();
+        summed.extend_from_slice(&line);
+        drop(read(&summed));
+    }
+
+    #[test]
+    fn flipped_bit_is_detected(check in checks(), position in any::<prop::sample::Index>(), bit in 0..8_u32) {
+        let records = [Record::Check("c".parse().unwrap(), Arc::new(check))];
+        let mut line = Vec::new();
+        write(&records, &mut line);
+        line.pop();
+        let position = position.index(line.len());
+        line[position] ^= 1_u8 << bit;
+        // The line may still decode correctly: changing the case of a hex digit in the checksum
+        // does not change its value.
+        prop_assert!(read(&line).map_or(true, |decoded| decoded == records));
+    }
+}
+
+#[test]
+fn maintenance_check_round_trips() {
+    let check = Arc::new(CheckDefinition {
+        name: "Node Maintenance Mode".into(),
+        ..CheckDefinition::new(CheckKind::Maintenance)
+    });
+    let records = [Record::Check("_node_maintenance".parse().unwrap(), check)];
+    assert_eq!(round_trip(&records), records);
+}
+
+#[test]
+fn lines_of_an_earlier_release_round_trip() {
+    for line in include_str!("../../../../../../tests/vectors/journal.txt").lines() {
+        let mut written = Vec::new();
+        write(&read(line.as_bytes()).unwrap(), &mut written);
+        assert_eq!(str::from_utf8(&written).unwrap().trim_end(), line);
+    }
+}

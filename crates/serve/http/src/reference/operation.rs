@@ -1,0 +1,124 @@
+//! Parses the description of an operation from its handler's comment.
+//!
+//! ```text
+//! `GET /v1/things/:name?filter&wan`: Lists the things of a name.
+//!
+//! Further sentences.
+//!
+//! - `colour` (required): A query parameter specific to this operation.
+//! - `X-Consul-Colour`: A response header.
+//!
+//! Body: `ThingBody`.
+//! Answer: list of `Thing`.
+//!
+//! # Errors
+//! 400: the colour is unknown. 404: there is no such thing.
+//! ```
+//!
+//! Only the first sentence is required. The names after the `?` in the path must be among the
+//! shared query parameters (`PARAMETERS` in the parent module).
+
+use itertools::Itertools as _;
+
+use herald_base::document::page::sources;
+
+/// An HTTP method and path, with its documentation.
+#[derive(Default)]
+pub(super) struct Operation {
+    pub(super) method: String,
+    /// The part of the path before the variable, or the whole path if it has no variable.
+    pub(super) prefix: String,
+    /// The name of the path variable, such as `name` in `/v1/things/:name`.
+    pub(super) variable: Option<String>,
+    /// The part of the path after the variable.
+    pub(super) suffix: String,
+    /// Names of shared query parameters.
+    pub(super) shared: Vec<String>,
+    pub(super) summary: String,
+    pub(super) details: Vec<String>,
+    /// Query parameters and headers specific to this operation, as written in the comment.
+    pub(super) items: Vec<String>,
+    /// The type of the request body, from the `Body:` line.
+    pub(super) body: Option<String>,
+    /// The type of the response body, from the `Answer:` line.
+    pub(super) response: Option<String>,
+    /// Error status codes with their descriptions.
+    pub(super) errors: Vec<(String, String)>,
+    /// Whether the handler has a parameter of type `Get`, which means that it reads the replicated
+    /// state.
+    pub(super) reads_state: bool,
+}
+
+impl Operation {
+    /// Returns all operations documented in the sources, sorted by path.
+    pub(super) fn all() -> Vec<Self> {
+        let code = ["", "endpoints", "endpoints/acl", "endpoints/agent"]
+            .map(|folder| sources(&format!("crates/serve/http/src/{folder}")).concat())
+            .concat();
+        let mut lines = code.lines().map(str::trim).peekable();
+        let mut all = Vec::new();
+        while lines.peek().is_some() {
+            let comment = lines.peeking_take_while(|line| line.starts_with("//"));
+            let comment = comment.map(|line| line.trim_start_matches('/').trim()).join("\n");
+            // The line after the comment shows whether the handler has a parameter of type `Get`.
+            let signature = lines.next().unwrap_or_default();
+            all.extend(Self::parse(&comment, signature));
+        }
+        all.sort_by_key(|it| (it.path(), it.method.clone()));
+        all
+    }
+
+    /// Returns the path with its variable in braces.
+    pub(super) fn path(&self) -> String {
+        let variable = self.variable.as_ref().map(|name| format!("{{{name}}}"));
+        self.prefix.clone() + &variable.unwrap_or_default() + &self.suffix
+    }
+
+    /// Parses a comment whose slashes have been stripped. `signature` is the line of code after it.
+    /// Returns `None` if the comment does not describe an operation.
+    fn parse(comment: &str, signature: &str) -> Option<Self> {
+        let (head, text) = comment.strip_prefix('`')?.split_once("`:")?;
+        // Only a comment that starts with a method and a `/v1` path describes an operation.
+        let (method, target) = head.split_once(' ').filter(|it| it.1.starts_with("/v1"))?;
+        let mut names = target.split(['?', '&']).map(str::to_owned);
+        let path = names.next()?;
+        let variable = path.split_once(':').map_or("", |(_, rest)| rest);
+        let (variable, suffix) = variable.split_at(variable.find('/').unwrap_or(variable.len()));
+        let (text, errors) = text.split_once("# Errors").unwrap_or((text, ""));
+        let mut operation = Self {
+            method: method.to_owned(),
+            prefix: path.split(':').next()?.to_owned(),
+            variable: (!variable.is_empty()).then(|| variable.to_owned()),
+            suffix: suffix.to_owned(),
+            shared: names.collect(),
+            errors: statuses(errors),
+            reads_state: signature.contains("get: Get"),
+            ..Self::default()
+        };
+        // Insert a blank line before each list item, `Body:` and `Answer:`, so that each becomes a
+        // paragraph.
+        let starts = ["\n- ", "\nBody: ", "\nAnswer: "].iter();
+        let text = starts.fold(text.to_owned(), |text, it| text.replace(it, &format!("\n{it}")));
+        let paragraphs = text.split("\n\n").map(|it| it.split_whitespace().join(" "));
+        let mut paragraphs = paragraphs.filter(|it| !it.is_empty());
+        operation.summary = paragraphs.next()?;
+        for paragraph in paragraphs {
+            let kind = |text: &str| Some(text.replace(['`', '.'], ""));
+            match paragraph.split_once(' ') {
+                Some(("-", item)) => operation.items.push(item.to_owned()),
+                Some(("Body:", body)) => operation.body = kind(body),
+                Some(("Answer:", response)) => operation.response = kind(response),
+                _ => operation.details.push(paragraph),
+            }
+        }
+        Some(operation)
+    }
+}
+
+/// Splits text such as `400: one reason. 404: another.` into pairs of status and description.
+fn statuses(text: &str) -> Vec<(String, String)> {
+    let is_status = |word: &str| word.strip_suffix(':').is_some_and(|it| it.parse::<u16>().is_ok());
+    let words = text.split_whitespace().collect_vec();
+    let errors = words.chunk_by(|_, next| !is_status(next));
+    errors.map(|words| (words[0].replace(':', ""), words[1..].join(" "))).collect()
+}
