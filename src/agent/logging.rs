@@ -307,9 +307,10 @@ fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
-        // The root and base crates hold several components, so use the module name there. An
-        // `events` module also counts as a component of its own.
-        (Some("herald" | "herald_base"), Some(part)) | (_, Some(part @ "events")) => part,
+        // The root and base crates hold several components, so use the module name there. The
+        // modules `events` and `priority` also count as components of their own.
+        (Some("herald" | "herald_base"), Some(part))
+        | (_, Some(part @ ("events" | "priority"))) => part,
         // Operators know the cache as a part of the API.
         (Some("herald_agent_cache"), _) => "api",
         (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
@@ -377,6 +378,7 @@ mod tests {
         assert_eq!(module("herald_agent_cache::task"), "api");
         assert_eq!(module("herald_base::tls"), "tls");
         assert_eq!(module("herald_local::events"), "events");
+        assert_eq!(module("herald_dns::priority"), "priority");
         assert_eq!(module("hyper::proto"), "hyper");
     }
 }

@@ -53,6 +53,8 @@ pub mod answer;
 mod config;
 pub mod explain;
 pub mod handler;
+mod priority;
+mod random;
 mod server;
 pub mod static_zones;
 pub mod upstream;

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
 
-use herald_base::random::Random;
 use herald_store::Reader;
 use herald_store::catalog::index::{GuardReason, NodeView, ServiceView};
 use herald_store::catalog::state::AddressOwner;
@@ -31,6 +30,7 @@ use super::precompute::Lookups;
 use super::restriction::Restriction;
 use crate::config::settings::Settings;
 use crate::handler::LocalityStep;
+use crate::random::Random;
 use crate::upstream::remote_dc::Datacenters;
 use crate::upstream::{LookupMiss, UpstreamResults};
 use crate::wire::edns::{EdeCode, Edns};

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use hickory_proto::op::ResponseCode;
 use proptest::prelude::*;
 
-use herald_base::random::Random;
 use herald_types::{Address, Status};
 
 use super::fixture::{Fixture, TestQuery, add_tagged_address, meta, new_query, tags, wire};
+use crate::random::Random;
 use crate::{Action, Transport};
 
 /// Builds a catalog with every kind of node, instance and address.

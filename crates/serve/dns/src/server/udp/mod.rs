@@ -25,7 +25,6 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use herald_base::clock;
-use herald_base::priority::{Load, PriorityPolicy, ThreadPriority, thread_cpu_time};
 use herald_tap::Producer;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
@@ -36,6 +35,7 @@ use super::rate_limit::ResponseLimiter;
 use super::slow_path::{ReplyTarget, SlowPath};
 use super::socket::{DnsSocket, POLL_TIMEOUT};
 use crate::handler::{Action, Handler, HandlerFactory, ReceivedQuery, Transport};
+use crate::priority::{Load, PriorityPolicy, ThreadPriority, thread_cpu_time};
 use crate::wire::question::HEADER_BYTES;
 
 /// Maximum number of batches read from one socket before serving the others and checking the stop

@@ -16,8 +16,9 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
-use herald_base::random::Random;
 use herald_store::catalog::index::{Eligible, Family, InstanceView, Sequence, Target};
+
+use crate::random::Random;
 
 /// Maximum number of draws for which [`DrawMethod::Few`] is used.
 const MAX_FEW_DRAWS: usize = 128;

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 
 /// A generator that is never shared, so it needs no lock or atomic.
 #[derive(Clone, Debug)]
-pub struct Random(SmallRng);
+pub(crate) struct Random(SmallRng);
 
 impl Default for Random {
     fn default() -> Self {
@@ -16,24 +16,24 @@ impl Default for Random {
 
 impl Random {
     /// Creates a randomly seeded generator.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::from_seed(rand::random())
     }
 
     /// Creates a generator with a fixed seed, for tests.
-    pub fn from_seed(seed: u64) -> Self {
+    pub(crate) fn from_seed(seed: u64) -> Self {
         Self(SmallRng::seed_from_u64(seed))
     }
 
     /// Returns 64 random bits.
     #[inline]
-    pub fn next_u64(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// Returns a number below `end`, or 0 if `end` is 0. The bias is below `end` / 2^64.
     #[inline]
-    pub fn below(&mut self, end: usize) -> usize {
+    pub(crate) fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX);
         // Multiplying and then shifting maps the bits to the range without a division.
         let product = u128::from(self.next_u64()) * u128::from(end);
@@ -42,7 +42,7 @@ impl Random {
 
     /// Returns a number strictly between 0 and 1.
     #[inline]
-    pub fn fraction(&mut self) -> f64 {
+    pub(crate) fn fraction(&mut self) -> f64 {
         let bits = u32::try_from(self.next_u64() >> 32).unwrap_or(0);
         // Adding 0.5 excludes 0, whose logarithm the weighted shuffle could not use.
         // The divisor is 2^32.

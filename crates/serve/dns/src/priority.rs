@@ -30,20 +30,20 @@ const CALM_TIME: Duration = Duration::from_secs(1);
 
 /// Totals since the worker started.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub(crate) struct Load {
     /// When they were read.
-    pub at: Instant,
+    pub(crate) at: Instant,
     /// The queries that the worker has received.
-    pub queries: u64,
+    pub(crate) queries: u64,
     /// The time for which the agent's runtime has been busy, summed over its threads.
-    pub agent_busy: Duration,
+    pub(crate) agent_busy: Duration,
     /// The CPU time of the worker itself.
-    pub worker_busy: Duration,
+    pub(crate) worker_busy: Duration,
 }
 
 /// The priority that suits a worker's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
+pub(crate) enum Level {
     /// That of the rest of the agent.
     Normal,
     /// A lower `nice` value.
@@ -53,13 +53,13 @@ pub enum Level {
 }
 
 /// Returns the CPU time of the current thread.
-pub fn thread_cpu_time() -> Duration {
+pub(crate) fn thread_cpu_time() -> Duration {
     ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or(Duration::ZERO, Duration::from)
 }
 
 /// The decisions of one worker. It starts at the highest level.
 #[derive(Debug)]
-pub struct PriorityPolicy {
+pub(crate) struct PriorityPolicy {
     previous: Load,
     contended_at: Option<Instant>,
     loaded_at: Option<Instant>,
@@ -68,18 +68,18 @@ pub struct PriorityPolicy {
 
 impl PriorityPolicy {
     /// Starts with the totals `load`.
-    pub fn new(load: Load) -> Self {
+    pub(crate) fn new(load: Load) -> Self {
         Self { previous: load, contended_at: None, loaded_at: None, level: Level::Realtime }
     }
 
     /// Returns whether the next decision is due.
-    pub fn is_due(&self, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
         now >= self.previous.at + WINDOW
     }
 
     /// Returns the new level, if it changes.
     #[expect(clippy::cast_precision_loss, reason = "a rate needs no precision")]
-    pub fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
+    pub(crate) fn update(&mut self, load: Load, is_standing: bool) -> Option<Level> {
         let previous = std::mem::replace(&mut self.previous, load);
         let elapsed = load.at - previous.at;
         let agent_share =
@@ -107,7 +107,7 @@ impl PriorityPolicy {
 
 /// The priority of the current thread. Only Linux has per-thread priorities.
 #[derive(Debug)]
-pub struct ThreadPriority {
+pub(crate) struct ThreadPriority {
     /// The `nice` value of the rest of the agent.
     normal: i32,
     raised: i32,
@@ -116,7 +116,7 @@ pub struct ThreadPriority {
 
 impl ThreadPriority {
     /// Raises the priority by `levels`. Returns `None` if the priority cannot change.
-    pub fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
+    pub(crate) fn raise(levels: u8, wants_realtime: bool) -> Option<Self> {
         let normal = rustix::process::getpriority_process(None)
             .ok()
             .filter(|_| cfg!(target_os = "linux"))?;
@@ -132,7 +132,7 @@ impl ThreadPriority {
     }
 
     /// Changes the priority. A failure is only logged.
-    pub fn set(&self, level: Level) {
+    pub(crate) fn set(&self, level: Level) {
         if self.may_be_realtime {
             set_realtime(level == Level::Realtime);
         }
@@ -185,7 +185,7 @@ mod tests {
     /// Returns the level after each window.
     fn levels(windows: &[Window]) -> Vec<Level> {
         let mut load = Load {
-            at: crate::clock::monotonic(),
+            at: herald_base::clock::monotonic(),
             queries: 0,
             agent_busy: Duration::ZERO,
             worker_busy: Duration::ZERO,
