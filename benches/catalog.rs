@@ -16,7 +16,7 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use support::{XorShift, filled_catalog, full_or_smoke};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::index::{ServiceView, Slot};
 use herald_store::{State, open_server, snapshot};
 use herald_types::Status;

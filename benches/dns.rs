@@ -11,8 +11,8 @@ use std::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use support::{XorShift, filled_catalog, full_or_smoke};
 
-use herald_base::clock;
 use herald_dns::{Action, Handler, Options, ReceivedQuery, Responder, Transport};
+use herald_runtime::clock;
 use herald_store::{Reader, Writer};
 use herald_types::Status;
 

@@ -24,10 +24,10 @@ use openraft::type_config::TypeConfigExt;
 use support::disk::Scratch;
 use tokio::runtime::Runtime;
 
-use herald_base::clock::monotonic;
-use herald_base::task::Tasks;
 use herald_raft::LogStore;
 use herald_raft::types::{Proposal, ServerId, Types};
+use herald_runtime::clock::monotonic;
+use herald_runtime::task::Tasks;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

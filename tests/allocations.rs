@@ -20,12 +20,12 @@ use prometheus_client::metrics::counter::Counter;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 use herald_api::filter::{Filter, HealthRow, RowKind};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns::{
     self as dns, Action, Config, Freshness, Handler, Options, ReceivedQuery, Responder,
     ResponseLimiter, Settings, Sources, StaticZones,
 };
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::{Operation, Registration};
 use herald_store::{Command, open_server};
 use herald_tap::Tap;

@@ -14,8 +14,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use herald_base::clock::monotonic;
-use herald_base::task::Tasks;
+use herald_runtime::clock::monotonic;
+use herald_runtime::task::Tasks;
 
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, full_or_smoke};

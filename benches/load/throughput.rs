@@ -8,7 +8,7 @@ use anyhow::Result;
 use futures_util::future::try_join_all;
 use nix::time::ClockId;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use crate::agent::{Agent, total_cpu};
 use crate::stats::{Latencies, micros_each, per_second};

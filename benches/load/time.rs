@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 /// The timeout for servers to converge, before scaling.
 pub(crate) const CONVERGENCE: Duration = Duration::from_secs(120);

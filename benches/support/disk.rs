@@ -11,7 +11,7 @@ use nix::sys::statfs::{
     statfs,
 };
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 use herald_testkit::Directory;
 
 /// A temporary directory that hands out unused paths.

@@ -3,8 +3,8 @@
 #![no_main]
 
 use herald_api::methods::fuzz::CODECS;
-use herald_base::msgpack::{Reader, Scanner, Writer};
 use herald_fuzz::assert_stable;
+use herald_msgpack::{Reader, Scanner, Writer};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     // The scanner finds the message boundaries and the reader then decodes each message, so they

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use herald_acl::{AccessControl, StartError, TokenKind};
 use herald_api::Api;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns::{Access, Freshness};
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::MemberStatus;
 
 use super::reload::Reloader;

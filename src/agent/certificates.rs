@@ -7,11 +7,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::task::spawn_blocking;
 
-use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::Tasks;
-use herald_base::tls::{FileVersions, Protocol, Tls};
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{Incoming, Outgoing, TlsMode};
+use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::task::Tasks;
+use herald_tls::{FileVersions, Protocol, Tls};
 use herald_types::MemberStatus;
 
 use crate::config::Config;

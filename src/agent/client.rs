@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use herald_agent_cache::AgentCache;
 use herald_api::{Api, Servers};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns::Freshness;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{Server, is_non_herald_server};
 use herald_local::Local;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Member, MemberStatus};
 

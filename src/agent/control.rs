@@ -9,8 +9,6 @@ use itertools::Itertools as _;
 use serde_json::{Value, json};
 
 use herald_api::Api;
-use herald_base::clock::{self, Utc};
-use herald_base::log::Monitor;
 use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
@@ -19,6 +17,8 @@ use herald_operator::activity::Activity;
 use herald_operator::doctor::Doctor;
 use herald_operator::host_info;
 use herald_raft::{Raft, Role, Status};
+use herald_runtime::clock::{self, Utc};
+use herald_runtime::log::Monitor;
 use herald_types::{Member, RequestContext};
 
 use super::leave::LeaveCoordinator;

@@ -2,11 +2,11 @@
 //! which servers belong to this cluster.
 
 use herald_api::Api;
-use herald_base::task::Tasks;
 use herald_dns::Datacenters;
 use herald_gossip::admission::WanAdmission;
 use herald_gossip::pool::Pool;
 use herald_raft::Raft;
+use herald_runtime::task::Tasks;
 
 /// Keeps a server's DNS updated with the known datacenters.
 pub(super) fn sync_to_dns(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {

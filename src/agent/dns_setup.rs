@@ -7,10 +7,10 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_leader as leader;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 
 use super::StartError;

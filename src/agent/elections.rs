@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::sync::broadcast::error::RecvError;
 
-use herald_base::task::Tasks;
 use herald_gossip::membership::NEW_LEADER_EVENT;
 use herald_gossip::pool::Pool;
 use herald_local::Local;
 use herald_raft::Raft;
+use herald_runtime::task::Tasks;
 use herald_store::{Phase, Reader};
 
 /// How often the announcement is repeated. An agent of Consul syncs within 3 s of each.

@@ -4,8 +4,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_discover::Source;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::{
@@ -13,6 +11,8 @@ use herald_gossip::pool::{
 };
 use herald_gossip::tags::{Role, Server};
 use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_types::{Datacenter, Member, MemberStatus};
 
 use super::leave::{ExitReason, ExitSignal};

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_http::control::{LeaveError, LeaveFuture};
 use herald_raft::{Raft, ServerId, Status};
+use herald_runtime::task::Tasks;
 
 /// Why an agent exits without having received a signal.
 #[derive(Clone, Debug, PartialEq, Eq)]

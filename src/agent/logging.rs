@@ -18,8 +18,8 @@ use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Registry, reload};
 
-use herald_base::clock::{self, Utc};
-use herald_base::log::{self, FileError, Format, LogFile, Monitor};
+use herald_runtime::clock::{self, Utc};
+use herald_runtime::log::{self, FileError, Format, LogFile, Monitor};
 
 use crate::config::{Level, Log};
 
@@ -307,9 +307,9 @@ fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
-        // The root and base crates hold several components, so use the module name there. The
-        // modules `events` and `priority` also count as components of their own.
-        (Some("herald" | "herald_base"), Some(part))
+        // The root and runtime crates hold several components, so use the module name there.
+        // The modules `events` and `priority` also count as components of their own.
+        (Some("herald" | "herald_runtime"), Some(part))
         | (_, Some(part @ ("events" | "priority"))) => part,
         // Operators know the cache as a part of the API.
         (Some("herald_agent_cache"), _) => "api",
@@ -376,9 +376,10 @@ mod tests {
         assert_eq!(module("herald::agent::join"), "agent");
         assert_eq!(module("herald_http::server"), "http");
         assert_eq!(module("herald_agent_cache::task"), "api");
-        assert_eq!(module("herald_base::tls"), "tls");
+        assert_eq!(module("herald_tls::endpoint"), "tls");
         assert_eq!(module("herald_local::events"), "events");
         assert_eq!(module("herald_dns::priority"), "priority");
+        assert_eq!(module("herald_runtime::rate_limit::requests"), "rate_limit");
         assert_eq!(module("hyper::proto"), "hyper");
     }
 }

@@ -70,8 +70,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_gossip::membership::Membership;
 use herald_http as http;
@@ -80,6 +78,8 @@ use herald_local::{self as local, Local};
 use herald_operator::{data_dir, recovery};
 use herald_raft as raft;
 use herald_rpc as rpc;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use crate::config::NodeIdFileError;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use super::reload::Reloader;
 use crate::config::Config;

@@ -6,15 +6,15 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, watch};
 
 use herald_api::Api;
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_gossip::pool::Pool;
 use herald_operator::activity::{Activity, Counts};
 use herald_operator::doctor::Doctor;
 use herald_operator::{backups, data_dir};
 use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::{Reader, State};
 
 use crate::config::Config;

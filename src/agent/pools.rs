@@ -4,8 +4,6 @@
 
 use std::sync::Arc;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::admission::{self, Admission};
 use herald_gossip::keyring::Keyring;
 use herald_gossip::membership::Membership;
@@ -14,6 +12,8 @@ use herald_gossip::serf::LocalNode;
 use herald_gossip::swim::Name;
 use herald_gossip::tags;
 use herald_gossip::wire;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 
 use super::certificates::tls_mode;

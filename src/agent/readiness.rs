@@ -18,12 +18,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_dns::Freshness;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::Role;
 use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::Catalog;
 use herald_store::{Phase, Reader};
 use herald_types::{Member, MemberStatus, SERVERS_SERVICE};

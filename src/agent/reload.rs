@@ -14,14 +14,14 @@ use tokio::sync::{Mutex, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 
 use herald_api::Capacity;
-use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::Tasks;
-use herald_base::tls::TlsError;
 use herald_dns as dns;
 use herald_http as http;
 use herald_http::control::{ReloadError, ReloadFuture};
 use herald_local::{FilesError, Local};
 use herald_operator::backups;
+use herald_runtime::rate_limit::RequestLimiter;
+use herald_runtime::task::Tasks;
+use herald_tls::TlsError;
 use herald_types::Network;
 
 use super::descriptors;

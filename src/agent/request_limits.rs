@@ -7,12 +7,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_base::rate_limit::{RequestKind, RequestLimiter, RequestPort};
 use herald_gossip::pool::Pool;
 use herald_raft::Raft;
 use herald_rpc::{
     Archive, BoxFuture, Call, CallResult, RATE_LIMIT_EXCEEDED, Service, ServiceError, Upload,
 };
+use herald_runtime::rate_limit::{RequestKind, RequestLimiter, RequestPort};
 use herald_types::MemberStatus;
 
 use super::readiness::Readiness;

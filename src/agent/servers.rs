@@ -8,14 +8,14 @@ use std::time::Duration;
 use itertools::Itertools as _;
 
 use herald_api::Api;
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_dns::Freshness;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_leader::{self as leader, LocalServer};
 use herald_raft::{AddressHints, Raft, RecoveryProof, Role, ServerId, Status};
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::{Phase, Reader};
 use herald_types::{Member, MemberStatus};
 

@@ -19,13 +19,13 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 
 use herald_api::{Api, TokenKind};
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Role};
 use herald_import::{Directory, ImportError, LogPosition};
 use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::NodeEntry;
 use herald_store::{Reader, snapshot};
 use herald_types::{Consistency, Member, MemberStatus, NodeName, RequestContext};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use herald_base::tls::{TlsClient, TlsSettings};
+use herald_tls::{TlsClient, TlsSettings};
 
 use super::environment::{ADDRESS_FILE, switch, value, variable};
 pub(super) use herald_http_client::with_query;

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use herald_archive::Builder;
-use herald_base::{clock, private_file};
 use herald_http_client::{HttpClient, Method};
+use herald_runtime::{clock, private_file};
 
 use super::connection::ConnectionFlags;
 use super::flags::parse_duration;

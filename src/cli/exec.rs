@@ -11,11 +11,11 @@ use data_encoding::BASE64;
 use itertools::Itertools;
 use serde_json::{Value, json};
 
-use herald_base::clock;
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::{Behavior, Session, SessionClient};
 use herald_http_client::HttpClient;
 use herald_local::events::REMOTE_EXEC_EVENT;
+use herald_runtime::clock;
 use herald_types::duration::{self, SignedDuration};
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};

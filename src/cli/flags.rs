@@ -10,7 +10,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory};
 use itertools::Itertools;
 
-use herald_base::document::closest_match;
+use herald_document::closest_match;
 use herald_types::duration::{self, SignedDuration};
 
 use super::exit::Exit;

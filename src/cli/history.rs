@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 use serde_json::Value;
 
-use herald_base::clock;
 use herald_http_client::Method;
+use herald_runtime::clock;
 
 use super::connection::{ConnectionFlags, ReadFlags, parameter, with_query};
 use super::flags::parse_duration;

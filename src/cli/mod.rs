@@ -64,7 +64,7 @@ use std::pin::{Pin, pin};
 
 use anyhow::anyhow;
 
-use herald_base::document::closest_match;
+use herald_document::closest_match;
 
 /// Version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -4,7 +4,7 @@ use clap::{Arg, Args};
 use itertools::Itertools as _;
 use regex::Regex;
 
-use herald_base::document::page::{assert_sections, sources, table};
+use herald_document::page::{assert_sections, sources, table};
 
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::environment::ADDRESS_FILE;

@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value};
 
-use herald_base::document::closest_match;
+use herald_document::closest_match;
 use herald_http_client::{HttpClient, RequestError};
 use herald_wire::explanation::Explanation;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpListener;
 
-use herald_base::listen::Endpoint;
-use herald_base::tls::{TlsClient, TlsSettings};
 use herald_http_client::{HttpAddress, HttpClient, Target};
 use herald_kubernetes::{ApiServer, Replica};
+use herald_runtime::listen::Endpoint;
+use herald_tls::{TlsClient, TlsSettings};
 
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;

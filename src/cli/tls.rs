@@ -18,7 +18,7 @@ use rcgen::{
 };
 use rustls::pki_types::DnsName;
 
-use herald_base::document::parse_domain;
+use herald_document::parse_domain;
 use herald_pki::{Authority, PkiError, ca_params, common_params, key_pem};
 
 use super::{Command, commands, print};

@@ -4,7 +4,7 @@ use data_encoding::BASE64URL_NOPAD;
 use futures_util::future::join_all;
 use rcgen::{KeyPair, PKCS_ED25519, SigningKey as _};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::*;
 

@@ -5,8 +5,8 @@
 
 use serde_json::json;
 
-use herald_base::msgpack::Writer;
 use herald_gossip::serf::UserEvent;
+use herald_msgpack::Writer;
 
 use crate::support::agent::TestAgent;
 use crate::support::eventually;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use herald::agent::Agent;
 use herald::config::{Config, Flags};
-use herald_base::document::page::{assert_sections, table};
+use herald_document::page::{assert_sections, table};
 use herald_testkit::Directory;
 
 #[tokio::test]

@@ -50,7 +50,7 @@ async fn ping_over_tls(
     let read = |name: &str| CertificateDer::from_pem_file(authority.path(name)).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(read("ca.pem")).unwrap();
-    let provider = herald_base::tls::crypto_provider();
+    let provider = herald_tls::crypto_provider();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

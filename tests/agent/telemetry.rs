@@ -9,10 +9,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tracing::Level;
 
-use herald_base::clock::Utc;
-use herald_base::log::Event;
 use herald_dns_client::Question;
 use herald_http as http;
+use herald_runtime::clock::Utc;
+use herald_runtime::log::Event;
 use herald_types::Transport;
 
 use crate::cli::agent::AgentProcess;

@@ -10,7 +10,7 @@ use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_testkit::Directory;
 
 use super::{Finished, command, finish, program};

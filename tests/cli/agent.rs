@@ -310,7 +310,7 @@ impl AgentProcess {
     /// Waits for the agent to exit, and returns its exit code, the time waited, and its remaining
     /// log lines.
     pub(crate) async fn wait_for_exit(mut self) -> (i32, Duration, Vec<String>) {
-        let started = herald_base::clock::monotonic();
+        let started = herald_runtime::clock::monotonic();
         let status = tokio::time::timeout(PROCESS_TIMEOUT, self.child.wait()).await;
         let status = status.expect("the agent exits in time").unwrap();
         let elapsed = started.elapsed();

@@ -119,7 +119,7 @@ async fn keyring_reads_keys_from_files() {
 #[tokio::test]
 async fn a_lone_agent_leaves_without_waiting_for_others() {
     let agent = AgentProcess::start(program(), &["-dev"]).await;
-    let start = herald_base::clock::monotonic();
+    let start = herald_runtime::clock::monotonic();
     assert_eq!(put(http_address(&agent), "/v1/agent/leave", "").await.status, 200);
     // If the agent waited for its leave to propagate, it would wait 3 s in the LAN pool and 3 s in
     // the WAN pool.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::http::{Connection, get};

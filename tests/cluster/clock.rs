@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use herald_base::clock;
 use herald_http_client::{Method, RequestError};
+use herald_runtime::clock;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;

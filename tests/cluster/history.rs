@@ -27,8 +27,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
-use herald_base::clock;
 use herald_http_client::{HttpClient, RequestError};
+use herald_runtime::clock;
 
 use super::locks::{self, Locks};
 use super::watchers::Watchers;

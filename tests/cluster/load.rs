@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::json;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::support::cluster::{Server, TestCluster, wait_until};
 use crate::support::load::Load;

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use todc_utils::{Action, History, Specification, WGLChecker};
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_http_client::{HttpClient, Method, RequestError};
+use herald_runtime::clock;
 
 /// The node that owns all sessions. It has no agent.
 pub(super) const NODE: &str = "node-locks";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};

@@ -14,8 +14,8 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use herald_base::clock;
 use herald_http_client::{HttpClient, Method, RequestError};
+use herald_runtime::clock;
 
 use crate::support::cluster::{SLOW_SUSPICION, Server, TestCluster, wait_until};
 use crate::support::network::{Network, Partition};

@@ -176,7 +176,7 @@ async fn saved_wan_members_expire_after_72_hours_and_are_restored_even_without_t
     let snapshot_line = |datacenter: &str, hours: u64| {
         let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
             "versions": [1, 5, 2, 2, 5, 4],
-            "failed_at": herald_base::clock::since_epoch().as_secs() - hours * 3_600});
+            "failed_at": herald_runtime::clock::since_epoch().as_secs() - hours * 3_600});
         format!("member: {}\n", json!([format!("s.{datacenter}"), member]))
     };
     let lines = [

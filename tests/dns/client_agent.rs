@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use herald_base::clock;
 use herald_dns_client::{Answer, dig};
+use herald_runtime::clock;
 
 use crate::support::agent::TestAgent;
 use crate::support::eventually;

@@ -191,7 +191,7 @@ async fn tcp_client_reaches_a_tcp_only_recursor() {
     let agent =
         agent_with_recursors(&[listener.local_addr().unwrap(), public_recursor().await], json!({}))
             .await;
-    herald_base::task::Tasks::new().spawn(async move {
+    herald_runtime::task::Tasks::new().spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             // To find out whether an unresponsive recursor is back, the agent sends it two probe

@@ -8,7 +8,7 @@ use hickory_proto::rr::RData;
 use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_testkit::Directory;
 use herald_types::Transport;
 

@@ -12,13 +12,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::admission::{Admission, AdmitAll};
 use herald_gossip::keyring::Keyring;
 use herald_gossip::pool::{GossipPoolConfig, Pool, StartError};
 use herald_gossip::serf::{self, LocalNode, Tags};
 use herald_gossip::swim;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::MemberStatus;
 
 use crate::support::eventually;

@@ -315,7 +315,7 @@ async fn check_from_the_api_shows_only_the_status_line_of_an_unrelated_host() {
     // Relay connections to port 80 of every address to the peer, which listens on loopback.
     let (relay, target) =
         (tokio::net::TcpListener::bind("0.0.0.0:80").await.unwrap(), peer.address);
-    herald_base::task::Tasks::new().spawn(async move {
+    herald_runtime::task::Tasks::new().spawn(async move {
         while let Ok((mut stream, _)) = relay.accept().await {
             let mut peer = tokio::net::TcpStream::connect(target).await.unwrap();
             drop(tokio::io::copy_bidirectional(&mut stream, &mut peer).await);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 
 use herald_api::{self as api, Api};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_health::{CheckKind, CheckSettings};
 use herald_local::{self as local, CheckDefinition, Limits, Local};
 use herald_raft as raft;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_types::{Meta, NodeId, Status};
 

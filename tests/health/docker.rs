@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 
-use herald_base::task::Tasks;
 use herald_health::{CheckResult, CheckSettings, RunnerConfig};
+use herald_runtime::task::Tasks;
 use herald_testkit::Directory;
 use herald_types::Status;
 

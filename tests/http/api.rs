@@ -662,7 +662,7 @@ mod blocking {
         let api = InProcessApi::start().await;
         register(api.address, web("a", "1", &[], "passing")).await;
         let index = get(api.address, "/v1/catalog/services").await.index();
-        let started = herald_base::clock::monotonic();
+        let started = herald_runtime::clock::monotonic();
         let path = format!("/v1/catalog/services?index={index}&wait=400ms");
         let reply = get(api.address, &path).await;
         assert_eq!((reply.status, reply.index()), (200, index));

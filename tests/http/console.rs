@@ -118,9 +118,9 @@ async fn service_downtime_starts_at_its_first_fault() {
         overview.json()["Troubled"][0].clone()
     };
     agent.register_in_catalog(instance("db", "a", "critical", "refused")).await;
-    let (before, timestamp) = (troubled().await, herald_base::clock::timestamp());
+    let (before, timestamp) = (troubled().await, herald_runtime::clock::timestamp());
     // Let the clock advance, so that the second fault has a later timestamp.
-    eventually(async || herald_base::clock::timestamp() > timestamp).await;
+    eventually(async || herald_runtime::clock::timestamp() > timestamp).await;
     let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
     agent.register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead})).await;
     let after = troubled().await;

@@ -152,7 +152,7 @@ async fn slow_headers_get_408_and_idle_connections_are_closed() {
 #[tokio::test]
 async fn connections_over_the_limits_are_rejected() {
     let api = start_with_limits(|config| {
-        config.max_connections_per_client = herald_base::conn_limit::ClientLimit::uniform(2);
+        config.max_connections_per_client = herald_runtime::conn_limit::ClientLimit::uniform(2);
     })
     .await;
     let mut first = Connection::open(api.address).await;

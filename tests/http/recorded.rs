@@ -16,10 +16,10 @@ use std::sync::LazyLock;
 use regex::Regex;
 use serde_json::Value;
 
-use herald_base::metrics::Metrics;
-use herald_base::msgpack::{Reader, Writer};
-use herald_base::task::Tasks;
+use herald_msgpack::{Reader, Writer};
 use herald_rpc::{Pool, PoolConfig};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use crate::support::agent::TIMEOUT;
 use crate::support::cluster::{Server, TestCluster, wait_until};
@@ -142,7 +142,7 @@ async fn rpc_response(pool: &Pool, server: &Server, call: &str) -> String {
     let (method, request) = call.split_once(' ').unwrap();
     let mut body = Vec::new();
     write_msgpack(&serde_json::from_str(request).unwrap(), &mut Writer::old_dialect(&mut body));
-    let deadline = herald_base::clock::now() + TIMEOUT;
+    let deadline = herald_runtime::clock::now() + TIMEOUT;
     match pool.call((server.ip, 8300).into(), method, &body, deadline).await {
         Ok(response) => format_msgpack(&mut Reader::new(&response)),
         Err(error) => error.to_string(),

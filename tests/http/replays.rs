@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use crate::support::agent::TestAgent;
 use crate::support::http::{Reply, get, put};

@@ -7,12 +7,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::msgpack::{Reader, Writer};
-use herald_base::task::Tasks;
-use herald_base::tls::{Tls, TlsConfig};
+use herald_msgpack::{Reader, Writer};
 use herald_rpc::{CallError, Pool, PoolConfig};
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
+use herald_tls::{Tls, TlsConfig};
 
 use super::agents::{HttpAgent, Role};
 use crate::support::loopback;

@@ -134,11 +134,12 @@ impl Pair {
     /// Waits until the server and the agent return the same status, body and `X-Consul-Index` for a
     /// GET of `path`. Returns the agent's reply.
     async fn wait_for_same_response(&self, path: &str) -> Reply {
-        let deadline = herald_base::clock::now() + Duration::from_secs(10);
+        let deadline = herald_runtime::clock::now() + Duration::from_secs(10);
         loop {
             let direct = self.server.get(path).await;
             let forwarded = self.agent.get(path).await;
-            if comparable(&forwarded) == comparable(&direct) || herald_base::clock::now() > deadline
+            if comparable(&forwarded) == comparable(&direct)
+                || herald_runtime::clock::now() > deadline
             {
                 assert_eq!(comparable(&forwarded), comparable(&direct), "{path}");
                 return forwarded;
@@ -162,12 +163,12 @@ async fn wait_for_records(agent: &HttpAgent, question: &str, expected: &[&str]) 
 
 /// Waits until `agent` responds with this RCODE and these records.
 async fn wait_for_answer(agent: &HttpAgent, question: &str, code: &str, expected: &[&str]) {
-    let deadline = herald_base::clock::now() + Duration::from_secs(15);
+    let deadline = herald_runtime::clock::now() + Duration::from_secs(15);
     loop {
         let answer = agent.query(question).await;
         let actual = (format!("{:?}", answer.code()), answer.data());
         let is_match = actual.0 == code && actual.1 == expected;
-        if is_match || herald_base::clock::now() > deadline {
+        if is_match || herald_runtime::clock::now() > deadline {
             assert_eq!(actual.0, code, "{question}: {:?}", actual.1);
             assert_eq!(actual.1, expected, "{question}");
             return;

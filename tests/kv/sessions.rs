@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::{create_session, send, status_and_text, try_acquire};
 use crate::support::agent::TestAgent;

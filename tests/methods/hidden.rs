@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use herald_api::methods::fixture::{CallResult, Fixture, Tree};
 use herald_api::wire;
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
 use herald_store::coordinate::NodeCoordinate;
 use herald_store::{Operation, catalog};
 use herald_types::{Coordinate, RequestContext};

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use herald_api::methods::fixture::{CallResult, Fixture};
 use herald_api::wire;
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
 use herald_rpc::ServiceError;
 use herald_store::catalog::{self, Deregistration};
 use herald_store::cluster::{self, Format};
@@ -193,7 +193,7 @@ async fn only_the_agent_of_a_node_begins_and_ends_its_restart() {
     assert!(!is_restarting());
     let reply = call(&fixture, "Restart.Register", "other", Value::Null).await;
     let until: u64 = wire::decode(&reply.unwrap()).unwrap();
-    assert!(until <= herald_base::clock::timestamp().0 + 30_000);
+    assert!(until <= herald_runtime::clock::timestamp().0 + 30_000);
 
     assert_strangers_fail("Restart.Deregister", until).await;
     assert!(is_restarting());

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use herald_api::wire;
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 use herald_streaming::messages::{Event, InstanceUpdate, SubscribeRequest};
 
 use super::vector;

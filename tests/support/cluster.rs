@@ -196,10 +196,10 @@ impl Server {
         let process = self.process.as_ref().expect("the server is running");
         process.signal(signal).unwrap();
         // The threads stop one after another, and one that still runs could answer the next request.
-        let deadline = herald_base::clock::monotonic() + Duration::from_secs(5);
+        let deadline = herald_runtime::clock::monotonic() + Duration::from_secs(5);
         while signal == Signal::SIGSTOP
             && !is_stopped(process.id())
-            && herald_base::clock::monotonic() < deadline
+            && herald_runtime::clock::monotonic() < deadline
         {
             std::thread::yield_now();
         }
@@ -233,13 +233,13 @@ impl Server {
     /// An agent holds back its log until its banner is printed, and may answer requests before that.
     /// So if the agent is starting, this waits for the banner, for at most 5 s.
     pub(crate) fn log(&self) -> String {
-        let deadline = herald_base::clock::monotonic() + Duration::from_secs(5);
+        let deadline = herald_runtime::clock::monotonic() + Duration::from_secs(5);
         loop {
             let bytes = std::fs::read(self.log_path()).unwrap_or_default();
             let log = String::from_utf8_lossy(&bytes).into_owned();
             let is_starting = log.rfind(GREETING) > log.rfind("==> herald agent running!")
                 && self.process.as_ref().is_some_and(Process::is_running);
-            if !is_starting || herald_base::clock::monotonic() >= deadline {
+            if !is_starting || herald_runtime::clock::monotonic() >= deadline {
                 return log;
             }
             std::thread::yield_now();

@@ -8,9 +8,6 @@ use std::time::Duration;
 use tokio::sync::broadcast;
 
 use herald_api::{self as api, Api};
-use herald_base::log::Monitor;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_gossip::serf::UserEvent;
 use herald_http as http;
@@ -19,6 +16,9 @@ use herald_http::control::{
 };
 use herald_local::{self as local, events};
 use herald_raft as raft;
+use herald_runtime::log::Monitor;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_types::{Member, MemberStatus, Meta, NodeId};
 

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_base::task::Tasks;
 use herald_dns_client::{Answer, DnsQueryError, Question, send_query};
 use herald_http_client::{HttpClient, Method, RequestError};
+use herald_runtime::task::Tasks;
 use herald_types::Transport;
 
 use super::cluster::{TestCluster, wait_until};

@@ -10,9 +10,6 @@ use serde_json::Value;
 use tokio::sync::broadcast;
 
 use herald_api::{self as api, Api};
-use herald_base::log::Monitor;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::serf::UserEvent;
 use herald_gossip::tags;
 use herald_http as http;
@@ -22,6 +19,9 @@ use herald_http::control::{
 use herald_leader as leader;
 use herald_local::{self as local, events};
 use herald_raft as raft;
+use herald_runtime::log::Monitor;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_store::Reader;
 use herald_types::{Member, MemberStatus, Meta, NodeId};

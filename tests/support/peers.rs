@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 /// A plain or TLS byte stream.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -44,7 +44,7 @@ impl Identity {
         let generated = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
         let certificate = generated.cert.der().clone();
         let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-        let provider = herald_base::tls::crypto_provider();
+        let provider = herald_tls::crypto_provider();
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

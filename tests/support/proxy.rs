@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio_rustls::TlsAcceptor;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_testkit::Directory;
 
 /// Forwards connections from one listener to an agent until it is dropped.
@@ -144,7 +144,7 @@ impl TestCa {
     fn server_config(&self, name: &str, client_ca: Option<&Self>) -> ServerConfig {
         let (certificate, key) = self.issue(name);
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-        let provider = herald_base::tls::crypto_provider();
+        let provider = herald_tls::crypto_provider();
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .unwrap();

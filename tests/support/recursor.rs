@@ -11,7 +11,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UdpSocket;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use super::peers::Stream;
 

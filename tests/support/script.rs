@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 /// Capacity of the queue of received requests.
 const MAX_REQUESTS: usize = 64;

@@ -13,7 +13,7 @@ use prost::Message as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_streaming::SUBSCRIBE_PATH;
 use herald_streaming::messages::{Event, InstanceUpdate, SubscribeRequest, TOPIC_HEALTH};
 

@@ -1,6 +1,6 @@
 //! `auto_encrypt`: client agents that get their certificates from the servers.
 
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
 use herald_rpc::protocol;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -117,7 +117,7 @@ async fn certificate_is_renewed_before_that_of_its_server_expires() {
     wait_for_certificates(&client, 1).await;
     renew_server(10_000).await;
     let expiry = r#"herald_tls_certificate_expiry_timestamp_seconds{protocol="rpc"}"#;
-    let later = herald_base::clock::since_epoch().as_secs() + 5_000;
+    let later = herald_runtime::clock::since_epoch().as_secs() + 5_000;
     wait_until(async || client.metric(expiry).await > Some(later)).await;
 }
 

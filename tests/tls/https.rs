@@ -6,7 +6,7 @@ use h2::client::SendRequest;
 use hyper::{Request, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use super::*;
 use crate::interop::agents::consul;
@@ -233,7 +233,7 @@ async fn renewal_that_peers_would_reject_is_not_used() {
     // By default, a CA is valid for five years.
     let expiry = r#"herald_tls_ca_expiry_timestamp_seconds{protocol="rpc"}"#;
     let seconds =
-        server.metric(expiry).await.unwrap() - herald_base::clock::since_epoch().as_secs();
+        server.metric(expiry).await.unwrap() - herald_runtime::clock::since_epoch().as_secs();
     assert_eq!(seconds.div_ceil(86_400), 5 * 365);
 }
 

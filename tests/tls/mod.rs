@@ -25,9 +25,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use herald_base::tls::{Tls, TlsConfig};
 use herald_rpc::{CallError, Pool, PoolConfig};
 use herald_testkit::Directory;
+use herald_tls::{Tls, TlsConfig};
 
 use crate::cli::{Finished, command, finish, herald, program};
 use crate::support::cluster::{Server, TestCluster, wait_until};
@@ -88,7 +88,7 @@ impl Pki {
     fn sign_for_period(&self, stem: &str, from: i64, to: i64) {
         let names = ["server.dc1.consul", "localhost"].map(str::to_owned);
         let mut params = rcgen::CertificateParams::new(names).unwrap();
-        let now = herald_base::clock::since_epoch().as_secs();
+        let now = herald_runtime::clock::since_epoch().as_secs();
         let time = |offset| UNIX_EPOCH + Duration::from_secs(now.saturating_add_signed(offset));
         params.not_before = time(from).into();
         params.not_after = time(to).into();
@@ -129,7 +129,7 @@ impl Pki {
     fn client(&self, identity: Option<(&Self, &str)>) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate(CA)).unwrap();
-        let provider = herald_base::tls::crypto_provider();
+        let provider = herald_tls::crypto_provider();
         let builder = ClientConfig::builder_with_provider(provider);
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let builder = builder.with_root_certificates(roots);
@@ -188,7 +188,7 @@ fn caller(identity: Option<PathBuf>) -> Tls {
 async fn call(server: &Server, tls: Option<Tls>, method: &str) -> Result<Vec<u8>, CallError> {
     let (metrics, tasks) = Default::default();
     let pool = Pool::new(PoolConfig { tls, ..PoolConfig::default() }, &metrics, &tasks);
-    let deadline = herald_base::clock::now() + crate::cli::PROCESS_TIMEOUT;
+    let deadline = herald_runtime::clock::now() + crate::cli::PROCESS_TIMEOUT;
     pool.call((server.ip, 8300).into(), method, &[0x80], deadline).await
 }
 

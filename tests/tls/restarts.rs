@@ -9,9 +9,9 @@ use hickory_proto::op::ResponseCode;
 use hyper::Method;
 
 use herald_acl::object::new_id;
-use herald_base::task::Tasks;
 use herald_dns_client::{Question, send_query};
 use herald_http_client::{HttpClient, RequestError};
+use herald_runtime::task::Tasks;
 use herald_types::Transport;
 
 use super::*;

@@ -11,7 +11,7 @@ use futures_util::future::try_join_all;
 use itertools::Itertools;
 use tokio::time::sleep;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 use herald_testkit::Signal;
 
 use super::{Cluster, client_name, detection};

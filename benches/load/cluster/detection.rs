@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use itertools::Itertools;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, require};

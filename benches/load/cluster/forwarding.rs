@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::Cluster;
 use super::traffic::Traffic;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::Cluster;
 use super::traffic::Traffic;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{sleep, timeout};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::{Cluster, node_count};
 use crate::agent::{Agent, CATALOG_REGISTER, count_addresses, registration, wait_until_idle};
@@ -150,7 +150,7 @@ async fn write_until_acknowledged(
         }
     }
     let outage = start.elapsed();
-    let end = herald_base::clock::now() + MARGIN;
+    let end = herald_runtime::clock::now() + MARGIN;
     while let Ok(Some(result)) = tokio::time::timeout_at(end, writes.next()).await {
         acknowledged.extend(result);
     }

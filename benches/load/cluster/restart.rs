@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use crate::agent::{Agent, Launch, count_addresses};
 use crate::bench::{Bench, full_or_smoke};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::Cluster;
 use crate::bench::{Bench, Program, full_or_smoke};

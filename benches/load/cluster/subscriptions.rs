@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::speed::instance;
 use crate::agent::{Agent, CATALOG_REGISTER, Launch, wait_until_idle};

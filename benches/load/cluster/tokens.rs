@@ -9,8 +9,8 @@ use futures_util::future::try_join_all;
 use itertools::chain;
 use serde_json::json;
 
-use herald_base::clock::monotonic;
 use herald_dns_client::Question;
+use herald_runtime::clock::monotonic;
 
 use super::Cluster;
 use crate::agent::{Agent, Launch, connect, registration, wait_until_idle};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::future::try_join_all;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::registrations::register;
 use super::{Cluster, node_count};

@@ -16,12 +16,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use herald_base::clock::monotonic;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns::{
     self as dns, Action, Config, Handle, Handler, ReceivedQuery, Responder, StaticZones,
 };
+use herald_runtime::clock::monotonic;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::{Reader, Writer, open_server};
 use herald_types::Status;
 

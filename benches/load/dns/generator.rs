@@ -20,7 +20,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 
-use herald_base::clock::{monotonic, since_epoch};
+use herald_runtime::clock::{monotonic, since_epoch};
 
 use crate::stats::{Latencies, per_second};
 use crate::time::scaled;

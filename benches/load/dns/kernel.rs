@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 use herald_testkit::cpu_time;
 
 use super::QUESTION;

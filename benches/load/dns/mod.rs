@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use self::generator::Generator;
 use crate::daemon::{number_after, output};

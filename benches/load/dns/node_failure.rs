@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::engine::{Engine, Mode};
 use super::generator::{Generator, LoadStats};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use herald_base::metrics::Metrics;
-use herald_base::msgpack::{Reader, Writer};
-use herald_base::task::Tasks;
+use herald_msgpack::{Reader, Writer};
 use herald_rpc::{Pool, PoolConfig};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use crate::time::scaled;
 
@@ -111,7 +111,7 @@ impl Session {
     }
 
     async fn call(&self, method: &str, body: &[u8], timeout: Duration) -> Result<Vec<u8>> {
-        let deadline = herald_base::clock::now() + scaled(timeout);
+        let deadline = herald_runtime::clock::now() + scaled(timeout);
         let response = self.pool.call(self.server, method, body, deadline).await;
         response.with_context(|| format!("{method} at {}", self.server))
     }

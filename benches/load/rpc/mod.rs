@@ -11,8 +11,8 @@ use anyhow::{Result, bail, ensure};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use herald_base::clock::monotonic;
-use herald_base::task::Tasks;
+use herald_runtime::clock::monotonic;
+use herald_runtime::task::Tasks;
 
 use self::client::Session;
 use crate::agent::{Agent, Launch};

@@ -9,13 +9,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use herald_api::{Api, AutoEncrypt};
-use herald_base::clock;
-use herald_base::task::Tasks;
-use herald_base::tls::{Protocol, Tls};
 use herald_pki::agent_ca::{Summary, create_request, join_pem};
 use herald_pki::{PkiError, Store};
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::cluster::Cluster;
 use herald_store::{Reader, Scope};
+use herald_tls::{Protocol, Tls};
 use herald_types::{NodeName, Timestamp};
 
 use super::enrolment::{BACKOFF, CredentialsError, renewal_delay};

@@ -13,15 +13,15 @@ use tokio::time::{sleep_until, timeout};
 
 use herald_acl::TokenKind;
 use herald_api::{Api, MethodError, Resource};
-use herald_base::clock;
-use herald_base::task::Tasks;
-use herald_base::tls::{Tls, TlsError};
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, enrol};
 use herald_pki::{PkiError, Role, Store};
 use herald_rpc::{BoxFuture, ConnectionHandler};
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
+use herald_tls::{Tls, TlsError};
 use herald_types::{MemberStatus, NodeName, RequestContext};
 
 use super::rotation;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
 use herald_api::{Api, methods};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns as dns;
 use herald_gossip::admission::WanAdmission;
 use herald_gossip::membership::Membership;
 use herald_raft::Raft;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::Reader;
 
 use crate::agent::dns_setup::ActiveDnsSettings;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use herald_api::RpcService;
-use herald_base::rate_limit::RequestLimiter;
 use herald_http as http;
 use herald_leader as leader;
 use herald_local::Local;
 use herald_local::events::Events;
 use herald_raft::Raft;
 use herald_rpc as rpc;
+use herald_runtime::rate_limit::RequestLimiter;
 use herald_watch as watch;
 
 use super::core::Core;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use herald_base::rate_limit::RequestLimiter;
 use herald_http::control::Control;
 use herald_local::Local;
 use herald_operator::statsd;
 use herald_rpc as rpc;
+use herald_runtime::rate_limit::RequestLimiter;
 
 use super::core::Core;
 use crate::agent::control::{self, AgentControl};

@@ -11,11 +11,11 @@ mod node;
 
 use tokio::task::spawn_blocking;
 
-use herald_base::activation;
-use herald_base::metrics::Metrics;
 use herald_local::{self as local, events};
 use herald_operator::{process_metrics, watchdog};
 use herald_rpc as rpc;
+use herald_runtime::activation;
+use herald_runtime::metrics::Metrics;
 
 use self::core::Core;
 use super::logging::LogHandles;

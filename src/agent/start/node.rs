@@ -1,10 +1,10 @@
 //! The second stage: starts this node's services and checks, and then lets DNS answer.
 
 use herald_api::Api;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_local::{self as local, Local, NodeCount};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::MemberStatus;
 
 use super::callers::ApiLeader;

@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock};
 
 use herald_agent_cache::Failovers;
 use herald_api::{Api, Capacity};
-use herald_base::metrics::Metrics;
 use herald_dns as dns;
 use herald_dns::upstream::Cluster;
 use herald_gossip::membership::Membership;
@@ -16,6 +15,7 @@ use herald_leader as leader;
 use herald_operator::data_dir;
 use herald_operator::recovery::Recovery;
 use herald_raft as raft;
+use herald_runtime::metrics::Metrics;
 use herald_store as store;
 
 use self::upstream::{ApiCluster, CachedNames, CachedReads};

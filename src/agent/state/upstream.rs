@@ -10,11 +10,11 @@ use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::catalog::ListDatacenters;
 use herald_api::methods::query::ExecuteRequest;
 use herald_api::{Api, CacheRequest, CacheResult, MethodError, ReadCache, TokenKind};
-use herald_base::task::Tasks;
 use herald_dns::Datacenters;
 use herald_dns::upstream::{
     Cluster, FetchMode, NameCache, PreparedQueryCall, RemoteCatalog, UpstreamError, UpstreamFuture,
 };
+use herald_runtime::task::Tasks;
 use herald_store::QueryInstances;
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 use herald_types::{Consistency, Datacenter, RequestContext};

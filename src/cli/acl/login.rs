@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Map, Value, json};
 
-use herald_base::private_file;
 use herald_http_client::Method;
+use herald_runtime::private_file;
 
 use super::client::AclFlags;
 use super::fields::load_secret;

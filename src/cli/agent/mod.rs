@@ -17,9 +17,9 @@ use super::{environment, flags, format_error, print};
 use crate::agent::logging::{self, LogGate};
 use crate::agent::{Agent, ExitReason, GREETING, banner, recovery_files};
 use crate::config::{Config, Flags, Leave, Setting, SettingValue};
-use herald_base::activation::InheritedSockets;
-use herald_base::clock;
-use herald_base::log::warn_if_unsupported;
+use herald_runtime::activation::InheritedSockets;
+use herald_runtime::clock;
+use herald_runtime::log::warn_if_unsupported;
 
 /// A second signal within this time counts as a duplicate of the first, because `timeout` and
 /// terminals send a signal to the program and then to its whole process group.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use itertools::Itertools as _;
 use serde::Deserialize;
 
-use herald_base::document::parse_domain;
+use herald_document::parse_domain;
 use herald_http_client::HttpAddress;
 
 use crate::cli::block_on;

@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::ValueEnum as _;
 use itertools::Itertools;
 
-use herald_base::document::{parse_domain, parse_name_server, parse_tsig_secret};
+use herald_document::{parse_domain, parse_name_server, parse_tsig_secret};
 use herald_types::Network;
 
 use self::secondary::{Key, Primaries, Secondary};

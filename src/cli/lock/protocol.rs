@@ -14,9 +14,9 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use herald_base::clock;
 use herald_client::kv::{BlockingQuery, Condition, Entry, Indexed, KvClient};
 use herald_http_client::RequestError;
+use herald_runtime::clock;
 
 /// The `Flags` value that marks a lock's key.
 const LOCK_FLAGS: u64 = 3_304_740_253_564_472_344;

@@ -138,7 +138,7 @@ fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     // A common error is to give the service name instead of an instance ID.
     let by_name = registered.iter().find(|(_, it)| it["Service"] == unknown);
     let by_name = by_name.map(|(id, _)| id.as_str());
-    match by_name.or_else(|| herald_base::document::closest_match(unknown, &ids)) {
+    match by_name.or_else(|| herald_document::closest_match(unknown, &ids)) {
         Some(id) => format!(", did you mean {id:?}?"),
         None => {
             ". Only the agent that registered a service can remove it: see -http-addr.".to_owned()

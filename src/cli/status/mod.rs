@@ -9,8 +9,8 @@ use itertools::Itertools as _;
 use serde::Deserialize;
 use serde_json::Value;
 
-use herald_base::clock;
 use herald_http_client::{HttpClient, Method, RequestError};
+use herald_runtime::clock;
 
 use super::connection::{ConnectionFlags, FIRST_CLIENT};
 use super::exit::Exit;

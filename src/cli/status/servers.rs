@@ -6,8 +6,8 @@ use anyhow::{Result, bail};
 use itertools::Itertools as _;
 use serde_json::Value;
 
-use herald_base::clock;
 use herald_http_client::{HttpClient, RequestError};
+use herald_runtime::clock;
 
 use crate::cli::operator::upgrade;
 use crate::cli::print;

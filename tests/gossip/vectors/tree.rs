@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use data_encoding::HEXLOWER;
 use serde_json::{Map, Value, json};
 
-use herald_base::msgpack::Reader;
 use herald_gossip::wire::{
     Accusation, Ack, Alive, IndirectPing, Message, Ping, PingSource, PushPull, PushPullNode,
     StreamMessage,
 };
+use herald_msgpack::Reader;
 
 /// Converts a packet message.
 pub(crate) fn message(message: &Message<'_>) -> Value {

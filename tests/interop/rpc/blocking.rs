@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::{Pair, pair, wait_within};
 use crate::support::http;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::{is_control, join, pair, pair_with, wait_for_records, wait_within};
 use crate::interop::agents::{HttpAgent, Role, wait_for_status};

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::{STORED_BYTES, key, new_value};
 use crate::agent::{Agent, wait_until_idle};

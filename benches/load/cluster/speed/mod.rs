@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::tokens::with_acls;
 use super::{Cluster, idle};

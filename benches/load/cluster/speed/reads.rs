@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::{CONNECTIONS, instance};
 use crate::agent::{CATALOG_REGISTER, total_cpu, wait_until_idle};

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::QUESTION;
 use super::generator::{Generator, LoadStats};

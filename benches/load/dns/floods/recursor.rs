@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock::monotonic;
+use herald_runtime::clock::monotonic;
 
 use super::Tally;
 use crate::dns::generator::{connect, encode_query, rcode};

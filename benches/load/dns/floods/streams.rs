@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock::monotonic;
-use herald_base::task::Tasks;
+use herald_runtime::clock::monotonic;
+use herald_runtime::task::Tasks;
 
 use super::{Flood, Tally};
 use crate::agent::Agent;

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 use itertools::Itertools as _;
 
-use herald_base::document::Field;
-use herald_base::document::keys::{Key, key_with};
-use herald_base::listen::has_ipv6;
 use herald_discover::Source;
+use herald_document::Field;
+use herald_document::keys::{Key, key_with};
 use herald_gossip::pool::JoinTarget;
+use herald_runtime::listen::has_ipv6;
 
 use super::{interfaces, template};
 

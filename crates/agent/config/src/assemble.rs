@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use herald_base::document::keys::{Keys as _, Setter, Source};
-use herald_base::document::{self, Dialect, Node, Problem};
 use herald_dns as dns;
+use herald_document::keys::{Keys as _, Setter, Source};
+use herald_document::{self as document, Dialect, Node, Problem};
 
 use super::closed_cluster::resolve;
 use super::error::ConfigError;

@@ -1,8 +1,8 @@
 //! Loads the TLS files of each protocol that uses them, and hands them to the components.
 
-use herald_base::document::Node;
-use herald_base::tls::{Audience, Protocol, Severity, Tls, TlsConfig, TlsError};
+use herald_document::Node;
 use herald_pki::Role;
+use herald_tls::{Audience, Protocol, Severity, Tls, TlsConfig, TlsError};
 
 use super::Config;
 use super::error::ConfigError;

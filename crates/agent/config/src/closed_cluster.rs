@@ -1,6 +1,6 @@
 //! Chooses where the certificate for RPC comes from, and derives the settings of a closed cluster.
 
-use herald_base::document::{Node, Problem};
+use herald_document::{Node, Problem};
 use herald_pki::{Role, Store};
 
 use crate::Config;

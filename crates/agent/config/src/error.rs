@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use itertools::Itertools as _;
 
-use herald_base::document::Problem;
+use herald_document::Problem;
 
 /// The configuration was rejected. Nothing was started or changed.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum ConfigError {
     Zones(#[from] herald_dns::ZonesError),
     /// Certificates or keys cannot be used.
     #[error("config: {0}")]
-    Tls(#[from] herald_base::tls::TlsError),
+    Tls(#[from] herald_tls::TlsError),
     /// `data_dir` is missing outside development mode.
     #[error("data_dir cannot be empty")]
     NoDataDir,

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fs, io};
 
-use herald_base::document::{Node, Problem, SourceLocation, Value, hcl};
+use herald_document::{Node, Problem, SourceLocation, Value};
+use herald_hcl as hcl;
 
 use crate::error::ConfigError;
 

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use herald_base::document::keys;
-use herald_base::document::{Node, Problem};
 use herald_dns as dns;
+use herald_document::keys;
+use herald_document::{Node, Problem};
 use herald_http as http;
 use herald_import::Directory;
 use herald_local as local;

@@ -2,7 +2,7 @@
 
 use strum::{Display, EnumString};
 
-use herald_base::document::from_field;
+use herald_document::from_field;
 
 /// A log level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, EnumString)]

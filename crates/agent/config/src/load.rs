@@ -6,7 +6,8 @@ use std::path::Path;
 
 use serde_json::json;
 
-use herald_base::document::{Entry, Node, Problem, SourceLocation, Value, hcl};
+use herald_document::{Entry, Node, Problem, SourceLocation, Value};
+use herald_hcl as hcl;
 
 use super::error::ConfigError;
 use super::flags::{Flags, Format, cannot_read, find_files};
@@ -196,7 +197,7 @@ impl Config {
 /// Parses HCL and validates its settings like a configuration file, for fuzzing.
 #[cfg(fuzzing)]
 pub fn parse_hcl(text: &str) -> Result<serde_json::Value, Problem> {
-    let node = herald_base::document::hcl::parse("fuzz.hcl", text)?;
+    let node = herald_hcl::parse("fuzz.hcl", text)?;
     drop(assemble::read(&node));
     Ok(node.to_json())
 }

@@ -10,9 +10,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use herald_base::document::Field;
-use herald_base::document::keys;
-use herald_base::document::keys::Keys;
+use herald_document::Field;
+use herald_document::keys;
+use herald_document::keys::Keys;
 use herald_gossip::keyring::Key as GossipKey;
 use herald_gossip::pool::JoinTarget;
 use herald_gossip::{serf, swim};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 
-use herald_base::document::{Node, Value};
+use herald_document::{Node, Value};
 
 /// The configured values of settings that need a restart. `Debug` omits them, because some are
 /// secret.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use herald_base::document::{Field, keys};
+use herald_document::{Field, keys};
 use herald_pki::{JoinSecret, Store};
 
 use super::membership::{pool_file, resolve_key_argument};

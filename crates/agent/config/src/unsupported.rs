@@ -6,8 +6,8 @@
 
 use itertools::Itertools as _;
 
-use herald_base::document::keys::is_no_op;
-use herald_base::document::{Fields, Node, Value};
+use herald_document::keys::is_no_op;
+use herald_document::{Fields, Node, Value};
 
 /// The unsupported settings, by section.
 const UNSUPPORTED_KEYS: &[(&str, &[&str])] = &[

@@ -10,10 +10,10 @@ use std::path::Path;
 
 use itertools::Itertools as _;
 
-use herald_base::document::{Node, Problem, Value};
-use herald_base::tls::{Protocol, Severity};
 use herald_discover::Source;
+use herald_document::{Node, Problem, Value};
 use herald_local::FileDefinitions;
+use herald_tls::{Protocol, Severity};
 use herald_types::is_dns_label;
 
 use super::{Config, Identity, interfaces, unsupported};

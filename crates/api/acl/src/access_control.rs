@@ -9,8 +9,8 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::acl::{Acl, Kind};
 use herald_types::{Datacenter, Index, NodeName, TokenSecret};
 
@@ -66,7 +66,7 @@ pub enum StartError {
     Tokens(#[from] TokenFileError),
     /// The audit log cannot be created.
     #[error("audit.sink: cannot write {}: {}", .0.path.display(), .0.source)]
-    Audit(herald_base::log::FileError),
+    Audit(herald_runtime::log::FileError),
 }
 
 #[derive(Default)]
@@ -265,7 +265,7 @@ fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, String>
 
 #[cfg(test)]
 mod tests {
-    use herald_base::log::FileConfig;
+    use herald_runtime::log::FileConfig;
     use herald_store::acl::Operation;
     use herald_types::Timestamp;
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use strum::{EnumCount as _, VariantArray as _};
 use tokio::sync::watch;
 
-use herald_base::private_file;
+use herald_runtime::private_file;
 use herald_types::TokenSecret;
 
 use crate::config::Config;

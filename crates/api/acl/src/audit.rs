@@ -11,10 +11,10 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use herald_base::clock::{self, Utc};
-use herald_base::log::{FileConfig, FileError, LogFile};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::clock::{self, Utc};
+use herald_runtime::log::{FileConfig, FileError, LogFile};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::excerpt::truncate_utf8;
 
 /// Maximum number of lines that wait for the disk.

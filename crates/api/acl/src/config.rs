@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use herald_base::document::keys::Key;
-use herald_base::document::{Field, FromField, from_field, keys};
-use herald_base::log::FileConfig;
+use herald_document::keys::Key;
+use herald_document::{Field, FromField, from_field, keys};
+use herald_runtime::log::FileConfig;
 use herald_types::{Datacenter, TokenSecret};
 
 /// Earlier names of settings, each with its current name. They are accepted, and those outside
@@ -170,8 +170,9 @@ fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
 
 #[cfg(test)]
 mod tests {
-    use herald_base::document::keys::{Keys as _, Source};
-    use herald_base::document::{self, Dialect, Problem, hcl};
+    use herald_document::keys::{Keys as _, Source};
+    use herald_document::{self as document, Dialect, Problem};
+    use herald_hcl as hcl;
 
     use super::*;
     use crate::fixtures::assert_error;

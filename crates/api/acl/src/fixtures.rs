@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use herald_base::document::{self, Dialect, Problem};
+use herald_document::{self as document, Dialect, Problem};
 use herald_store::acl::{Acl, Mode, Operation};
 use herald_store::{Command, Outcome, Writer, open_server};
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use strum::{EnumCount as _, VariantArray as _};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{NameRules, Timestamp, Visibility};
 
 use crate::dry_run::Recorder;

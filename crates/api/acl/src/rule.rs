@@ -9,7 +9,8 @@ use std::fmt;
 
 use strum::VariantArray as _;
 
-use herald_base::document::{Entry, Node, Problem, Value, closest_match, hcl, quote_truncated};
+use herald_document::{Entry, Node, Problem, Value, closest_match, quote_truncated};
+use herald_hcl as hcl;
 
 use crate::permission::{Access, Permission, Resource};
 

@@ -89,7 +89,7 @@ impl Template {
     pub fn find(name: &str) -> Result<&'static Self, String> {
         ALL.iter().find(|it| it.name == name).ok_or_else(|| {
             let known: Vec<_> = ALL.iter().map(|it| it.name).collect();
-            let name = herald_base::document::quote_truncated(name);
+            let name = herald_document::quote_truncated(name);
             format!("no templated policy is named {name}, expected one of {}", known.join(", "))
         })
     }
@@ -116,7 +116,7 @@ impl Template {
                 "{} has an invalid name {}. Only lowercase alphanumeric characters, '-' and '_' \
                  are allowed",
                 self.name,
-                herald_base::document::quote_truncated(name)
+                herald_document::quote_truncated(name)
             ));
         }
         Ok(self.rules.replace(VARIABLE, name))

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use herald_base::clock;
-use herald_base::negative_cache::NegativeCache;
+use herald_runtime::clock;
+use herald_runtime::negative_cache::NegativeCache;
 use herald_types::TokenSecret;
 
 use crate::object::Digest;

@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, SetOnce};
 
 use herald_api::{Api, MIN_READ_INTERVAL, MethodError};
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_types::{Failover, Index};
 
 /// Delay after a failed read.

@@ -52,7 +52,7 @@ impl FetchLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     #[tokio::test(start_paused = true)]
     async fn rate_is_limited() {

@@ -48,9 +48,9 @@ use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use herald_api::{Api, MethodError};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_response::{CachedRead, ForwardedResponses};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 use herald_store::{Reader, Writer};
 use herald_types::{Datacenter, NodeName, ServiceName};

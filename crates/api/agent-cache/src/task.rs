@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use herald_api::{MAX_LAST_CONTACT, MethodError};
-use herald_base::clock;
-use herald_base::metrics::{Metrics, metrics};
-use herald_base::negative_cache::NegativeCache;
-use herald_base::task::Tasks;
 use herald_response::{CachedResponse, ForwardedResponses};
+use herald_runtime::clock;
+use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::negative_cache::NegativeCache;
+use herald_runtime::task::Tasks;
 use herald_store::Reader;
 use herald_store::partial::{AbsentNames, Presence};
 use herald_types::{Consistency, Index, SERVERS_SERVICE};

@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use herald_acl::object::{ANONYMOUS_SECRET, Token};
 use herald_acl::{AccessControl, AccessDenied, AuditEvent, Permission, Permissions, TokenKind};
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::acl::{Acl, Kind};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 

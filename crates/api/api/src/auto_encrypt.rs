@@ -5,9 +5,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::log::OncePerAddress;
-use herald_base::tls::Tls;
+use herald_runtime::clock;
+use herald_runtime::log::OncePerAddress;
+use herald_tls::Tls;
 
 /// A server signs 50 certificates a second at most, which is Consul's default.
 const SIGNING_INTERVAL: Duration = Duration::from_millis(20);
@@ -53,7 +53,7 @@ impl AutoEncrypt {
 
 #[cfg(test)]
 mod tests {
-    use herald_base::tls::TlsConfig;
+    use herald_tls::TlsConfig;
 
     use super::*;
 

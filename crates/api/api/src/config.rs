@@ -8,7 +8,7 @@ use rand::RngExt;
 
 use herald_acl::AccessControl;
 use herald_archive::{ArchiveError, Contents};
-use herald_base::document::keys;
+use herald_document::keys;
 use herald_store::State;
 use herald_store::cluster::Autopilot;
 use herald_types::{Datacenter, RequestContext};

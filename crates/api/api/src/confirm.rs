@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use itertools::{Either, Itertools as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::WatchKey;
 use herald_types::{CheckId, Consistency, Index, NodeName, RequestContext};
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use parking_lot::{Mutex, MutexGuard};
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_gossip::tags;
 use herald_rpc::PoolConfig;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::Reader;
 use herald_types::{Consistency, Datacenter, Member, MemberStatus};
 

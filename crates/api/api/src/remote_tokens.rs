@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use herald_acl::object::{ANONYMOUS_SECRET, Digest, Policy, Role, Token};
 use herald_acl::{AccessDenied, DownPolicy, Permissions, TokenKind};
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 
 use crate::error::MethodError;
@@ -335,9 +335,9 @@ fn digest(token: Option<&TokenSecret>) -> Digest {
 
 #[cfg(test)]
 mod tests {
-    use herald_base::metrics::Metrics;
-    use herald_base::task::Tasks;
     use herald_rpc::PoolConfig;
+    use herald_runtime::metrics::Metrics;
+    use herald_runtime::task::Tasks;
 
     use super::*;
     use crate::Config;

@@ -4,12 +4,12 @@
 use std::convert::identity;
 use std::sync::Arc;
 
-use herald_base::conn_limit::quota::SharedBytes;
-use herald_base::metrics::Metrics;
-use herald_base::msgpack::Writer;
 use herald_gossip::membership::Membership;
+use herald_msgpack::Writer;
 use herald_response::ResponseCache;
 use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
+use herald_runtime::conn_limit::quota::SharedBytes;
+use herald_runtime::metrics::Metrics;
 use herald_types::{RequestContext, TokenSecret};
 
 use super::auto_encrypt::AutoEncrypt;

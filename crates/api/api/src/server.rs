@@ -10,11 +10,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rand::RngExt;
 
-use herald_base::clock;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_raft::{FreshnessError, Raft};
 pub(super) use herald_response::ReadMeta;
+use herald_runtime::clock;
 use herald_store::capacity::Capacity;
 use herald_store::{
     Command, Operation, Outcome, Phase, Reader, Reply, Scope, State, Watcher, failover,

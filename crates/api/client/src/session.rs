@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use herald_base::clock;
 use herald_http_client::{HttpClient, Method, RequestError, encode, with_query};
+use herald_runtime::clock;
 use herald_types::duration;
 
 /// Delay before a failed renewal is retried.

@@ -9,7 +9,7 @@ use quick_cache::unsync::Cache;
 use tokio::sync::Mutex;
 
 use herald_api::{Api, MethodError, Permission, Permissions, Resource, Server, TokenKind, Write};
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::State;
 use herald_store::catalog::state::{AddressOwner, Catalog};
 use herald_types::{NodeName, RequestContext, ServiceName, is_localhost};

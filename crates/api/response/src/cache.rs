@@ -23,9 +23,9 @@ use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Notify;
 
 use herald_acl::{Permission, Permissions, Resource};
-use herald_base::clock;
-use herald_base::conn_limit::quota::SharedBytes;
-use herald_base::metrics::{Metrics, metrics, set_count};
+use herald_runtime::clock;
+use herald_runtime::conn_limit::quota::SharedBytes;
+use herald_runtime::metrics::{Metrics, metrics, set_count};
 use herald_store::{Reader, Scope};
 use herald_types::Index;
 use herald_wire::response_field;

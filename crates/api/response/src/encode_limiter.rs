@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use herald_base::conn_limit::quota::{Quota, Reservation};
+use herald_runtime::conn_limit::quota::{Quota, Reservation};
 
 /// Maximum wait for a permit.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Index, TokenSecret};
 
 /// Maximum number of responses per datacenter. Each needs a blocking query.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use herald_base::document::headers;
-use herald_base::document::{Dialect, Field, Fields, FromField, from_field};
-use herald_base::msgpack::{Reader, Writer};
+use herald_document::headers;
+use herald_document::{Dialect, Field, Fields, FromField, from_field};
+use herald_msgpack::{Reader, Writer};
 use herald_types::{Address, is_served_label};
 
 use super::value::is_zero_value;
@@ -114,7 +114,7 @@ impl NodeService<'_> {
 
 /// Reads bytes in either form that Go's decoder takes: base64, or a list of numbers.
 fn blob(field: &mut Field<'_>) -> Option<Vec<u8>> {
-    if matches!(field.node.value, herald_base::document::Value::List(_)) {
+    if matches!(field.node.value, herald_document::Value::List(_)) {
         // `Field::list` would apply the limit for lists of objects, which is too low for a value.
         return field.deserialize();
     }
@@ -361,7 +361,7 @@ mod tests {
 
     use super::*;
     use crate::{decode, encode};
-    use herald_base::document;
+    use herald_document as document;
     use herald_store::catalog::Registration;
 
     /// Parses and validates the JSON registration of a node with this service.

@@ -1,7 +1,7 @@
 //! Decodes the rows of a server's response, one at a time, into a `Fragment`, which builds a
 //! catalog that contains only those rows.
 
-use herald_base::msgpack::Reader;
+use herald_msgpack::Reader;
 use herald_store::catalog::fragment::{CheckOwner, Fragment, RowIndexes};
 use herald_types::{Index, NodeName};
 

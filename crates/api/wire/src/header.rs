@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::{DecodeError, Encode, Text, encode, record};

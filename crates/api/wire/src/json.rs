@@ -11,8 +11,8 @@ use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use herald_base::clock::Utc;
-use herald_base::msgpack::{ReadError, Reader, Writer};
+use herald_msgpack::{ReadError, Reader, Writer};
+use herald_runtime::clock::Utc;
 use herald_types::Timestamp;
 
 use super::HealthCheck;

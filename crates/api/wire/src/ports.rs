@@ -3,7 +3,7 @@
 //! The catalog stores them with the passthrough fields, so that an instance without any needs no
 //! memory for them. The service's `Port` is that of the default entry.
 
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 
 use super::NodeService;
 

@@ -1,6 +1,6 @@
 //! The `record!` macro, which defines a request or row once for both msgpack and JSON.
 
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 
 use super::value::{DecodeError, Encode, Fields};
 
@@ -42,7 +42,7 @@ macro_rules! record {
 
         const _: () = {
             use $crate::{Decode, DecodeError, Encode, Fields, record};
-            use herald_base::msgpack::{Reader, Writer};
+            use herald_msgpack::{Reader, Writer};
 
             impl<'a> Fields<'a> for $name $(<$life>)? {
                 fn decode_field(&mut self, key: &[u8], from: &mut Reader<'a>) -> Result<bool, DecodeError> {
@@ -67,7 +67,7 @@ macro_rules! record {
                 }
             }
 
-            herald_base::if_test_support! {
+            herald_document::if_test_support! {
                 impl $(<$life>)? $crate::schema::Schema for $name $(<$life>)? {
                     fn schema(named: &mut $crate::schema::NamedSchemas) -> serde_json::Value {
                         use $crate::schema;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use itertools::Itertools as _;
 
-use herald_base::msgpack::{ReadError, Reader, Writer};
+use herald_msgpack::{ReadError, Reader, Writer};
 use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, MAX_WEIGHT};
 
 /// Maximum number of entries in a list or map of a request. Some records are a hundred times larger

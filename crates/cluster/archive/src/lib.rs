@@ -18,7 +18,7 @@ use flate2::write::GzEncoder;
 use ring::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::snapshot::{self, SnapshotError};
 use herald_store::{LATEST_KIND, State};
 

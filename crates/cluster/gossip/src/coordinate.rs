@@ -11,7 +11,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
+use herald_msgpack::{ReadError, Reader, Writer, read_map};
 
 use super::node::Name;
 pub use herald_types::Coordinate;

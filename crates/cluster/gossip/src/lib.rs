@@ -59,10 +59,10 @@ pub mod tags;
 pub mod transport;
 pub mod wire;
 
-pub use herald_base::keyring;
+pub use herald_runtime::keyring;
 
 // These types are re-exported because they appear in the API of `Pool`, so a program needs only
 // this crate.
-pub use herald_base::metrics::Metrics;
-pub use herald_base::task::Tasks;
+pub use herald_runtime::metrics::Metrics;
+pub use herald_runtime::task::Tasks;
 pub use herald_types::{Member, MemberStatus, Network};

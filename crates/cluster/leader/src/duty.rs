@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use herald_base::task::Tasks;
 use herald_raft::Raft;
+use herald_runtime::task::Tasks;
 use herald_store::{Command, Operation};
 use herald_types::RequestContext;
 

@@ -5,8 +5,8 @@
 //! **Invariant**: no command is timestamped while any server in the cluster may be unable to read
 //! timestamps.
 
-use herald_base::task::Tasks;
 use herald_raft::Raft;
+use herald_runtime::task::Tasks;
 use herald_store::history::KIND_LEAD;
 use herald_store::{Operation, Reader};
 use herald_types::NodeName;

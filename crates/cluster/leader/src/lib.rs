@@ -62,8 +62,8 @@ pub use self::history::start_history;
 pub use self::members::{MemberSource, newest_kind};
 pub use self::reachability::start_reachability;
 pub use self::zone::{ZoneConfig, start_zone};
-use herald_base::task::Tasks;
 use herald_raft::Raft;
+use herald_runtime::task::Tasks;
 use herald_store::Reader;
 
 /// Starts the duties that reconcile the catalog with the gossip members, and end overdue restarts.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_raft::Raft;
+use herald_runtime::clock;
 use herald_store::Reader;
 use herald_store::cluster::{Cluster, Operation, RESTART_GRACE, Restart};
 use herald_types::Timestamp;

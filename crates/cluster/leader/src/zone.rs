@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_dns_client::send_query;
 use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::zone::{self, Serial, Version};
 use herald_store::{Operation, Reader};
 use herald_types::Transport;

@@ -14,8 +14,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{Signer, SigningKey};
 
-use herald_base::clock;
-use herald_base::tls::{SUPPORTED_KEYS, load_key};
+use herald_runtime::clock;
+use herald_tls::{SUPPORTED_KEYS, load_key};
 
 use crate::error::{PkiError, read_text};
 

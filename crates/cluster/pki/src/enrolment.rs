@@ -17,9 +17,9 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use herald_base::log::OncePerAddress;
-use herald_base::tls::Tls;
 use herald_rpc::{BoxFuture, ConnectionHandler, IoStream, dial, protocol};
+use herald_runtime::log::OncePerAddress;
+use herald_tls::Tls;
 use herald_types::NodeName;
 
 use crate::authority::{Authority, agent_params, certificate_pem};
@@ -284,8 +284,8 @@ async fn receive<T: DeserializeOwned>(
 
 #[cfg(test)]
 mod tests {
-    use herald_base::clock;
-    use herald_base::tls::TlsConfig;
+    use herald_runtime::clock;
+    use herald_tls::TlsConfig;
     use tokio::io::duplex;
     use tokio::net::TcpListener;
 

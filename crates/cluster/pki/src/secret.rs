@@ -12,7 +12,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use herald_base::keyring::Key;
+use herald_runtime::keyring::Key;
 
 /// The first field, which names the format.
 const PREFIX: &str = "herald1";

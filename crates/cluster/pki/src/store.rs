@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use herald_base::keyring::{Key, Keyring};
+use herald_runtime::keyring::{Key, Keyring};
 
 use crate::authority::{Authority, agent_params, ca_params, certificate_pem, key_pem, read_pem};
 use crate::error::{PkiError, read_text};

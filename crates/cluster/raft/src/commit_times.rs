@@ -3,8 +3,8 @@
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
 use herald_store::{Command, Operation};
 
 type Labels = [(&'static str, &'static str); 1];

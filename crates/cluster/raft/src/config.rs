@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use smart_default::SmartDefault;
 
-use herald_base::document::{Field, keys};
-use herald_base::tls::Tls;
+use herald_document::{Field, keys};
+use herald_tls::Tls;
 use herald_types::NodeId;
 
 use crate::types::{Peer, ServerId};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::Index;
 
 use crate::core::timers::READ_LEASE;

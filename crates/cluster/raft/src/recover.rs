@@ -22,7 +22,7 @@ use futures_util::TryStreamExt as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use openraft::{EntryPayload, Membership};
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use super::RecoveryProof;
 use super::log_store::{LogStore, OpenError};

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicUsize;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use herald_base::conn_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
+use herald_runtime::conn_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
 
 /// The range of the number of unfinished handshakes, which is a quarter of all connections. It stays
 /// below the default limit per address, so that they cannot lock out a server at their own address.

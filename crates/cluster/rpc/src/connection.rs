@@ -16,12 +16,12 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use herald_base::clock;
-use herald_base::conn_limit::quota::{Quota, QuotaPool};
-use herald_base::log::OncePerAddress;
-use herald_base::metrics::GaugeGuard;
-use herald_base::task::Tasks;
-use herald_base::tls::{ServerStream, Tls};
+use herald_runtime::clock;
+use herald_runtime::conn_limit::quota::{Quota, QuotaPool};
+use herald_runtime::log::OncePerAddress;
+use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::task::Tasks;
+use herald_tls::{ServerStream, Tls};
 
 use super::admission::Admission;
 use super::codec::MemoryBudget;

@@ -8,8 +8,8 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
-use herald_base::log::warn_if_unsupported;
-use herald_base::tls::Tls;
+use herald_runtime::log::warn_if_unsupported;
+use herald_tls::Tls;
 
 use super::{IoStream, protocol};
 

@@ -57,7 +57,7 @@ use std::pin::Pin;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use herald_base::conn_limit::quota::SharedBytes;
+use herald_runtime::conn_limit::quota::SharedBytes;
 
 pub use self::archive::{Archive, Upload};
 pub use self::dial::{dial, dial_from};

@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_base::metrics::metrics;
+use herald_runtime::metrics::metrics;
 
 /// Why a connection was closed without being served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]

@@ -39,7 +39,7 @@ mod tests {
 
     /// Returns the retry decisions for consecutive calls that last the given numbers of seconds.
     fn decisions<const N: usize>(servers: usize, calls: [u64; N]) -> [bool; N] {
-        let (mut retries, mut now) = (RetryBudget::default(), herald_base::clock::now());
+        let (mut retries, mut now) = (RetryBudget::default(), herald_runtime::clock::now());
         calls.map(|seconds| {
             let sent_at = now;
             now += Duration::from_secs(seconds);

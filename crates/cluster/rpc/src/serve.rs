@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use herald_base::conn_limit::quota::{Quota, QuotaPool, Reservation};
+use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
 use super::codec::{
     FrameError, MAX_HEADER_BYTES, MemoryBudget, RequestHeader, ResponseHeader, ValueReader,

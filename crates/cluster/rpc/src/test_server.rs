@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 
 use super::codec::{MemoryBudget, RequestHeader, ResponseHeader, ValueReader};
 use super::protocol;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::catalog::{Catalog, NodeEntry, Operation, Registration};
 use crate::txn::Step;
 use crate::{self as store, Reader, State, session};
-use herald_base::metrics::Metrics;
+use herald_runtime::metrics::Metrics;
 use herald_types::excerpt::truncate_utf8;
 use herald_types::{Check, NODE_MAINTENANCE, maintained_service};
 

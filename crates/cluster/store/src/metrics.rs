@@ -1,6 +1,6 @@
 //! Metrics of the tables, read from the latest state on each scrape.
 
-use herald_base::metrics::Metrics;
+use herald_runtime::metrics::Metrics;
 use herald_types::Status;
 
 use crate::catalog::Catalog;

@@ -12,8 +12,8 @@ use itertools::Itertools;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use herald_base::clock;
-use herald_base::udp::connect_udp;
+use herald_runtime::clock;
+use herald_runtime::udp::connect_udp;
 use herald_types::Transport;
 
 use super::dig;

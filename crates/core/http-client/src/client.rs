@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 use super::address::{HttpAddress, Target};
 use super::exchange::{self, Body, IoStream, RequestLabel, format_io_error};
-use herald_base::tls::TlsClient;
+use herald_tls::TlsClient;
 
 /// Default for the maximum size of a response body.
 const MAX_BODY_BYTES: usize = 256 * 1024 * 1024;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use herald_base::document::keys;
+use herald_document::keys;
 use herald_types::TokenSecret;
 
 keys! {

@@ -8,11 +8,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::mpsc;
 
 use herald_api::{Api, Servers};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_http_client::HttpClient;
 use herald_local::{ServiceDefinition, ServiceMaintenance};
 use herald_rpc::PoolConfig;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::{Address, Node, ServiceId, Status};
 
 use crate::engine::Container;

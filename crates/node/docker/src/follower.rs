@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
-use herald_base::clock;
 use herald_http_client::{RequestError, encode};
 use herald_local::{ChangeError, PersistError, ServiceDefinition};
+use herald_runtime::clock;
 use herald_types::{ServiceId, Status};
 
 use crate::engine::{Container, Phase};

@@ -35,10 +35,10 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_http_client::{HttpAddress, HttpClient, Lines, RequestError};
 use herald_local::Local;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_types::{ServiceId, Status};
 
 use self::engine::{Event, Phase, Summary};

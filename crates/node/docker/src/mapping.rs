@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
 
-use herald_base::document::{self, Dialect, quote_truncated};
+use herald_document::{self as document, Dialect, quote_truncated};
 use herald_local::{RawService, ServiceDefinition};
 use herald_types::source;
 

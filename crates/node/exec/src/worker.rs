@@ -19,13 +19,13 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout_at;
 
 use herald_acl::{AccessControl, TokenKind};
-use herald_base::clock;
-use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::Tasks;
 use herald_client::kv::{Condition, KvClient};
 use herald_health::subprocess::{ProcessEvent, Subprocess, shell_command};
 use herald_http_client::{HttpClient, RequestError};
 use herald_local::events::Events;
+use herald_runtime::clock;
+use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::task::Tasks;
 use herald_types::NodeName;
 
 use super::{Job, JobLocation, Reply};

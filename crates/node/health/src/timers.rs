@@ -53,7 +53,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     #[test]
     fn keys_pop_in_order_of_current_deadline() {

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use herald_base::document::keys;
-use herald_base::tls::Tls;
+use herald_document::keys;
 use herald_health::subprocess::{Account, Restrictions};
 use herald_health::{AgentTls, CheckRunner};
+use herald_tls::Tls;
 use herald_types::{Network, Node};
 
 use super::{NodeCount, StartError};

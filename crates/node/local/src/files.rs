@@ -1,7 +1,7 @@
 //! The services and checks that configuration files define, and the errors of loading them.
 
-use herald_base::document::Fields;
-use herald_base::document::keys::Key;
+use herald_document::Fields;
+use herald_document::keys::Key;
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::error::RegisterError;

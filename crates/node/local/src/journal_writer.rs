@@ -19,10 +19,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock;
-use herald_base::conn_limit::quota::Reservation;
-use herald_base::metrics::{Metrics, metrics};
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::conn_limit::quota::Reservation;
+use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::task::Tasks;
 use herald_types::TokenSecret;
 
 use super::Shared;

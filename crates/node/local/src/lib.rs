@@ -72,8 +72,8 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use herald_base::conn_limit::quota::Quota;
 use herald_health::CheckRunner;
+use herald_runtime::conn_limit::quota::Quota;
 use herald_types::{CheckId, Locality, Meta, Node, NodeName, ServiceId, TokenSecret};
 
 use self::change::{Change, Rejection};

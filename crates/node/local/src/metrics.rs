@@ -2,7 +2,7 @@
 
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_base::metrics::{metrics, set_count};
+use herald_runtime::metrics::{metrics, set_count};
 use herald_types::Status;
 
 use super::core::Core;

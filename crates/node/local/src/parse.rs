@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use herald_api::wire::{NO_MESH, NodeService, PortsError, discard_token, parse_non_empty};
-use herald_base::document::headers;
-use herald_base::document::{Dialect, Field, Fields, MAX_LIST_LENGTH, quote_truncated};
+use herald_document::headers;
+use herald_document::{Dialect, Field, Fields, MAX_LIST_LENGTH, quote_truncated};
 use herald_health::{CheckKind, CheckKindError, CheckSettings};
 use herald_types::{MetaError, NameError, Service, TokenSecret, Weights, WeightsError};
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout_at};
 
 use herald_api::{Api, MethodError};
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::cluster::RESTART_GRACE;
 use herald_types::{NodeId, NodeName, Timestamp};
 

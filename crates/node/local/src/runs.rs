@@ -16,10 +16,10 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use herald_api::Api;
-use herald_base::clock;
-use herald_base::metrics::metrics;
-use herald_base::task::Tasks;
 use herald_health::{CheckKind, CheckOrigin, CheckResult, CheckRunner};
+use herald_runtime::clock;
+use herald_runtime::metrics::metrics;
+use herald_runtime::task::Tasks;
 use herald_types::{CheckId, Service};
 
 use super::definition::CheckDefinition;

@@ -216,7 +216,7 @@ impl RunQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     fn id(text: &str) -> CheckId {
         text.parse().unwrap()

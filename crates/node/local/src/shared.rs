@@ -13,8 +13,8 @@ use rand::RngExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
 use herald_types::{Node, NodeName, ServiceId};
 
 use super::config::Config;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use herald_api::Api;
-use herald_base::clock;
-use herald_base::conn_limit::quota::Quota;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_health::{CheckRunner, RunnerConfig};
+use herald_runtime::clock;
+use herald_runtime::conn_limit::quota::Quota;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use crate::config::Config;
 use crate::core::Core;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use herald_base::document::{Field, Fields, Value, headers};
+use herald_document::{Field, Fields, Value, headers};
 use herald_health::subprocess::shell_command;
 use herald_health::{CheckSettings, HttpCheck};
 use herald_types::TokenSecret;

@@ -22,10 +22,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use herald_base::metrics::{Metrics, metrics, set_count};
-use herald_base::task::Tasks;
 use herald_health::{CheckRunner, RunnerConfig};
 use herald_http_client::HttpClient;
+use herald_runtime::metrics::{Metrics, metrics, set_count};
+use herald_runtime::task::Tasks;
 
 pub use definition::WatchDefinition;
 pub use subject::{ReadError, Subject, WatchOptions, to_pretty_json};

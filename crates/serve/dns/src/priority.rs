@@ -185,7 +185,7 @@ mod tests {
     /// Returns the level after each window.
     fn levels(windows: &[Window]) -> Vec<Level> {
         let mut load = Load {
-            at: herald_base::clock::monotonic(),
+            at: herald_runtime::clock::monotonic(),
             queries: 0,
             agent_busy: Duration::ZERO,
             worker_busy: Duration::ZERO,

@@ -9,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::{Api, ResponseCache};
-use herald_base::conn_limit::ConnectionLimiter;
-use herald_base::metrics::Metrics;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
 use herald_local::Local;
 use herald_local::events::Events;
+use herald_runtime::conn_limit::ConnectionLimiter;
+use herald_runtime::metrics::Metrics;
 
 use crate::control::Control;
 use crate::encoded::EncodedResponse;

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use axum::http::header::{self, HeaderName, HeaderValue};
 
-use herald_base::activation::InheritedSockets;
-use herald_base::conn_limit::ClientLimit;
-use herald_base::document::{Field, FromField, domain, keys};
-use herald_base::rate_limit::RequestLimiter;
-use herald_base::tls::Tls;
+use herald_document::{Field, FromField, domain, keys};
+use herald_runtime::activation::InheritedSockets;
+use herald_runtime::conn_limit::ClientLimit;
+use herald_runtime::rate_limit::RequestLimiter;
+use herald_tls::Tls;
 
 use crate::server::unix::Config as UnixSocketConfig;
 use crate::ui::Config as ConsoleConfig;

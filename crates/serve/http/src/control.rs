@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use herald_base::log::Monitor;
+use herald_runtime::log::Monitor;
 use herald_types::{Datacenter, Member, NodeId, NodeName, RequestContext};
 
 /// Identity and build information of an agent. Constant while the agent runs.

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 
 use herald_api::{Cacheable, ReadMeta};
-use herald_base::conn_limit::quota::SharedBytes;
+use herald_runtime::conn_limit::quota::SharedBytes;
 use herald_types::Consistency;
 
 use crate::presentation::Presentation;

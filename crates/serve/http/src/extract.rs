@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use herald_api::{Api, MethodError, TokenKind, Write};
-use herald_base::document::Problem;
+use herald_document::Problem;
 use herald_types::duration::{self, SignedDuration};
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 

@@ -45,14 +45,14 @@ use std::sync::atomic::AtomicUsize;
 
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::{Api, ResponseCache};
-use herald_base::conn_limit::{ClientLimit, ConnectionLimiter};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns::Explainer;
 use herald_gossip::membership::Membership;
 use herald_http_client::HttpClient;
 use herald_local::Local;
 use herald_local::events::Events;
+use herald_runtime::conn_limit::{ClientLimit, ConnectionLimiter};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use crate::control::Control;
 

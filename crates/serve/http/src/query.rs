@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::error::{ApiError, ApiResult};
-pub(crate) use herald_base::document::{escape_truncated, quote_truncated};
+pub(crate) use herald_document::{escape_truncated, quote_truncated};
 
 /// Query parameters in request order. Names are case-sensitive. The first occurrence wins, unless
 /// the parameter is repeatable.

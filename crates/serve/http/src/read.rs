@@ -15,7 +15,7 @@ use herald_api::{
     AnyResponse, Encoder, HealthFilter, Lookup, MethodError, PreparedRead, Read, ReadMeta,
     ReadResponse, RowIter,
 };
-use herald_base::metrics::GaugeGuard;
+use herald_runtime::metrics::GaugeGuard;
 use herald_types::{CachePolicy, Consistency, Index};
 
 use super::encoded::{EncodedResponse, HeaderOptions, response_form};

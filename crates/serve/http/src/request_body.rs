@@ -1,6 +1,6 @@
 //! Decodes request bodies that have been read.
 
-use herald_base::document::{self, Dialect, Fields, Node, Problem};
+use herald_document::{self as document, Dialect, Fields, Node, Problem};
 
 use crate::error::ApiResult;
 

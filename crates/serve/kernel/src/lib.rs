@@ -26,9 +26,9 @@ mod maps;
 #[cfg(feature = "bpf")]
 mod table;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_dns::{Handle, Sources};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 pub use self::error::StartError;
 

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_base::metrics::{Metrics, metrics, set_count};
-use herald_base::task::Tasks;
 use herald_dns::answer::precompute::Dependencies;
 use herald_dns::{Handle, Responder, Sources};
+use herald_runtime::metrics::{Metrics, metrics, set_count};
+use herald_runtime::task::Tasks;
 use herald_store::catalog::index::AnswerCopies;
 
 use crate::StartError;

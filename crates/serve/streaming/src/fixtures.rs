@@ -8,7 +8,7 @@ use h2::{RecvStream, SendStream};
 use hyper::Request;
 use prost::Message as _;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_wire::{CheckServiceNode, Node, NodeService};
 
 use crate::grpc::Responder;

@@ -181,7 +181,7 @@ mod tests {
     use tokio::time::timeout;
 
     use herald_api::AccessDenied;
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     use super::*;
     use crate::fixtures::{open_call, read_to_end};

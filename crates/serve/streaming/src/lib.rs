@@ -33,12 +33,12 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use herald_api::Api;
-use herald_base::conn_limit::quota::QuotaPool;
-use herald_base::metrics::Metrics;
-use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::Tasks;
 use herald_raft::Raft;
 use herald_rpc::{BoxFuture, ConnectionHandler, IoStream};
+use herald_runtime::conn_limit::quota::QuotaPool;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::rate_limit::RequestLimiter;
+use herald_runtime::task::Tasks;
 use herald_store::Reader;
 
 use self::grpc::{Code, MAX_REQUEST_BYTES, REQUEST_TIMEOUT, Responder, Status};

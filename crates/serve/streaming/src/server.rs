@@ -7,11 +7,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use herald_api::Api;
-use herald_base::conn_limit::quota::QuotaPool;
-use herald_base::metrics::metrics;
-use herald_base::rate_limit::RequestLimiter;
-use herald_base::task::Tasks;
 use herald_raft::Raft;
+use herald_runtime::conn_limit::quota::QuotaPool;
+use herald_runtime::metrics::metrics;
+use herald_runtime::rate_limit::RequestLimiter;
+use herald_runtime::task::Tasks;
 
 use crate::topic::Topics;
 

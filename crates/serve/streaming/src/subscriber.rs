@@ -11,10 +11,10 @@ use tokio::sync::broadcast::error::RecvError;
 
 use herald_api::methods::health::ServiceNodes;
 use herald_api::{MethodError, Permissions, Resource};
-use herald_base::conn_limit::quota::Reservation;
-use herald_base::metrics::GaugeGuard;
-use herald_base::rate_limit::{RequestKind, RequestPort};
 use herald_rpc::BoxFuture;
+use herald_runtime::conn_limit::quota::Reservation;
+use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::rate_limit::{RequestKind, RequestPort};
 use herald_types::{Consistency, Index, RequestContext, ServiceName};
 use herald_wire::{ServiceRequest, parse_non_empty};
 
@@ -263,7 +263,7 @@ mod tests {
 
     use herald_acl::AccessControl;
     use herald_acl::object::{Policy, Token};
-    use herald_base::metrics::Metrics;
+    use herald_runtime::metrics::Metrics;
 
     use super::*;
     use crate::fixtures::{describe, open_call, read_to_end, row};

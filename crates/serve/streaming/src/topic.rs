@@ -15,7 +15,7 @@ use tokio::sync::{broadcast, watch};
 use herald_api::Api;
 use herald_api::encode_limiter::EncodeLimiter;
 use herald_api::methods::health::ServiceNodes;
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::{CheckEntry, Instance, NodeEntry, WatchKey};
 use herald_store::{Reader, Scope, State};
 use herald_types::{

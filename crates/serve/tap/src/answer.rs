@@ -9,8 +9,8 @@ use hickory_proto::rr::RecordType;
 use serde::{Deserialize, Serialize};
 use wildmatch::WildMatch;
 
-use herald_base::clock::Utc;
 use herald_dns_client::dig;
+use herald_runtime::clock::Utc;
 use herald_types::Network;
 use herald_types::Transport;
 

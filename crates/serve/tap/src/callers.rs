@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::NodeName;
 use herald_wire::callers::{MAX_REPORT_ROWS, Report, Reported, Table};
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use herald_base::document::{Field, keys};
+use herald_document::{Field, keys};
 
 keys! {
     /// What is recorded of the DNS answers.
@@ -41,7 +41,7 @@ fn socket(field: &mut Field<'_>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use herald_base::document::{self, Dialect, json};
+    use herald_document::{self as document, Dialect, json};
 
     use super::socket;
 

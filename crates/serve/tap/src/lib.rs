@@ -35,9 +35,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::Reader;
 use herald_types::NodeName;
 use herald_types::Transport;

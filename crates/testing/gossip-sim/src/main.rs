@@ -28,8 +28,8 @@ use network::{META_BYTES, Network, Traffic};
 use properties::{Property, RunStats};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
-use herald_base::clock;
 use herald_gossip::swim::SwimConfig;
+use herald_runtime::clock;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

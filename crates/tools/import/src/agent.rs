@@ -10,12 +10,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use herald_acl::AgentTokens;
-use herald_base::clock;
-use herald_base::document::{self, Dialect, Fields, quote_truncated};
-use herald_base::keyring::Keyring;
+use herald_document::{self as document, Dialect, Fields, quote_truncated};
 use herald_local::{
     CheckDefinition, CheckKind, CheckResult, RawCheck, RawService, Registrations, ServiceDefinition,
 };
+use herald_runtime::clock;
+use herald_runtime::keyring::Keyring;
 use herald_types::{CheckId, NodeId, Status, TokenSecret};
 
 use crate::error::{ImportError, InFile as _};

@@ -9,7 +9,7 @@ use std::fmt::{self, Display};
 use std::time::Duration;
 
 use herald_acl::object::{AuthMethod, Object, Token};
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_store::acl::{self, Kind, Mode};
 use herald_store::catalog::Registration;
 use herald_store::cluster::{self, Autopilot};

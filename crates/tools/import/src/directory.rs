@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use herald_base::private_file;
+use herald_runtime::private_file;
 
 use crate::agent::{self, AgentFiles, MEMBERS_FILE};
 use crate::converter::Imported;

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-use herald_base::msgpack::Reader;
+use herald_msgpack::Reader;
 use herald_wire::{Blob, Decode, DecodeError, record, response_field};
 
 /// Returns a reader without the limits that protect a server from large requests.

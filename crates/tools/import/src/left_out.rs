@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use itertools::Itertools as _;
 
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 
 /// Consul keeps these for itself, so no user misses them.
 const INTERNAL: [&str; 2] = [FEDERATION_STATES, SYSTEM_METADATA];

@@ -3,7 +3,7 @@
 //! their auth methods.
 
 use herald_acl::object::{AuthMethod, BindingRule, Object, Policy, Role, Token};
-use herald_base::msgpack::Reader;
+use herald_msgpack::Reader;
 use herald_store::{Operation, acl, kv};
 use herald_types::Index;
 use herald_wire::stored::autopilot::AutopilotConfig;

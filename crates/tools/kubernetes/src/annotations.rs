@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_types::{Meta, MetaError, NameError, ServiceName, Weights, source};
 
 use crate::objects::{PREFIX, Port, Service};

@@ -12,9 +12,9 @@ use serde_json::value::RawValue;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use herald_base::clock;
 use herald_http_client::response::or_default;
 use herald_http_client::{HttpClient, RequestError, encode, responses};
+use herald_runtime::clock;
 
 use crate::objects::{Key, Metadata, Node, Service, Slice};
 

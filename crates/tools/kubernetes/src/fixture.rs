@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
-use herald_base::task::Tasks;
 use herald_http_client::HttpClient;
+use herald_runtime::task::Tasks;
 
 use crate::catalog::Catalog;
 use crate::objects::{Key, PREFIX, Service, Slice};

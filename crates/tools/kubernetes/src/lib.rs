@@ -32,11 +32,11 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
 use herald_client::kv::{BlockingQuery, Condition, KvClient};
 use herald_client::session::SessionClient;
 use herald_http_client::{HttpClient, RequestError};
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
 use herald_types::{NameError, NodeName};
 
 use self::catalog::{Catalog, WriteError};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::annotations::Settings;
 use crate::catalog::{Catalog, Change, MAX_CHANGES, WriteError};

@@ -8,7 +8,7 @@ use itertools::Itertools as _;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 const MAX_SAMPLES: usize = 60;
@@ -63,7 +63,7 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     use super::*;
 

@@ -11,11 +11,11 @@ use nix::sys::statvfs::statvfs;
 use prometheus_client::metrics::gauge::Gauge;
 
 use herald_api::Api;
-use herald_base::document::keys;
-use herald_base::metrics::{Metrics, metrics};
-use herald_base::private_file;
-use herald_base::task::Tasks;
+use herald_document::keys;
 use herald_raft::Raft;
+use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::private_file;
+use herald_runtime::task::Tasks;
 use herald_store::{LATEST_KIND, Reader};
 
 use crate::blocking;

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use herald_api::Api;
 use herald_api::methods::operator::{ServerReport, Summary};
-use herald_base::clock::{self, Utc};
-use herald_base::tls::{Protocol, Tls};
 use herald_gossip::pool::Pool;
 use herald_gossip::tags::Role;
+use herald_runtime::clock::{self, Utc};
+use herald_tls::{Protocol, Tls};
 use herald_types::{Member, MemberStatus, RequestContext, Timestamp};
 
 use crate::blocking;

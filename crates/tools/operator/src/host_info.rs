@@ -11,7 +11,7 @@ use nix::sys::statvfs::statvfs;
 use procfs_core::{FromRead as _, MountEntry, Uptime};
 use serde_json::{Map, Value, json};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 const KIB: u64 = 1_024;
 

@@ -5,7 +5,7 @@ use nix::unistd::{SysconfVar, sysconf};
 use procfs_core::process::{LimitValue, Limits, Stat};
 use procfs_core::{FromRead as _, ProcResult};
 
-use herald_base::metrics::Metrics;
+use herald_runtime::metrics::Metrics;
 
 const STAT: &str = "/proc/self/stat";
 
@@ -111,7 +111,7 @@ mod tests {
         // The families are the build information and seven process metrics.
         assert_eq!(metrics.families().len(), 8);
         assert!(resident_bytes() > 100_000.0);
-        let now = herald_base::clock::since_epoch().as_secs_f64();
+        let now = herald_runtime::clock::since_epoch().as_secs_f64();
         let age = now - start_seconds();
         // The boot time is in whole seconds, so the computed age may be slightly negative.
         assert!((-2.0..3_600.0).contains(&age), "{age}");

@@ -14,10 +14,10 @@ use itertools::Itertools as _;
 use serde::Deserialize;
 use serde_json::Value;
 
-use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_gossip::tags;
 use herald_raft::{RecoverError, StoppedServer};
+use herald_runtime::task::Tasks;
 use herald_types::{Member, MemberStatus, NodeId};
 
 const FILE: &str = "peers.json";

@@ -15,9 +15,9 @@ use cadence::{
 };
 use tokio::task::spawn_blocking;
 
-use herald_base::document::{Field, keys};
-use herald_base::metrics::{Family, Kind, Metrics};
-use herald_base::task::Tasks;
+use herald_document::{Field, keys};
+use herald_runtime::metrics::{Family, Kind, Metrics};
+use herald_runtime::task::Tasks;
 
 keys! {
     /// The receivers of metrics.
@@ -165,7 +165,7 @@ fn emit<'a, T: Metric + From<String>>(
 mod tests {
     use cadence::SpyMetricSink;
 
-    use herald_base::metrics::Sample;
+    use herald_runtime::metrics::Sample;
 
     use super::*;
 

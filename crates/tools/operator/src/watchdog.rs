@@ -3,9 +3,9 @@
 //! A restart cures a stuck thread. It does not cure a full or slow disk, a restore or a lost quorum,
 //! and would only interrupt DNS, so none of those stops the feed.
 
-use herald_base::activation::notify;
-use herald_base::task::Tasks;
 use herald_raft::Raft;
+use herald_runtime::activation::notify;
+use herald_runtime::task::Tasks;
 
 /// How often the watchdog is fed within its timeout.
 const FEEDS_PER_TIMEOUT: u32 = 10;

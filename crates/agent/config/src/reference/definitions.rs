@@ -6,8 +6,8 @@
 
 use itertools::Itertools as _;
 
-use herald_base::document::page::table;
-use herald_base::document::shape::Shape;
+use herald_document::page::table;
+use herald_document::shape::Shape;
 
 use super::{flatten, values};
 

@@ -13,11 +13,11 @@ use std::net::Ipv4Addr;
 
 use itertools::Itertools as _;
 
-use herald_base::document::keys::{Description, Keys as _};
-use herald_base::document::page::{assert_sections, table};
-use herald_base::document::shape::Shape;
-use herald_base::document::snake_case;
-use herald_base::log::FileConfig;
+use herald_document::keys::{Description, Keys as _};
+use herald_document::page::{assert_sections, table};
+use herald_document::shape::Shape;
+use herald_document::snake_case;
+use herald_runtime::log::FileConfig;
 use herald_types::duration::{self, SignedDuration};
 
 use super::identity::{HostSettings, Identity};

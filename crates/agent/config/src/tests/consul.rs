@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use herald_base::document::keys::UNSUPPORTED;
+use herald_document::keys::UNSUPPORTED;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use herald_base::document::hcl::parse;
+use herald_hcl::parse;
 
 use super::*;
 

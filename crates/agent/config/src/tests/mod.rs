@@ -556,7 +556,7 @@ fn only_dangerous_configurations_get_warnings() {
 #[test]
 fn telemetry_settings_control_metric_names_and_filters() {
     let config = read("{}").unwrap();
-    assert_eq!(config.metrics, herald_base::metrics::Naming::default());
+    assert_eq!(config.metrics, herald_runtime::metrics::Naming::default());
     assert!(!config.http.prometheus_retention.is_zero());
     let config = read(
         r#"{"telemetry": {"prometheus_retention_time": "0s", "metrics_prefix": "a.b",
@@ -708,7 +708,7 @@ mod arbitrary {
     use serde_json::Value as Json;
 
     use super::super::assemble;
-    use herald_base::document::Node;
+    use herald_document::Node;
 
     /// Real setting names, so that values get past the unknown-key check.
     const KEYS: [&str; 12] = [

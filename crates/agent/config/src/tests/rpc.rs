@@ -3,7 +3,7 @@
 
 use rcgen::{CertificateParams, KeyPair};
 
-use herald_base::tls::{TlsConfig, TlsVersion};
+use herald_tls::{TlsConfig, TlsVersion};
 
 use super::*;
 

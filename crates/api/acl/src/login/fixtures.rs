@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 /// Signs JWTs with a new Ed25519 key.
 pub(super) struct Issuer(Ed25519KeyPair);

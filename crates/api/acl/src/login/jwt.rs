@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use herald_base::clock;
-use herald_base::document::{self, Dialect, Field, Fields, quote_truncated};
+use herald_document::{self as document, Dialect, Field, Fields, quote_truncated};
+use herald_runtime::clock;
 use herald_types::duration::{self, SignedDuration};
 
 use super::keys::{self, Key, KeyCache, KeySource, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL};

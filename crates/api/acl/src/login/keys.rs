@@ -12,9 +12,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use url::{Position, Url};
 
-use herald_base::clock;
-use herald_base::tls::{TlsClient, TlsSettings};
 use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, Target};
+use herald_runtime::clock;
+use herald_tls::{TlsClient, TlsSettings};
 
 use super::signature::{Algorithm, PublicKey, SignedJwt};
 

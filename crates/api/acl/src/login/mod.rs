@@ -13,7 +13,7 @@ mod weak;
 
 use std::collections::BTreeMap;
 
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_filter::ClaimsRow;
 use herald_store::acl::{Acl, Kind};
 

@@ -1,6 +1,6 @@
 //! Reads the values of an auth method's `Config`, whose types Consul converts where it can.
 
-use herald_base::document::{Field, Value};
+use herald_document::{Field, Value};
 
 /// Reads a string. A number stands for its digits, and a boolean for `1` or `0`.
 pub(super) fn string(field: &mut Field<'_>) -> Option<String> {

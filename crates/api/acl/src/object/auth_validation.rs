@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use herald_base::document::{Fields, quote_truncated};
+use herald_document::{Fields, quote_truncated};
 use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::duration;
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use itertools::{Itertools as _, chain};
 
-use herald_base::document::{from_field, quote_truncated};
+use herald_document::{from_field, quote_truncated};
 use herald_store::acl::{Acl, Kind};
 use herald_types::Datacenter;
 use herald_wire::{decode, record};

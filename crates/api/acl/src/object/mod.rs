@@ -15,7 +15,7 @@ use std::fmt::Debug;
 
 use serde::Serialize;
 
-use herald_base::document::{Fields, quote_truncated};
+use herald_document::{Fields, quote_truncated};
 use herald_store::acl::{self as store, Acl, Kind, Mode, ObjectRow, Operation};
 use herald_wire::{Decode, Encode, decode, encode};
 

@@ -3,7 +3,7 @@
 use itertools::Itertools as _;
 use strum::VariantArray as _;
 
-use herald_base::document::Fields;
+use herald_document::Fields;
 use herald_store::acl::{self as store, Acl, Kind};
 use herald_wire::record;
 

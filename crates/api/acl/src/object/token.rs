@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use itertools::{Itertools as _, chain};
 
-use herald_base::clock;
-use herald_base::document::Fields;
+use herald_document::Fields;
+use herald_runtime::clock;
 use herald_store::acl::{self as store, Acl, Kind};
 use herald_types::{Timestamp, duration};
 use herald_wire::record;

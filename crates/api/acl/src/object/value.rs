@@ -7,9 +7,9 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Serialize, Serializer};
 
-use herald_base::clock::Utc;
-use herald_base::document::from_field;
-use herald_base::msgpack::{Reader, Writer};
+use herald_document::from_field;
+use herald_msgpack::{Reader, Writer};
+use herald_runtime::clock::Utc;
 use herald_types::Timestamp;
 use herald_wire::{Decode, DecodeError, Encode, json};
 
@@ -183,7 +183,7 @@ from_field! {
     AnyValue => |field| field.deserialize().map(Self),
 }
 
-herald_base::if_test_support! {
+herald_document::if_test_support! {
     const _: () = {
         use herald_wire::schema::{NamedSchemas, Schema};
         use serde_json::{Value, json};

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use herald_base::clock;
 use herald_rpc::BoxFuture;
+use herald_runtime::clock;
 use herald_store::catalog::fragment::{Fragment, RowIndexes};
 use herald_store::catalog::state::AddressOwner;
 use herald_store::open_client;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::membership::Membership;
 use herald_raft::Raft;
 use herald_rpc::PoolConfig;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_store::Reader;
 use herald_store::capacity::Capacity;

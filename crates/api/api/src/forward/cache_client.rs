@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Datacenter, Index, RequestContext};
 
 use super::Forwarder;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep_until;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Index, RequestContext};
 
 use super::Forwarder;

@@ -39,8 +39,8 @@ use self::shared_queries::SharedQueries;
 use super::error::is_forwarding_failure;
 use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
-use herald_base::clock;
 use herald_rpc::{CallError, Caller, CallerError, RetryBudget, SnapshotClient};
+use herald_runtime::clock;
 use herald_store::Reader;
 use herald_types::{Consistency, Index, RequestContext, TokenSecret};
 

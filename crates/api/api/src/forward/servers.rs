@@ -8,10 +8,10 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_rpc::{CallClass, Caller, Pool, PoolConfig, RotatePolicy, Rotation};
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::{Consistency, Datacenter, RequestContext};
 
 /// Timeout for connecting to a server in a remote datacenter.

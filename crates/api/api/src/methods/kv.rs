@@ -168,7 +168,7 @@ pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), Meth
     if bytes <= limit {
         return Ok(());
     }
-    let key = herald_base::document::quote_truncated(key);
+    let key = herald_document::quote_truncated(key);
     let message = format!("Value for key {key} is too large ({bytes} > {limit} bytes)");
     Err(MethodError::TooLarge(message))
 }

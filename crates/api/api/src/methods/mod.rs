@@ -27,10 +27,10 @@ pub mod status;
 pub mod txn;
 mod unsupported;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_rpc::{Archive, BoxFuture, Call, CallResult, Service, Upload};
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::NodeName;
 
 use self::operator::OnLeader;
@@ -158,7 +158,7 @@ pub mod fuzz {
     use crate::wire::{Decode as _, Encode as _, decode, encode, response_field};
     use crate::{Read, Write};
     use herald_acl::object::{AuthMethod, Token};
-    use herald_base::msgpack::Writer;
+    use herald_msgpack::Writer;
 
     /// Each function decodes one kind of message and encodes it again. Returns `None` if the
     /// message is rejected.

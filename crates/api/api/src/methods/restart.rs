@@ -1,8 +1,8 @@
 //! `Restart.Register` and `Restart.Deregister`, with which an agent begins and ends the grace period
 //! of its own restart. Only herald has these methods.
 
-use herald_base::clock;
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
+use herald_runtime::clock;
 use herald_store::State;
 use herald_store::cluster::{Operation, RESTART_GRACE, Restart};
 use herald_types::{Consistency, NodeId, NodeName, RequestContext, Timestamp};

@@ -7,7 +7,7 @@ use strum::VariantNames as _;
 
 use herald_api::methods::{can_read_instance, can_read_node, can_read_service, read_whole_catalog};
 use herald_api::{MethodError, Permission, Read, Resource, Row, Viewer, instances_of};
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_store::history::{Entry, History, Kind, MAX_ENTRIES, states};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};

@@ -3,7 +3,7 @@
 //! **Invariant**: a key is stored exactly as given. `a//b`, `/a/b` and `a/./b` are not normalized
 //! to `a/b`, because keys built from URLs or base64 contain such segments.
 
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 
 /// Maximum length of a key, in bytes.
 const MAX_KEY_BYTES: usize = 4_096;

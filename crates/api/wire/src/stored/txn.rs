@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use herald_base::document::{Fields, Value, from_field};
+use herald_document::{Fields, Value, from_field};
 use herald_store::catalog::{Deregistration, NodeEntry};
 use herald_store::kv::Verb;
 use herald_store::txn::{CatalogStep, Step, StepResult};

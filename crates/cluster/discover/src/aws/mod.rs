@@ -14,8 +14,8 @@ use hyper::StatusCode;
 use roxmltree::{Document, Node};
 use url::form_urlencoded;
 
-use herald_base::clock;
 use herald_http_client::{HttpResponse, Method};
+use herald_runtime::clock;
 
 pub use self::request::AwsError;
 use self::request::Request;

@@ -7,8 +7,8 @@ use hyper::StatusCode;
 use hyper::header::{HOST, HeaderName, HeaderValue};
 use url::{Position, Url};
 
-use herald_base::tls::{TlsClient, TlsSettings};
 use herald_http_client::{HttpAddress, HttpClient, HttpResponse, Method, RequestError, Target};
+use herald_tls::{TlsClient, TlsSettings};
 
 /// Maximum size of a response. A page of 1,000 instances has about 10 MB.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;

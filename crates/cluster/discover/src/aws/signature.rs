@@ -6,7 +6,7 @@ use data_encoding::HEXLOWER;
 use ring::{digest, hmac};
 use serde::Deserialize;
 
-use herald_base::clock::Utc;
+use herald_runtime::clock::Utc;
 
 use super::request::Request;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use herald_base::conn_limit::ConnectionLimiter;
-use herald_base::listen::canonical;
+use herald_runtime::conn_limit::ConnectionLimiter;
+use herald_runtime::listen::canonical;
 
 use super::config::is_allowed;
 use super::liveness::unresponsive_blockers;

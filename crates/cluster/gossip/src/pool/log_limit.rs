@@ -1,10 +1,10 @@
 //! Rate-limits log lines that remote peers can trigger.
 
-use herald_base::log::INTERVAL;
+use herald_runtime::log::INTERVAL;
 
 use crate::actions::Time;
 
-pub(super) use herald_base::log::OncePerMinute;
+pub(super) use herald_runtime::log::OncePerMinute;
 
 /// Counts occurrences and reports their number at most once a minute.
 #[derive(Debug, Default)]

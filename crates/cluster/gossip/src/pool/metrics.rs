@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use strum::VariantNames;
 
-use herald_base::metrics::{Metrics, metrics, set_count};
+use herald_runtime::metrics::{Metrics, metrics, set_count};
 use herald_types::{Member, MemberStatus};
 
 use super::config::Scope;

@@ -46,8 +46,8 @@ use super::coordinate::Coordinate;
 use super::serf::{Input, KeyOperation, LamportTime, Outcome, Query, UserEvent};
 use super::snapshot::SnapshotFile;
 use super::swim::{self, FastProbeInput, Reachability};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::Member;
 
 use driver::Driver;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::Pool;
 use super::join::{JoinTarget, format_join_failures};

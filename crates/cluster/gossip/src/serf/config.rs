@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use herald_base::document::keys;
+use herald_document::keys;
 
 keys! {
     /// Serf timing and limits. The defaults match Consul's.

@@ -1,6 +1,6 @@
 //! The internal queries of a gossip pool, whose names begin with `_serf_`.
 
-use herald_base::msgpack::{Writer, read_map};
+use herald_msgpack::{Writer, read_map};
 
 use super::members::MemberRecord;
 use super::message::{MessageError, body_reader};

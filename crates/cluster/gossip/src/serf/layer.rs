@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use herald_base::log::OncePerMinute;
+use herald_runtime::log::OncePerMinute;
 use herald_types::MemberStatus;
 
 use super::clock::LamportClock;

@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
+use herald_msgpack::{ReadError, Reader, Writer, read_map};
 
 use super::LamportTime;
 use crate::wire::{self, is_valid_name};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use herald_base::msgpack::{ReadError, Reader, Writer};
+use herald_msgpack::{ReadError, Reader, Writer};
 
 use super::Tags;
 use crate::wire::MAX_META_BYTES;

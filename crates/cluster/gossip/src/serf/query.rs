@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald_base::msgpack::{Reader, Writer, read_map};
+use herald_msgpack::{Reader, Writer, read_map};
 use herald_types::Pattern;
 
 use super::clock::LamportClock;

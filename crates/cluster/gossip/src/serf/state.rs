@@ -1,6 +1,6 @@
 //! The serf state that two nodes exchange in a push/pull.
 
-use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
+use herald_msgpack::{ReadError, Reader, Writer, read_map};
 use herald_types::MemberStatus;
 
 use super::LamportTime;

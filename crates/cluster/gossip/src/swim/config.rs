@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use herald_base::document::keys;
+use herald_document::keys;
 
 keys! {
     /// Timing and limits of a pool.

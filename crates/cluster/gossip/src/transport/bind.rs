@@ -6,7 +6,7 @@ use std::net::{SocketAddr, SocketAddrV6};
 use socket2::{Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-use herald_base::listen::{Endpoint, canonical};
+use herald_runtime::listen::{Endpoint, canonical};
 
 /// Number of ephemeral ports to try. The port that the kernel picks for TCP may already be in use
 /// for UDP.

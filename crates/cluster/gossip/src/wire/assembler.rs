@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use herald_base::msgpack::{Reader, Scanner};
+use herald_msgpack::{Reader, Scanner};
 
 use super::compression::{Decompressor, append_stream, read_compressed};
 use super::encryption::{Ciphers, ENCRYPTION_OVERHEAD};

@@ -3,7 +3,7 @@
 
 use weezl::{BitOrder, LzwStatus, decode, encode};
 
-use herald_base::msgpack::{Reader, Writer, read_map};
+use herald_msgpack::{Reader, Writer, read_map};
 
 use super::{MessageError, kind};
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use herald_base::msgpack::{ReadError, Reader, Writer};
+use herald_msgpack::{ReadError, Reader, Writer};
 
 use super::MessageError;
 

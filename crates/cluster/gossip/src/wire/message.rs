@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use herald_base::msgpack::{Reader, Writer, read_map};
+use herald_msgpack::{Reader, Writer, read_map};
 
 use super::fields::{
     SourceFields, decode_address, name_or_empty, read_versions, require_name, validate_meta,

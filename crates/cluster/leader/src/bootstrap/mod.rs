@@ -14,8 +14,8 @@ use std::time::Duration;
 use itertools::Itertools as _;
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_raft::{Peer, Raft, ServerId, Status};
+use herald_runtime::clock;
 use herald_types::{Member, MemberStatus};
 
 use super::members::{GossipServer, changed, other_servers};

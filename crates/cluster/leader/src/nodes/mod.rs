@@ -29,9 +29,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_gossip::tags;
 use herald_raft::{ProposeError, Raft};
+use herald_runtime::clock;
 use herald_store::StoreError;
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
 use herald_store::cluster::Cluster;

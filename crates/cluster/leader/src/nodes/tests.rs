@@ -1,10 +1,10 @@
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::tags::AgentTags;
 use herald_raft as raft;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_store::catalog;
 use herald_types::Member;

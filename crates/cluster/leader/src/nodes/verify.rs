@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use itertools::Itertools as _;
 use tokio::time::Instant;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::Catalog;
 use herald_types::{Member, MemberStatus};
 

@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use herald_base::clock;
-use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
 use herald_gossip::swim::{FastProbeInput, Reachability};
 use herald_raft::{ProposeError, Raft};
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::{NodeEntry, Operation};
 use herald_store::{Command, Reader};
 use herald_types::{MemberStatus, NodeName, RequestContext};

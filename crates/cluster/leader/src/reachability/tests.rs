@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use herald_base::metrics::Metrics;
 use herald_raft as raft;
+use herald_runtime::metrics::Metrics;
 use herald_store as store;
 use herald_store::catalog::Registration;
 use herald_types::{Address, Member, Meta, Node};

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_raft::{MembershipChange, Raft};
+use herald_runtime::clock;
 use herald_store::Reader;
 
 use self::observations::{ContactHistory, ProbeCache};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_raft::{Contact, Identity, Raft, ServerId};
+use herald_runtime::clock;
 use herald_types::Index;
 
 use super::plan::{Endpoint, Observation, ProbeResult, ProbeResults};

@@ -9,8 +9,8 @@ mod request;
 
 use std::time::Duration;
 
-use herald_base::clock;
-use herald_base::tls::{Tls, load_key};
+use herald_runtime::clock;
+use herald_tls::{Tls, load_key};
 use herald_types::Timestamp;
 use rcgen::ExtendedKeyUsagePurpose;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use herald_base::tls::node_of_spiffe_id;
+use herald_tls::node_of_spiffe_id;
 use herald_types::NodeName;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use rcgen::{CertificateParams, KeyPair, SanType, SubjectPublicKeyInfo};

@@ -164,7 +164,7 @@ fn joined_pem_texts_each_end_with_one_newline() {
 fn configured_roots_are_those_of_the_ca_file() {
     let server = Agent::first_server();
     let ca_file = Some(server.store.ca_file());
-    let config = herald_base::tls::TlsConfig { ca_file, ..Default::default() };
+    let config = herald_tls::TlsConfig { ca_file, ..Default::default() };
     let roots = configured_roots(&Tls::load(&config, "server.dc1.consul").unwrap());
     assert_eq!(certificates(&roots.concat()), certificates(&server.read("ca.pem")));
 }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::{Outcome, stored};
 use herald_types::Index;
 

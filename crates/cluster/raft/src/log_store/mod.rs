@@ -40,7 +40,7 @@ use openraft::{LogState, OptionalSend};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use self::disk::Disk;
 use self::metadata::{LogChange, LogMetadata, MetadataUpdate};

@@ -64,7 +64,7 @@ impl WriteTimes {
 
 #[cfg(test)]
 mod tests {
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     use super::*;
 

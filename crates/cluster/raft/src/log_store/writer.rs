@@ -25,7 +25,7 @@ use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::disk::Disk;
 use super::metadata::{LogChange, MetadataUpdate};

@@ -11,7 +11,7 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::Index;
 
 use super::failure::{

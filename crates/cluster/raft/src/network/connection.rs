@@ -16,8 +16,8 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 
 use super::inbound::InboundPeer;
 use super::link::{LinkReader, LinkWriter, write_and_flush};

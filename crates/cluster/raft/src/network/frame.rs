@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
-use herald_base::clock;
-use herald_base::conn_limit::quota::{Quota, QuotaPool, Reservation};
+use herald_runtime::clock;
+use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
 /// Maximum size of a message: the largest command plus its envelope.
 pub(super) const MAX_FRAME_BYTES: usize = (8 << 20) + (64 << 10);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::conn_limit::ConnectionPermit;
+use herald_runtime::clock;
+use herald_runtime::conn_limit::ConnectionPermit;
 
 use super::message::Purpose;
 use crate::types::ServerId;

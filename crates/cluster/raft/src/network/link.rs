@@ -17,10 +17,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use herald_base::clock;
-use herald_base::metrics::GaugeGuard;
-use herald_base::task::Tasks;
 use herald_rpc::IoStream;
+use herald_runtime::clock;
+use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::task::Tasks;
 
 use super::frame::FrameReader;
 use super::message::{self, Envelope, Purpose, Request, Response};

@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_base::metrics::{GaugeGuard, Metrics, metrics};
+use herald_runtime::metrics::{GaugeGuard, Metrics, metrics};
 
 use super::message::Purpose;
 

@@ -41,10 +41,10 @@ use std::sync::Arc;
 use openraft::RaftNetworkFactory;
 use tokio::sync::watch;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
 use herald_rpc::ConnectionHandler;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
+use herald_tls::Tls;
 
 use self::client::Client;
 use self::forward::Forwarder;

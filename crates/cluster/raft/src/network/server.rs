@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use herald_base::conn_limit::ConnectionLimiter;
-use herald_base::conn_limit::quota::QuotaPool;
-use herald_base::task::Tasks;
 use herald_rpc::{BoxFuture, ConnectionHandler, IoStream};
+use herald_runtime::conn_limit::ConnectionLimiter;
+use herald_runtime::conn_limit::quota::QuotaPool;
+use herald_runtime::task::Tasks;
 
 use super::connection::Connection;
 use super::frame::{FrameReader, MAX_FRAME_BYTES, MAX_HELLO_BYTES, non_member_quota};

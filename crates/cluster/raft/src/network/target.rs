@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
 use herald_rpc::{dial_from, protocol};
+use herald_runtime::task::Tasks;
+use herald_tls::Tls;
 
 use super::frame::{FrameReader, MAX_HELLO_BYTES};
 use super::identity::Challenge;

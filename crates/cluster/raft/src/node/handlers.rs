@@ -11,7 +11,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::task::spawn_blocking;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::Outcome;
 use herald_types::{Consistency, Index};
 

@@ -68,7 +68,7 @@ impl LossDetector {
 mod tests {
     use super::*;
     use crate::ServerId;
-    use herald_base::clock;
+    use herald_runtime::clock;
 
     /// Feeds a detector `(milliseconds, has a leader, applied, committed)` steps, and returns for
     /// each step whether the leader counts as lost.

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::DropGuard;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Consistency, Index};
 
 use super::FreshnessError;

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber as _;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
 use herald_types::Index;
 
 use super::loss::LossDetector;

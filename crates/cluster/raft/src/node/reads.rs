@@ -14,7 +14,7 @@ use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Consistency, Index};
 
 use crate::FreshnessError;

@@ -7,8 +7,8 @@ use openraft::RaftMetrics;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::Writer;
 
 use super::monitor::MonitorGuard;

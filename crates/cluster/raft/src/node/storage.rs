@@ -7,8 +7,8 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use tokio::task::spawn_blocking;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 
 use crate::log_store::{DirLock, LogStore, remedy};
 use crate::snapshots::{LoadedSnapshot, SnapshotStore};

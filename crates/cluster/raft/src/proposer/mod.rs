@@ -18,9 +18,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use herald_base::clock;
-use herald_base::conn_limit::quota::{Quota, Reservation};
-use herald_base::metrics::{Metrics, metrics};
+use herald_runtime::clock;
+use herald_runtime::conn_limit::quota::{Quota, Reservation};
+use herald_runtime::metrics::{Metrics, metrics};
 use herald_store::{Command, Outcome, stored};
 use herald_types::RequestContext;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use herald_base::conn_limit::quota::Reservation;
+use herald_runtime::conn_limit::quota::Reservation;
 use herald_store::Outcome;
 
 use crate::core::SubmitError;

@@ -1,6 +1,6 @@
 use tokio::time::timeout;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Reader, open_server};
 use herald_types::{Index, NodeId};

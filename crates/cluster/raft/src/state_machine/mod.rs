@@ -30,8 +30,8 @@ use recovery::AppliedPosition;
 use thread::{ApplyThread, CommittedEntry};
 use tokio::task::spawn_blocking;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::{State, Writer};
 use herald_types::Index;
 

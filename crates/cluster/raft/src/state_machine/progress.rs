@@ -8,7 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{Notify, watch};
 
-use herald_base::metrics::{Metrics, metrics};
+use herald_runtime::metrics::{Metrics, metrics};
 use herald_types::Index;
 
 use super::activity::Activity;

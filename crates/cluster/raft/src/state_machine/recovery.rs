@@ -12,7 +12,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::{Command, CorruptState, State, Writer, stored};
 use herald_types::Index;
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::{Command, Outcome, State, Writer};
 use herald_types::Index;
 

@@ -1,6 +1,6 @@
 //! Tests that no other server is elected while a leader serves reads under its lease.
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::*;
 

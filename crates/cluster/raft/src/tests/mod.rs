@@ -14,8 +14,8 @@ mod stuck;
 
 use std::path::PathBuf;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Reader, open_server};
 

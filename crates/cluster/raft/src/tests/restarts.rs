@@ -59,7 +59,7 @@ async fn single_server_becomes_leader_soon_after_a_restart() {
     let cluster = Cluster::from_configs(directory.configs(1)).await;
     let last_index = cluster.servers[0].write().await;
     let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
-    let start = herald_base::clock::monotonic();
+    let start = herald_runtime::clock::monotonic();
     cluster.leader().await;
     assert!(start.elapsed() < TIMEOUT / 2);
     assert!(cluster.servers[0].write().await > last_index);

@@ -1,6 +1,6 @@
 //! Tests of a server whose `Writer` or Raft thread makes no progress.
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::compaction::large_command;
 use super::*;

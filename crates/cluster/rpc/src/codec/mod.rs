@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-use herald_base::conn_limit::quota::{Quota, QuotaPool, Reservation};
-use herald_base::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
+use herald_msgpack::{ReadError, Reader, Scanner, Writer, read_map};
+use herald_runtime::conn_limit::quota::{Quota, QuotaPool, Reservation};
 
 /// Bytes read at a time.
 const CHUNK_BYTES: usize = 4_096;

@@ -264,7 +264,7 @@ async fn large_value_waits_for_memory_but_small_value_does_not() {
     // The first reader gets no more data, and keeps its reservation.
     assert!(matches!(first.next_value(1 << 20).await, Err(FrameError::Io(_))));
     let mut second = ValueReader::new(&long[..], budget.clone());
-    let started = herald_base::clock::now();
+    let started = herald_runtime::clock::now();
     assert!(matches!(second.next_value(1 << 20).await, Err(FrameError::Memory)));
     assert_eq!(started.elapsed(), MEMORY_TIMEOUT);
     // A first read needs no budget, so small values still get through.

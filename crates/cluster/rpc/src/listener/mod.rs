@@ -12,13 +12,13 @@ use socket2::Type;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 
-use herald_base::conn_limit::quota::QuotaPool;
-use herald_base::document::keys;
-use herald_base::listen::{Endpoint, canonical};
-use herald_base::log::OncePerAddress;
-use herald_base::metrics::{GaugeGuard, Metrics};
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
+use herald_document::keys;
+use herald_runtime::conn_limit::quota::QuotaPool;
+use herald_runtime::listen::{Endpoint, canonical};
+use herald_runtime::log::OncePerAddress;
+use herald_runtime::metrics::{GaugeGuard, Metrics};
+use herald_runtime::task::Tasks;
+use herald_tls::Tls;
 
 use super::admission::Limits;
 use super::codec::MemoryBudget;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use herald_base::tls::Tls;
+use herald_tls::Tls;
 
 use crate::yamux::Settings;
 

@@ -31,9 +31,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock;
-use herald_base::metrics::{GaugeGuard, Metrics, metrics};
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::metrics::{GaugeGuard, Metrics, metrics};
+use herald_runtime::task::Tasks;
 
 pub use self::call_limits::CallClass;
 use self::call_limits::CallLimits;

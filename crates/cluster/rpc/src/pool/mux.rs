@@ -12,8 +12,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::GaugeGuard;
+use herald_runtime::clock;
+use herald_runtime::metrics::GaugeGuard;
 
 use super::{CallClass, CallError};
 use crate::codec::{

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{pause, resume};
 
-use herald_base::tls::{Tls, TlsConfig};
+use herald_tls::{Tls, TlsConfig};
 
 use super::*;
 use crate::test_server::{EMPTY_REQUEST, TIMEOUT, TestServer, far_deadline};

@@ -18,8 +18,8 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 
 use super::{CallError, HOP_PREFIX, Pool, UNREACHABLE_PREFIX};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use tokio::net::TcpListener;
 
-use herald_base::metrics::Metrics;
+use herald_runtime::metrics::Metrics;
 
 use super::*;
 use crate::PoolConfig;

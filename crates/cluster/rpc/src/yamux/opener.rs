@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use super::driver::Driver;
 use super::shared::Shared;

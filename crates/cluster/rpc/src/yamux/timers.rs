@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::Settings;
 

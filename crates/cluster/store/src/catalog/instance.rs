@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_msgpack::{ReadError, Reader, read_map};
 use herald_types::{Check, CheckType, Index, NodeName, Service, Status, Timestamp};
 
 /// A service instance with its checks.

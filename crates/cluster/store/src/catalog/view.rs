@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_msgpack::{ReadError, Reader, read_map};
 use herald_types::{Address, Locality, Node, NodeName, Service, ServiceId, VERSION_KEY};
 
 use super::rdata;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use herald_base::document::keys;
+use herald_document::keys;
 
 use crate::stored::{Decoder, Encoder, Stored, StoredError, record};
 

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_msgpack::{ReadError, Reader, read_map};
 use herald_types::{Check, Node, NodeName, Status};
 
 use super::{Sessions, is_session_check};

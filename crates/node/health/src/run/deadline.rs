@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 /// The deadline of a run.
 #[derive(Clone, Copy, Debug)]

@@ -10,9 +10,9 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use herald_base::clock;
 use herald_http_client::Target;
 use herald_http_client::exchange::format_io_error;
+use herald_runtime::clock;
 
 use super::address_filter::AddressFilter;
 use super::deadline::Deadline;

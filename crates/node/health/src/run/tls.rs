@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use herald_base::tls::{Authorities, Tls, Trust, explain_handshake_error, system_roots};
+use herald_tls::{Authorities, Tls, Trust, explain_handshake_error, system_roots};
 
 /// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]

@@ -7,8 +7,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald_base::udp::connect_udp;
 use herald_http_client::exchange::format_io_error;
+use herald_runtime::udp::connect_udp;
 
 use super::deadline::Deadline;
 use super::dial::parse_target;

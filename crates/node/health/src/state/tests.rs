@@ -2,7 +2,7 @@
 //! (deregistering a service whose check has been critical for too long).
 
 use super::*;
-use herald_base::clock;
+use herald_runtime::clock;
 
 /// The limits of a TTL check.
 const TTL_LIMITS: CheckLimits = CheckLimits {

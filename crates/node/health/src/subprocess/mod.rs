@@ -30,8 +30,8 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
-use herald_base::log::warn_if_unsupported;
 use herald_http_client::exchange::{drive, format_io_error};
+use herald_runtime::log::warn_if_unsupported;
 
 pub use environment::{Account, Restrictions};
 pub use foreground::{ForegroundProcess, SignalPolicy, StdinMode, WaitOutcome};

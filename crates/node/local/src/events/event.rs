@@ -2,10 +2,10 @@
 
 use uuid::Uuid;
 
-use herald_base::msgpack::{ReadError, Reader, Writer};
 use herald_gossip::membership::EVENT_PREFIX;
 use herald_gossip::pool::{Pool, PoolError};
 use herald_gossip::serf::LamportTime;
+use herald_msgpack::{ReadError, Reader, Writer};
 
 use super::filters::{FilterError, Filters};
 

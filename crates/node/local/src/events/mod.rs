@@ -17,9 +17,9 @@ use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
-use herald_base::task::Tasks;
 use herald_gossip::membership::EVENT_PREFIX;
 use herald_gossip::serf::UserEvent;
+use herald_runtime::task::Tasks;
 
 use crate::Local;
 

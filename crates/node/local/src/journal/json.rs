@@ -8,7 +8,7 @@ use data_encoding::BASE64;
 use serde::Serialize;
 
 use herald_api::wire::{Map, NodeService, ServiceAddress, Weights};
-use herald_base::document::Fields;
+use herald_document::Fields;
 use herald_health::CheckKind;
 use herald_types::{CheckId, PassthroughFields, Service, ServiceId, Status};
 

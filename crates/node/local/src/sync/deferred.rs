@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use herald_api::MethodError;
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::Operation;
 
 use super::schedule;

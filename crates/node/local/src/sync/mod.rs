@@ -32,8 +32,8 @@ use refusals::{Refusals, Refused};
 use tokio::time::Instant;
 
 use herald_api::{Api, MethodError, TokenKind};
-use herald_base::clock;
-use herald_base::metrics::{metrics, set_count};
+use herald_runtime::clock;
+use herald_runtime::metrics::{metrics, set_count};
 use herald_store::catalog::{Deregistration, Operation};
 use herald_types::{Consistency, RequestContext, TokenSecret};
 

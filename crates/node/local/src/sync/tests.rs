@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::tags;
 use herald_leader as leader;
 use herald_raft as raft;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_store::Reader;
 use herald_store::catalog::{self, CheckEntry, Deregistration, Instance, Registration};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::ServiceName;
 
 /// Minimum time between two log lines about one service.

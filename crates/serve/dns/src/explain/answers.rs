@@ -8,8 +8,8 @@ use std::time::Duration;
 use hickory_proto::op::Message;
 use itertools::izip;
 
-use herald_base::clock;
 use herald_dns_client::dig;
+use herald_runtime::clock;
 use herald_types::Datacenter;
 
 use super::{CLIENT_ADDRESS, ClientAnswer, Question, Records};

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_base::clock::Utc;
+use herald_runtime::clock::Utc;
 use herald_store::catalog::index::{
     Exclusion, Family, InstanceView, NamedPort, Target, eligibility,
 };

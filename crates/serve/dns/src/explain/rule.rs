@@ -3,7 +3,7 @@
 
 use itertools::Itertools;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::Reader;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::state::AddressOwner;

@@ -14,7 +14,7 @@ use hickory_proto::serialize::binary::BinEncodable as _;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::cached_answer::CachedAnswer;
 use super::exchange::Request;

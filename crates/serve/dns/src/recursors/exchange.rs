@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use herald_base::clock;
-use herald_base::udp::connect_udp;
+use herald_runtime::clock;
+use herald_runtime::udp::connect_udp;
 use herald_types::Transport;
 
 use crate::wire::response;

@@ -17,8 +17,8 @@ use arc_swap::ArcSwapOption;
 use hickory_proto::op::Message;
 use tokio::sync::Semaphore;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use self::cache::Key;
 use self::cached_answer::{AUTHENTIC_DATA, CHECKING_DISABLED, CachedAnswer};

@@ -19,8 +19,8 @@ use prometheus_client::metrics::counter::Counter;
 use rand::seq::SliceRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use herald_base::metrics::metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::metrics;
+use herald_runtime::task::Tasks;
 use herald_types::Transport;
 
 use super::cache::{self, Cache};

@@ -19,8 +19,8 @@ use hickory_proto::rr::{Name, RecordType};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_types::Transport;
 
 use super::exchange::{self, Request, UDP_ATTEMPTS};

@@ -16,7 +16,7 @@ use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, Record, RecordType};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::handler_pool::InMemoryResolver;
 use super::slow_path::SlowPathSources;

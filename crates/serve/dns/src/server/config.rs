@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use herald_base::activation::InheritedSockets;
-use herald_base::document::keys;
-use herald_base::tls::Tls;
+use herald_document::keys;
+use herald_runtime::activation::InheritedSockets;
+use herald_tls::Tls;
 
 keys! {
     /// Settings of the engine.

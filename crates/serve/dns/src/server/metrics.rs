@@ -14,7 +14,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use herald_base::metrics::{Metrics, metrics};
+use herald_runtime::metrics::{Metrics, metrics};
 
 use super::socket::{self, DnsSocket};
 use crate::handler::{QuerySummary, Transport};

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use tokio_util::sync::CancellationToken;
 
 use self::config::Config;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-use herald_base::rate_limit::{Rate, RateTable};
+use herald_runtime::rate_limit::{Rate, RateTable};
 use herald_types::Network;
 
 use crate::config::options::is_private;

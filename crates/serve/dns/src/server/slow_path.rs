@@ -22,9 +22,9 @@ use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store as store;
 use herald_tap::Tap;
 

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use socket2::{Socket, Type};
 
-use herald_base::listen::{Endpoint, has_ipv6};
-use herald_base::log::warn_if_unsupported;
+use herald_runtime::listen::{Endpoint, has_ipv6};
+use herald_runtime::log::warn_if_unsupported;
 
 use super::config::Config;
 

@@ -24,13 +24,13 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use herald_base::clock;
-use herald_base::conn_limit::ConnectionLimiter;
-use herald_base::listen::canonical;
-use herald_base::log::OncePerAddress;
-use herald_base::metrics::GaugeGuard;
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
+use herald_runtime::clock;
+use herald_runtime::conn_limit::ConnectionLimiter;
+use herald_runtime::listen::canonical;
+use herald_runtime::log::OncePerAddress;
+use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::task::Tasks;
+use herald_tls::Tls;
 
 use super::config::TcpLimits;
 use super::handler_pool::HandlerPool;

@@ -20,7 +20,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::{Name, RData, RecordType};
 use parking_lot::Mutex;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::*;
 use crate::handler::{Action, QuerySummary, ReceivedQuery, Transport};

@@ -31,8 +31,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::{Metrics, metrics, set_count};
+use herald_runtime::clock;
+use herald_runtime::metrics::{Metrics, metrics, set_count};
 use herald_store::zone::Serial;
 use herald_store::{Reader, State};
 

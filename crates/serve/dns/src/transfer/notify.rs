@@ -18,8 +18,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout, timeout_at};
 
-use herald_base::clock;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
 use herald_store::zone::Versions;
 
 use super::{Primary, origin, records, tsig};

@@ -5,7 +5,7 @@ use hickory_proto::rr::rdata::tsig::{TSIG, TsigAlgorithm, TsigError, make_tsig_r
 use hickory_proto::rr::{Name, Record, TSigner};
 use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::config::options::TransferOptions;
 

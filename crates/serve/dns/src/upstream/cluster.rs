@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};
 use herald_store::{QueryInstances, Reader, Writer};
 use herald_types::Datacenter;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::SetOnce;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::index::AnswerCopies;
 
 /// Sentinel stored instead of a time while this server is the leader.

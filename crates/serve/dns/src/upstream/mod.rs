@@ -25,7 +25,7 @@ use smart_default::SmartDefault;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::QueryInstances;
 use herald_store::partial::{CatalogKey, Presence};
 use herald_types::Datacenter;

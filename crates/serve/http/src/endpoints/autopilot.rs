@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use herald_api::methods::operator::{
     AutopilotChange, AutopilotConfig, GetAutopilot, GetHealth, SetAutopilot,
 };
-use herald_base::document::{Dialect, Field, Fields};
+use herald_document::{Dialect, Field, Fields};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Call, decode_body};

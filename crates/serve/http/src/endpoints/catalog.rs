@@ -9,7 +9,7 @@ use herald_api::methods::catalog::{
 };
 use herald_api::methods::register::{Deregister, Register, Remove};
 use herald_api::wire::{DeregisterRequest, RegisterRequest};
-use herald_base::document::{Dialect, Fields};
+use herald_document::{Dialect, Fields};
 use herald_store::catalog::Deregistration;
 use herald_types::{Consistency, Failover, NodeName, RequestContext, SERF_HEALTH, Status};
 

@@ -8,7 +8,7 @@ use herald_api::methods::coordinate::{
     CoordinateUpdate, CoordinateUpdateError, DatacenterRecord, GetNode, ListDatacenters, ListNodes,
     Update,
 };
-use herald_base::document::{Dialect, Fields};
+use herald_document::{Dialect, Fields};
 
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{ApiJson, Call, LocalCall};

@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use herald_api::methods::internal::EventFire;
 use herald_api::{Resource, broadcast_error_message};
-use herald_base::clock;
-use herald_base::metrics::GaugeGuard;
 use herald_gossip::pool::PoolError;
 use herald_gossip::serf::SerfError;
 use herald_local::events::{Event, EventError};
+use herald_runtime::clock;
+use herald_runtime::metrics::GaugeGuard;
 use herald_types::Index;
 
 use crate::error::{ApiError, ApiResult};

@@ -8,7 +8,7 @@ use axum::routing::get;
 use serde::Serialize;
 
 use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, keyring_errors, multi_error};
-use herald_base::document::{Dialect, Fields};
+use herald_document::{Dialect, Fields};
 use herald_gossip::keyring::Key;
 use herald_gossip::serf::KeyOperation;
 

@@ -200,7 +200,7 @@ fn select_verb(query: &Query, choices: &[(&str, Verb)]) -> ApiResult<Option<Verb
     let present = choices.iter().filter(|(name, _)| query.has(name));
     let choice = present.at_most_one().map_err(|present| {
         let mut pairs = present.map(|(name, _)| {
-            let value = query.get(name).map(herald_base::document::escape_truncated);
+            let value = query.get(name).map(herald_document::escape_truncated);
             format!("{name}={}", value.unwrap_or_default())
         });
         ApiError::bad_request(format!("Conflicting flags: {}", pairs.join("&")))

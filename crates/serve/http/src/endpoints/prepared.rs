@@ -10,7 +10,7 @@ use herald_api::ReadMeta;
 use herald_api::Row as _;
 use herald_api::methods::query::{self, Apply, ExecuteRequest, PreparedQuery, QueryIdRequest};
 use herald_api::wire::{QueryMeta, QuerySource, Text, record};
-use herald_base::document::{Dialect, Fields};
+use herald_document::{Dialect, Fields};
 use herald_types::Consistency;
 
 use crate::error::{ApiError, ApiResult};

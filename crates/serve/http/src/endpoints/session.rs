@@ -12,7 +12,7 @@ use herald_api::methods::session::{
 };
 use herald_api::wire::{ServiceRequest, Text, discard_common_fields, nanoseconds};
 use herald_api::{HealthFilter, MethodError, RowIter, Write as _};
-use herald_base::document::{self, Dialect, Field, Fields, Value};
+use herald_document::{self as document, Dialect, Field, Fields, Value};
 use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
 
 use crate::SharedApp;

@@ -13,7 +13,7 @@ use herald_api::methods::txn::{
 };
 use herald_api::wire::Encoded;
 use herald_api::{MethodError, Write as _};
-use herald_base::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
+use herald_document::{self as document, Dialect, Entry, Fields, Node, Problem, Value};
 use herald_types::Consistency;
 
 use crate::error::{ApiError, ApiResult};

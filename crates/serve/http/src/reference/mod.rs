@@ -13,7 +13,7 @@ use itertools::Itertools as _;
 use serde_json::{Value as Json, json};
 
 use herald_api::wire::schema::NamedSchemas;
-use herald_base::document::page::{assert_file, assert_sections, table};
+use herald_document::page::{assert_file, assert_sections, table};
 use herald_types::duration;
 
 use self::operation::Operation;

@@ -20,7 +20,7 @@
 
 use itertools::Itertools as _;
 
-use herald_base::document::page::sources;
+use herald_document::page::sources;
 
 /// An HTTP method and path, with its documentation.
 #[derive(Default)]

@@ -11,8 +11,8 @@ use herald_api::methods::session::SessionRecord;
 use herald_api::methods::txn::TxnReply;
 use herald_api::wire::schema::{NamedSchemas, Schema as _, list, map, optional, reference};
 use herald_api::wire::{self, DeregisterRequest, RegisterRequest};
-use herald_base::document::shape::Shape;
-use herald_base::document::{self, Dialect};
+use herald_document::shape::Shape;
+use herald_document::{self as document, Dialect};
 use herald_reports::console;
 
 use crate::endpoints::acl::objects::ObjectBody;

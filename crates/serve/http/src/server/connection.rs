@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::metrics::{HttpMetrics, Limit};
 
@@ -410,7 +410,7 @@ pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 mod tests {
     use tokio::io::duplex;
 
-    use herald_base::metrics::Metrics;
+    use herald_runtime::metrics::Metrics;
 
     use super::*;
 

@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use herald_base::conn_limit::ConnectionLimiter;
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
+use herald_runtime::conn_limit::ConnectionLimiter;
+use herald_runtime::task::Tasks;
+use herald_tls::Tls;
 
 use super::connection::{Phase, RequestBody, ResponseBody, linger};
 use super::metrics::Limit;

@@ -11,8 +11,8 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::mpsc;
 
-use herald_base::task::Tasks;
 use herald_http_client::HttpClient;
+use herald_runtime::task::Tasks;
 
 /// Maximum number of connections queued for serving. Further callers wait, up to their timeout.
 const BACKLOG: usize = 32;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 /// The file from which the host name is read.
 const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";

@@ -8,8 +8,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::metrics;
+use herald_runtime::clock;
+use herald_runtime::metrics::metrics;
 
 /// Upper bounds of the request duration buckets, in seconds.
 const DURATION_BUCKETS: [f64; 12] =

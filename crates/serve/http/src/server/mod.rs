@@ -22,13 +22,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
 
-use herald_base::activation::InheritedSockets;
-use herald_base::conn_limit::{ConnectionLimiter, LimitReached};
-use herald_base::listen::canonical;
-use herald_base::log::OncePerAddress;
-use herald_base::metrics::GaugeGuard;
-use herald_base::task::Tasks;
-use herald_base::tls::Tls;
+use herald_runtime::activation::InheritedSockets;
+use herald_runtime::conn_limit::{ConnectionLimiter, LimitReached};
+use herald_runtime::listen::canonical;
+use herald_runtime::log::OncePerAddress;
+use herald_runtime::metrics::GaugeGuard;
+use herald_runtime::task::Tasks;
+use herald_tls::Tls;
 
 use self::connection::linger;
 use self::host::HostPolicy;

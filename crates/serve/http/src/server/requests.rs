@@ -20,10 +20,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use herald_base::conn_limit::ConnectionLimiter;
-use herald_base::log::OncePerAddress;
-use herald_base::rate_limit::{RequestKind, RequestPort};
-use herald_base::task::Tasks;
+use herald_runtime::conn_limit::ConnectionLimiter;
+use herald_runtime::log::OncePerAddress;
+use herald_runtime::rate_limit::{RequestKind, RequestPort};
+use herald_runtime::task::Tasks;
 
 use super::connection::{
     NeverTimer, Phase, RequestBody, ResponseBody, TimeoutStream, Timeouts, linger,

@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Version};
 use axum::response::Response;
 use http_body_util::BodyExt as _;
 
-use herald_base::conn_limit::quota::{QuotaPool, SharedBytes, SharedReservation};
+use herald_runtime::conn_limit::quota::{QuotaPool, SharedBytes, SharedReservation};
 
 use crate::error::{ApiError, ApiResult};
 

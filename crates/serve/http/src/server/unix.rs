@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::unistd::{Group, User};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
-use herald_base::document::keys;
+use herald_document::keys;
 
 keys! {
     /// Who may connect to the Unix sockets.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use herald_base::document::{Field, keys};
+use herald_document::{Field, keys};
 
 keys! {
     /// The settings of the console.

@@ -8,7 +8,7 @@ use data_encoding::BASE64;
 use prost::encoding::encode_varint;
 use serde_json::json;
 
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
 
 use crate::{Directory, ImportError, Imported, read_server};
 

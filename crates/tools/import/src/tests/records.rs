@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use herald_archive::{Contents, Meta};
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
 use herald_store::acl::Kind;
 use herald_store::catalog::NodeEntry;
 

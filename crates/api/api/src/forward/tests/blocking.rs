@@ -7,11 +7,11 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_rpc::{
     self as rpc, BoxFuture, Call, CallResult, Handlers, Listener, PoolConfig, Service,
 };
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 
 use super::*;
 use crate::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest, decode, encode};

@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use serde_json::Value;
 
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use herald_acl::object::{Object as _, Token, missing_builtins};
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::acl::{Kind, Mode, Operation};
 use herald_store::cluster::Cluster;
 use herald_types::{Consistency, RequestContext};

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use herald_acl::{AccessDenied, DownPolicy, Permissions};
-use herald_base::clock;
-use herald_base::metrics::metrics;
+use herald_runtime::clock;
+use herald_runtime::metrics::metrics;
 use herald_types::{Datacenter, RequestContext, TokenSecret};
 
 use super::GetReplicationStatus;

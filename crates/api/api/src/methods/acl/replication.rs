@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use herald_acl::object::{HIDDEN_SECRET, Policy, Role, Time, Token};
 use herald_acl::{AccessDenied, Permission, TokenKind};
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::State;
 use herald_store::acl::{Acl, Mode, Operation};
 use herald_types::{Index, RequestContext};

@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use herald_acl::login::JwtConfig;
 use herald_acl::object::{AuthMethod, Object as _, Token, is_builtin, is_uuid, new_id};
 use herald_acl::{Permission, Resource};
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_store::State;
 use herald_store::acl::{Acl, Kind, Mode, Operation};
 use herald_types::RequestContext;

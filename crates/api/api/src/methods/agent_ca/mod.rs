@@ -14,13 +14,13 @@ mod records;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep_until;
 
-use herald_base::clock;
 use herald_pki::PkiError;
 use herald_pki::agent_ca::{
     Issued, NewRoot, Realm, Signer, SigningRequest, Summary, configured_roots, join_pem,
 };
 use herald_pki::enrolment::AUTO_ENCRYPT_LIFETIME;
 use herald_rpc::{AUTO_ENCRYPT_SIGN, Call, CallResult, ServiceError};
+use herald_runtime::clock;
 use herald_store::cluster::{AgentCa, AgentRoot, Cluster, Operation};
 use herald_store::{Scope, State};
 use herald_types::{Consistency, RequestContext, Timestamp};

@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
-use herald_base::tls::{Tls, TlsConfig};
 use herald_pki::agent_ca::create_request;
 use herald_store::cluster::Format;
 use herald_store::{Command, LATEST_KIND};
+use herald_tls::{Tls, TlsConfig};
 
 use super::*;
 use crate::AutoEncrypt;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
 use herald_gossip::pool::Pool;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::{Coordinate, NodeName, RequestContext};
 

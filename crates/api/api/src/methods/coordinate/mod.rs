@@ -17,9 +17,9 @@ use crate::wire::{
     parse_non_empty, record,
 };
 use crate::{MethodError, Permission, Permissions, ProposeError, Resource, Viewer};
-use herald_base::document::Fields;
-use herald_base::msgpack::{Reader, Writer};
+use herald_document::Fields;
 use herald_gossip::pool::Pool;
+use herald_msgpack::{Reader, Writer};
 use herald_store::coordinate::{Coordinates, NodeCoordinate};
 use herald_store::{Scope, State};
 use herald_types::{

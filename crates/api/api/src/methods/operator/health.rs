@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use herald_acl::Access;
 use herald_acl::object::Time;
-use herald_base::clock;
 use herald_raft::{Contact, ServerId};
+use herald_runtime::clock;
 use herald_store::cluster::Autopilot;
 use herald_types::{MemberStatus, NodeId, RequestContext, duration};
 

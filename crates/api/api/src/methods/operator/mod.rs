@@ -14,10 +14,10 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 
 use herald_acl::Access;
-use herald_base::metrics::{Metrics, metrics, set_count};
-use herald_base::task::Tasks;
 use herald_gossip::tags;
 use herald_raft::ServerId;
+use herald_runtime::metrics::{Metrics, metrics, set_count};
+use herald_runtime::task::Tasks;
 use herald_store::{State, cluster};
 use herald_types::{MemberStatus, RequestContext};
 

@@ -3,7 +3,7 @@
 use itertools::Itertools as _;
 
 use herald_acl::Access;
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_gossip::tags;
 use herald_raft::{MembershipChange, Server as Peer, ServerId};
 use herald_types::{MemberStatus, RequestContext};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{Consistency, RequestContext};
 
 use super::{ClusterHealth, GetHealth, GetUpgrade, Upgrade};

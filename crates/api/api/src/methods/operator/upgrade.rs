@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use herald_acl::Access;
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::cluster::{Format, Operation};
 use herald_store::{Command, LATEST_KIND};
 use herald_types::{Consistency, RequestContext};

@@ -6,7 +6,7 @@ mod servers;
 
 use std::time::Duration;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::{
     Catalog, CatalogError, Deregistration, NodeEntry, Operation, Registration,
 };

@@ -2,7 +2,7 @@
 
 use itertools::Itertools as _;
 
-use herald_base::document::quote_truncated;
+use herald_document::quote_truncated;
 use herald_store::catalog::Instance;
 use herald_store::{State, cluster};
 use herald_types::{Consistency, RequestContext, SERVERS_SERVICE};

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
 use herald_rpc::ServiceError;
 
 use crate::methods::fixture::{Fixture, from_msgpack, recorded_calls, to_msgpack};

@@ -12,9 +12,9 @@ use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::kv::LockDelays;
 use herald_store::session::{self, Session, Sessions};
 use herald_store::{Operation, Row, State};

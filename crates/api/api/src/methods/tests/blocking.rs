@@ -81,9 +81,9 @@ async fn timed_out_query_returns_the_same_index() {
     // Use a stale read. Other reads wait for another thread, and the paused clock would jump ahead
     // during that wait.
     request.options.allow_stale = true;
-    let start = herald_base::clock::now();
+    let start = herald_runtime::clock::now();
     assert_eq!(response_index(&fixture, &to_msgpack(&request)).await, 1);
-    let elapsed = herald_base::clock::now() - start;
+    let elapsed = herald_runtime::clock::now() - start;
     // The wait is 160 s, plus a jitter of up to 1/16 of it.
     assert!((160..=170).contains(&elapsed.as_secs()), "{elapsed:?}");
 }

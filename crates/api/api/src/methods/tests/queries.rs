@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 use herald_store::catalog::Operation;
 
 use crate::methods::fixture::{Fixture, Tree, from_msgpack, recorded_calls};

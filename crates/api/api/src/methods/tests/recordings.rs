@@ -1,7 +1,7 @@
 //! Checks that messages recorded from Consul decode and re-encode to the same bytes, apart from the
 //! order of map entries.
 
-use herald_base::msgpack::Reader;
+use herald_msgpack::Reader;
 
 use crate::methods::fixture::{RecordedCall, Tree, recorded_calls, to_msgpack};
 use crate::wire::{

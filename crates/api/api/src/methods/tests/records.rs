@@ -5,7 +5,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 
 use crate::methods::coordinate::{
     CoordinateRecord, CoordinateUpdate, DatacenterRecord, LocationRecord, LocationsReply,

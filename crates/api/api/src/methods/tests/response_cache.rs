@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use herald_base::metrics::Metrics;
-use herald_base::msgpack::Writer;
+use herald_msgpack::Writer;
+use herald_runtime::metrics::Metrics;
 
 use crate::methods::fixture::Fixture;
 use crate::{ResponseCache, wire};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::Operation;
 use herald_store::coordinate::NodeCoordinate;
 use herald_types::Coordinate;

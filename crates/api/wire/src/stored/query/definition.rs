@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use herald_base::document::{Fields, from_field};
+use herald_document::{Fields, from_field};
 use herald_store::query::{MAX_NAME_BYTES, PreparedQueryError, Query, QueryRow};
 use herald_types::Meta;
 use herald_types::duration::{self, SignedDuration};

@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::clock;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_types::{Member, MemberStatus};
 
 use super::allowlist::NetworkAllowlist;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use crate::actions::Time;
 use crate::serf::{SavedMember, SavedState, Serf};

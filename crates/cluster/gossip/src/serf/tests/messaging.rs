@@ -196,7 +196,7 @@ fn oversized_filter_expression_matches_nothing() {
     let expression = "\\pL{100}";
     // The first byte, 1, marks a tag filter.
     let mut filter = vec![1];
-    let mut writer = herald_base::msgpack::Writer::old_dialect(&mut filter);
+    let mut writer = herald_msgpack::Writer::old_dialect(&mut filter);
     writer.map(2);
     writer.string("Expr");
     writer.string(expression);

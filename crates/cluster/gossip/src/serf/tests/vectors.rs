@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use herald_base::msgpack::Reader;
+use herald_msgpack::Reader;
 
 use super::*;
 use crate::serf::message::MessageError;

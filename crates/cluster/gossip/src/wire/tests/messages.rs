@@ -2,7 +2,7 @@ use std::net::SocketAddr;
 
 use proptest::prelude::*;
 
-use herald_base::msgpack::{Reader, Writer};
+use herald_msgpack::{Reader, Writer};
 
 use super::*;
 

@@ -20,7 +20,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, Membership};
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 use herald_store::stored::StoredError;
 
 use super::record::{decode_entry, encode_entry};

@@ -292,7 +292,7 @@ async fn silence_after_the_handshake_times_out() {
     for purpose in [Purpose::Log, Purpose::Heartbeats, Purpose::Snapshot, Purpose::Forwarding] {
         for pings in [0, 3] {
             let mut connection = connect_in_memory(&fixture, purpose).await;
-            let start = herald_base::clock::now();
+            let start = herald_runtime::clock::now();
             let mut bytes = Vec::new();
             for number in 1..=pings {
                 let body = message::Request::Ping;

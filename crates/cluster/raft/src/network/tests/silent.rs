@@ -3,7 +3,7 @@
 
 use tokio::io::DuplexStream;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::hostile::connect_in_memory;
 use super::*;

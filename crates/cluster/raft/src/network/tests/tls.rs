@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use herald_base::tls::{Tls, TlsConfig};
 use herald_rpc::{BoxFuture, Call, CallResult, Config, Handlers, Listener, Service, ServiceError};
+use herald_tls::{Tls, TlsConfig};
 
 use super::*;
 

@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use herald_base::conn_limit::quota::Reservation;
+use herald_runtime::conn_limit::quota::Reservation;
 use herald_store::Outcome;
 
 use super::queue::{Caller, ForwardedBatch, QueuedCommand};

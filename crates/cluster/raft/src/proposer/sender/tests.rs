@@ -5,9 +5,9 @@ use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::TaskTracker;
 
-use herald_base::conn_limit::quota::Quota;
-use herald_base::metrics::Metrics;
-use herald_base::task::Tasks;
+use herald_runtime::conn_limit::quota::Quota;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
 use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Command, open_server, stored};
 use herald_types::{Consistency, Index};

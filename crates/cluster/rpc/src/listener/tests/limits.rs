@@ -81,7 +81,7 @@ async fn idle_connections_do_not_keep_others_out() {
 #[tokio::test(start_paused = true)]
 async fn connection_without_protocol_byte_times_out() {
     let listener = TestListener::start(config());
-    let started = herald_base::clock::now();
+    let started = herald_runtime::clock::now();
     let mut silent = listener.duplex(b"").await;
     assert_eq!(read_until_closed(&mut silent).await, b"");
     assert_eq!(started.elapsed().as_secs(), 5);
@@ -102,7 +102,7 @@ async fn partial_request_times_out() {
     let listener = TestListener::start(config());
     let call = request(1, "Test.Echo", b"\x92\x01\x02");
     for cut in 1..call.len() {
-        let started = herald_base::clock::now();
+        let started = herald_runtime::clock::now();
         let mut stream = listener.duplex(&[protocol::RPC]).await;
         stream.write_all(&call[..cut]).await.unwrap();
         let mut bytes = Vec::new();
@@ -128,7 +128,7 @@ async fn unread_response_closes_its_stream() {
 async fn call_on_a_half_closed_connection_is_cancelled_after_60_s() {
     let mut listener = TestListener::start(config());
     let mut stream = listener.duplex(&[protocol::RPC]).await;
-    let started = herald_base::clock::now();
+    let started = herald_runtime::clock::now();
     let call = request(1, "Test.Park", b"\x80");
     stream.write_all(&call).await.unwrap();
     stream.shutdown().await.unwrap();

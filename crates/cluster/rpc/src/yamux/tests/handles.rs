@@ -7,7 +7,7 @@
 //! A stream *lingers* if it has been shut down and dropped locally, but the peer has not sent FIN
 //! yet.
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::*;
 use crate::yamux::{WINDOW, serve};

@@ -15,7 +15,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 
-use herald_base::task::Tasks;
+use herald_runtime::task::Tasks;
 
 use super::driver::Driver;
 use super::shared::Shared;

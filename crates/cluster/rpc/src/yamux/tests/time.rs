@@ -4,7 +4,7 @@
 //! `header` and `Frame::bare` take a frame's type, flags, stream ID and length. In a ping, the
 //! length field holds a token that the response echoes.
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::*;
 

@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use imbl::OrdMap;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::{RoutingHints, ServiceName, Status};
 
 use self::member::InstanceKey;

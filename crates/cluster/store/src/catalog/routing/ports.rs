@@ -10,7 +10,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use imbl::OrdMap;
 
-use herald_base::msgpack::{ReadError, Reader, read_map};
+use herald_msgpack::{ReadError, Reader, read_map};
 use herald_types::Service;
 
 use super::Member;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::Locality;
 
 use super::{Excluded, GuardReason, Routing};

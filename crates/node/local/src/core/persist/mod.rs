@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use herald_base::clock;
 use herald_health::{CheckKind, CheckResult};
+use herald_runtime::clock;
 use herald_types::{CheckId, NodeName, ServiceId};
 
 use super::super::config::Limits;

@@ -7,7 +7,7 @@ use crate::Limits;
 use crate::ServiceMaintenance;
 use crate::definition::tests::{service, ttl};
 use crate::files::{FileDefinitions, Located};
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_types::Status;
 
 use super::super::tests::{WALL, restarted};

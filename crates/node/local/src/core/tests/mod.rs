@@ -8,8 +8,8 @@ use super::*;
 use crate::definition::tests::{service, ttl};
 use crate::error::MaintenanceError;
 use crate::journal::JournalContent;
-use herald_base::clock;
 use herald_health::CheckKind;
+use herald_runtime::clock;
 use herald_types::Address;
 
 fn seconds(count: u64) -> Duration {

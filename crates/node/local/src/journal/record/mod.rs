@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::document::{self, Dialect, Fields, Problem, Value};
+use herald_document::{self as document, Dialect, Fields, Problem, Value};
 use herald_health::CheckResult;
 use herald_types::{CheckId, Service, ServiceId, TokenSecret};
 

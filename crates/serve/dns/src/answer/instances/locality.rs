@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::Reader;
 use herald_types::{Locality, is_localhost};
 

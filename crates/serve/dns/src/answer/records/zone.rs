@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::index::NodeView;
 use herald_types::is_dns_label;
 

@@ -7,9 +7,9 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use herald_base::document::Field;
-use herald_base::document::domain;
-use herald_base::document::keys;
+use herald_document::Field;
+use herald_document::domain;
+use herald_document::keys;
 use herald_types::{Datacenter, Network, NodeName};
 
 pub(crate) use self::recursors::is_private;

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use herald_base::document::keys;
+use herald_document::keys;
 use herald_types::Network;
 
 keys! {

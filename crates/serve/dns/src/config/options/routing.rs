@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::document::{Field, keys};
+use herald_document::{Field, keys};
 use herald_store::catalog::index::RoutePolicy;
 use herald_types::{Locality, LocalityMode, Network};
 

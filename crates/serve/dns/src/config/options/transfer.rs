@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use herald_base::document::{Field, domain, keys, name_servers, parse_tsig_secret};
+use herald_document::{Field, domain, keys, name_servers, parse_tsig_secret};
 use herald_types::Network;
 
 keys! {

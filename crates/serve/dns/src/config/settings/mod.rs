@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald_base::rate_limit::Rate;
+use herald_runtime::rate_limit::Rate;
 use herald_store::catalog::index::RoutePolicy;
 use herald_store::zone;
 use herald_types::{Datacenter, Network, Visibility};

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_tap::Producer;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};

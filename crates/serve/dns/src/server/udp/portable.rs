@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
-use herald_base::clock;
+use herald_runtime::clock;
 
 use super::batch::{Batch, BatchIo, Wait};
 use crate::server::socket::DnsSocket;

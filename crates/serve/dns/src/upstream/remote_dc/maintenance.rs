@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, future, stream};
 use itertools::Itertools as _;
 
-use herald_base::clock;
+use herald_runtime::clock;
 use herald_store::catalog::Catalog;
 use herald_store::partial::CatalogKey;
 use herald_types::{Datacenter, Failover, ServiceName};

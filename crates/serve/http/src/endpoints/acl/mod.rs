@@ -18,7 +18,7 @@ use herald_api::methods::acl::{
     Bootstrap, GetReplicationStatus, Login, LoginRequest, Logout, ReplicationStatus, ResetFindings,
     Suggest, Suggestion,
 };
-use herald_base::document::{self, Dialect, Fields, quote_truncated};
+use herald_document::{self as document, Dialect, Fields, quote_truncated};
 use herald_types::TokenSecret;
 
 use self::request::write;

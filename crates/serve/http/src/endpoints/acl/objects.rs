@@ -11,7 +11,7 @@ use herald_api::methods::acl::{
     self, CloneToken, Delete, List, Methods, ObjectRequest, ReadBatch, Set,
 };
 use herald_api::{MethodError, ReadMeta, RowIter, Write as _};
-use herald_base::document::{Dialect, Fields};
+use herald_document::{Dialect, Fields};
 use herald_store::acl::Kind;
 
 use super::request::write;

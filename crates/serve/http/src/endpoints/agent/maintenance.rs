@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use herald_api::TokenKind;
-use herald_base::clock;
 use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
+use herald_runtime::clock;
 use herald_types::{CheckId, NODE_MAINTENANCE, RequestContext, duration};
 use herald_wire::drain::{DEFAULT_WAIT, DrainReport, MAX_WAIT};
 

@@ -11,8 +11,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use herald_base::clock;
-use herald_base::metrics::{Family, Kind, Sample};
+use herald_runtime::clock;
+use herald_runtime::metrics::{Family, Kind, Sample};
 
 use crate::blocking::run_blocking;
 use crate::error::{ApiError, ApiResult};
@@ -258,7 +258,7 @@ mod tests {
     use prometheus_client::metrics::counter::Counter;
     use prometheus_client::metrics::histogram::Histogram;
 
-    use herald_base::metrics::Metrics;
+    use herald_runtime::metrics::Metrics;
 
     use super::*;
 

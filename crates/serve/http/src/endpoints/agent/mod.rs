@@ -26,11 +26,11 @@ use herald_acl::{Access, Resource};
 use herald_api::filter::{CheckRow, RowKind, ServiceRow};
 use herald_api::methods::coordinate::CoordinateRecord;
 use herald_api::wire::AgentService;
-use herald_base::clock;
-use herald_base::metrics::GaugeGuard;
 use herald_local::{
     ChangeError, CheckKind, PersistError, RegisterError, SyncRefused, UnknownCheck, UnknownService,
 };
+use herald_runtime::clock;
+use herald_runtime::metrics::GaugeGuard;
 use herald_types::Coordinate;
 
 use self::body::{CheckBody, ServiceBody};

@@ -13,8 +13,8 @@ use hyper::body::Frame;
 use tracing::Level;
 
 use herald_acl::{Access, Resource};
-use herald_base::conn_limit::{ConnectionPermit, LimitReached};
-use herald_base::log::Format;
+use herald_runtime::conn_limit::{ConnectionPermit, LimitReached};
+use herald_runtime::log::Format;
 
 use crate::App;
 use crate::error::{ApiError, ApiResult};

@@ -6,9 +6,9 @@ use std::fmt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use herald_base::clock;
-use herald_base::document::{Value, json};
-use herald_base::log::{OncePerHour, OncePerMinute};
+use herald_document::{Value, json};
+use herald_runtime::clock;
+use herald_runtime::log::{OncePerHour, OncePerMinute};
 
 use crate::error::ApiResult;
 use crate::extensions::ClientAddr;

@@ -117,8 +117,8 @@ async fn update_is_visible_after_the_next_batch_write() {
     let api = &fixture.service.api;
     api.start_coordinate_writer(
         std::time::Duration::from_millis(10),
-        &herald_base::metrics::Metrics::new(),
-        &herald_base::task::Tasks::new(),
+        &herald_runtime::metrics::Metrics::new(),
+        &herald_runtime::task::Tasks::new(),
     );
     register(&fixture, "n1").await;
     let mut watcher =

@@ -10,8 +10,8 @@ use std::task::Poll;
 
 use proptest::prelude::*;
 
-use herald_base::msgpack::Reader;
-use herald_base::msgpack::Writer;
+use herald_msgpack::Reader;
+use herald_msgpack::Writer;
 use herald_store::catalog::{Operation, Registration};
 use herald_types::{Address, Check, CheckType, Meta, Node, Service, Status, Weights};
 

@@ -3,7 +3,7 @@
 //! Decoding only reads the fields. The `herald_local` crate validates them, with the error messages
 //! that Consul clients expect.
 
-use herald_base::document::{Dialect, Fields};
+use herald_document::{Dialect, Fields};
 use herald_local::{CheckDefinition, DefinitionError, RawCheck, RawService, ServiceDefinition};
 
 use crate::error::{ApiError, ApiResult};

@@ -1,0 +1,252 @@
+//! Reads strings, numbers, durations and addresses from a field.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::mem;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use serde::de::DeserializeOwned;
+
+use herald_types::duration::{self, SignedDuration};
+use herald_types::{Address, Datacenter, Meta, Network, NodeId, NodeName};
+
+use super::fields::{Dialect, Field, FromField};
+use super::problem::quote_truncated;
+use super::tree::Value;
+
+/// Maximum domain length in bytes. A DNS name has at most 255 bytes (RFC 1035 §2.3.4), so this
+/// leaves space for the labels that are prepended to the domain.
+const MAX_DOMAIN_BYTES: usize = 128;
+
+impl Field<'_> {
+    /// Reads a string and converts it with `parse`. In a file, a type error names `expected` as the
+    /// expected type.
+    pub fn parse<T, E: Display>(
+        &mut self,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        let text = self.string(expected)?;
+        self.ok_or_reject(parse(&text))
+    }
+
+    /// Returns `None` for an empty string, which then counts as unset.
+    pub fn non_empty(&mut self) -> Option<&mut Self> {
+        (!matches!(self.scalar(), Value::Text(text) if text.is_empty())).then_some(self)
+    }
+
+    /// Reads an integer within `range`, which must fit in `T`.
+    pub fn integer<T: TryFrom<i64> + DeserializeOwned>(
+        &mut self,
+        range: RangeInclusive<i64>,
+    ) -> Option<T> {
+        if self.dialect() == Dialect::Journal {
+            // The journal (the agent's persisted registrations) may have been written by an earlier
+            // release that allowed a wider range.
+            return self.deserialize();
+        }
+        if let Value::Number(number) = self.scalar()
+            && let Some(number) = number.as_i64().filter(|number| range.contains(number))
+        {
+            return number.try_into().ok();
+        }
+        let range = format!("{} to {}", range.start(), range.end());
+        let in_file = format!("a whole number from {range}");
+        self.reject_type(&in_file, &format!("an integer of {range}"))
+    }
+
+    /// Deserializes the value with serde.
+    pub fn deserialize<T: DeserializeOwned>(&self) -> Option<T> {
+        self.ok_or_reject(serde_json::from_value(self.node.to_json()))
+    }
+
+    fn string(&mut self, expected: &str) -> Option<String> {
+        let is_file = self.dialect() == Dialect::File;
+        match self.scalar() {
+            Value::Text(text) => Some(mem::take(text)),
+            // As in Go's JSON decoder, `null` reads as the zero value.
+            Value::Null if !is_file => Some(String::new()),
+            _ => self.reject_type(expected, "a string"),
+        }
+    }
+
+    /// Returns the value as a scalar. In a file, a list with one item is unwrapped. If several
+    /// files each gave such a list and the merge concatenated them, the last item wins.
+    fn scalar(&mut self) -> &mut Value {
+        while self.dialect() == Dialect::File
+            && let Value::List(items) = &mut self.node.value
+            && let [earlier @ .., last] = &mut items[..]
+            && (earlier.is_empty() || last.location.0.as_ref().is_some_and(|it| it.was_singleton))
+        {
+            self.node = mem::take(last);
+        }
+        &mut self.node.value
+    }
+}
+
+/// Reads a DNS domain and returns it in lower case, without a trailing dot.
+pub fn domain(field: &mut Field<'_>) -> Option<String> {
+    field.parse("a domain as a string", parse_domain)
+}
+
+/// Validates a DNS domain and returns it in lower case, without a trailing dot.
+///
+/// # Errors
+/// The domain is too long or has an invalid label.
+pub fn parse_domain(text: &str) -> Result<String, String> {
+    let bare = text.strip_suffix('.').unwrap_or(text);
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    // A label has at most 63 bytes (RFC 1035 §2.3.4).
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_valid);
+    match bare.len() {
+        ..=MAX_DOMAIN_BYTES if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
+        ..=MAX_DOMAIN_BYTES => Err(format!(
+            "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
+        )),
+        bytes => Err(format!("domain has {bytes} bytes, at most {MAX_DOMAIN_BYTES} are allowed")),
+    }
+}
+
+/// Reads a list of name servers and removes duplicates. The default port is 53.
+pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
+    let expected = "an IP address with an optional port as a string";
+    let all = field.list(|it| it.parse(expected, |text| parse_name_server(text, 53)))?;
+    Some(all.into_iter().unique().collect())
+}
+
+/// Parses the IP address of a name server, using `port` unless the string has one.
+///
+/// # Errors
+/// The text is not an IP address, is a wildcard address, has port 0 or names an interface.
+pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
+    let with_default_port = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
+    match with_default_port.or_else(|_| text.parse()) {
+        Err(_) => {
+            Err("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")
+        }
+        Ok(server) if server.ip().is_unspecified() || server.port() == 0 => {
+            Err("a name server cannot have a wildcard address or port 0")
+        }
+        // `%` introduces an IPv6 zone, which names an interface of one machine.
+        Ok(_) if text.contains('%') => Err("use an address that needs no interface"),
+        Ok(server) => Ok(server),
+    }
+}
+
+/// Decodes the secret of a TSIG key. The error never includes the secret.
+///
+/// # Errors
+/// The secret is not base64, or has fewer than 16 bytes.
+pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
+    /// Half the size of a SHA-256 digest.
+    const MIN_SECRET_BYTES: usize = 16;
+    let secret = data_encoding::BASE64.decode(text.as_bytes());
+    let secret = secret.map_err(|_| "the secret is not base64")?;
+    match secret.len() {
+        MIN_SECRET_BYTES.. => Ok(secret),
+        bytes => {
+            Err(format!("the secret has {bytes} bytes, at least {MIN_SECRET_BYTES} are needed"))
+        }
+    }
+}
+
+/// Reads the headers of an HTTP check. Errors never quote their values, which may be secrets.
+pub fn headers<T: FromField>(field: &mut Field<'_>) -> Option<Vec<(String, Vec<T>)>> {
+    field.map(|values| match values.node.value {
+        Value::List(_) | Value::Null => values.get(),
+        _ => values.reject("expected a list of strings"),
+    })
+}
+
+/// Implements [`FromField`] for each type by the expression beside it.
+#[macro_export]
+macro_rules! from_field {
+    ($($kind:ty => |$field:ident| $read:expr,)*) => {$(
+        impl $crate::FromField for $kind {
+            fn from_field($field: &mut $crate::Field<'_>) -> Option<Self> {
+                $read
+            }
+        }
+    )*};
+}
+
+from_field! {
+    String => |field| field.string("a string"),
+    Cow<'_, str> => |field| field.get::<String>().map(Self::Owned),
+    PathBuf => |field| field.non_empty()?.get::<String>().map(Self::from),
+    u16 => |field| field.integer(0..=Self::MAX.into()),
+    i64 => |field| field.integer(Self::MIN..=Self::MAX),
+    u64 => |field| match field.scalar() {
+        Value::Number(number) if number.is_u64() => number.as_u64(),
+        _ => field.reject_type("a whole number of at least 0", "an integer of at least 0"),
+    },
+    f64 => |field| match field.scalar() {
+        Value::Number(number) => number.as_f64(),
+        _ => field.reject_type("a number", "a number"),
+    },
+    bool => |field| match field.scalar() {
+        Value::Boolean(value) => Some(*value),
+        _ => field.reject_type("a boolean", "true or false"),
+    },
+    Address => |field| match field.dialect() {
+        // The journal may have been written by an earlier release that accepted addresses which
+        // this release rejects.
+        Dialect::Journal => Some(Self::from_text(&field.get::<String>()?)),
+        _ => field.parse("an IP address or host name as a string", str::parse),
+    },
+    herald_types::TokenSecret => |field| field.non_empty()?.get::<String>().map(Self::from),
+    NodeName => |field| field.non_empty()?.parse("a node name as a string", str::parse),
+    NodeId => |field| field.non_empty()?.parse("a UUID as a string", str::parse),
+    Datacenter => |field| field.non_empty()?.parse("a datacenter name as a string", str::parse),
+    Meta => |field| {
+        let pairs = field.map(String::from_field)?;
+        field.ok_or_reject(Self::validated(pairs))
+    },
+    // An address without a prefix length is rejected: it may be a typo, and in a list of allowed
+    // networks it would lock out all other addresses.
+    Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
+        let network = text.parse().map(Self::truncated);
+        network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
+    }),
+}
+
+/// Reads a duration in Go's format. A request body may also give an integer number of nanoseconds.
+impl FromField for Duration {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        const IN_BODY: &str = "a duration like \"10s\" or an integer of nanoseconds of at least 0";
+        let is_file = field.dialect() == Dialect::File;
+        let text = match (field.dialect(), field.scalar()) {
+            (Dialect::Journal, _) => return field.deserialize(),
+            (_, Value::Text(text)) => mem::take(text),
+            (_, Value::Number(number)) if !is_file && number.as_i64() >= Some(0) => {
+                return number.as_u64().map(Self::from_nanos);
+            }
+            _ => return field.reject_type("a duration such as \"10s\"", IN_BODY),
+        };
+        match field.ok_or_reject(duration::parse(&text))? {
+            SignedDuration::NonNegative(value) => Some(value),
+            SignedDuration::Negative(_) if is_file => {
+                field.reject(format!("duration {text:?} is negative"))
+            }
+            SignedDuration::Negative(_) => {
+                field.reject(format!("duration {} is below zero", quote_truncated(&text)))
+            }
+        }
+    }
+}
+
+impl<T: FromField> FromField for Option<T> {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        field.get().map(Some)
+    }
+}
+
+impl<T: FromField> FromField for Vec<T> {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        field.list(T::from_field)
+    }
+}

@@ -1,0 +1,358 @@
+//! Decodes consecutive values from a byte slice.
+//!
+//! The first byte of a value, its marker, gives its type. The hexadecimal numbers in this file are
+//! the markers of the `MessagePack` specification; for example, `0xc0` is nil.
+
+/// Maximum nesting depth of a skipped value. Deeper input is rejected.
+pub(super) const MAX_DEPTH: usize = 16;
+
+/// The input is malformed. The rest of it cannot be interpreted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// The input ends inside a value, or declares more than it contains.
+    #[error("the input ends inside a value")]
+    Truncated,
+    /// A value of another type was expected.
+    #[error("byte {marker:#04x} does not begin {expected}")]
+    Type {
+        /// First byte of the value.
+        marker: u8,
+        /// The expected type.
+        expected: &'static str,
+    },
+    /// The number is negative or does not fit.
+    #[error("number out of range")]
+    Range,
+    /// The string is not UTF-8.
+    #[error("text is not UTF-8")]
+    Utf8,
+    /// Arrays and maps are nested too deeply.
+    #[error("values are nested deeper than {MAX_DEPTH}")]
+    Depth,
+    /// The value exceeds its size limit.
+    #[error("value is longer than {max_bytes} bytes")]
+    Limit {
+        /// The limit.
+        max_bytes: usize,
+    },
+}
+
+/// Reads a map whose keys may come in any order. Each `key => name = value` line of the macro
+/// declares a variable `name`, which is set to `value` when the key is found. Errors propagate with
+/// `?`.
+///
+/// A missing key leaves the variable at its default. Unknown keys are skipped, for compatibility
+/// with later releases. If the last line is `..part`, where `part` is a variable, each unknown key
+/// is first passed to `part.read`, which returns whether it consumed the value.
+#[macro_export]
+macro_rules! read_map {
+    ($reader:ident {
+        $($key:literal => $name:ident $(: $kind:ty)? = $value:expr,)* $(..$part:ident)?
+    }) => {
+        $(let mut $name $(: $kind)? = Default::default();)*
+        for _ in 0..$reader.map()? {
+            match $reader.bytes()? {
+                $($key => $name = $value,)*
+                $(key if $part.read(key, $reader)? => {})?
+                _ => $reader.skip()?,
+            }
+        }
+    };
+}
+
+/// A decoder over a byte slice. Decoded values borrow from the slice.
+#[derive(Clone, Debug)]
+pub struct Reader<'a> {
+    rest: &'a [u8],
+    /// How many more list and map entries may be decoded from this input. The reader only carries
+    /// this number; the code that decodes lists and maps enforces it. With `None`, that code
+    /// applies its own limit.
+    pub entry_budget: Option<usize>,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader at the start of the input.
+    pub fn new(bytes: &'a [u8]) -> Self {
+        Self { rest: bytes, entry_budget: None }
+    }
+
+    /// Returns the unread input.
+    pub fn remaining(&self) -> &'a [u8] {
+        self.rest
+    }
+
+    /// Consumes `count` raw bytes.
+    ///
+    /// # Errors
+    /// Fewer bytes remain.
+    pub fn take(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
+        self.rest.split_off(..count).ok_or(ReadError::Truncated)
+    }
+
+    /// Reads a map header and returns the number of pairs. Nil is an empty map.
+    ///
+    /// # Errors
+    /// The value is not a map, or the input cannot hold that many pairs.
+    pub fn map(&mut self) -> Result<usize, ReadError> {
+        let count = match self.byte()? {
+            0xc0 => 0,
+            marker @ 0x80..=0x8f => usize::from(marker & 0x0f),
+            0xde => self.length(2)?,
+            0xdf => self.length(4)?,
+            marker => return Err(unexpected(marker, "a map")),
+        };
+        self.check_count(count, 2)
+    }
+
+    /// Reads an array header and returns the number of values. Nil is an empty array.
+    ///
+    /// # Errors
+    /// The value is not an array, or the input cannot hold that many values.
+    pub fn array(&mut self) -> Result<usize, ReadError> {
+        let count = match self.byte()? {
+            0xc0 => 0,
+            marker @ 0x90..=0x9f => usize::from(marker & 0x0f),
+            0xdc => self.length(2)?,
+            0xdd => self.length(4)?,
+            marker => return Err(unexpected(marker, "an array")),
+        };
+        self.check_count(count, 1)
+    }
+
+    /// Reads an array, each value with `read`. No memory is reserved in advance for the declared
+    /// length.
+    ///
+    /// # Errors
+    /// As [`Reader::array`], or the first error of `read`.
+    pub fn list<T, E: From<ReadError>>(
+        &mut self,
+        mut read: impl FnMut(&mut Self) -> Result<T, E>,
+    ) -> Result<Vec<T>, E> {
+        (0..self.array()?).map(|_| read(self)).collect()
+    }
+
+    /// Reads a string or binary value of either dialect. Nil is empty.
+    ///
+    /// # Errors
+    /// The value has another type, or is truncated.
+    pub fn bytes(&mut self) -> Result<&'a [u8], ReadError> {
+        let count = match self.byte()? {
+            0xc0 => 0,
+            marker @ 0xa0..=0xbf => usize::from(marker & 0x1f),
+            0xd9 | 0xc4 => self.length(1)?,
+            0xda | 0xc5 => self.length(2)?,
+            0xdb | 0xc6 => self.length(4)?,
+            marker => return Err(unexpected(marker, "a string or binary value")),
+        };
+        self.take(count)
+    }
+
+    /// Reads a string of either dialect. Nil is empty.
+    ///
+    /// # Errors
+    /// As [`Reader::bytes`], or it is not UTF-8.
+    pub fn string(&mut self) -> Result<&'a str, ReadError> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| ReadError::Utf8)
+    }
+
+    /// Reads a non-negative integer, encoded with any width and signedness. Nil is 0.
+    ///
+    /// # Errors
+    /// The value is not an integer, is negative, or does not fit `T`.
+    pub fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T, ReadError> {
+        let number = u64::try_from(self.integer()?).map_err(|_| ReadError::Range)?;
+        T::try_from(number).map_err(|_| ReadError::Range)
+    }
+
+    /// Reads a signed integer. Nil is 0.
+    ///
+    /// # Errors
+    /// The value is not an integer or does not fit `T`.
+    pub fn signed<T: TryFrom<i64>>(&mut self) -> Result<T, ReadError> {
+        let number = i64::try_from(self.integer()?).map_err(|_| ReadError::Range)?;
+        T::try_from(number).map_err(|_| ReadError::Range)
+    }
+
+    /// Reads a boolean, also accepting 0 and 1. Nil is `false`.
+    ///
+    /// # Errors
+    /// The value is not a boolean.
+    pub fn boolean(&mut self) -> Result<bool, ReadError> {
+        match self.byte()? {
+            0xc0 | 0xc2 | 0x00 => Ok(false),
+            0xc3 | 0x01 => Ok(true),
+            marker => Err(unexpected(marker, "a boolean")),
+        }
+    }
+
+    /// Reads a float or an integer. Nil is 0.
+    ///
+    /// # Errors
+    /// The value is not a number.
+    pub fn float(&mut self) -> Result<f64, ReadError> {
+        match self.peek()? {
+            0xca => {
+                self.byte()?;
+                Ok(f32::from_be_bytes(self.take_array()?).into())
+            }
+            0xcb => {
+                self.byte()?;
+                Ok(f64::from_be_bytes(self.take_array()?))
+            }
+            #[expect(clippy::cast_precision_loss, reason = "such integers are small")]
+            _ => Ok(self.integer()? as f64),
+        }
+    }
+
+    /// Consumes the next value if it is nil, and returns whether it was.
+    pub fn nil(&mut self) -> bool {
+        let after_nil = self.rest.strip_prefix(&[0xc0]);
+        self.rest = after_nil.unwrap_or(self.rest);
+        after_nil.is_some()
+    }
+
+    /// Skips the next value, whatever its type.
+    ///
+    /// # Errors
+    /// The value is truncated or nested too deeply.
+    pub fn skip(&mut self) -> Result<(), ReadError> {
+        self.skip_nested(MAX_DEPTH)
+    }
+
+    /// Returns the next value in its encoded form.
+    ///
+    /// # Errors
+    /// As [`Reader::skip`].
+    pub fn raw(&mut self) -> Result<&'a [u8], ReadError> {
+        // Skip on a copy to find the length, which also leaves `self` unchanged on an error.
+        let mut after = self.clone();
+        after.skip()?;
+        self.take(self.rest.len() - after.rest.len())
+    }
+
+    /// Skips one value, within which containers may nest `depth` levels deep.
+    fn skip_nested(&mut self, depth: usize) -> Result<(), ReadError> {
+        let nested_count = match self.peek()? {
+            0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
+            0x90..=0x9f | 0xdc | 0xdd => self.array()?,
+            0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.bytes().map(drop),
+            _ => {
+                let (bytes, _) = measure(self.rest)?.ok_or(ReadError::Truncated)?;
+                return self.take(bytes).map(drop);
+            }
+        };
+        // An empty container adds no nesting level. `Scanner` counts levels in the same way, so
+        // both accept the same input.
+        if nested_count == 0 {
+            return Ok(());
+        }
+        // The depth limit bounds the recursion, so hostile input cannot overflow the stack.
+        let depth = depth.checked_sub(1).ok_or(ReadError::Depth)?;
+        for _ in 0..nested_count {
+            self.skip_nested(depth)?;
+        }
+        Ok(())
+    }
+
+    fn integer(&mut self) -> Result<i128, ReadError> {
+        Ok(match self.byte()? {
+            0xc0 => 0,
+            marker @ 0x00..=0x7f => marker.into(),
+            // A negative fixint is the marker itself, in two's complement.
+            marker @ 0xe0..=0xff => i128::from(marker) - 0x100,
+            0xcc => u8::from_be_bytes(self.take_array()?).into(),
+            0xcd => u16::from_be_bytes(self.take_array()?).into(),
+            0xce => u32::from_be_bytes(self.take_array()?).into(),
+            0xcf => u64::from_be_bytes(self.take_array()?).into(),
+            0xd0 => i8::from_be_bytes(self.take_array()?).into(),
+            0xd1 => i16::from_be_bytes(self.take_array()?).into(),
+            0xd2 => i32::from_be_bytes(self.take_array()?).into(),
+            0xd3 => i64::from_be_bytes(self.take_array()?).into(),
+            marker => return Err(unexpected(marker, "an integer")),
+        })
+    }
+
+    fn peek(&self) -> Result<u8, ReadError> {
+        self.rest.first().copied().ok_or(ReadError::Truncated)
+    }
+
+    fn byte(&mut self) -> Result<u8, ReadError> {
+        let (byte, rest) = self.rest.split_first().ok_or(ReadError::Truncated)?;
+        self.rest = rest;
+        Ok(*byte)
+    }
+
+    fn take_array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
+        let split = self.rest.split_first_chunk::<N>();
+        let (taken, rest) = split.ok_or(ReadError::Truncated)?;
+        self.rest = rest;
+        Ok(*taken)
+    }
+
+    /// Reads a length field of `width` bytes.
+    fn length(&mut self, width: usize) -> Result<usize, ReadError> {
+        self.take(width).map(decode_length)
+    }
+
+    /// Rejects a count of items that the remaining input cannot hold, given that each item takes at
+    /// least `bytes_each` bytes.
+    fn check_count(&self, count: usize, bytes_each: usize) -> Result<usize, ReadError> {
+        if count > self.rest.len() / bytes_each {
+            return Err(ReadError::Truncated);
+        }
+        Ok(count)
+    }
+}
+
+fn unexpected(marker: u8, expected: &'static str) -> ReadError {
+    ReadError::Type { marker, expected }
+}
+
+/// Decodes a big-endian length field.
+fn decode_length(bytes: &[u8]) -> usize {
+    let append = |length: usize, byte: &u8| length << 8 | usize::from(*byte);
+    bytes.iter().fold(0, append)
+}
+
+/// Returns a value's size in bytes, excluding nested values, and the number of nested values.
+/// Returns `None` if the input ends before that is known.
+pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError> {
+    let Some((&marker, rest)) = value.split_first() else {
+        return Ok(None);
+    };
+    let fixed_size = |bytes| Ok(Some((bytes, 0)));
+    // Values of fixed size return here. The others have a length field of `width` bytes, followed
+    // by `extra` more header bytes.
+    let (width, extra) = match marker {
+        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed_size(1),
+        0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
+        0x90..=0x9f => return Ok(Some((1, usize::from(marker & 0x0f)))),
+        0xa0..=0xbf => return fixed_size(1 + usize::from(marker & 0x1f)),
+        0xcc | 0xd0 => return fixed_size(2),
+        0xcd | 0xd1 | 0xd4 => return fixed_size(3),
+        0xd5 => return fixed_size(4),
+        0xca | 0xce | 0xd2 => return fixed_size(5),
+        0xd6 => return fixed_size(6),
+        0xcb | 0xcf | 0xd3 => return fixed_size(9),
+        0xd7 => return fixed_size(10),
+        0xd8 => return fixed_size(18),
+        0xc4 | 0xd9 => (1, 0),
+        0xc5 | 0xda | 0xdc | 0xde => (2, 0),
+        0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),
+        // An extension has one more byte, for its type.
+        0xc7 => (1, 1),
+        0xc8 => (2, 1),
+        0xc9 => (4, 1),
+        0xc1 => return Err(unexpected(marker, "a value")),
+    };
+    let Some(length) = rest.get(..width) else {
+        return Ok(None);
+    };
+    let count = decode_length(length);
+    // For arrays and maps the length counts nested values; for the other types, payload bytes.
+    Ok(Some(match marker {
+        0xdc | 0xdd => (1 + width, count),
+        0xde | 0xdf => (1 + width, count.saturating_mul(2)),
+        _ => (count.saturating_add(1 + width + extra), 0),
+    }))
+}

@@ -1,0 +1,143 @@
+//! Tries an agent's own certificate as its peers will, when the files are loaded.
+//!
+//! The peers' settings are unknown, so they are taken to be those of this agent. [`Severity`] says
+//! how safe that assumption is.
+
+use std::path::PathBuf;
+
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+
+use herald_runtime::clock;
+
+use super::authorities::Authorities;
+use super::config::{Audience, TlsConfig};
+use super::expiry::ChainExpiry;
+use super::leaf::{self, unix_time, verify_name};
+use super::rejection::{Purpose, Rejection};
+
+/// How serious a [`Flaw`] is, in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// The certificate is from another CA than the configured ones, which its peers may well trust.
+    ForeignIssuer,
+    /// Peers reject it if they verify it, but the settings do not say that they do.
+    Doubtful,
+    /// It has expired or is not valid yet. A renewal or a corrected clock cures that without a
+    /// restart.
+    OutOfDate,
+    /// Every handshake with another agent would fail.
+    Fatal,
+}
+
+/// Why peers would reject an agent's certificate.
+#[derive(Debug, thiserror::Error)]
+#[error("peers would reject {}: {rejection}{}", path.display(), cure(rejection))]
+pub struct Flaw {
+    /// How serious it is.
+    pub severity: Severity,
+    path: PathBuf,
+    rejection: Rejection,
+}
+
+impl Flaw {
+    /// Verifies the first certificate of `chain` at the current time.
+    pub(super) fn find(
+        chain: &[CertificateDer<'_>],
+        authorities: &Authorities,
+        config: &TlsConfig,
+        server_name: &ServerName<'_>,
+    ) -> Option<Self> {
+        let is_client = matches!(config.audience, Audience::Servers { .. });
+        // The cluster replaces a certificate that it has issued, and a client agent that calls
+        // without TLS presents none.
+        if config.is_issued || (is_client && !config.verifies_servers()) {
+            return None;
+        }
+        let is_verified = match config.audience {
+            Audience::Agents => config.verifies_servers(),
+            Audience::Servers { are_verifying } => are_verifying,
+            Audience::Programs => false,
+        };
+        let (own, mut intermediates) = chain.split_first()?;
+        if !is_verified && ChainExpiry::of(chain, authorities)?.authority.is_none() {
+            // Without their CAs, there is no telling which of the intermediates the peers use.
+            intermediates = &[];
+        }
+        let flaw_at = |time| {
+            let verified = verify(own, intermediates, authorities, config, server_name, time);
+            let rejection = verified.err()?;
+            Some(Self {
+                severity: Severity::of(&rejection, is_client, is_verified),
+                path: config.cert_file.clone()?,
+                rejection,
+            })
+        };
+        let flaw = flaw_at(UnixTime::since_unix_epoch(clock::since_epoch()))?;
+        if flaw.severity != Severity::OutOfDate {
+            return Some(flaw);
+        }
+        // The dates are checked first, so they may hide a flaw that no clock can cure.
+        let Ok(parsed) = leaf::parse(own) else {
+            return Some(flaw);
+        };
+        let dates = [parsed.validity().not_before, parsed.validity().not_after];
+        let mut hidden = dates.map(unix_time).into_iter().filter_map(flaw_at);
+        let fatal = hidden.find(|hidden| hidden.severity == Severity::Fatal);
+        Some(fatal.unwrap_or(flaw))
+    }
+}
+
+impl Severity {
+    /// `is_client` says whether this is a client agent, and `is_verified` whether its peers verify it.
+    fn of(rejection: &Rejection, is_client: bool, is_verified: bool) -> Self {
+        let is_foreign = matches!(rejection, Rejection::UnknownIssuer);
+        if rejection.is_about_time() {
+            Self::OutOfDate
+        } else if is_client && is_foreign {
+            // The servers may trust a CA for client agents that these themselves do not need.
+            Self::Doubtful
+        } else if is_verified {
+            Self::Fatal
+        } else if is_foreign {
+            Self::ForeignIssuer
+        } else {
+            Self::Doubtful
+        }
+    }
+}
+
+/// Makes the checks of every kind of handshake in which `certificate` is presented.
+fn verify(
+    certificate: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    authorities: &Authorities,
+    config: &TlsConfig,
+    server_name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), Rejection> {
+    let verify_for = |purpose| authorities.verify(certificate, intermediates, purpose, now);
+    match config.audience {
+        Audience::Servers { .. } => verify_for(Purpose::Client),
+        Audience::Programs => verify_for(Purpose::Server),
+        Audience::Agents => {
+            verify_for(Purpose::Server)?;
+            if config.verify_server_hostname {
+                verify_name(certificate, server_name)?;
+            }
+            if config.verify_incoming && (config.verifies_servers() || config.accepts_delegated) {
+                verify_for(Purpose::Client)?;
+            }
+            Ok(())
+        }
+    }
+}
+
+fn cure(rejection: &Rejection) -> &'static str {
+    match rejection {
+        Rejection::UnknownIssuer => {
+            "; its CA must be in ca_file or ca_path, and intermediate CAs must follow it in its file"
+        }
+        Rejection::Purpose(Purpose::Client) => "; an agent is a client when it calls a server",
+        _ => "",
+    }
+}
