@@ -12,7 +12,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use ring::digest::{SHA256, digest};
 
-use herald_archive::{ArchiveError, Builder, Contents, read, verify_compression};
+use herald_store::archive::{ArchiveError, Builder, Contents, read, verify_compression};
 
 const MAX_STATE_BYTES: u64 = 1 << 20;
 

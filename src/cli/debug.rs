@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use herald_archive::Builder;
 use herald_http_client::{HttpClient, Method};
 use herald_runtime::{clock, private_file};
+use herald_store::archive::Builder;
 
 use super::connection::ConnectionFlags;
 use super::flags::parse_duration;

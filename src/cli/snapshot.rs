@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use herald_acl::object::{MANAGEMENT_POLICY_ID, Object as _, Token};
-use herald_archive::{self as archive, ArchiveError, Contents, MAX_STATE_BYTES};
 use herald_import::LeftOut;
 use herald_runtime::private_file;
 use herald_store::State;
+use herald_store::archive::{self, ArchiveError, Contents, MAX_STATE_BYTES};
 
 use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::table::{row, table};

@@ -172,7 +172,7 @@ proptest! {
 
     #[test]
     fn no_snapshot_causes_a_panic(changes in prop::collection::vec(any::<(Index, u8)>(), 1..8)) {
-        let mut contents = herald_archive::read(&*consul_file("archive.snap"), 1 << 20).unwrap();
+        let mut contents = herald_store::archive::read(&*consul_file("archive.snap"), 1 << 20).unwrap();
         mutate(&mut contents.state, &changes);
         drop(herald_import::read_archive(&contents));
     }

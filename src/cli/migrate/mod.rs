@@ -15,11 +15,11 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::object::{Object as _, Policy};
-use herald_archive::{self as archive, MAX_STATE_BYTES};
 use herald_http_client::HttpClient;
 use herald_import::Imported;
 use herald_operator::doctor::{Finding, Status};
 use herald_store::State;
+use herald_store::archive::{self, MAX_STATE_BYTES};
 
 use self::auth_methods::ListedMethod;
 use super::connection::ConnectionFlags;

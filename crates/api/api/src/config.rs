@@ -7,9 +7,9 @@ use std::time::Duration;
 use rand::RngExt;
 
 use herald_acl::AccessControl;
-use herald_archive::{ArchiveError, Contents};
 use herald_document::keys;
 use herald_store::State;
+use herald_store::archive::{ArchiveError, Contents};
 use herald_store::cluster::Autopilot;
 use herald_types::{Datacenter, RequestContext};
 use herald_wire::stored::session::MAX_SESSION_TTL;

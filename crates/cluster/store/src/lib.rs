@@ -36,6 +36,7 @@
 
 pub mod acl;
 mod apply;
+pub mod archive;
 pub mod capacity;
 pub mod catalog;
 mod change;

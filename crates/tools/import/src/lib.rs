@@ -36,8 +36,8 @@ mod rows;
 mod server;
 mod wal;
 
-use herald_archive::{ArchiveError, Contents};
 use herald_store::State;
+use herald_store::archive::{ArchiveError, Contents};
 
 pub use self::agent::AgentFiles;
 use self::converter::Converter;

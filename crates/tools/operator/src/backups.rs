@@ -20,13 +20,13 @@ use tokio::time::timeout;
 
 use herald_api::Api;
 use herald_api::methods::operator::Backup;
-use herald_archive as archive;
 use herald_document::keys;
 use herald_runtime::clock::{self, Utc};
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::private_file;
 use herald_runtime::task::Tasks;
 use herald_store::State;
+use herald_store::archive;
 
 use crate::blocking;
 

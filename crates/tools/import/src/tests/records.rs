@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use herald_archive::{Contents, Meta};
 use herald_msgpack::Writer;
 use herald_store::acl::Kind;
+use herald_store::archive::{Contents, Meta};
 use herald_store::catalog::NodeEntry;
 
 use super::files::{DataDir, Entry, TERM};

@@ -12,8 +12,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use herald_archive::CompletenessCheck;
 use herald_rpc::Archive;
+use herald_store::archive::CompletenessCheck;
 
 const PIECE_BYTES: usize = 64 << 10;
 /// How long the server may send nothing.
@@ -59,7 +59,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_whole_archive_ends_without_an_error() {
         let mut whole = Vec::new();
-        herald_archive::write(&State::default(), 1, &mut whole).unwrap();
+        herald_store::archive::write(&State::default(), 1, &mut whole).unwrap();
         assert_eq!(download(&whole).await.unwrap(), whole);
         for length in 0..whole.len() {
             assert!(download(&whole[..length]).await.is_err(), "{length} bytes");

@@ -18,9 +18,9 @@ use tokio::io::{duplex, empty};
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::io::SyncIoBridge;
 
-use herald_archive::{self as archive, ArchiveError, Contents};
 use herald_raft::{FreshnessError, ProposeError};
 use herald_rpc::{Archive, Call, CallError, CallerError, Upload};
+use herald_store::archive::{self, ArchiveError, Contents};
 use herald_store::cluster::{self, Operation};
 use herald_store::{Phase, State, snapshot};
 use herald_types::{Consistency, Index, RequestContext};

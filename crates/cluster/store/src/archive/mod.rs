@@ -1,5 +1,5 @@
 //! Backup archives: a gzipped tar file with `meta.json`, `state.bin` and `SHA256SUMS`, as Consul's
-//! tools expect it. `state.bin` is a snapshot in the format of `herald_store::snapshot`.
+//! tools expect it. `state.bin` is a snapshot in the format of [`snapshot`].
 //!
 //! Everything here blocks. [`spawn`] runs such work beside the threads that serve queries.
 //!
@@ -19,8 +19,9 @@ use ring::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use herald_runtime::clock;
-use herald_store::snapshot::{self, SnapshotError};
-use herald_store::{LATEST_KIND, State};
+
+use crate::snapshot::{self, SnapshotError};
+use crate::{LATEST_KIND, State};
 
 const META: &str = "meta.json";
 const STATE: &str = "state.bin";
