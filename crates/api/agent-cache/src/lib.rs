@@ -47,8 +47,8 @@ use std::time::Duration;
 use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use herald_api::encoding::{CachedRead, ForwardedResponses};
 use herald_api::{Api, MethodError};
-use herald_response::{CachedRead, ForwardedResponses};
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::partial::{AbsentNames, CatalogKey, Presence};

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use herald_api::encoding::CachedRead;
 use herald_api::methods::{catalog, health, internal};
 use herald_api::wire::{
     DatacenterRequest, NodeRequest, QueryMeta, ResponseRows, ServiceRequest, decode, encode,
     read_response,
 };
 use herald_api::{CacheClient, MAX_LAST_CONTACT, MethodError, Read as _, ReadMeta};
-use herald_response::CachedRead;
 use herald_rpc::BoxFuture;
 use herald_store::catalog::Catalog;
 use herald_store::catalog::fragment::Fragment;

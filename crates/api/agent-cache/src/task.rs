@@ -15,8 +15,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use herald_api::encoding::{CachedResponse, ForwardedResponses};
 use herald_api::{MAX_LAST_CONTACT, MethodError};
-use herald_response::{CachedResponse, ForwardedResponses};
 use herald_runtime::clock;
 use herald_runtime::metrics::{Metrics, metrics};
 use herald_runtime::negative_cache::NegativeCache;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use herald_acl::TokenKind;
-use herald_response::CachedRead;
 use herald_types::{Consistency, Datacenter, Failover, Index, RequestContext};
 
 use super::call::{Api, Route};
@@ -13,6 +12,7 @@ use super::forward::CacheClient;
 use super::methods::failover::List;
 use super::read_cache::{CacheRequest, CacheResult, ReadCache};
 use super::wire::DatacenterRequest;
+use crate::encoding::CachedRead;
 
 /// The failover policies of the local datacenter.
 #[derive(Debug)]

@@ -4,7 +4,6 @@ use std::fmt::Display;
 
 use herald_acl::AccessDenied;
 use herald_raft::{FreshnessError, ProposeError};
-use herald_response::EncodeError;
 use herald_rpc::{CallError, CallerError, RATE_LIMIT_EXCEEDED, ServiceError};
 pub(super) use herald_rpc::{HOP_PREFIX, UNREACHABLE_PREFIX};
 use herald_store::{StoreError, UnknownKind, catalog, cluster};
@@ -13,6 +12,7 @@ use super::TableFullError;
 use super::encode_limiter::EncodeLimitError;
 use super::wire::DecodeError;
 use super::wire::stored::InvalidRecord;
+use crate::encoding::EncodeError;
 
 /// Consul's error for an ACL method while ACLs are disabled.
 pub(crate) const ACL_DISABLED: &str = "ACL support disabled";

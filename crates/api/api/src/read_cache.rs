@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use herald_response::{CachedRead, ReadMeta};
 use herald_rpc::BoxFuture;
 use herald_types::{Datacenter, Index};
 
 use super::error::MethodError;
+use crate::encoding::{CachedRead, ReadMeta};
 
 /// Minimum interval between two reads of one cache entry, which throttles names that change
 /// constantly.

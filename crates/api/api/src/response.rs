@@ -8,13 +8,12 @@ use std::sync::Arc;
 use derive_more::Deref;
 use futures_util::TryFutureExt as _;
 
-use herald_response::{Cacheable, Encoding, Identity, ResponseCache, RowSource, Rows};
-
 use super::encode_limiter::{EncodeLimiter, TYPICAL_ROW_BYTES};
 use super::error::MethodError;
 use super::method::{AnyRead, Read, Row as _};
 use super::server::ReadMeta;
 use super::wire::{Decode as _, DecodeError, check_length, response_field};
+use crate::encoding::{Cacheable, Encoding, Identity, ResponseCache, RowSource, Rows};
 
 /// An iterator that produces the rows of a response lazily.
 pub struct RowIter<'a, M: Read>(Box<dyn Iterator<Item = M::Row<'a>> + 'a>);

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use herald_gossip::membership::Membership;
 use herald_msgpack::Writer;
-use herald_response::ResponseCache;
 use herald_rpc::{BoxFuture, Call, CallResult, Reply, ServiceError};
 use herald_runtime::conn_limit::quota::SharedBytes;
 use herald_runtime::metrics::Metrics;
@@ -21,6 +20,7 @@ use super::method::{Lookup, Read, Write};
 use super::response::{Encoder, RowIter, encoder};
 use super::server::ReadMeta;
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, QueryOptions, encode};
+use crate::encoding::ResponseCache;
 
 /// An entry of the method table: the method's name and its handler.
 pub type MethodEntry =

@@ -13,7 +13,6 @@ use rand::RngExt;
 use herald_gossip::membership::Membership;
 use herald_gossip::pool::Pool;
 use herald_raft::{FreshnessError, Raft};
-pub(super) use herald_response::ReadMeta;
 use herald_runtime::clock;
 use herald_store::capacity::Capacity;
 use herald_store::{
@@ -25,6 +24,7 @@ use super::config::Config;
 use super::datacenters::{WanRouter, sorted_by_distance};
 use super::error::{MethodError, RemoteError};
 use super::forward::Forwarder;
+pub(super) use crate::encoding::ReadMeta;
 
 /// Maximum wait of a blocking query whose Raft index is ahead of the latest index that this server
 /// has applied.

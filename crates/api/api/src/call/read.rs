@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::TryFutureExt as _;
 
 use herald_acl::{Permissions, Viewer};
-use herald_response::{Cacheable, Origin, ResponseCache, RowSource, Rows};
 use herald_rpc::BoxFuture;
 use herald_store::catalog::WatchKey;
 use herald_store::{Phase, Scope, State};
@@ -14,6 +13,7 @@ use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
 use super::{Api, Route};
 use crate::datacenters::PRIMARY_TIMEOUT;
+use crate::encoding::{Cacheable, Origin, ResponseCache, RowSource, Rows};
 use crate::error::MethodError;
 use crate::forward::Forwarder;
 use crate::method::{AnyRead, Lookup, Read};

@@ -1,8 +1,7 @@
 //! Tests of the rows that forwarded reads return.
 
-use herald_response::{RowSource, Rows};
-
 use super::*;
+use crate::encoding::{RowSource, Rows};
 use crate::methods::{catalog, coordinate, health, internal};
 use crate::response::ReadResponse;
 use crate::wire::{

@@ -391,7 +391,7 @@ mod tests {
     use herald_wire::decode;
 
     use super::*;
-    use crate::encode_limiter::EncodeLimitError;
+    use crate::encoding::encode_limiter::EncodeLimitError;
 
     const FORM: &[u8] = b"nodes";
 
