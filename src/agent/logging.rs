@@ -307,9 +307,9 @@ fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
-        // The root and runtime crates hold several components, so use the module name there.
-        // The modules `events` and `priority` also count as components of their own.
-        (Some("herald" | "herald_runtime"), Some(part))
+        // These crates hold several components, so use the module name there. The modules
+        // `events` and `priority` also count as components of their own.
+        (Some("herald" | "herald_hooks" | "herald_runtime"), Some(part))
         | (_, Some(part @ ("events" | "priority"))) => part,
         // Operators know the cache as a part of the API.
         (Some("herald_agent_cache"), _) => "api",
@@ -380,6 +380,8 @@ mod tests {
         assert_eq!(module("herald_local::events"), "events");
         assert_eq!(module("herald_dns::priority"), "priority");
         assert_eq!(module("herald_runtime::rate_limit::requests"), "rate_limit");
+        assert_eq!(module("herald_hooks::exec::worker"), "exec");
+        assert_eq!(module("herald_hooks::watch"), "watch");
         assert_eq!(module("hyper::proto"), "hyper");
     }
 }

@@ -28,7 +28,7 @@ use super::descriptors;
 use super::dns_setup::ActiveDnsSettings;
 use super::logging::LevelHandle;
 use crate::config::{Config, ConfigError, RestartKeys};
-use herald_watch::Watches;
+use herald_hooks::watch::Watches;
 
 /// Maximum reloads running or queued.
 const MAX_RELOADS: usize = 16;

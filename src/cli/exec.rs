@@ -24,7 +24,7 @@ use super::exit::Exit;
 use super::interrupt::InterruptListener;
 use super::text::{StreamEscaper, escape};
 use super::{block_on, print};
-use herald_exec::{Job, JobLocation, Reply};
+use herald_hooks::exec::{Job, JobLocation, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";
 const SESSION_TTL: Duration = Duration::from_secs(15);

@@ -15,7 +15,7 @@ use herald_http_client::exchange::drive;
 use super::connection::{ConnectionFlags, ReadFlags};
 use super::text::escape;
 use super::{block_on, flags, print};
-use herald_watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
+use herald_hooks::watch::{INDEX_ENV_VAR, ReadError, Subject, WatchOptions, WatchUpdate, Watcher};
 
 /// Any signal that would terminate a process interrupts the watch.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy { interrupts: is_fatal, may_suspend: true };

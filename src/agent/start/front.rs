@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use herald_api::RpcService;
+use herald_hooks::watch;
 use herald_http as http;
 use herald_leader as leader;
 use herald_local::Local;
@@ -10,7 +11,6 @@ use herald_local::events::Events;
 use herald_raft::Raft;
 use herald_rpc as rpc;
 use herald_runtime::rate_limit::RequestLimiter;
-use herald_watch as watch;
 
 use super::core::Core;
 use super::management::Management;
@@ -70,7 +70,13 @@ pub(super) async fn start_http(
     let watches = watch::start(&config.watches, http.client(), core.metrics, tasks);
     if !config.disable_remote_exec {
         let node = &config.identity.node;
-        herald_exec::start(node, events, (http.client(), &config.api.access), core.metrics, tasks);
+        herald_hooks::exec::start(
+            node,
+            events,
+            (http.client(), &config.api.access),
+            core.metrics,
+            tasks,
+        );
     }
     management.reloader.set_started(http.clone(), watches);
     management.reloader.watch_files(config, &core.layers.middle);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::kind::{Kind, Line};
 use crate::cli::data::print_line;
 use crate::cli::text::escape;
-use herald_watch::to_pretty_json;
+use herald_hooks::watch::to_pretty_json;
 
 const INDENT: &str = "   ";
 /// The fields that `-meta` adds.

@@ -81,6 +81,7 @@ use herald_api as api;
 use herald_dns as dns;
 use herald_document::keys;
 use herald_document::keys::Keys as _;
+use herald_hooks::watch;
 use herald_http as http;
 use herald_leader as leader;
 use herald_local as local;
@@ -92,7 +93,6 @@ use herald_runtime::metrics;
 use herald_runtime::rate_limit::RequestLimits;
 use herald_tls::{AgentTlsConfig, Protocol, Tls};
 use herald_types::Network;
-use herald_watch as watch;
 
 pub use error::ConfigError;
 pub use flags::{FileVersions, Flags, Format, Setting, SettingValue};
