@@ -24,11 +24,11 @@ use herald_dns::{
     self as dns, Action, Config, Freshness, Handler, Options, ReceivedQuery, Responder,
     ResponseLimiter, Settings, Sources, StaticZones,
 };
+use herald_dns_tap::Tap;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store::catalog::{Operation, Registration};
 use herald_store::{Command, open_server};
-use herald_tap::Tap;
 use herald_types::{Address, Locality, LocalityMode, Meta, Node, Service, Weights};
 
 #[global_allocator]
@@ -213,7 +213,7 @@ fn zone_aware_answer_does_not_allocate() {
 fn tap_does_not_allocate() {
     let tap = Tap::default();
     let (producer, _tail) =
-        (tap.producer(), tap.tail(herald_tap::Filter::parse("w*", "", "").unwrap()));
+        (tap.producer(), tap.tail(herald_dns_tap::Filter::parse("w*", "", "").unwrap()));
     tap.count_callers();
     let mut answer = query("web.service.consul", 1);
     // The flags QR and AA.

@@ -37,7 +37,7 @@ pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
         settings: Arc::new(ArcSwap::from_pointee(settings)),
         freshness: Arc::new(Freshness::fresh()),
         unencodable: Counter::default(),
-        tap: herald_tap::Tap::default(),
+        tap: herald_dns_tap::Tap::default(),
         partial_answer_log: None,
     }
 }

@@ -119,7 +119,7 @@ pub(super) async fn start(
     let recursors = dns::Recursors::new(listen.slow.max_forwarded, metrics, tasks);
     let active = ActiveDnsSettings::new(options, recursors.clone(), catalog.clone())?;
     let settings = Arc::clone(&active.settings);
-    let tap = herald_tap::Tap::new(catalog.clone(), metrics, tasks);
+    let tap = herald_dns_tap::Tap::new(catalog.clone(), metrics, tasks);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     // Only a server is a primary for zone transfers.
     if config.identity.server {
@@ -160,6 +160,6 @@ pub(super) async fn start(
         u32::try_from(guarded.guarded().len()).unwrap_or(u32::MAX).into()
     });
     let handle = dns::start_responders(listen, slow_path_sources, sources.clone(), metrics, tasks)?;
-    herald_kernel::start(&listen.kernel_interfaces, &handle, sources, metrics, tasks);
+    herald_dns_kernel::start(&listen.kernel_interfaces, &handle, sources, metrics, tasks);
     Ok(Some(DnsHandles { handle, settings: active, explainer }))
 }

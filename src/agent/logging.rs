@@ -313,6 +313,8 @@ fn module(target: &str) -> &str {
         | (_, Some(part @ ("events" | "priority"))) => part,
         // Operators know the cache as a part of the API.
         (Some("herald_agent_cache"), _) => "api",
+        (Some("herald_dns_kernel"), _) => "kernel",
+        (Some("herald_dns_tap"), _) => "tap",
         (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
         (None, _) => target,
     }
@@ -382,6 +384,8 @@ mod tests {
         assert_eq!(module("herald_runtime::rate_limit::requests"), "rate_limit");
         assert_eq!(module("herald_hooks::exec::worker"), "exec");
         assert_eq!(module("herald_hooks::watch"), "watch");
+        assert_eq!(module("herald_dns_kernel::table"), "kernel");
+        assert_eq!(module("herald_dns_tap::dnstap"), "tap");
         assert_eq!(module("hyper::proto"), "hyper");
     }
 }

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, bail};
 use itertools::Itertools as _;
 use serde_json::Value;
 
+use herald_dns_tap::Line;
 use herald_http_client::{HttpClient, encode};
-use herald_tap::Line;
 
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;

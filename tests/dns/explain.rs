@@ -94,7 +94,7 @@ impl Fixture {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
             unencodable: Counter::default(),
-            tap: herald_tap::Tap::default(),
+            tap: herald_dns_tap::Tap::default(),
             partial_answer_log: None,
         };
         Self { writer, sources }

@@ -2,7 +2,7 @@
 
 use herald_api::Api;
 use herald_api::wire::callers::Report;
-use herald_tap::callers::{Leader, ReportError, Submission};
+use herald_dns_tap::callers::{Leader, ReportError, Submission};
 
 /// Sends the tap's reports through the agent's API.
 pub(super) struct ApiLeader(pub(super) Api);

@@ -130,7 +130,7 @@ keys! {
         /// The registration of containers.
         docker: herald_docker::Config => nested(),
         /// The query log, dnstap, and the counting of callers.
-        tap: herald_tap::Config => nested(),
+        tap: herald_dns_tap::Config => nested(),
         /// Reloads the configuration by itself, within two seconds after a configuration file has
         /// changed. Renewed TLS files are picked up regardless.
         auto_reload: bool => key("auto_reload_config").shown("AutoReloadConfig"),

@@ -12,11 +12,11 @@
 //! 4. `answer::records` writes the response over the query. The [`ResponseLimiter`] truncates it if
 //!    the client's network is over its rate limit, and the worker sends the batch.
 //!
-//! Each answer that was sent is then offered to the `Tap` of `herald-tap`.
+//! Each answer that was sent is then offered to the `Tap` of `herald-dns-tap`.
 //!
 //! TCP connections run on tokio and borrow their handlers from a pool.
 //!
-//! A worker also answers the external names that `Recursors` has cached. The crate `herald-kernel`
+//! A worker also answers the external names that `Recursors` has cached. The crate `herald-dns-kernel`
 //! can have the kernel answer the most used names, with answers from [`Responder::precompute`].
 //!
 //! If a worker cannot answer from memory, the handler returns an `Action` that sends the query to

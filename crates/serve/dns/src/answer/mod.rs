@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-use herald_tap::Tap;
+use herald_dns_tap::Tap;
 use herald_types::Datacenter;
 
 use self::errors::error_header;

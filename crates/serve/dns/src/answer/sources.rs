@@ -5,8 +5,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
+use herald_dns_tap::Tap;
 use herald_store::Reader;
-use herald_tap::Tap;
 
 use super::partial_answer_log::PartialAnswerLog;
 use crate::config::settings::Settings;

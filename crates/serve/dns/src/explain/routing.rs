@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use herald_dns_tap::Called;
 use herald_store::catalog::index::{GuardReason, InstanceView};
-use herald_tap::Called;
 use herald_types::{NodeName, ServiceId, ServiceName};
 
 use super::{Explainer, dotted};
@@ -90,7 +90,7 @@ impl Explainer {
     }
 
     /// Returns the tap that gets this agent's answers.
-    pub fn tap(&self) -> &herald_tap::Tap {
+    pub fn tap(&self) -> &herald_dns_tap::Tap {
         &self.sources.tap
     }
 

@@ -22,11 +22,11 @@ use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use herald_dns_tap::Tap;
 use herald_runtime::clock;
 use herald_runtime::metrics::Metrics;
 use herald_runtime::task::Tasks;
 use herald_store as store;
-use herald_tap::Tap;
 
 use super::config::SlowPathConfig;
 use super::handler_pool::InMemoryResolver;

@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 
 use herald_acl::{Access, Resource};
 use herald_dns::Explainer;
+use herald_dns_tap::Filter;
 use herald_reports::callers::List;
-use herald_tap::Filter;
 
 use super::agent::monitor;
 use crate::App;

@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use herald_dns_tap::Producer;
 use herald_runtime::clock;
-use herald_tap::Producer;
 
 use self::batch::{Batch, BatchIo, Slot, Wait};
 use self::load_shed::LoadShedder;
