@@ -1,9 +1,5 @@
 //! herald: DNS-first service discovery.
 //!
-//! This crate assembles the workspace crates into the agent and the command line. ARCHITECTURE.md
-//! gives an overview.
+//! This crate is the command line. ARCHITECTURE.md gives an overview of the crates behind it.
 
-pub mod agent;
 pub mod cli;
-
-pub use herald_config as config;

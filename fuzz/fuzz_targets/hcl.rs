@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use herald::config::parse_hcl;
+use herald_config::parse_hcl;
 use serde_json::Value;
 
 libfuzzer_sys::fuzz_target!(|text: &str| {

@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
+use herald_agent::Agent;
+use herald_config::{Config, Flags, Setting, SettingValue};
 use herald_dns_client::{Answer, Question, send_query};
 use herald_http_client::HttpClient;
 use herald_types::Transport;
 
 use super::interrupt::InterruptListener;
 use super::{VERSION, print};
-use crate::agent::Agent;
-use crate::config::{Config, Flags, Setting, SettingValue};
 
 /// Timeout for one DNS query or HTTP request.
 const TIMEOUT: Duration = Duration::from_secs(10);

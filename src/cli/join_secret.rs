@@ -7,9 +7,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 
+use herald_agent::join_instructions;
+use herald_config::closed_cluster_store;
+
 use super::print;
-use crate::agent::join_instructions;
-use crate::config::closed_cluster_store;
 
 /// Shows the commands with which agents join a closed cluster, and brings the files of the join
 /// secrets up to date. Run it on a server, as root or as the agent's user.

@@ -6,12 +6,12 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::json;
 
+use herald_config::resolve_key_argument;
 use herald_http_client::Method;
 
 use super::connection::{ConnectionFlags, with_query};
 use super::text::escape;
 use super::{block_on, print};
-use crate::config::resolve_key_argument;
 
 const PATH: &str = "/v1/operator/keyring";
 /// Maximum number of members that relay each response.

@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use itertools::Itertools as _;
 use serde::Deserialize;
 
+use herald_agent::OPEN_NOTICE;
 use herald_gossip::tags;
 use herald_http_client::{Target, encode};
 
@@ -15,7 +16,6 @@ use super::exit::Exit;
 use super::table::{row, table};
 use super::text::format_pairs;
 use super::{block_on, print};
-use crate::agent::OPEN_NOTICE;
 
 /// Lists the members of the cluster, as seen by an agent.
 #[derive(Debug, clap::Parser)]

@@ -7,6 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tokio::net::TcpListener;
 
+use herald_agent::logging::{self, LogGate};
+use herald_config::Log;
 use herald_http_client::{HttpAddress, HttpClient, Target};
 use herald_kubernetes::{ApiServer, Replica};
 use herald_runtime::listen::Endpoint;
@@ -15,8 +17,6 @@ use herald_tls::{TlsClient, TlsSettings};
 use super::connection::ConnectionFlags;
 use super::interrupt::InterruptListener;
 use super::{Command, block_on, commands, print};
-use crate::agent::logging::{self, LogGate};
-use crate::config::Log;
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "kubernetes" => kubernetes(KubernetesOptions): "Registers the Services of a Kubernetes cluster",

@@ -2,8 +2,9 @@
 
 use anyhow::{Context, Result, bail};
 
+use herald_config::{Config, Flags, Format};
+
 use super::print;
-use crate::config::{Config, Flags, Format};
 
 /// Checks that an agent would start from these configuration files and directories. Files that
 /// contain only services, checks and watches can be validated on their own, but a health check that

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
+use herald_agent::{REVISION, build_date};
 use herald_types::CONSUL_VERSION;
 
 use super::exit::Exit;
 use super::{VERSION, environment, flags, print};
-use crate::agent::{REVISION, build_date};
 
 /// Prints the version.
 ///

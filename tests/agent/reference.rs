@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use herald::agent::Agent;
-use herald::config::{Config, Flags};
+use herald_agent::Agent;
+use herald_config::{Config, Flags};
 use herald_document::page::{assert_sections, table};
 use herald_testkit::Directory;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use hickory_proto::op::ResponseCode;
 use serde_json::{Value, json};
 
-use herald::agent::StartError;
+use herald_agent::StartError;
 use herald_dns_client::{Answer, Question, send_pipelined, send_query};
 use herald_types::Transport;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::sync::broadcast;
 
-use herald::agent::{Agent, StartError};
-use herald::config::{Config, Flags, Setting, SettingValue};
+use herald_agent::{Agent, StartError};
+use herald_config::{Config, Flags, Setting, SettingValue};
 use herald_dns_client::{Answer, Question, send_query};
 use herald_gossip::serf::UserEvent;
 use herald_http_client::HttpClient;

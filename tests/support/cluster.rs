@@ -14,7 +14,7 @@ use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
 
-use herald::agent::GREETING;
+use herald_agent::GREETING;
 use herald_dns_client::{Answer, Question, dig, send_query};
 use herald_http_client::{HttpClient, RequestError};
 use herald_testkit::{Directory, Process, Signal};

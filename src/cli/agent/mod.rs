@@ -12,14 +12,15 @@ use tokio::time::Instant;
 
 pub(super) use options::Options;
 
-use super::exit::Exit;
-use super::{environment, flags, format_error, print};
-use crate::agent::logging::{self, LogGate};
-use crate::agent::{Agent, ExitReason, GREETING, banner, recovery_files};
-use crate::config::{Config, Flags, Leave, Setting, SettingValue};
+use herald_agent::logging::{self, LogGate};
+use herald_agent::{Agent, ExitReason, GREETING, banner, recovery_files};
+use herald_config::{Config, Flags, Leave, Setting, SettingValue};
 use herald_runtime::activation::InheritedSockets;
 use herald_runtime::clock;
 use herald_runtime::log::warn_if_unsupported;
+
+use super::exit::Exit;
+use super::{environment, flags, format_error, print};
 
 /// A second signal within this time counts as a duplicate of the first, because `timeout` and
 /// terminals send a signal to the program and then to its whole process group.
@@ -154,7 +155,7 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
     print(&banner(config, &agent));
     for warning in &config.warnings {
         print(&format!("==> {warning}\n"));
-        tracing::warn!(target: "herald::agent", "{warning}");
+        tracing::warn!(target: "herald_agent", "{warning}");
     }
     print("==> Log data will now stream in as it occurs:\n\n");
     gate.open();
@@ -192,9 +193,9 @@ async fn serve(config: &Config, log: logging::LogHandles, gate: &LogGate) -> Res
         }
     };
     if !all_tasks_finished {
-        tracing::warn!(target: "herald::agent", "stopped without waiting for all tasks to finish");
+        tracing::warn!(target: "herald_agent", "stopped without waiting for all tasks to finish");
     }
-    tracing::info!(target: "herald::agent", "Exit code: code={code}");
+    tracing::info!(target: "herald_agent", "Exit code: code={code}");
     Ok(code)
 }
 
@@ -227,7 +228,7 @@ impl StopRequest {
         match exit_reason {
             ExitReason::Left => Self::Stop { code: 0 },
             ExitReason::Failed(reason) => {
-                tracing::error!(target: "herald::agent", "{reason}");
+                tracing::error!(target: "herald_agent", "{reason}");
                 Self::Stop { code: 1 }
             }
         }
@@ -243,18 +244,18 @@ async fn leave_gracefully(agent: &Agent, signals: &mut Signals) -> u8 {
     let outcome = tokio::select! {
         outcome = tokio::time::timeout(LEAVE_TIMEOUT, agent.leave()) => outcome,
         () = signals.wait_for_second(caught_at) => {
-            tracing::warn!(target: "herald::agent", "Caught second signal, exiting without leaving");
+            tracing::warn!(target: "herald_agent", "Caught second signal, exiting without leaving");
             return 1;
         }
     };
     match outcome {
         Ok(Ok(())) => {
-            tracing::info!(target: "herald::agent", "Graceful exit completed");
+            tracing::info!(target: "herald_agent", "Graceful exit completed");
             return 0;
         }
-        Ok(Err(error)) => tracing::error!(target: "herald::agent", "Error on leave: {error}"),
+        Ok(Err(error)) => tracing::error!(target: "herald_agent", "Error on leave: {error}"),
         Err(_) => tracing::warn!(
-            target: "herald::agent",
+            target: "herald_agent",
             "graceful leave timed out after {LEAVE_TIMEOUT:?}, exiting anyway"
         ),
     }
@@ -293,21 +294,21 @@ impl Signals {
         loop {
             tokio::select! {
                 _ = self.interrupt.recv() => {
-                    tracing::info!(target: "herald::agent", "Caught signal: signal=interrupt");
+                    tracing::info!(target: "herald_agent", "Caught signal: signal=interrupt");
                     return stop_request(leave.on_interrupt);
                 }
                 _ = self.terminate.recv() => {
-                    tracing::info!(target: "herald::agent", "Caught signal: signal=terminated");
+                    tracing::info!(target: "herald_agent", "Caught signal: signal=terminated");
                     return stop_request(leave.on_terminate);
                 }
                 _ = self.restart.recv() => {
                     // Never leave here, whatever the settings say: leaving would remove the node's
                     // services, sessions and locks.
-                    tracing::info!(target: "herald::agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
+                    tracing::info!(target: "herald_agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
                     return StopRequest::Restart;
                 }
                 _ = self.hangup.recv() => {
-                    tracing::info!(target: "herald::agent", "Caught signal: signal=hangup; reloading the configuration");
+                    tracing::info!(target: "herald_agent", "Caught signal: signal=hangup; reloading the configuration");
                     reload();
                 }
             }

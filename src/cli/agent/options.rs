@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
-use crate::config::{Format, Setting, SettingValue};
+use herald_config::{Format, Setting, SettingValue};
 
 /// Runs an agent until it is interrupted, serving registration over HTTP and lookups over DNS.
 /// SIGHUP reloads the configuration. SIGUSR2 stops the agent for a restart: it does not leave the
@@ -274,6 +274,6 @@ mod tests {
     #[test]
     fn configuration_reference_is_current() {
         let flags = super::FLAGS.iter().map(|flag| (flag.key, flag.name));
-        crate::config::reference::assert_current(&flags.collect());
+        herald_config::reference::assert_current(&flags.collect());
     }
 }

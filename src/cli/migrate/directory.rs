@@ -4,10 +4,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use herald_config::{ASSUMED_DATA_DIR, Config};
 use herald_import::{AgentFiles, Directory, ImportError, Takeover};
 use herald_operator::doctor::{Finding, Status};
-
-use crate::config::{ASSUMED_DATA_DIR, Config};
 
 const CHECK: &str = "data directory";
 const RUN_THERE: &str =

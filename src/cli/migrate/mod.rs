@@ -15,6 +15,7 @@ use itertools::Itertools as _;
 use serde_json::Value;
 
 use herald_acl::object::{Object as _, Policy};
+use herald_config::{Config, Flags};
 use herald_http_client::HttpClient;
 use herald_import::Imported;
 use herald_operator::doctor::{Finding, Status};
@@ -26,7 +27,6 @@ use super::connection::ConnectionFlags;
 use super::exit::Exit;
 use super::text::Format;
 use super::{Command, block_on, commands, doctor};
-use crate::config::{Config, Flags};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "check" => check(Options): "Says what would work, what would be lost, and what to change",

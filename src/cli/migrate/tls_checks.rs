@@ -3,13 +3,12 @@
 
 use futures_util::{StreamExt as _, stream};
 
+use herald_config::Config;
 use herald_health::{
     AliasResolver, AliasTarget, CheckKind, CheckOrigin, CheckRunner, RunnerConfig,
 };
 use herald_import::AgentFiles;
 use herald_operator::doctor::{Finding, Status};
-
-use crate::config::Config;
 
 const CHECK: &str = "health checks";
 /// Maximum number of runs in flight.

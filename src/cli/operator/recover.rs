@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
+use herald_agent::{RecoverError, StoppedServer};
+use herald_config::raft_directory;
 use herald_types::NodeId;
 
-use crate::agent::{RecoverError, StoppedServer};
 use crate::cli::table::{row, table};
 use crate::cli::{block_on, print};
-use crate::config::raft_directory;
 
 /// Recovers a cluster that has permanently lost a majority of its servers. The command operates on
 /// the data directory of a stopped server. Without -keep it changes nothing and reports this

@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::{Map, Value, json};
 
+use herald_config::{self as config, ServiceFile};
 use herald_http_client::encode;
 
 use self::drain::is_not_found;
@@ -16,7 +17,6 @@ use super::connection::{ConnectionFlags, ReadFlags, with_query};
 use super::exit::Exit;
 use super::text::escape;
 use super::{Command, block_on, commands, print};
-use crate::config::{self, ServiceFile};
 
 const FLAGS_AND_FILES: &str = "Specify services with either flags or files, not both.";
 

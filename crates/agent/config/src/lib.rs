@@ -39,7 +39,7 @@
 //! 1. Remove the setting from `unsupported` if it is listed there.
 //! 2. For a flag, add a row in `src/cli/agent/options.rs`.
 //! 3. If it is the component's first setting with `reloads()`, pass the component its new settings
-//!    in `src/agent/reload.rs`.
+//!    in `crates/agent/agent/src/reload.rs`.
 //! 4. Run `HERALD_WRITE_DOCS=1 cargo test --lib reference`. The doc comment becomes the setting's
 //!    text in `docs/configuration.md`, so write it for an operator. Without the variable, these
 //!    tests fail if a page is out of date.

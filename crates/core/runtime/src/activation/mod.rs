@@ -91,7 +91,7 @@ impl InheritedSockets {
             };
             if !is_wanted {
                 tracing::warn!(
-                    target: "herald::agent",
+                    target: "herald_agent",
                     "closed an inherited socket because nothing is configured to listen on it: {inherited}"
                 );
             }
@@ -149,7 +149,7 @@ impl InheritedSockets {
     pub fn close_unused(&self) {
         for inherited in self.inherited.lock().drain(..) {
             tracing::warn!(
-                target: "herald::agent",
+                target: "herald_agent",
                 "closed an inherited socket because no listener took it; to serve both 0.0.0.0 \
                  and ::, configure both addresses: {inherited}"
             );
@@ -179,7 +179,7 @@ impl InheritedSockets {
         let mut sockets = self.inherited.lock();
         let index = sockets.iter().position(is_match)?;
         let inherited = sockets.remove(index);
-        tracing::info!(target: "herald::agent", "listening on an inherited socket: {inherited}");
+        tracing::info!(target: "herald_agent", "listening on an inherited socket: {inherited}");
         Some(inherited.socket)
     }
 }

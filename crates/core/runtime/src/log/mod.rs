@@ -113,7 +113,7 @@ pub fn warn_if_unsupported(feature: &'static str, result: Result<(), impl std::f
         && !warned.contains(&feature)
     {
         warned.push(feature);
-        tracing::warn!(target: "herald::agent", "continuing without {feature}: {error}");
+        tracing::warn!(target: "herald_agent", "continuing without {feature}: {error}");
     }
 }
 

@@ -1,0 +1,128 @@
+//! Looks after the agent's TLS at run time: picks up renewed files, exports when the certificates
+//! expire, and logs the servers whose TLS settings do not fit this agent's.
+
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::task::spawn_blocking;
+
+use herald_config::Config;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags::{Incoming, Outgoing, TlsMode};
+use herald_runtime::metrics::{Metrics, metrics};
+use herald_runtime::task::Tasks;
+use herald_tls::{FileVersions, Protocol, Tls};
+use herald_types::MemberStatus;
+
+/// Interval at which the TLS files are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+metrics! {
+    /// Metrics of the agent's TLS files.
+    struct TlsMetrics {
+        expiry: Gauge[protocol] = "tls_certificate_expiry_timestamp_seconds",
+            "When the agent's certificate or an intermediate that it needs expires, in seconds since the Unix epoch";
+        authority_expiry: Gauge[protocol] = "tls_ca_expiry_timestamp_seconds",
+            "When the CA of the agent's certificate expires, or else the last of its CAs, in seconds since the Unix epoch";
+        failures: Counter[protocol] = "tls_renewals_failed",
+            "Changes of the TLS files that could not be loaded, so that the old files stayed in use";
+    }
+}
+
+/// Starts the tasks that watch the TLS files and the TLS settings of the servers in `lan`.
+pub(super) fn start(config: &Config, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+    let metrics = TlsMetrics::new(metrics);
+    for (protocol, tls) in config.certificates.clone() {
+        tasks.spawn(watch_files(protocol, tls, metrics.clone()));
+    }
+    tasks.spawn(log_mismatches(tls_mode(config), lan.clone()));
+}
+
+/// Returns how this agent uses TLS for RPC, as it advertises in gossip.
+pub(super) fn tls_mode(config: &Config) -> TlsMode {
+    let tls = config.tls.rpc();
+    let incoming = match (tls.accepts_tls(), tls.verify_incoming) {
+        (false, _) => Incoming::Plain,
+        (true, false) => Incoming::Optional,
+        (true, true) => Incoming::Mutual,
+    };
+    let outgoing = match (tls.verifies_servers(), &tls.cert_file) {
+        (false, _) => Outgoing::Plain,
+        (true, None) => Outgoing::Anonymous,
+        (true, Some(_)) => Outgoing::Mutual,
+    };
+    let incoming = config.identity.server.then_some(incoming);
+    TlsMode { outgoing, incoming }
+}
+
+/// Loads the files of `tls` again whenever they have changed.
+async fn watch_files(protocol: Protocol, tls: Tls, metrics: TlsMetrics) {
+    let label: &str = protocol.into();
+    // Export the counter from 0, so that an alert on its increase sees the first failure.
+    let failures = metrics.failures.with([label]).clone();
+    // The changed files of the previous poll, and the last files that could not be loaded.
+    let (mut previous, mut failed) = (None::<FileVersions>, None);
+    loop {
+        // A reload can replace the certificate too, so set this on every poll.
+        if let Some(expiry) = tls.expiry() {
+            metrics.expiry.with([label]).set(expiry);
+        }
+        if let Some(expiry) = tls.authority_expiry() {
+            metrics.authority_expiry.with([label]).set(expiry);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let changed = with_blocking_io(&tls, Tls::changed_files).await.flatten();
+        // A certificate and its key are written one after the other, so wait until two polls have
+        // seen the same files.
+        let is_settled = changed.is_some() && changed == previous;
+        previous = changed;
+        if !is_settled {
+            continue;
+        }
+        match with_blocking_io(&tls, Tls::read_again).await {
+            Some(Ok(renewal)) => {
+                renewal.apply();
+                tracing::info!("loaded the changed TLS files for {label}");
+            }
+            // Files that failed are tried again, because a certificate may not be valid yet.
+            Some(Err(error)) if previous != failed => {
+                failed.clone_from(&previous);
+                failures.inc();
+                tracing::error!(
+                    "cannot load the changed TLS files for {label}, the old ones stay in use: {error}"
+                );
+            }
+            Some(Err(_)) | None => {}
+        }
+    }
+}
+
+/// Calls `call` on a thread that may block. Returns `None` if the runtime is shutting down.
+async fn with_blocking_io<T: Send + 'static>(tls: &Tls, call: fn(&Tls) -> T) -> Option<T> {
+    let tls = tls.clone();
+    spawn_blocking(move || call(&tls)).await.ok()
+}
+
+/// Logs each server that this agent cannot call because of its TLS settings. A server that rejects
+/// a connection can only close it, so the calls themselves fail without a reason.
+async fn log_mismatches(own: TlsMode, lan: Pool) {
+    let mut changed = lan.members_changed();
+    let mut logged = Vec::new();
+    loop {
+        let members = lan.members();
+        let others = members.iter().filter(|it| it.name != lan.name());
+        let current: Vec<_> = others
+            .filter(|it| it.status == MemberStatus::Alive)
+            .filter_map(|it| own.mismatch(lan.name(), &it.name, TlsMode::from_tags(&it.tags)?))
+            .map(|mismatch| mismatch.to_string())
+            .collect();
+        for text in current.iter().filter(|text| !logged.contains(*text)) {
+            tracing::error!("{text}");
+        }
+        logged = current;
+        if changed.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! How a client agent reaches the replicated state. It tracks the servers of its datacenter through
+//! gossip. For each name that is queried over DNS it keeps a cache entry: a local copy of the catalog data
+//! for that name.
+//!
+//! A server tracks the other servers in the same way, so that it can ask them to confirm that they
+//! have applied a drain (the removal of an instance from lookups).
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_agent_cache::AgentCache;
+use herald_api::{Api, Servers};
+use herald_config::Config;
+use herald_dns::Freshness;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags::{Server, is_non_herald_server};
+use herald_local::Local;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
+use herald_store::{Reader, open_client};
+use herald_types::{Datacenter, Member, MemberStatus};
+
+/// How long a restarted client agent delays its checks and HTTP while it does not know of any server.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Opens an API that forwards to the servers in the LAN pool, and starts the cache that feeds DNS.
+/// herald and Consul servers are treated alike.
+pub(super) fn open_api(
+    config: &Config,
+    membership: &Membership,
+    freshness: &Arc<Freshness>,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> (Api, Reader, Option<AgentCache>) {
+    let servers = Servers::new(&config.rpc_pool, metrics, tasks);
+    servers.start_rebalancing(tasks);
+    let (writer, reader) = open_client();
+    let api = Api::for_client(config.api.clone(), servers.clone());
+    let freshness = Arc::clone(freshness);
+    // `ago` is the time since the last contact with a server. Once any server has responded,
+    // `set_loaded` lets DNS answer that a name does not exist.
+    let on_contact = move |ago| {
+        freshness.set_last_contact(ago);
+        freshness.set_loaded();
+    };
+    let cache = AgentCache::start_local(&api, writer, reader.clone(), on_contact, metrics, tasks);
+    let cache_handle = cache.clone();
+    watch_servers(&membership.lan, config, tasks, move |current| {
+        servers.set_consul(current.has_consul);
+        servers.set(&current.alive, &current.failed);
+        if !current.alive_changed {
+            return;
+        }
+        tracing::info!("known servers: {:?}", current.alive);
+        if let Some(cache) = &cache_handle {
+            cache.servers_changed();
+        }
+    });
+    (api, reader, cache)
+}
+
+/// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].
+///
+/// During a restart, requests queue in the HTTP socket, among them session renewals and the reads
+/// of lock holders. If they were served immediately, they would all fail for lack of a server.
+/// So would the alias checks that mirror another node.
+pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
+    let rejoined = async {
+        while lan.rejoins() && api.known_servers() == Some(0) {
+            tokio::time::sleep(REJOIN_POLL_INTERVAL).await;
+        }
+    };
+    // Continue after the timeout, because the agent's own endpoints work without a server.
+    drop(tokio::time::timeout(REJOIN_TIMEOUT, rejoined).await);
+}
+
+/// Returns the other alive servers of this server's datacenter, and keeps the list up to date.
+pub(super) fn other_servers(
+    config: &Config,
+    lan: &Pool,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Servers {
+    let servers = Servers::new(&config.rpc_pool, metrics, tasks);
+    let (servers_handle, local_address) = (servers.clone(), config.api.address);
+    watch_servers(lan, config, tasks, move |current| {
+        let mut others = current.alive.clone();
+        others.retain(|address| *address != local_address);
+        servers_handle.set(&others, &current.failed);
+    });
+    servers
+}
+
+/// Syncs the local services with the catalog whenever the set of servers changes, since a new
+/// server may not know these services.
+pub(super) fn sync_on_server_change(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
+    let local = local.clone();
+    watch_servers(lan, config, tasks, move |current| {
+        if current.alive_changed {
+            local.servers_changed();
+        }
+    });
+}
+
+/// The RPC addresses of a datacenter's servers, sorted.
+#[derive(Debug, Default)]
+struct ServerAddresses {
+    alive: Vec<SocketAddr>,
+    /// Addresses of failed servers, except those that an alive server now uses.
+    failed: Vec<SocketAddr>,
+    /// Whether the set of alive servers has changed.
+    alive_changed: bool,
+    /// Whether a Consul server is alive.
+    has_consul: bool,
+}
+
+/// Spawns a task that calls `on_change` with the current servers whenever they change.
+fn watch_servers(
+    lan: &Pool,
+    config: &Config,
+    tasks: &Tasks,
+    on_change: impl Fn(&ServerAddresses) + Send + 'static,
+) {
+    let (lan, datacenter) = (lan.clone(), config.identity.datacenter.clone());
+    let tls = config.rpc_pool.tls.clone();
+    tasks.spawn(async move {
+        // No call can succeed without the certificate, and those that failed would back off.
+        if let Some(tls) = tls {
+            tls.wait_until_issued().await;
+        }
+        // Subscribe before reading the members, or a change between the two would be missed.
+        let mut changed = lan.members_changed();
+        let mut previous = ServerAddresses::default();
+        loop {
+            let mut current = server_addresses(&lan.members(), &datacenter);
+            current.alive_changed = current.alive != previous.alive;
+            // Most member changes concern client agents, and need no callback.
+            if current.alive_changed
+                || current.failed != previous.failed
+                || current.has_consul != previous.has_consul
+            {
+                on_change(&current);
+                previous = current;
+            }
+            if changed.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+}
+
+fn server_addresses(members: &[Member], datacenter: &Datacenter) -> ServerAddresses {
+    let addresses = |status| {
+        let matching = members.iter().filter(|member| member.status == status);
+        let servers = matching.filter_map(Server::from_member);
+        let servers = servers.filter(|server| server.datacenter == *datacenter);
+        let mut addresses: Vec<_> = servers.map(|server| server.address).collect();
+        // Sort, so that lists can be compared. A renamed server appears twice with one address.
+        addresses.sort();
+        addresses.dedup();
+        addresses
+    };
+    let alive = addresses(MemberStatus::Alive);
+    let mut failed = addresses(MemberStatus::Failed);
+    failed.retain(|address| !alive.contains(address));
+    let is_consul_server =
+        |it: &Member| it.status == MemberStatus::Alive && is_non_herald_server(&it.tags);
+    ServerAddresses {
+        alive,
+        failed,
+        alive_changed: false,
+        has_consul: members.iter().any(is_consul_server),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use super::*;
+
+    /// Builds a member with the tags of a server whose RPC port is `port`.
+    fn member(port: &str, datacenter: &str, status: MemberStatus) -> Member {
+        let tags = [
+            ("role", "consul"),
+            ("dc", datacenter),
+            ("port", port),
+            ("vsn", "2"),
+            ("build", "1.8.7"),
+        ];
+        let tags = tags.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        Member {
+            name: port.to_owned(),
+            address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            port: 8301,
+            tags: Arc::new(tags.into()),
+            status,
+            versions: [0; 6],
+        }
+    }
+
+    #[test]
+    fn lists_alive_and_failed_servers_of_the_datacenter() {
+        let mut client = member("1", "dc1", MemberStatus::Alive);
+        Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
+        let members = [
+            member("8302", "dc1", MemberStatus::Alive),
+            member("8300", "dc1", MemberStatus::Alive),
+            member("8303", "dc1", MemberStatus::Failed),
+            // Another server now has this address.
+            member("8300", "dc1", MemberStatus::Failed),
+            member("8306", "dc2", MemberStatus::Failed),
+            member("8304", "dc1", MemberStatus::Left),
+            member("8305", "dc2", MemberStatus::Alive),
+            // A server without a valid RPC port is ignored.
+            member("", "dc1", MemberStatus::Alive),
+            client,
+        ];
+        let current = server_addresses(&members, &"dc1".parse().unwrap());
+        let addresses = |ports: &[u16]| {
+            let addresses = ports.iter().map(|port| (Ipv4Addr::LOCALHOST, *port).into());
+            addresses.collect::<Vec<SocketAddr>>()
+        };
+        assert_eq!(current.alive, addresses(&[8300, 8302]));
+        assert_eq!(current.failed, addresses(&[8303]));
+    }
+}

@@ -1,0 +1,151 @@
+//! The process's file descriptor limit, and how it is divided among the components.
+//!
+//! Each component has its own share, so that HTTP clients cannot starve DNS or the checks.
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+use herald_config::Config;
+use herald_dns as dns;
+use herald_http as http;
+use herald_local as local;
+use herald_rpc as rpc;
+
+/// If a component's total connection limit is below this, it counts as low: a single client address
+/// could use up all connections without exceeding the default per-address limit.
+const LOW_CONNECTION_LIMIT: usize = 2_048;
+
+/// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
+/// there is none or it is unknown.
+pub(super) fn raise_limit() -> Option<usize> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+    // If raising fails, work within the soft limit.
+    let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
+    usize::try_from(if raised { hard } else { soft }).ok()
+}
+
+/// Caps each component at its share of `limit` descriptors:
+///
+/// - HTTP connections get half, or three eighths on a server.
+/// - RPC connections get a quarter on a server. Each agent needs one.
+/// - DNS connections get an eighth.
+/// - Running health checks get an eighth. Most runs use one descriptor, and scripts use two.
+///
+/// The rest is for everything else. That includes queries to recursors, which get 1/64 of `limit`.
+pub(super) fn apportion(
+    limit: usize,
+    http: &mut http::Config,
+    dns: Option<&mut dns::Config>,
+    rpc: Option<&mut rpc::Config>,
+    checks: &mut local::Limits,
+) {
+    let eighth = limit / 8;
+    let max_http = eighth * if rpc.is_some() { 3 } else { 4 };
+    http.max_connections = http.max_connections.min(max_http);
+    if let Some(rpc) = rpc {
+        rpc.max_connections = rpc.max_connections.min(2 * eighth);
+    }
+    // Allow at least one concurrent check run, or no check would ever execute.
+    checks.max_runs = checks.max_runs.min(eighth.max(1));
+    if let Some(dns) = dns {
+        dns.tcp.max_connections = dns.tcp.max_connections.min(eighth);
+        // Queries to recursors get an eighth of an eighth.
+        dns.slow.max_forwarded = dns.slow.max_forwarded.min((eighth / 8).max(1));
+    }
+}
+
+/// If a component's total connection limit is low, caps the connections from any one client address
+/// at three quarters of that total, even if a higher per-address limit is configured.
+pub(super) fn cap_per_client_limits(config: &mut Config) {
+    let cap = |per_client: &mut usize, total: usize| {
+        if total < LOW_CONNECTION_LIMIT {
+            *per_client = (*per_client).min(total - total / 4);
+        }
+    };
+    let http = &mut config.http;
+    let (limit, total) = (&mut http.max_connections_per_client, http.max_connections);
+    cap(&mut limit.remote, total);
+    // The default limit for loopback addresses is so high that it needs a cap even if the total is
+    // not low.
+    limit.loopback = limit.loopback.min(limit.remote.max(total - total / 4));
+    if let Some(dns::Config { tcp, .. }) = &mut config.dns {
+        cap(&mut tcp.max_client_connections, tcp.max_connections);
+    }
+    if let Some(rpc) = &mut config.rpc {
+        cap(&mut rpc.max_conns_per_client, rpc.max_connections);
+    }
+}
+
+/// Logs the connection limits of `effective` if the descriptor `limit` has made them lower than
+/// those of `requested`.
+pub(super) fn log_reduced_limits(limit: usize, requested: &Config, effective: &Config) {
+    let limits = |config: &Config| {
+        let dns = config.dns.as_ref().map(|dns| dns.tcp.max_connections);
+        let rpc = config.rpc.as_ref().map(|rpc| rpc.max_connections);
+        (config.http.max_connections, dns, rpc)
+    };
+    let (http, dns, rpc) = limits(effective);
+    if (http, dns, rpc) == limits(requested) {
+        return;
+    }
+    let rpc_text = rpc.map(|count| format!("{count} RPC connections, "));
+    tracing::info!(
+        "the file descriptor limit is {limit}, which is enough for {}{http} \
+         HTTP connections and {} DNS connections; raise LimitNOFILE (or ulimit -n) \
+         to allow more",
+        rpc_text.unwrap_or_default(),
+        dns.unwrap_or_default(),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn low_descriptor_limit_caps_connections_and_check_runs() {
+        let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
+        let mut checks = local::Limits::default();
+        apportion(1_024, &mut http, Some(&mut dns), None, &mut checks);
+        assert_eq!((http.max_connections, dns.tcp.max_connections), (512, 128));
+        assert_eq!(checks.max_runs, 128);
+    }
+
+    #[test]
+    fn share_of_descriptors_is_reserved_for_rpc_on_a_server() {
+        let (mut http, mut checks) = (http::Config::default(), local::Limits::default());
+        let mut rpc = rpc::Config {
+            bind: ([127, 0, 0, 1], 0).into(),
+            max_connections: 16_384,
+            max_conns_per_client: 100,
+            handshake_timeout: std::time::Duration::from_secs(5),
+            max_streams: 1,
+            max_request_bytes: 1,
+            tls: None,
+            tls_only: false,
+        };
+        // A high descriptor limit leaves the configured value unchanged.
+        apportion(1_048_576, &mut http, None, Some(&mut rpc), &mut checks);
+        assert_eq!(rpc.max_connections, 16_384);
+        // Of 1,024 descriptors, HTTP gets three eighths and RPC a quarter.
+        apportion(1_024, &mut http, None, Some(&mut rpc), &mut checks);
+        assert_eq!((http.max_connections, rpc.max_connections), (384, 256));
+    }
+
+    #[test]
+    fn high_descriptor_limit_changes_nothing() {
+        let (mut http, mut dns) = (http::Config::default(), dns::Config::default());
+        let mut checks = local::Limits::default();
+        apportion(1_048_576, &mut http, Some(&mut dns), None, &mut checks);
+        assert_eq!(checks.max_runs, local::Limits::default().max_runs);
+        assert_eq!(http.max_connections, http::Config::default().max_connections);
+        assert_eq!(dns.tcp, dns::Config::default().tcp);
+    }
+
+    #[test]
+    fn soft_limit_is_raised_to_hard_limit() {
+        let limit = raise_limit();
+        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        assert_eq!(soft, hard);
+        assert_eq!(limit, usize::try_from(hard).ok());
+    }
+}

@@ -1,0 +1,310 @@
+//! Joins other agents: once at startup, and again whenever no server is known. A server also joins
+//! the other servers of its datacenter in the WAN pool.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use herald_config::{Config, Join};
+use herald_discover::Source;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::{
+    JoinFailure, JoinOutcome, JoinTarget, Pool, format_join_failures, retry_join,
+};
+use herald_gossip::tags::{Role, Server};
+use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
+use herald_types::{Datacenter, Member, MemberStatus};
+
+use super::leave::{ExitReason, ExitSignal};
+use super::security::enrolment;
+
+/// Interval between searches for servers that are missing from the WAN pool (see
+/// `spawn_flood_join`). A member change also triggers a search.
+const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Minimum interval between two searches.
+const MIN_FLOOD_INTERVAL: Duration = Duration::from_millis(200);
+
+/// None of the agents listed in `start_join` was reached. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot join the {pool} pool: {}", format_join_failures(.failed))]
+pub struct JoinError {
+    /// `LAN` or `WAN`.
+    pub pool: &'static str,
+    /// Each target and why it was not reached.
+    pub failed: Vec<(JoinTarget, JoinFailure)>,
+}
+
+/// Returns each pool with its display name and join settings.
+fn pools<'a>(
+    config: &'a Config,
+    membership: &'a Membership,
+) -> impl Iterator<Item = (&'static str, &'a Join, &'a Pool)> {
+    let wan = config.gossip.wan.as_ref().zip(membership.wan.as_ref());
+    let lan = (&config.gossip.lan, &membership.lan);
+    [("LAN", Some(lan)), ("WAN", wan)]
+        .into_iter()
+        .filter_map(|(name, pool)| pool.map(|(config, pool)| (name, &config.join, pool)))
+}
+
+/// Replaces each configured program or provider with the addresses that it finds. This is not part
+/// of `Pool::join`, whose targets may come from an HTTP request.
+async fn discover(configured: &[JoinTarget]) -> Vec<JoinTarget> {
+    let mut targets = Vec::new();
+    for target in configured {
+        // The configuration has rejected the entries that do not parse.
+        let Ok(Some(source)) = Source::parse(target) else {
+            targets.push(target.clone());
+            continue;
+        };
+        match source.addresses().await {
+            Ok(addresses) => {
+                tracing::debug!("{source} finds {addresses:?}");
+                targets.extend(addresses);
+            }
+            Err(error) => {
+                tracing::warn!("cannot get addresses to join from {source}: {error}");
+            }
+        }
+    }
+    targets
+}
+
+/// Joins the agents listed in `start_join`. At least one of them must be reached.
+///
+/// # Errors
+/// In one of the pools, none of the listed agents was reached.
+pub(super) async fn start_join(config: &Config, membership: &Membership) -> Result<(), JoinError> {
+    for (name, join, pool) in pools(config, membership) {
+        if join.start.is_empty() {
+            continue;
+        }
+        // `true` means that the user events from before the join are ignored.
+        let JoinOutcome { reached, failed } = pool.join(&discover(&join.start).await, true).await;
+        if reached == 0 {
+            return Err(JoinError { pool: name, failed });
+        }
+        tracing::info!("joined the {name} pool through {reached} agents");
+    }
+    Ok(())
+}
+
+/// Runs `retry_join` in the background, and makes the agent exit if every attempt fails. After a
+/// success, the agent joins again whenever it knows no server, because the configured host names
+/// may now resolve to new servers.
+///
+/// A server joins the WAN pool only once it is in a Raft cluster. Before that it cannot distinguish
+/// its own datacenter from another of the same name. The exception is a server that has yet to present
+/// its join secret, because it cannot take part in Raft before another server has admitted it.
+pub(super) fn spawn_retry_join(
+    config: &Config,
+    (membership, raft): (&Membership, Option<&Raft>),
+    exit: &ExitSignal,
+    tasks: &Tasks,
+) {
+    for (name, join, pool) in pools(config, membership) {
+        if join.retry.is_empty() {
+            continue;
+        }
+        let (join, pool, exit) = (join.clone(), pool.clone(), exit.clone());
+        let waits_for_raft = name == "WAN" && !enrolment::is_pending(config);
+        let status = raft.filter(|_| waits_for_raft).map(Raft::subscribe_status);
+        tasks.spawn(async move {
+            if let Some(mut status) = status {
+                // The wait fails only if Raft has stopped. Try to join regardless.
+                drop(status.wait_for(|status| status.is_initialized()).await);
+            }
+            match retry_join(&pool, || discover(&join.retry), join.interval, join.max_attempts)
+                .await
+            {
+                Ok(reached) => {
+                    tracing::info!("joined the {name} pool through {reached} agents");
+                    rejoin_when_isolated(name, &join, &pool).await;
+                }
+                Err(error) => {
+                    exit.trigger(ExitReason::Failed(format!(
+                        "cannot join the {name} pool: {error}"
+                    )));
+                }
+            }
+        });
+    }
+}
+
+/// Rejoins whenever no other server is known, at most once per `retry_interval`. Returns when the
+/// pool stops.
+async fn rejoin_when_isolated(name: &str, join: &Join, pool: &Pool) {
+    let mut members_changed = pool.members_changed();
+    let mut next_attempt = clock::now();
+    let mut outage_logged = false;
+    loop {
+        // Mark all member changes as seen before reading the members, so that a change in between
+        // wakes the `select!` below.
+        members_changed.mark_unchanged();
+        let is_isolated = !knows_server(&pool.members(), pool.name());
+        // Log once per outage: the flag resets when a server is known again.
+        outage_logged &= is_isolated;
+        if is_isolated && next_attempt <= clock::now() {
+            let JoinOutcome { reached, failed } =
+                pool.join(&discover(&join.retry).await, true).await;
+            next_attempt = clock::now() + join.interval;
+            if reached == 0 && !outage_logged {
+                outage_logged = true;
+                let (interval, reasons) = (join.interval, format_join_failures(&failed));
+                tracing::info!(
+                    "no other server is left in the {name} pool, and retry_join reached no agent; \
+                     retrying every {interval:?}: {reasons}"
+                );
+            }
+            // The join took time and may have changed the members, so check again.
+            continue;
+        }
+        tokio::select! {
+            () = tokio::time::sleep_until(next_attempt), if is_isolated => {}
+            more = members_changed.changed() => if more.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns whether a server other than `local` is alive.
+fn knows_server(members: &[Member], local: &str) -> bool {
+    let mut alive = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
+    alive.any(|member| member.name != local && Role::from_tags(&member.tags) == Role::Server)
+}
+
+/// Spawns a task that joins, in the WAN pool, each server of this datacenter that is known only in
+/// the LAN pool. Consul calls this flood joining.
+pub(super) fn spawn_flood_join(datacenter: Datacenter, membership: &Membership, tasks: &Tasks) {
+    let Some(wan) = membership.wan.clone() else {
+        return;
+    };
+    let lan = membership.lan.clone();
+    tasks.spawn(async move {
+        let mut members_changed = lan.members_changed();
+        loop {
+            members_changed.mark_unchanged();
+            let targets = missing_from_wan(&datacenter, &lan.members(), &wan.members());
+            if !targets.is_empty() {
+                let JoinOutcome { failed, .. } = wan.join(&targets, true).await;
+                for (target, reason) in failed {
+                    tracing::debug!("cannot join {target} in the WAN pool, will retry: {reason}");
+                }
+            }
+            // A flapping member must not turn this into a busy loop.
+            tokio::time::sleep(MIN_FLOOD_INTERVAL).await;
+            let wakeup = tokio::time::timeout(FLOOD_INTERVAL, members_changed.changed()).await;
+            if matches!(wakeup, Ok(Err(_))) {
+                return;
+            }
+        }
+    });
+}
+
+/// Returns the WAN addresses of the servers of `datacenter` that are alive in the LAN pool but not
+/// in the WAN pool.
+fn missing_from_wan(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<JoinTarget> {
+    let alive = |member: &&Member| member.status == MemberStatus::Alive;
+    let is_in_wan = |name: &str| {
+        let mut wan_members = wan.iter().filter(alive);
+        wan_members.any(|member| member.name == name)
+    };
+    let servers = lan.iter().filter(alive).filter_map(Server::from_member);
+    servers
+        .filter(|server| server.datacenter == *datacenter)
+        // Members of the WAN pool are named `node.datacenter`.
+        .filter(|server| !is_in_wan(&format!("{}.{datacenter}", server.name)))
+        .filter_map(|server| {
+            let port = server.wan_join_port?;
+            Some(SocketAddr::new(server.address.ip(), port).to_string())
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use herald_gossip::tags::{AgentTags, ServerTags};
+    use herald_types::NodeId;
+
+    /// Builds an alive server whose tags advertise `wan_join_port` as its WAN gossip port.
+    fn server(node: &str, datacenter: &str, wan_join_port: Option<u16>) -> Member {
+        let agent = AgentTags {
+            node: node.parse().unwrap(),
+            id: NodeId::random(),
+            datacenter: datacenter.parse().unwrap(),
+            version: "0.1.0".to_owned(),
+            consul_version: herald_types::CONSUL_VERSION,
+            server: Some(ServerTags {
+                port: 8300,
+                wan_join_port,
+                bootstrap: false,
+                expect: 0,
+                tls: false,
+                max_command_kind: 1,
+            }),
+        };
+        Member {
+            name: node.to_owned(),
+            address: [127, 0, 0, 1].into(),
+            port: 8301,
+            tags: agent.lan_tags().into(),
+            status: MemberStatus::Alive,
+            versions: [1, 5, 2, 2, 5, 4],
+        }
+    }
+
+    #[test]
+    fn lan_servers_missing_from_wan_are_joined() {
+        let datacenter: Datacenter = "dc1".parse().unwrap();
+        // Each member has a different WAN port, which identifies it in the resulting targets.
+        let mut failed = server("failed", "dc1", Some(3));
+        failed.status = MemberStatus::Failed;
+        let mut client = server("client", "dc1", Some(6));
+        std::sync::Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
+        let mut v6 = server("v6", "dc1", Some(7));
+        v6.address = "::1".parse().unwrap();
+        let lan = [
+            server("known", "dc1", Some(1)),
+            server("gone", "dc1", Some(2)),
+            failed,
+            server("other", "dc2", Some(4)),
+            server("alone", "dc1", None),
+            client,
+            v6,
+        ];
+        let mut known = server("known.dc1", "dc1", None);
+        let mut gone = server("gone.dc1", "dc1", None);
+        gone.status = MemberStatus::Failed;
+        // The targets are `gone`, which has failed in the WAN pool, and `v6`, which is not in it.
+        let targets = missing_from_wan(&datacenter, &lan, &[known.clone(), gone]);
+        assert_eq!(targets, ["127.0.0.1:2", "[::1]:7"]);
+        // A WAN member of another datacenter does not match, so `known` becomes a target too.
+        known.name = "known.dc2".to_owned();
+        assert_eq!(missing_from_wan(&datacenter, &lan, &[known]).len(), 3);
+    }
+
+    #[test]
+    fn only_another_alive_server_counts_as_known() {
+        let mut other = server("other", "dc1", None);
+        let mut client = server("client", "dc1", None);
+        std::sync::Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
+        let local = server("own", "dc1", None);
+        assert!(knows_server(&[local.clone(), other.clone()], "own"));
+        other.status = MemberStatus::Failed;
+        assert!(!knows_server(&[local, client, other], "own"));
+    }
+
+    #[test]
+    fn a_failed_join_names_each_target() {
+        let failed = vec![
+            ("a".to_owned(), JoinFailure::Lookup("no such host".to_owned())),
+            ("b:1".to_owned(), JoinFailure::Join("refused".to_owned())),
+        ];
+        let error = JoinError { pool: "LAN", failed };
+        let text = "cannot join the LAN pool: a: no such host; b:1: refused";
+        assert_eq!(error.to_string(), text);
+    }
+}

@@ -1,0 +1,315 @@
+//! The agent: builds the components from its configuration, starts them in order and stops them in
+//! reverse.
+//!
+//! This crate owns only what concerns the agent as a whole: queries about the agent itself
+//! (`control`), its gossip pools, joining and leaving (`pools`, `join`, `leave`), configuration
+//! reloads (`reload`), renewed TLS files (`certificates`), who may join (`security`), the log
+//! (`logging`), the startup banner, the PID file, and each component's share of the file
+//! descriptors (`descriptors`).
+//!
+//! # Startup
+//!
+//! The module `start` runs these steps.
+//!
+//! 1. If the data directory is Consul's, `takeover` reads it. A server binds its RPC port, because
+//!    gossip advertises it. It accepts no connections yet.
+//! 2. Persisted state is opened before the pools start, so that an agent whose data directory is
+//!    locked, or whose Raft log is corrupt, never becomes a member. `local::Storage` locks the
+//!    directory. A server then starts DNS, which delays queries until the state is loaded, and
+//!    `raft::Storage` verifies the Raft log. A recovery from `peers.json` needs gossip, so it
+//!    postpones that to step 4.
+//! 3. `pools` loads the keyrings and starts the WAN pool, then the LAN pool, whose tags advertise
+//!    the WAN port. Each rejoins the members it knew.
+//! 4. `state` starts Raft, which replays the committed entries after the snapshot, and the leader's
+//!    duties. On a client agent it instead starts request forwarding, the cache (local copies of
+//!    catalog data, kept current from the servers) and DNS.
+//! 5. A restarted client agent waits up to a second to learn of a server. Local services and checks
+//!    start, then HTTP. Then the RPC server accepts connections, systemd is notified, and the agent
+//!    starts to feed its watchdog.
+//! 6. `join` contacts the agents listed in `start_join` before startup completes, and those listed
+//!    in `retry_join` in the background. If a server sees another server in the LAN pool but not
+//!    in the WAN pool, it joins that server in the WAN pool too.
+//!
+//! # Shutdown
+//!
+//! A graceful leave (a signal, or `PUT /v1/agent/leave`) is announced in the WAN pool, then in the
+//! LAN pool, while HTTP and DNS keep serving. Only then do the tasks stop, layer by layer, starting
+//! with those that serve clients. SIGUSR2 announces a restart to the servers, and then stops the
+//! tasks without leaving the cluster.
+//!
+//! **Invariant**: an agent that fails to start has stopped everything it had started.
+
+mod access;
+mod banner;
+mod certificates;
+mod client;
+mod control;
+mod datacenters;
+mod descriptors;
+mod dns_setup;
+mod elections;
+mod join;
+mod keyring_file;
+mod leave;
+pub mod logging;
+mod networks;
+mod operations;
+mod pid_file;
+mod pools;
+mod readiness;
+mod reload;
+mod request_limits;
+mod security;
+mod servers;
+mod start;
+mod state;
+mod takeover;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_config::NodeIdFileError;
+use herald_dns as dns;
+use herald_gossip::membership::Membership;
+use herald_http as http;
+use herald_http::control::{LeaveFuture, ReloadFuture};
+use herald_local::{self as local, Local};
+use herald_operator::{data_dir, recovery};
+use herald_raft as raft;
+use herald_rpc as rpc;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
+
+pub use banner::{GREETING, banner};
+pub use control::build_date;
+pub use herald_raft::{RecoverError, StoppedServer};
+pub use join::JoinError;
+pub use keyring_file::KeyringFileError;
+pub use leave::ExitReason;
+pub use pid_file::PidFileError;
+pub use pools::PoolsError;
+pub use security::enrolment::CredentialsError;
+pub use security::{OPEN_NOTICE, join_instructions};
+pub use state::recovery_files;
+
+/// Version of this program.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The commit this program was built from, taken from `HERALD_REVISION` at build time. Empty if
+/// that was unset.
+pub const REVISION: &str = match option_env!("HERALD_REVISION") {
+    Some(revision) => revision,
+    None => "",
+};
+
+/// How long the tasks that serve clients (the front layer of `Layers`) may take to finish their
+/// requests and queries in flight when the agent stops.
+const FRONT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_400);
+/// How long a stopping server waits for the calls that other agents have in flight.
+const RPC_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for transferring leadership to another server. It allows for a second attempt, and for
+/// the followers to learn of the successor.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the middle and back layers may each take to stop.
+const LAYER_STOP_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The agent failed to start. Nothing is left running.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A thread could not be created.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] io::Error),
+    /// The local services and checks could not be started.
+    #[error(transparent)]
+    Local(#[from] local::StartError),
+    /// Raft failed to start because the Raft log cannot be read.
+    #[error(transparent)]
+    Raft(#[from] raft::StartError),
+    /// The data directory is Consul's, and cannot be taken over.
+    #[error(transparent)]
+    Import(#[from] herald_import::ImportError),
+    /// A later release has written the Raft log.
+    #[error(transparent)]
+    Format(#[from] data_dir::NewerFormat),
+    /// The recovery that `peers.json` asks for failed.
+    #[error(transparent)]
+    Recovery(#[from] recovery::RecoveryError),
+    /// The services or checks in the configuration files cannot be registered.
+    #[error(transparent)]
+    Definitions(#[from] local::FilesError),
+    /// The DNS settings are inconsistent.
+    #[error(transparent)]
+    DnsSettings(#[from] dns::SettingsError),
+    /// A static zone cannot be loaded.
+    #[error(transparent)]
+    Zones(#[from] dns::ZonesError),
+    /// DNS failed to start, possibly because its port is in use.
+    #[error(transparent)]
+    Dns(#[from] dns::StartError),
+    /// The query log cannot be opened.
+    #[error(transparent)]
+    QueryLog(std::io::Error),
+    /// HTTP failed to start, possibly because its port is in use.
+    #[error(transparent)]
+    Http(#[from] http::StartError),
+    /// The RPC server failed to start, possibly because its port is in use.
+    #[error(transparent)]
+    Rpc(#[from] rpc::StartError),
+    /// A gossip pool failed to start, possibly because its port is in use.
+    #[error(transparent)]
+    Pools(#[from] PoolsError),
+    /// None of the agents listed in `start_join` was reached.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The persisted tokens or the audit log cannot be opened.
+    #[error(transparent)]
+    Access(#[from] herald_acl::StartError),
+    /// The files of a closed cluster cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    /// The node ID cannot be persisted.
+    #[error(transparent)]
+    NodeId(#[from] NodeIdFileError),
+    /// The PID file cannot be written.
+    #[error(transparent)]
+    PidFile(#[from] PidFileError),
+}
+
+impl From<tokio::task::JoinError> for StartError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Thread(error.into())
+    }
+}
+
+/// The agent's tasks, by layer. Each layer depends on the layers listed after it.
+#[derive(Clone, Debug, Default)]
+struct Layers {
+    /// Tasks that serve clients.
+    front: Tasks,
+    /// Tasks that keep this node and its services in the catalog.
+    middle: Tasks,
+    /// Raft, which orders and applies writes, and gossip.
+    back: Tasks,
+}
+
+impl Layers {
+    /// Stops the layers front to back, so that work in flight still has its dependencies. Returns
+    /// whether all tasks finished in time.
+    async fn stop(&self) -> bool {
+        let front = self.front.stop(FRONT_DRAIN_TIMEOUT).await;
+        let middle = self.middle.stop(LAYER_STOP_TIMEOUT).await;
+        let back = self.back.stop(LAYER_STOP_TIMEOUT).await;
+        front && middle && back
+    }
+}
+
+/// A running agent. Dropping it without [`Agent::stop`] leaves its tasks to the runtime.
+#[derive(Debug)]
+pub struct Agent {
+    layers: Layers,
+    metrics: Metrics,
+    raft: Option<raft::Raft>,
+    dns: Option<dns::Handle>,
+    http: http::Handle,
+    rpc: Option<SocketAddr>,
+    rpc_drain: Option<rpc::Drain>,
+    local: Local,
+    membership: Membership,
+    leaver: Arc<leave::LeaveCoordinator>,
+    exit: leave::ExitSignal,
+    restarts: Option<local::RestartReporter>,
+    reloader: Arc<reload::Reloader>,
+    pid_file: Option<pid_file::PidFile>,
+    /// Whether this start created the CA of a closed cluster.
+    has_created_cluster: bool,
+}
+
+impl Agent {
+    /// Returns the addresses on which HTTP is served.
+    pub fn http_addresses(&self) -> &[SocketAddr] {
+        self.http.addresses()
+    }
+
+    /// Returns the addresses on which HTTPS is served.
+    pub fn https_addresses(&self) -> &[SocketAddr] {
+        self.http.tls_addresses()
+    }
+
+    /// Returns the addresses on which DNS over TLS is served.
+    pub fn dns_tls_addresses(&self) -> &[SocketAddr] {
+        self.dns.as_ref().map_or(&[], dns::Handle::tls_addresses)
+    }
+
+    /// Returns the addresses on which DNS is served, over UDP and TCP.
+    pub fn dns_addresses(&self) -> &[SocketAddr] {
+        self.dns.as_ref().map_or(&[], |handle| handle.addresses())
+    }
+
+    /// Returns the services and checks of this node.
+    pub fn local(&self) -> &Local {
+        &self.local
+    }
+
+    /// Returns the agent's gossip pools.
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    /// Returns the agent's metrics.
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Returns the address of the RPC server, or `None` on a client agent.
+    pub fn rpc_address(&self) -> Option<SocketAddr> {
+        self.rpc
+    }
+
+    /// Leaves the pools, like [`http::control::Control::leave`]. Starts immediately and continues even if the
+    /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
+    pub fn leave(&self) -> LeaveFuture {
+        self.leaver.start()
+    }
+
+    /// Announces to the servers that this agent is about to stop and start again, so that its
+    /// instances stay as they are meanwhile. This takes at most 3 seconds.
+    pub async fn announce_restart(&self) {
+        if let Some(restarts) = &self.restarts {
+            restarts.announce().await;
+        }
+    }
+
+    /// Waits until the agent must exit on its own, because it has left or cannot continue.
+    pub async fn wait_for_exit(&self) -> ExitReason {
+        self.exit.wait().await
+    }
+
+    /// Reloads the configuration, like [`http::control::Control::reload`]. Starts immediately and continues even
+    /// if the future is dropped.
+    pub fn reload(&self) -> ReloadFuture {
+        self.reloader.start()
+    }
+
+    /// Stops accepting connections, lets work in flight finish, and stops every task and thread.
+    /// This takes at most 6 seconds. Returns whether everything finished in time.
+    ///
+    /// A leader first transfers leadership, and a server then sends client agents to the other
+    /// servers, so that no write fails and no client waits for an election.
+    pub async fn stop(self) -> bool {
+        // The drain closes the port. The successor has to connect to it before that, or this server
+        // would never learn the outcome of the writes in flight.
+        if let Some(raft) = &self.raft {
+            // If the transfer times out, the other servers elect a leader as usual.
+            drop(tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, raft.step_down()).await);
+        }
+        if let Some(drain) = &self.rpc_drain {
+            drain.run(RPC_DRAIN_TIMEOUT).await;
+        }
+        let finished = self.layers.stop().await;
+        // Remove the PID file only once the ports are closed.
+        drop(self.pid_file);
+        finished
+    }
+}

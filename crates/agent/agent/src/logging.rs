@@ -1,0 +1,391 @@
+//! Log output: one line per event, to standard output, an optional file, syslog, and each monitor (a client
+//! of `/v1/agent/monitor`). Lines use the formats of [`log`], which operators' log pipelines
+//! already parse. Standard output is buffered until the startup banner is printed.
+
+use std::fmt;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+
+use nix::syslog::{self, Facility, Priority, Severity};
+use parking_lot::Mutex;
+use tracing::field::{Field, Visit};
+use tracing::subscriber::Interest;
+use tracing::{Event, Level as EventLevel, Metadata, Subscriber};
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
+use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::{Registry, reload};
+
+use herald_config::{Level, Log};
+use herald_runtime::clock::{self, Utc};
+use herald_runtime::log::{self, FileError, Format, LogFile, Monitor};
+
+/// Maximum bytes buffered during startup. Further lines are dropped.
+const MAX_BUFFERED_BYTES: usize = 256 * 1024;
+
+/// The most verbose level logged for libraries.
+const MAX_LIBRARY_LEVEL: EventLevel = EventLevel::WARN;
+
+/// The log target of openraft. The library warns about every unanswered request, several times a
+/// second while a server is down, and logs errors when it is stopped. herald's own `raft` and
+/// `gossip` crates already log what an operator needs, so openraft's events appear only at the
+/// `trace` level.
+const OPENRAFT_TARGET: &str = "openraft";
+
+/// The log writer. Lines go to the log file immediately. For standard output it acts as a gate:
+/// lines are buffered until `open` is called. Clones share the same writer.
+#[derive(Clone, Debug, Default)]
+pub struct LogGate(Arc<Mutex<Output>>);
+
+#[derive(Debug)]
+struct Output {
+    /// Lines buffered until the gate opens, or `None` once it is open.
+    buffered: Option<Vec<u8>>,
+    file: Option<LogFile>,
+    format: Format,
+}
+
+impl Default for Output {
+    fn default() -> Self {
+        Self { buffered: Some(Vec::new()), file: None, format: Format::Plain }
+    }
+}
+
+impl LogGate {
+    /// Flushes the buffered lines. From now on, lines go straight to standard output.
+    pub fn open(&self) {
+        if let Some(lines) = self.0.lock().buffered.take() {
+            write_out(&lines);
+        }
+    }
+}
+
+impl Output {
+    fn write(&mut self, line: &[u8]) {
+        // Strip the indentation that separates lines from the banner on standard output.
+        if let Some(file) = &mut self.file
+            && let Err(error) = file.write(line.trim_ascii_start())
+        {
+            // Logging this through `tracing` would re-enter this writer.
+            let error_event = log::Event {
+                time: Utc::new(clock::since_epoch()),
+                level: EventLevel::ERROR,
+                module: "agent",
+                message: &error.to_string(),
+                fields: &[],
+            };
+            // Match the indentation that `LineFormatter` adds.
+            if self.format == Format::Plain {
+                self.write_stdout(b"    ");
+            }
+            self.write_stdout(error_event.to_line(self.format).as_bytes());
+        }
+        self.write_stdout(line);
+    }
+
+    fn write_stdout(&mut self, line: &[u8]) {
+        match self.buffered.as_mut() {
+            Some(lines) if lines.len() + line.len() <= MAX_BUFFERED_BYTES => {
+                lines.extend_from_slice(line);
+            }
+            // The startup buffer is full, so drop the line. The file, if any, still has it.
+            Some(_) => {}
+            None => write_out(line),
+        }
+    }
+}
+
+impl io::Write for &LogGate {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes to standard output, ignoring errors: a closed output must not stop the agent.
+fn write_out(lines: &[u8]) {
+    let mut out = io::stdout().lock();
+    drop(out.write_all(lines).and_then(|()| out.flush()));
+}
+
+impl<'a> MakeWriter<'a> for LogGate {
+    type Writer = &'a LogGate;
+    fn make_writer(&'a self) -> Self::Writer {
+        self
+    }
+}
+
+/// A handle for changing the log level. Clones control the same log.
+#[derive(Clone, Debug)]
+pub struct LevelHandle(reload::Handle<Targets, Registry>);
+
+impl LevelHandle {
+    /// Sets the log level.
+    pub fn set(&self, level: Level) {
+        if let Err(error) = self.0.reload(targets(level)) {
+            tracing::warn!("cannot change the log level: {error}");
+        }
+    }
+}
+
+/// An agent's handles to the process's log.
+#[derive(Clone, Debug, Default)]
+pub struct LogHandles {
+    /// Controls the log level. `None` if the agent does not own the log.
+    pub level: Option<LevelHandle>,
+    /// The clients of `/v1/agent/monitor`. They receive events only if these handles come from
+    /// `install`; the default value is not connected to the log.
+    pub monitor: Monitor,
+}
+
+/// Installs the global subscriber, which sends events to `gate` and, regardless of the log level,
+/// to the monitors. Has no effect if the process already has a subscriber.
+///
+/// # Errors
+/// The log file cannot be created.
+pub fn install(log: &Log, gate: &LogGate) -> Result<LogHandles, FileError> {
+    let file = log.file.clone().map(LogFile::create).transpose()?;
+    if log.syslog {
+        // This only sets the name in the messages. The C library connects when it first sends one.
+        #[cfg(target_os = "linux")]
+        let _ = syslog::openlog(Some(c"herald"), syslog::LogFlags::LOG_PID, log.facility);
+    }
+    let monitor = Monitor::default();
+    let (subscriber, level_handle) = subscriber(log, gate.clone(), &monitor);
+    gate.0.lock().file = file;
+    // Another subscriber may be installed already, as when several agents share a test process.
+    let installed = tracing::subscriber::set_global_default(subscriber).is_ok();
+    Ok(LogHandles { level: installed.then_some(level_handle), monitor })
+}
+
+/// Builds the subscriber. Each of its two layers has its own filter.
+fn subscriber(
+    log: &Log,
+    gate: LogGate,
+    monitor: &Monitor,
+) -> (impl Subscriber + Send + Sync + use<>, LevelHandle) {
+    let (level_filter, handle) = reload::Layer::new(targets(log.level));
+    let format = if log.json { Format::Json } else { Format::Plain };
+    gate.0.lock().format = format;
+    let output_layer = tracing_subscriber::fmt::layer()
+        .event_format(LineFormatter { format })
+        .with_writer(gate)
+        .and_then(log.syslog.then_some(SyslogLayer(log.facility, format)))
+        .with_filter(level_filter);
+    let monitor_layer = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
+    let subscriber = Registry::default().with(output_layer).with(monitor_layer);
+    (subscriber, LevelHandle(handle))
+}
+
+/// Returns the filter that sets the log level of herald, of openraft and of all other libraries.
+fn targets(level: Level) -> Targets {
+    let level = match level {
+        Level::Error => LevelFilter::ERROR,
+        Level::Warn => LevelFilter::WARN,
+        Level::Info => LevelFilter::INFO,
+        Level::Debug => LevelFilter::DEBUG,
+        Level::Trace => LevelFilter::TRACE,
+    };
+    let openraft_level =
+        if level < LevelFilter::TRACE { LevelFilter::OFF } else { LevelFilter::WARN };
+    Targets::new()
+        // Targets match by prefix, so this also covers the `herald_*` crates.
+        .with_target("herald", level)
+        .with_target(OPENRAFT_TARGET, openraft_level)
+        .with_default(level.min(LevelFilter::from_level(MAX_LIBRARY_LEVEL)))
+}
+
+/// Formats each event as one log line, in plain text or JSON.
+struct LineFormatter {
+    format: Format,
+}
+
+impl<S, N> FormatEvent<S, N> for LineFormatter
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        _context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let line = with_event(event, |event| event.to_line(self.format));
+        if self.format == Format::Plain {
+            // Indent the line under the startup messages.
+            writer.write_str("    ")?;
+        }
+        writer.write_str(&line)
+    }
+}
+
+/// Sends each event to the local syslog daemon.
+struct SyslogLayer(Facility, Format);
+
+impl<S: Subscriber> Layer<S> for SyslogLayer {
+    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
+        let severity = match *event.metadata().level() {
+            EventLevel::ERROR => Severity::LOG_ERR,
+            EventLevel::WARN => Severity::LOG_WARNING,
+            EventLevel::INFO => Severity::LOG_INFO,
+            _ => Severity::LOG_DEBUG,
+        };
+        let line = with_event(event, |event| event.to_line(self.1));
+        // Without a daemon the line is lost there, but standard output still has it.
+        let _ = syslog::syslog(Priority::new(severity, self.0), line.trim_end());
+    }
+}
+
+/// Publishes each event to the monitors.
+struct MonitorLayer(Monitor);
+
+impl<S: Subscriber> Layer<S> for MonitorLayer {
+    fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
+        with_event(event, |event| self.0.publish(event));
+    }
+}
+
+/// Passes the events that at least one monitor wants. The filter is re-evaluated whenever the
+/// monitors' levels change.
+struct MonitorFilter(Monitor);
+
+impl MonitorFilter {
+    fn wants(&self, metadata: &Metadata<'_>) -> bool {
+        let is_severe = *metadata.level() <= MAX_LIBRARY_LEVEL;
+        // As in the agent's own log, openraft's events appear only at `trace`.
+        let level = if metadata.target().starts_with(OPENRAFT_TARGET) {
+            EventLevel::TRACE
+        } else {
+            *metadata.level()
+        };
+        self.0.is_enabled(level) && (is_severe || is_herald_target(metadata.target()))
+    }
+}
+
+impl<S> Filter<S> for MonitorFilter {
+    fn enabled(&self, metadata: &Metadata<'_>, _context: &Context<'_, S>) -> bool {
+        self.wants(metadata)
+    }
+
+    fn callsite_enabled(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if self.wants(metadata) { Interest::always() } else { Interest::never() }
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        let verbosity = self.0.max_level();
+        Some(verbosity.map_or(LevelFilter::OFF, LevelFilter::from_level))
+    }
+}
+
+/// Returns whether the target belongs to herald rather than a library.
+fn is_herald_target(target: &str) -> bool {
+    target == "herald" || target.starts_with("herald::") || target.starts_with("herald_")
+}
+
+/// Converts a `tracing` event to a log event and passes it to `f`.
+fn with_event<R>(event: &Event<'_>, f: impl FnOnce(&log::Event<'_>) -> R) -> R {
+    let mut fields = Fields::default();
+    event.record(&mut fields);
+    f(&log::Event {
+        time: Utc::new(clock::since_epoch()),
+        level: *event.metadata().level(),
+        module: module(event.metadata().target()),
+        message: &fields.message,
+        fields: &fields.others,
+    })
+}
+
+/// Returns the component name of a target: `herald_http::server` is `http`.
+fn module(target: &str) -> &str {
+    let mut parts = target.split("::");
+    match (parts.next(), parts.next()) {
+        // These crates hold several components, so use the module name there. The modules
+        // `events` and `priority` also count as components of their own.
+        (Some("herald" | "herald_hooks" | "herald_runtime"), Some(part))
+        | (_, Some(part @ ("events" | "priority"))) => part,
+        // Operators know the cache as a part of the API.
+        (Some("herald_agent_cache"), _) => "api",
+        (Some("herald_dns_kernel"), _) => "kernel",
+        (Some("herald_dns_tap"), _) => "tap",
+        (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
+        (None, _) => target,
+    }
+}
+
+/// Fields of one event.
+#[derive(Default)]
+struct Fields {
+    message: String,
+    others: Vec<(&'static str, String)>,
+}
+
+impl Visit for Fields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        // `Debug` on a `&str` would add quotes; on `Arguments` it does not.
+        self.record_debug(field, &format_args!("{value}"));
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        match field.name() {
+            "message" => self.message = format!("{value:?}"),
+            name => self.others.push((name, format!("{value:?}"))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verbose_events_are_enabled_only_while_monitored() {
+        let (monitor, log) = (
+            Monitor::default(),
+            Log {
+                level: Level::Error,
+                json: false,
+                file: None,
+                syslog: false,
+                facility: Facility::LOG_LOCAL0,
+            },
+        );
+        let (subscriber, _level_handle) = subscriber(&log, LogGate::default(), &monitor);
+        // With no monitor, the agent's own level, `ERROR`, is the maximum. It also caps the
+        // libraries, which could otherwise log warnings.
+        assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::ERROR));
+        let listener = monitor.listen(EventLevel::TRACE, Format::Plain).unwrap();
+        assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::TRACE));
+        drop(listener);
+        assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::ERROR));
+    }
+
+    #[test]
+    fn targets_are_classified_by_module() {
+        assert!(
+            is_herald_target("herald")
+                && is_herald_target("herald::cli")
+                && is_herald_target("herald_http")
+        );
+        assert!(!is_herald_target("heralds") && !is_herald_target("hyper"));
+        assert_eq!(module("herald_agent::join"), "agent");
+        assert_eq!(module("herald_http::server"), "http");
+        assert_eq!(module("herald_agent_cache::task"), "api");
+        assert_eq!(module("herald_tls::endpoint"), "tls");
+        assert_eq!(module("herald_local::events"), "events");
+        assert_eq!(module("herald_dns::priority"), "priority");
+        assert_eq!(module("herald_runtime::rate_limit::requests"), "rate_limit");
+        assert_eq!(module("herald_hooks::exec::worker"), "exec");
+        assert_eq!(module("herald_hooks::watch"), "watch");
+        assert_eq!(module("herald_dns_kernel::table"), "kernel");
+        assert_eq!(module("herald_dns_tap::dnstap"), "tap");
+        assert_eq!(module("herald::cli::sync"), "cli");
+        assert_eq!(module("hyper::proto"), "hyper");
+    }
+}

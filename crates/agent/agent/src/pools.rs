@@ -1,0 +1,166 @@
+//! Starts the agent's gossip pools from its configuration.
+//!
+//! Servers are in two pools. The WAN pool starts first, since the LAN tags advertise its port.
+
+use std::sync::Arc;
+
+use herald_config::{self as config, Config, Gossip, Identity};
+use herald_gossip::admission::{self, Admission};
+use herald_gossip::keyring::Keyring;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::{self, Pool, Scope};
+use herald_gossip::serf::LocalNode;
+use herald_gossip::swim::Name;
+use herald_gossip::tags;
+use herald_gossip::wire;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
+use herald_store as store;
+
+use super::certificates::tls_mode;
+use super::keyring_file::{self, KeyringFileError};
+use super::{VERSION, security};
+
+/// Maximum number of incoming TCP streams that a gossip pool serves concurrently.
+const MAX_STREAMS: usize = 128;
+
+/// The pools failed to start. Nothing is left running.
+#[derive(Debug, thiserror::Error)]
+pub enum PoolsError {
+    /// The keys cannot be used.
+    #[error(transparent)]
+    Keys(#[from] KeyringFileError),
+    /// A pool failed to start, possibly because its port is in use.
+    #[error("{pool} pool: {source}")]
+    Pool {
+        /// `LAN` or `WAN`.
+        pool: &'static str,
+        /// The cause.
+        source: pool::StartError,
+    },
+}
+
+/// Starts the configured pools, with `import` as the tag of that name. Does blocking I/O on small files.
+///
+/// # Errors
+/// [`PoolsError`].
+pub(super) fn start(
+    config: &Config,
+    (wan_rules, import): (admission::WanAdmission, Option<String>),
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<Membership, PoolsError> {
+    let (identity, gossip) = (&config.identity, &config.gossip);
+    // Load both keyrings first, so that a bad file fails before any pool has started.
+    let lan_keys = load_keyring("LAN", &gossip.lan, gossip)?;
+    let wan_setup = match &gossip.wan {
+        Some(wan) => Some((wan, load_keyring("WAN", wan, gossip)?)),
+        None => None,
+    };
+    let start_pool = |pool: &'static str, config, admission: Arc<dyn Admission>| {
+        let started = Pool::start(config, admission, metrics, tasks);
+        started.map_err(|source| PoolsError::Pool { pool, source })
+    };
+    let mut agent = agent_tags(identity, config.tls.rpc().advertises_tls());
+    let wan = match (wan_setup, agent.wan_tags()) {
+        (Some((wan_config, keys)), Some(tags)) => {
+            let node = LocalNode {
+                name: agent.wan_name().into(),
+                address: wan_config.advertise,
+                tags: tags::with_acls(tags, config.acl.enabled),
+            };
+            let config = pool_config(Scope::Wan, gossip, wan_config, node, keys);
+            Some(start_pool("WAN", config, Arc::new(wan_rules))?)
+        }
+        _ => None,
+    };
+    if let Some(server) = &mut agent.server {
+        // Use the bound port, which differs from the configured one if that is 0.
+        server.wan_join_port = wan.as_ref().map(|pool| pool.address().port());
+    }
+    let lan_rules = admission::LanAdmission::new(&agent, gossip.lan.advertise.ip());
+    let mut lan_tags = tls_mode(config).add_to(agent.lan_tags());
+    // Other servers must see this tag before they can bootstrap with this one.
+    lan_tags.extend(import.map(|it| (tags::IMPORT.to_owned(), it)));
+    // Development mode is open on purpose, so its users need no notice.
+    if identity.server && !identity.development && security::is_open(config) {
+        lan_tags.insert(tags::OPEN.to_owned(), "1".to_owned());
+    }
+    let node = LocalNode {
+        name: Name::from(agent.node.as_str()),
+        address: gossip.lan.advertise,
+        tags: tags::with_acls(lan_tags, config.acl.enabled),
+    };
+    let config = pool_config(Scope::Lan, gossip, &gossip.lan, node, lan_keys);
+    let lan = start_pool("LAN", config, Arc::new(lan_rules))?;
+    Ok(Membership { lan, wan })
+}
+
+fn load_keyring(
+    name: &str,
+    pool: &config::Pool,
+    gossip: &Gossip,
+) -> Result<Option<Keyring>, KeyringFileError> {
+    let keys = keyring_file::open(pool.keyring_file.as_deref(), gossip.encrypt.as_ref())?;
+    if let (Some(keys), Some(configured)) = (&keys, &gossip.encrypt)
+        && !keys.keys().contains(configured)
+    {
+        tracing::warn!(
+            "the {name} keyring does not contain the key from encrypt; using the keyring as is"
+        );
+    }
+    Ok(keys)
+}
+
+/// Returns the gossip tags that describe this agent. The WAN port is left out, because it is not
+/// known yet.
+fn agent_tags(identity: &Identity, tls: bool) -> tags::AgentTags {
+    let server = || tags::ServerTags {
+        port: identity.server_address.port(),
+        wan_join_port: None,
+        // A server in development mode also bootstraps alone. The tag keeps other clusters from
+        // adding it.
+        bootstrap: identity.bootstrap || identity.development,
+        expect: identity.bootstrap_expect,
+        tls,
+        // The kinds of Raft log operation are numbered. This is the newest kind that this version
+        // can apply.
+        max_command_kind: store::LATEST_KIND,
+    };
+    tags::AgentTags {
+        node: identity.node.clone(),
+        id: identity.node_id,
+        datacenter: identity.datacenter.clone(),
+        version: VERSION.to_owned(),
+        consul_version: identity.consul_version,
+        server: identity.server.then(server),
+    }
+}
+
+fn pool_config(
+    scope: Scope,
+    gossip: &Gossip,
+    pool: &config::Pool,
+    local_node: LocalNode,
+    keyring: Option<Keyring>,
+) -> pool::GossipPoolConfig {
+    pool::GossipPoolConfig {
+        scope,
+        bind: pool.bind,
+        own: local_node,
+        swim: pool.swim.clone(),
+        serf: pool.serf.clone(),
+        wire: wire::WireSettings {
+            label: [].into(),
+            compress: true,
+            verify_incoming: gossip.verify_incoming,
+            verify_outgoing: gossip.verify_outgoing,
+        },
+        keyring,
+        keyring_file: pool.keyring_file.clone(),
+        snapshot: pool.snapshot.clone(),
+        rejoin_after_leave: gossip.rejoin_after_leave,
+        allowed_networks: pool.allowed.clone(),
+        max_streams: MAX_STREAMS,
+    }
+}

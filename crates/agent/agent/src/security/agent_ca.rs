@@ -1,0 +1,224 @@
+//! Connects the agent to the CA of client agents, which is in the replicated state. A server trusts
+//! its roots and signs with it. A client agent gets its certificate for HTTPS from it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use herald_api::{Api, AutoEncrypt};
+use herald_config::Config;
+use herald_pki::agent_ca::{Summary, create_request, join_pem};
+use herald_pki::{PkiError, Store};
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
+use herald_store::cluster::Cluster;
+use herald_store::{Reader, Scope};
+use herald_tls::{Protocol, Tls};
+use herald_types::{NodeName, Timestamp};
+
+use super::enrolment::{BACKOFF, CredentialsError, renewal_delay};
+
+/// Interval at which a server checks whether the time of a replaced root is over.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// On a server with `auto_encrypt.allow_tls`, starts to trust the CA, and returns the signer.
+pub(crate) fn start_signing(
+    config: &Config,
+    reader: &Reader,
+    tasks: &Tasks,
+) -> Option<Arc<AutoEncrypt>> {
+    if !config.tls.signs_certificates {
+        return None;
+    }
+    let tls = config.rpc.as_ref()?.tls.clone()?;
+    tasks.spawn(follow_roots(reader.clone(), tls.clone()));
+    let domain = config.dns_options.domain.clone();
+    let signer = AutoEncrypt::new(tls, domain, config.tls.verify_server_hostname);
+    Some(Arc::new(signer))
+}
+
+/// Keeps the roots that the server port trusts equal to those in the state.
+async fn follow_roots(reader: Reader, tls: Tls) {
+    let mut watcher = reader.watch(&Scope::from(Cluster::agent_ca_scope()));
+    loop {
+        tls.trust_agent_roots(&trusted_roots(&reader));
+        // After a timeout, the roots are read again too.
+        let _ = timeout(EXPIRY_CHECK_INTERVAL, watcher.changed()).await;
+    }
+}
+
+/// Returns the roots that are trusted now, in PEM.
+fn trusted_roots(reader: &Reader) -> String {
+    let state = reader.state();
+    let Some(row) = state.cluster.agent_ca() else {
+        return String::new();
+    };
+    let now = clock::timestamp();
+    let trusted = row.value.roots.iter().filter(|root| root.is_trusted(now));
+    join_pem(trusted.map(|root| root.certificate.as_str()))
+}
+
+/// On a client agent whose certificate for HTTPS comes from `auto_encrypt`, starts to get and renew it.
+pub(crate) fn start_requesting(config: &Config, api: &Api, tasks: &Tasks) {
+    if !config.tls.select(Protocol::Https).is_issued {
+        return;
+    }
+    let (Some(store), Some(https), Some(rpc)) =
+        (config.security.source.store(), &config.http.tls, &config.rpc_pool.tls)
+    else {
+        return;
+    };
+    let mut dns_names = vec!["localhost".to_owned()];
+    for name in &config.tls.dns_san {
+        if name.is_ascii() {
+            dns_names.push(name.clone());
+        } else {
+            tracing::warn!("ignored {name:?} in auto_encrypt.dns_san: it is not ASCII");
+        }
+    }
+    let mut addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    for text in &config.tls.ip_san {
+        if let Ok(address) = text.parse() {
+            addresses.push(address);
+        } else {
+            tracing::warn!("ignored {text:?} in auto_encrypt.ip_san: it is not an IP address");
+        }
+    }
+    let applicant = HttpsApplicant {
+        api: api.clone(),
+        node: config.identity.node.clone(),
+        dns_names,
+        addresses,
+        store: store.clone(),
+        https: https.clone(),
+    };
+    let rpc = rpc.clone();
+    tasks.spawn(async move {
+        // The request is an ordinary call, which needs the certificate for RPC.
+        rpc.wait_until_issued().await;
+        keep_renewing(|| applicant.renew()).await;
+    });
+}
+
+/// A client agent that gets its certificate for HTTPS from the servers.
+struct HttpsApplicant {
+    api: Api,
+    node: NodeName,
+    dns_names: Vec<String>,
+    addresses: Vec<IpAddr>,
+    store: Store,
+    https: Tls,
+}
+
+impl HttpsApplicant {
+    /// Returns when the new certificate itself expires. Its intermediates do not count, because
+    /// another renewal would bring the same ones.
+    async fn renew(&self) -> Result<Timestamp, CredentialsError> {
+        let key = herald_pki::generate_key().map_err(PkiError::from)?;
+        let request = create_request(&self.node, &self.dns_names, &self.addresses, &key)?;
+        let certificate = self.api.request_certificate(request).await?;
+        let summary = Summary::of(&certificate.chain).unwrap_or_default();
+        let store = self.store.clone();
+        let https = self.https.clone();
+        let saving = spawn_blocking(move || -> Result<(), CredentialsError> {
+            store.save_https(&certificate.chain, &key, &certificate.roots)?;
+            https.read_again()?.apply();
+            Ok(())
+        });
+        saving.await??;
+        Ok(summary.not_after)
+    }
+}
+
+/// Calls `renew`, which returns when the new certificate expires, well before each expiry. After a
+/// failure, calls it again with a growing delay.
+async fn keep_renewing<F>(mut renew: impl FnMut() -> F)
+where
+    F: Future<Output = Result<Timestamp, CredentialsError>>,
+{
+    let [first_delay, max_delay] = BACKOFF;
+    let mut delay = first_delay;
+    let mut is_logged = false;
+    loop {
+        match renew().await {
+            Ok(not_after) => {
+                delay = first_delay;
+                is_logged = false;
+                sleep(renewal_delay((not_after.0 / 1_000).cast_signed())).await;
+            }
+            Err(error) => {
+                // The first attempts fail as a matter of course, while no server is known.
+                if delay == max_delay && !is_logged {
+                    tracing::warn!("cannot get a certificate for HTTPS, will retry: {error}");
+                    is_logged = true;
+                }
+                sleep(delay).await;
+                delay = (delay * 2).min(max_delay);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use herald_api::MethodError;
+
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    /// Returns the delay after each attempt. An attempt gets a certificate with the given lifetime,
+    /// or fails with `None`.
+    async fn delays(lifetimes: &[Option<Duration>]) -> Vec<Duration> {
+        let mut times = Vec::new();
+        let renew = || {
+            // After the last attempt, one more shows when that is followed up.
+            let lifetime = lifetimes.get(times.len()).copied().unwrap_or(Some(100 * HOUR));
+            times.push(clock::now());
+            ready(lifetime.map(expiry_after).ok_or(CredentialsError::Sign(MethodError::NoServers)))
+        };
+        assert!(timeout(3 * HOUR, keep_renewing(renew)).await.is_err());
+        times.windows(2).take(lifetimes.len()).map(|pair| pair[1] - pair[0]).collect()
+    }
+
+    fn expiry_after(lifetime: Duration) -> Timestamp {
+        Timestamp((clock::since_epoch() + lifetime).as_millis().try_into().unwrap())
+    }
+
+    /// Tokio rounds its timers up to a millisecond, so this rounds down to tenths of a second.
+    fn tenths(delays: &[Duration]) -> Vec<u128> {
+        delays.iter().map(|delay| delay.as_millis() / 100).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_is_renewed_after_a_quarter_to_half_of_its_lifetime() {
+        let found = delays(&[Some(Duration::from_secs(400)); 20]).await;
+        assert_eq!(found.len(), 20);
+        // The wall clock is not paused, and expiries are in whole seconds.
+        assert!(found.iter().all(|delay| (95..=200).contains(&delay.as_secs())), "{found:?}");
+        assert!(found.iter().any(|delay| *delay != found[0]), "agents must not renew in step");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewals_are_at_least_a_second_and_at_most_an_hour_apart() {
+        let found = delays(&[Some(Duration::ZERO), Some(72 * HOUR)]).await;
+        assert_eq!(tenths(&found), [10, 36_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_after_a_failure_doubles_up_to_ten_seconds() {
+        let found = delays(&[None; 9]).await;
+        assert_eq!(tenths(&found), [1, 2, 4, 8, 16, 32, 64, 100, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn success_resets_the_delay_after_a_failure() {
+        let found = delays(&[None, None, Some(Duration::ZERO), None]).await;
+        assert_eq!(tenths(&found), [1, 2, 10, 1]);
+    }
+}

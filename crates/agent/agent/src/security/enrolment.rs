@@ -1,0 +1,292 @@
+//! Gets this agent its certificate from the cluster, and on a server issues those of other agents.
+//! The crate `herald_pki` describes the protocol.
+//!
+//! Until the certificate has arrived, the agent takes part in gossip and serves HTTP and DNS, but
+//! neither makes nor accepts calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::SliceRandom as _;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep_until, timeout};
+
+use herald_acl::TokenKind;
+use herald_api::{Api, MethodError, Resource};
+use herald_config::{CertificateSource, Config};
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags;
+use herald_pki::enrolment::{Credential, Delegation, EnrolError, Issuer, Permit, enrol};
+use herald_pki::{PkiError, Role, Store};
+use herald_rpc::{BoxFuture, ConnectionHandler};
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
+use herald_tls::{Tls, TlsError};
+use herald_types::{MemberStatus, NodeName, RequestContext};
+
+use super::rotation;
+use crate::leave::{ExitReason, ExitSignal};
+
+/// The first and the longest delay before the servers are asked again.
+pub(super) const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
+/// The shortest and the longest time after which `auto_encrypt` renews a certificate that works. The
+/// longest is far below the lifetime, so that a server's new certificate soon reaches its clients.
+const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
+const MAX_RENEWAL_DELAY: Duration = Duration::from_secs(3_600);
+/// A refusal of a certificate that is younger than this counts as a repeated one.
+const REPEATED_REFUSAL_AGE: Duration = Duration::from_secs(60);
+
+/// The files that the cluster issues cannot be obtained or used.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    Files(#[from] PkiError),
+    /// No server issued a certificate.
+    #[error(transparent)]
+    Enrol(#[from] EnrolError),
+    /// No server signed the certificate for HTTPS.
+    #[error(transparent)]
+    Sign(#[from] MethodError),
+    /// The files cannot be used for TLS.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The agent is stopping.
+    #[error(transparent)]
+    Stopping(#[from] tokio::task::JoinError),
+}
+
+/// Creates the CA of a new closed cluster or adopts that of the join secret, and chooses the gossip
+/// key. Does blocking I/O, and needs the lock on the data directory. Returns whether it created a
+/// cluster.
+pub(crate) fn prepare(config: &mut Config) -> Result<bool, CredentialsError> {
+    let CertificateSource::ClosedCluster(store) = &config.security.source else {
+        return Ok(false);
+    };
+    let secret = config.security.secret.as_ref();
+    let is_new = secret.is_none() && !store.ca_file().exists();
+    if let Some(secret) = secret {
+        let has_tried_before = store.ca_file().exists() && is_pending(config);
+        store.trust(secret)?;
+        if has_tried_before {
+            // The keyrings hold the gossip key of the secret that failed, and would take precedence.
+            // If one cannot be removed, the join reports the wrong key.
+            let pools = std::iter::once(&config.gossip.lan).chain(&config.gossip.wan);
+            for file in pools.filter_map(|it| it.keyring_file.as_ref()) {
+                drop(std::fs::remove_file(file));
+            }
+        }
+    } else if is_new {
+        match (&config.security.ca_file, &config.security.ca_key_file) {
+            (Some(certificate), Some(key)) => store.adopt_authority(certificate, key)?,
+            _ => store.create_authority()?,
+        }
+    }
+    let mut key = store.saved_gossip_key().or_else(|| secret.map(|it| it.gossip_key.clone()));
+    if config.identity.server && store.has_joined(Role::Server) {
+        key = key.or(Some(store.root_key()?.gossip_key()));
+    }
+    config.gossip.encrypt = config.gossip.encrypt.take().or(key);
+    Ok(is_new)
+}
+
+/// Starts to use the files that the cluster has issued so far. A server that has the CA's key first
+/// signs its own certificate and writes the join secrets. Does blocking I/O.
+pub(crate) fn load_files(config: &Config) -> Result<(), CredentialsError> {
+    let Some(store) = config.security.source.store() else {
+        return Ok(());
+    };
+    if config.identity.server && store.has_joined(Role::Server) {
+        let name = config.certificate_name(Role::Server);
+        // Sign on every start, because the name changes with the datacenter and the domain.
+        let issued = store.issue_own_certificate(config.identity.node.as_str(), &name);
+        match issued.and_then(|()| store.write_secrets()) {
+            // A full disk must not keep a server from starting with the files of its last run.
+            Err(error @ PkiError::Write { .. }) if store.identity_file().exists() => {
+                tracing::warn!("{error}");
+            }
+            result => result?,
+        }
+    }
+    if let Some(tls) = &config.rpc_pool.tls {
+        tls.read_again()?.apply();
+    }
+    Ok(())
+}
+
+/// Returns whether this agent still has to present its join secret.
+pub(crate) fn is_pending(config: &Config) -> bool {
+    matches!(&config.security.source,
+        CertificateSource::ClosedCluster(store) if !store.has_joined(config.identity.role()))
+}
+
+/// Starts the task that gets the certificate. Makes the agent exit if its join secret is refused.
+pub(crate) fn start(config: &Config, membership: &Membership, exit: &ExitSignal, tasks: &Tasks) {
+    let (Some(store), Some(tls)) = (config.security.source.store(), &config.rpc_pool.tls) else {
+        return;
+    };
+    let applicant = Applicant {
+        config: Arc::new(config.clone()),
+        membership: membership.clone(),
+        store: store.clone(),
+        tls: tls.clone(),
+    };
+    let exit = exit.clone();
+    tasks.spawn(async move {
+        if let Err(error) = applicant.run().await {
+            exit.trigger(ExitReason::Failed(format!("cannot join the closed cluster: {error}")));
+        }
+    });
+}
+
+/// An agent whose certificate comes from the cluster.
+struct Applicant {
+    config: Arc<Config>,
+    membership: Membership,
+    store: Store,
+    tls: Tls,
+}
+
+impl Applicant {
+    async fn run(self) -> Result<(), CredentialsError> {
+        let security = &self.config.security;
+        if matches!(security.source, CertificateSource::AutoEncrypt(_)) {
+            return self.keep_renewing().await;
+        }
+        if let Some(secret) = security.secret.as_ref().filter(|_| is_pending(&self.config)) {
+            self.obtain(|| Credential::Proof(secret.proof.clone())).await?;
+        }
+        if self.config.identity.server {
+            rotation::follow(self.store, &self.membership).await;
+        }
+        Ok(())
+    }
+
+    /// Gets a certificate with `auto_encrypt`, and a new one before it expires or once it is refused.
+    async fn keep_renewing(&self) -> Result<(), CredentialsError> {
+        // Read the token for each attempt, because it may be set after the agent has started.
+        let token = || self.config.api.access.tokens.get(TokenKind::Agent);
+        let mut min_age = BACKOFF[0];
+        loop {
+            self.obtain(|| Credential::Token(token().as_deref().map(Into::into))).await?;
+            let received = clock::now();
+            let delay = renewal_delay(self.tls.expiry().unwrap_or(0));
+            let is_outdated = timeout(delay, self.tls.wait_until_outdated()).await.is_ok();
+            if is_outdated && clock::now() < received + REPEATED_REFUSAL_AGE {
+                // One server with other CAs must not keep the others busy with signing.
+                sleep_until(received + min_age).await;
+                min_age = (min_age * 2).min(BACKOFF[1]);
+            } else {
+                min_age = BACKOFF[0];
+            }
+        }
+    }
+
+    /// Asks the servers until one issues a certificate or refuses the join secret.
+    async fn obtain(&self, credential: impl Fn() -> Credential) -> Result<(), CredentialsError> {
+        let (mut delay, mut logged) = (BACKOFF[0], Vec::new());
+        let mut known = Vec::new();
+        loop {
+            let mut servers = self.servers();
+            // Back off only while the same servers keep failing.
+            delay = if servers.is_empty() || servers != known {
+                BACKOFF[0]
+            } else {
+                (delay * 2).min(BACKOFF[1])
+            };
+            known.clone_from(&servers);
+            servers.shuffle(&mut rand::rng());
+            let mut failures = Vec::new();
+            for server in servers {
+                let name = &server.name;
+                match self.ask(&server, credential()).await {
+                    Ok(()) => {
+                        tracing::info!("received this agent's certificate from {name}");
+                        return Ok(());
+                    }
+                    Err(error @ CredentialsError::Enrol(EnrolError::Refused(_))) => {
+                        return Err(error);
+                    }
+                    Err(error) => failures.push(format!("{name}: {error}")),
+                }
+            }
+            for failure in failures.iter().filter(|it| !logged.contains(*it)) {
+                tracing::warn!("cannot get a certificate, will retry: {failure}");
+            }
+            logged = failures;
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    async fn ask(
+        &self,
+        server: &tags::Server,
+        credential: Credential,
+    ) -> Result<(), CredentialsError> {
+        let (tls, node) =
+            (self.tls.for_datacenter(&server.datacenter), self.config.identity.node.as_str());
+        enrol(server.address, &tls, node, credential, self.store.clone()).await?;
+        let config = Arc::clone(&self.config);
+        spawn_blocking(move || load_files(&config)).await?
+    }
+
+    /// Returns the other alive servers. Those in the WAN pool count too, because the first server of
+    /// a new datacenter can ask no others.
+    fn servers(&self) -> Vec<tags::Server> {
+        let Membership { lan, wan } = &self.membership;
+        let in_pool = |pool: &Pool| {
+            let members = pool.members();
+            let servers = members.iter().filter_map(tags::Server::from_member);
+            let alive =
+                servers.filter(|it| it.status == MemberStatus::Alive && it.name != pool.name());
+            alive.collect::<Vec<_>>()
+        };
+        std::iter::once(lan).chain(wan).flat_map(in_pool).collect()
+    }
+}
+
+/// Returns how long to keep a certificate that expires at `expiry`, in seconds since the Unix epoch.
+/// It ends with that of the server which has signed it, and thus at the same time for many agents.
+pub(super) fn renewal_delay(expiry: i64) -> Duration {
+    let expiry = Duration::from_secs(expiry.try_into().unwrap_or(0));
+    let remaining = expiry.saturating_sub(clock::since_epoch());
+    let delay = remaining.mul_f64(rand::random_range(0.25..0.5));
+    delay.clamp(MIN_RENEWAL_DELAY, MAX_RENEWAL_DELAY)
+}
+
+/// Returns the handler of enrolment connections, or `None` if this agent issues no certificates.
+pub(crate) fn handler(config: &Config, api: &Api) -> Option<Arc<dyn ConnectionHandler>> {
+    let store = match &config.security.source {
+        CertificateSource::ClosedCluster(store) => Some(store.clone()),
+        _ => None,
+    };
+    let mut delegation = None;
+    if config.tls.signs_certificates
+        && let Some(tls) = config.rpc.as_ref().and_then(|rpc| rpc.tls.clone())
+    {
+        let permit = Box::new(NodeWrite(api.clone()));
+        delegation = Some(Delegation { tls, permit });
+    }
+    let client_name = config.certificate_name(Role::Client);
+    let issues = store.is_some() || delegation.is_some();
+    issues.then(|| Issuer { client_name, store, delegation }.into_handler())
+}
+
+/// Lets a token have a certificate for a node if it may write that node.
+struct NodeWrite(Api);
+
+impl Permit for NodeWrite {
+    fn check<'a>(
+        &'a self,
+        token: Option<&'a str>,
+        node: &'a NodeName,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let context = RequestContext::with_token(token.map(Into::into));
+            let needed = [Resource::Node.write(node.as_str())];
+            let permissions = self.0.authorize_change(&context, &needed).await;
+            permissions.map(drop).map_err(|error| error.to_string())
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! Spreads a rotation of the join secrets to the servers of all datacenters.
+//!
+//! `herald join-secret -rotate` raises the generation in one server's data directory. Each server
+//! announces its generation in a gossip tag, and adopts the highest one that it sees. This needs no
+//! leader, and a server that was down catches up when it rejoins.
+//!
+//! **Invariant**: a server's generation never decreases.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+
+use herald_gossip::membership::Membership;
+use herald_gossip::tags::ROTATION;
+use herald_pki::{PkiError, Store};
+use herald_types::Member;
+
+/// Interval at which the data directory and the tags are compared.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Keeps this server's generation and its tags up to date, until the future is dropped.
+pub(super) async fn follow(store: Store, membership: &Membership) {
+    let Membership { lan, wan } = membership;
+    // A cluster that has never rotated needs no tag.
+    let (mut announced, mut has_failed) = (0, false);
+    loop {
+        let pools = std::iter::once(lan).chain(wan);
+        let members: Vec<_> = pools.map(herald_gossip::pool::Pool::members).collect();
+        let store = store.clone();
+        let Ok(result) = spawn_blocking(move || adopt_newest(&store, &members, announced)).await
+        else {
+            return;
+        };
+        let is_first_failure = !std::mem::replace(&mut has_failed, result.is_err());
+        match result {
+            Ok(Some((generation, announcement))) => {
+                tracing::info!("the join secrets are at generation {generation}");
+                announced = generation;
+                if let Err(error) = membership.set_tag(ROTATION, &announcement).await {
+                    tracing::warn!("cannot announce that generation: {error}");
+                }
+            }
+            Err(error) if is_first_failure => {
+                tracing::error!("cannot follow rotations of the join secrets: {error}");
+            }
+            _ => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Saves the newest generation that `members` announce. Returns this server's generation with its
+/// announcement, if that is newer than `announced`.
+fn adopt_newest(
+    store: &Store,
+    members: &[Arc<[Member]>],
+    announced: u32,
+) -> Result<Option<(u32, String)>, PkiError> {
+    let (root, saved) = (store.root_key()?, store.generation()?);
+    let tags = members.iter().flat_map(|it| it.iter()).filter_map(|it| it.tags.get(ROTATION));
+    let newest = tags.filter_map(|tag| root.read_announcement(tag)).fold(saved, u32::max);
+    if newest > saved {
+        store.advance_to(newest)?;
+    }
+    Ok((newest > announced).then(|| (newest, root.announce(newest))))
+}

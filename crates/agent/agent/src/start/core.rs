@@ -1,0 +1,119 @@
+//! The first stage: opens a server's storage, and starts gossip, the shared state and DNS.
+
+use std::sync::Arc;
+
+use tokio::task::spawn_blocking;
+
+use herald_api::{Api, methods};
+use herald_config::Config;
+use herald_dns as dns;
+use herald_gossip::admission::WanAdmission;
+use herald_gossip::membership::Membership;
+use herald_raft::Raft;
+use herald_runtime::metrics::Metrics;
+use herald_runtime::task::Tasks;
+use herald_store::Reader;
+
+use crate::dns_setup::ActiveDnsSettings;
+use crate::leave::{ExitSignal, LeaveCoordinator};
+use crate::readiness::Readiness;
+use crate::security::{self, enrolment};
+use crate::{Layers, StartError, access, client, pools, servers, state};
+
+/// The components on which all later stages build.
+pub(super) struct Core<'a> {
+    pub(super) config: &'a Config,
+    pub(super) metrics: &'a Metrics,
+    pub(super) layers: &'a Layers,
+    pub(super) membership: Membership,
+    /// Decides which servers may be members of the WAN pool.
+    pub(super) wan_rules: WanAdmission,
+    /// Whether agents can join without a secret.
+    pub(super) is_open: bool,
+    pub(super) exit: ExitSignal,
+    pub(super) leaver: Arc<LeaveCoordinator>,
+    pub(super) api: Api,
+    pub(super) reader: Reader,
+    /// `None` on a client agent.
+    pub(super) raft: Option<Raft>,
+    /// Whether a server's state is complete. `None` on a client agent.
+    pub(super) readiness: Option<Arc<Readiness>>,
+    /// The staleness of the state that DNS serves.
+    pub(super) freshness: Arc<dns::Freshness>,
+    /// `None` if DNS is disabled.
+    pub(super) dns: Option<dns::Handle>,
+    /// `None` if DNS is disabled.
+    pub(super) explainer: Option<dns::Explainer>,
+}
+
+impl<'a> Core<'a> {
+    /// Starts the components. `import_tag` is the position of the Consul state that this server offers
+    /// to import. Also returns the settings of DNS, which only reloads need.
+    pub(super) async fn start(
+        config: &'a Config,
+        import_tag: Option<String>,
+        metrics: &'a Metrics,
+        layers: &'a Layers,
+    ) -> Result<(Self, Option<ActiveDnsSettings>), StartError> {
+        let server = state::open_server(config, metrics, layers).await?;
+        // The pool gets a clone of the rules. The stage `node` completes them, once Raft is running.
+        let wan_rules = WanAdmission::new(config.identity.datacenter.clone());
+        let membership =
+            start_pools(config, (wan_rules.clone(), import_tag), metrics, &layers.back).await?;
+        let exit = ExitSignal::default();
+        enrolment::start(config, &membership, &exit, &layers.middle);
+        let is_open = security::report_open(config);
+        access::warn_about_mismatch(config, &membership.lan, &layers.middle);
+        let opened = Box::pin(state::open(config, server, &membership, metrics, layers)).await?;
+        let leaver = LeaveCoordinator::new(
+            membership.clone(),
+            servers::raft_membership(config, opened.raft.as_ref()),
+            exit.clone(),
+            layers.back.clone(),
+        );
+        // Start the API's background tasks, which handle network coordinates and sessions.
+        methods::start(
+            &opened.api,
+            &config.identity.node,
+            &membership.lan,
+            metrics,
+            &layers.middle,
+        );
+        client::wait_for_rejoin(&membership.lan, &opened.api).await;
+        let core = Self {
+            config,
+            metrics,
+            layers,
+            membership,
+            wan_rules,
+            is_open,
+            exit,
+            leaver,
+            api: opened.api,
+            reader: opened.reader,
+            raft: opened.raft,
+            readiness: opened.readiness,
+            freshness: opened.freshness,
+            dns: opened.dns.as_ref().map(|handles| handles.handle.clone()),
+            explainer: opened.dns.as_ref().map(|handles| handles.explainer.clone()),
+        };
+        Ok((core, opened.dns.map(|handles| handles.settings)))
+    }
+}
+
+async fn start_pools(
+    config: &Config,
+    rules_and_tag: (WanAdmission, Option<String>),
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<Membership, StartError> {
+    let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
+    let start = move || {
+        let membership = pools::start(&config, rules_and_tag, &metrics, &tasks)?;
+        // The join secrets contain the gossip key, which the pools have only now saved.
+        enrolment::load_files(&config)?;
+        Ok(membership)
+    };
+    // This does blocking file I/O.
+    spawn_blocking(start).await?
+}

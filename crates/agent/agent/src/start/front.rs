@@ -1,0 +1,107 @@
+//! The last stage: starts to serve HTTP clients and other agents.
+
+use std::sync::Arc;
+
+use herald_api::RpcService;
+use herald_hooks::watch;
+use herald_http as http;
+use herald_leader as leader;
+use herald_local::Local;
+use herald_local::events::Events;
+use herald_raft::Raft;
+use herald_rpc as rpc;
+use herald_runtime::rate_limit::RequestLimiter;
+
+use super::core::Core;
+use super::management::Management;
+use crate::StartError;
+use crate::request_limits::LimitedService;
+use crate::security::{agent_ca, enrolment};
+
+/// Builds the handlers of the RPC server, and starts to sign or request the certificates of
+/// `auto_encrypt`.
+pub(super) fn rpc_handlers(core: &Core<'_>, limiter: &Arc<RequestLimiter>) -> rpc::Handlers {
+    let config = core.config;
+    let layers = core.layers;
+    let mut service = RpcService::new(core.api.clone(), core.membership.clone(), core.metrics);
+    service.extensions = herald_reports::METHODS;
+    service.auto_encrypt = agent_ca::start_signing(config, &core.reader, &layers.middle);
+    agent_ca::start_requesting(config, &core.api, &layers.middle);
+    rpc::Handlers {
+        service: Arc::new(LimitedService {
+            service,
+            limiter: Arc::clone(limiter),
+            raft: core.raft.clone(),
+            wan: core.membership.wan.clone(),
+            readiness: core.readiness.clone(),
+        }),
+        raft: core.raft.as_ref().map(Raft::handler),
+        enrolment: enrolment::handler(config, &core.api),
+        subscriptions: core.raft.clone().map(|raft| {
+            let server = (core.api.clone(), core.reader.clone(), raft);
+            herald_streaming::handler(server, Arc::clone(limiter), core.metrics, &layers.front)
+        }),
+    }
+}
+
+/// Starts HTTP and the components that are its clients. From then on, reloads can reach all of them.
+pub(super) async fn start_http(
+    core: &Core<'_>,
+    management: &Management,
+    local: &Local,
+    events: &Events,
+) -> Result<http::Handle, StartError> {
+    let config = core.config;
+    let tasks = &core.layers.front;
+    let dependencies = http::Dependencies {
+        api: core.api.clone(),
+        control: Arc::clone(&management.control),
+        local: local.clone(),
+        explainer: core.explainer.clone(),
+        membership: Some(core.membership.clone()),
+        events: events.clone(),
+    };
+    let request_limiter = Some(Arc::clone(&management.request_limiter));
+    let http_config = http::Config { request_limiter, ..config.http.clone() };
+    let http = http::start(http_config, dependencies, core.metrics, tasks).await?;
+    // DNS shares these sockets, and has taken its own already.
+    config.http.sockets.close_unused();
+    // Watches and remote exec use the HTTP API through an in-process client.
+    let watches = watch::start(&config.watches, http.client(), core.metrics, tasks);
+    if !config.disable_remote_exec {
+        let node = &config.identity.node;
+        herald_hooks::exec::start(
+            node,
+            events,
+            (http.client(), &config.api.access),
+            core.metrics,
+            tasks,
+        );
+    }
+    management.reloader.set_started(http.clone(), watches);
+    management.reloader.watch_files(config, &core.layers.middle);
+    Ok(http)
+}
+
+/// Makes a server accept connections on its RPC port.
+pub(super) fn serve_rpc(
+    core: &Core<'_>,
+    listener: rpc::Listener,
+    handlers: rpc::Handlers,
+) -> rpc::Drain {
+    if let Some(raft) = &core.raft {
+        // When an agent vanishes and its RPC connections close, the leader marks that agent's
+        // node as unreachable, so that DNS prefers instances on other nodes. Subscribe to
+        // disconnects before serving, so that none is missed.
+        let disconnects = listener.subscribe_disconnects();
+        leader::start_reachability(
+            core.config.leader.clone(),
+            core.membership.lan.clone(),
+            core.reader.clone(),
+            raft.clone(),
+            disconnects,
+            &core.layers.middle,
+        );
+    }
+    listener.serve(handlers, core.metrics, &core.layers.front)
+}

@@ -1,0 +1,169 @@
+//! Starts an agent's components in order. The parent module explains that order.
+//!
+//! The stages are `core` (storage, gossip and the shared state), `node` (this node's services and
+//! checks), `management` (reloads and the operator's tools) and `front` (HTTP and the RPC server).
+
+mod callers;
+mod core;
+mod front;
+mod management;
+mod node;
+
+use tokio::task::spawn_blocking;
+
+use herald_config::Config;
+use herald_local::{self as local, events};
+use herald_operator::{process_metrics, watchdog};
+use herald_rpc as rpc;
+use herald_runtime::activation;
+use herald_runtime::metrics::Metrics;
+
+use self::core::Core;
+use super::logging::LogHandles;
+use super::pid_file::PidFile;
+use super::security::enrolment;
+use super::{Agent, Layers, REVISION, StartError, VERSION, access, descriptors, join, takeover};
+
+impl Agent {
+    /// Starts every component that `config` enables. Once this returns, DNS and HTTP are serving,
+    /// and a server also accepts RPCs.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start(config: &Config) -> Result<Self, StartError> {
+        Self::start_with_log(config, LogHandles::default()).await
+    }
+
+    /// Starts an agent with access to the process's log output, so that reloads can set the log
+    /// level and `/v1/agent/monitor` can stream the output.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with_log(config: &Config, log: LogHandles) -> Result<Self, StartError> {
+        let layers = Layers::default();
+        // Box the large future, or every caller's future would be large too.
+        let started = Box::pin(start_components(config, log, &layers)).await;
+        if started.is_err() {
+            layers.stop().await;
+        }
+        started
+    }
+}
+
+async fn start_components(
+    requested: &Config,
+    log: LogHandles,
+    layers: &Layers,
+) -> Result<Agent, StartError> {
+    let metrics = Metrics::with_naming(requested.metrics.clone());
+    // This comes first, because it tells that Consul is still running better than a port in use does.
+    let identity = requested.identity.clone();
+    let consul_directory = identity.consul_directory.as_ref();
+    let adopts_results =
+        consul_directory.is_some_and(herald_import::Directory::has_current_results);
+    let offer = spawn_blocking(move || takeover::open(&identity)).await??;
+    // From here on, use the adjusted configuration: it has the connection limits that the file
+    // descriptors allow, and the RPC port that was bound.
+    let (mut config, listener) = prepare(requested)?;
+    config.api.access = access::start(&config, &metrics, &layers.back)?;
+    config.api.convert_archive = herald_import::convert_for_restore;
+    let server_address = listener.as_ref().map(rpc::Listener::address);
+    process_metrics::register(&metrics, VERSION, REVISION);
+    // Open storage before joining the pools: the data directory may be in use, or the Raft log may
+    // be corrupt.
+    let (config, mut registrations, has_created_cluster) = open_directory(config).await?;
+
+    let import_tag = offer.as_ref().map(|offer| offer.position.to_string());
+    let (core, dns_settings) = Core::start(&config, import_tag, &metrics, layers).await?;
+    if adopts_results
+        && let Some(entry) =
+            takeover::own_node(offer.as_ref(), &core.api, &config.identity.node).await
+    {
+        registrations.adopt_results(&entry);
+    }
+    if let Some((offer, raft)) = offer.zip(core.raft.clone()) {
+        let server = (core.api.clone(), core.reader.clone(), raft);
+        takeover::start(offer, server, core.membership.clone(), &layers.middle);
+    }
+    let local = node::start(&core, registrations).await?;
+    let management = management::start(&core, &local, dns_settings, listener.as_ref(), log);
+
+    let events =
+        events::start(core.membership.lan.subscribe_events(), local.clone(), &layers.middle);
+    let handlers = front::rpc_handlers(&core, &management.request_limiter);
+    let restarts = local::RestartReporter::start(&config.local, core.api.clone(), &layers.middle);
+    // HTTP starts late, so that no request finds a component missing.
+    let http = front::start_http(&core, &management, &local, &events).await?;
+    let rpc_drain = listener.map(|listener| front::serve_rpc(&core, listener, handlers));
+    // Report readiness before joining, so that booting does not wait for other machines.
+    activation::notify::ready();
+    watchdog::start(core.raft.clone(), &layers.back);
+    join_cluster(&core).await?;
+    // Write the PID file last, so that a second agent that fails to start cannot overwrite it.
+    let pid_file = config.pid_file.clone().map(PidFile::create).transpose()?;
+    Ok(Agent {
+        layers: layers.clone(),
+        metrics: metrics.clone(),
+        raft: core.raft,
+        dns: core.dns,
+        http,
+        rpc: server_address,
+        rpc_drain,
+        local,
+        membership: core.membership,
+        leaver: core.leaver,
+        exit: core.exit,
+        restarts,
+        reloader: management.reloader,
+        pid_file,
+        has_created_cluster,
+    })
+}
+
+/// Divides the file descriptors among the components and, on a server, binds the RPC port, which
+/// gossip advertises. Returns the configuration with the resulting limits and port.
+fn prepare(requested: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
+    let mut config = requested.clone();
+    if let Some(limit) = descriptors::raise_limit() {
+        let (dns, rpc) = (config.dns.as_mut(), config.rpc.as_mut());
+        let checks = &mut config.local.limits;
+        descriptors::apportion(limit, &mut config.http, dns, rpc, checks);
+        descriptors::cap_per_client_limits(&mut config);
+        descriptors::log_reduced_limits(limit, requested, &config);
+    }
+    let listener = config.rpc.clone().map(rpc::Listener::bind).transpose()?;
+    if let Some(listener) = &listener {
+        // Port 0 is resolved only by the bind, so advertise the actual port.
+        let port = listener.address().port();
+        config.identity.server_address.set_port(port);
+        config.api.address.set_port(port);
+        config.raft.peer.address.set_port(port);
+    }
+    Ok((config, listener))
+}
+
+/// Locks the data directory and persists the node ID there, because a server's Raft log is tied to
+/// that ID from its first start. Then prepares the files of a closed cluster. Returns the
+/// configuration with that cluster's gossip key, and whether the cluster was just created.
+async fn open_directory(mut config: Config) -> Result<(Config, local::Storage, bool), StartError> {
+    let open = move || {
+        let registrations = local::Storage::open(config.local.data_dir.as_deref());
+        let registrations = registrations.map_err(local::StartError::from)?;
+        config.identity.persist_node_id()?;
+        let has_created_cluster = enrolment::prepare(&mut config)?;
+        Ok((config, registrations, has_created_cluster))
+    };
+    // This does blocking file I/O.
+    spawn_blocking(open).await?
+}
+
+/// Starts the joins that run in the background, and waits for those of `start_join`.
+async fn join_cluster(core: &Core<'_>) -> Result<(), StartError> {
+    let config = core.config;
+    let tasks = &core.layers.middle;
+    // The background joins start first, so that they do not wait for a slow `start_join`.
+    join::spawn_retry_join(config, (&core.membership, core.raft.as_ref()), &core.exit, tasks);
+    join::spawn_flood_join(config.identity.datacenter.clone(), &core.membership, tasks);
+    join::start_join(config, &core.membership).await?;
+    Ok(())
+}

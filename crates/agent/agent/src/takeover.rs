@@ -1,0 +1,178 @@
+//! Brings the state of a Consul server into a new cluster.
+//!
+//! 1. Each server reads its own directory at startup, and advertises where that log ends in the
+//!    gossip tag `import`. While any server has the tag and the catalog is empty, all servers hold
+//!    their callers back (see `readiness`).
+//! 2. The servers bootstrap as usual. Once a majority of Consul's voters is among them, the one whose
+//!    log ends last has every committed write. That one imports its state through the Raft log.
+//! 3. Once the catalog is not empty, each server drops the tag and its own copy.
+//!
+//! **Invariant**: a cluster that has ever had a node in its catalog imports nothing, so a server
+//! that is swapped late joins as a new one.
+//!
+//! Consul saves only the results of TTL checks. A swapped agent takes the others from the catalog, or
+//! its instances would be critical until each check has run.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+
+use herald_api::{Api, TokenKind};
+use herald_config::Identity;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags::{self, Role};
+use herald_import::{Directory, ImportError, LogPosition};
+use herald_raft::Raft;
+use herald_runtime::clock;
+use herald_runtime::task::Tasks;
+use herald_store::catalog::NodeEntry;
+use herald_store::{Reader, snapshot};
+use herald_types::{Consistency, Member, MemberStatus, NodeName, RequestContext};
+
+/// How often a server looks whether it is its turn to import.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Delay after a failed import.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long the import waits for a majority of Consul's servers, some of which may be gone for good.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a swapped client agent waits for the results of its checks.
+const RESULTS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Consul's state, which this server offers to the cluster.
+pub(super) struct Offer {
+    pub(super) position: LogPosition,
+    /// The size of a majority of Consul's servers.
+    quorum: usize,
+    encoded: Vec<u8>,
+    /// The format that the cluster needs for that state.
+    needed_format: u16,
+    /// This server's node in that state.
+    own_node: Option<Arc<NodeEntry>>,
+    summary: String,
+    directory: Directory,
+}
+
+/// Takes over the data directory if it is Consul's. This blocks.
+pub(super) fn open(identity: &Identity) -> Result<Option<Offer>, ImportError> {
+    let Some(directory) = identity.consul_directory.clone() else {
+        return Ok(None);
+    };
+    let Some(imported) = directory.take_over(identity.server && !identity.development)? else {
+        return Ok(None);
+    };
+    let mut encoded = Vec::new();
+    snapshot::write(&imported.state, &mut encoded).expect("writing to memory cannot fail");
+    let offer = Offer {
+        position: imported.position,
+        quorum: imported.voters / 2 + 1,
+        encoded,
+        needed_format: imported.state.cluster.format_for_import(),
+        own_node: imported.state.catalog.node(&identity.node).cloned(),
+        summary: imported.to_string(),
+        directory,
+    };
+    // Freeing a large state takes a good part of the time that building it did.
+    drop(spawn_blocking(move || drop(imported)));
+    Ok(Some(offer))
+}
+
+/// Returns this agent's node as Consul has left it in the catalog. A server has that in its `offer`.
+pub(super) async fn own_node(
+    offer: Option<&Offer>,
+    api: &Api,
+    node: &NodeName,
+) -> Option<Arc<NodeEntry>> {
+    if let Some(offer) = offer {
+        return offer.own_node.clone();
+    }
+    let context =
+        RequestContext { consistency: Consistency::Stale, ..api.own_context(TokenKind::Agent) };
+    let fetch = api.fetch_own_node(&context, node);
+    let reason = match tokio::time::timeout(RESULTS_TIMEOUT, fetch).await {
+        Ok(Ok(state)) => return state.catalog.node(node).cloned(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no response within {RESULTS_TIMEOUT:?}"),
+    };
+    tracing::warn!(
+        "cannot read the last results of Consul's checks, so each is critical until it has run: {reason}"
+    );
+    None
+}
+
+/// Returns the servers that offer a state, each with the end of its log.
+pub(super) fn offers(members: &[Member]) -> impl Iterator<Item = (LogPosition, &Member)> {
+    let servers = members
+        .iter()
+        .filter(|it| it.status != MemberStatus::Left && Role::from_tags(&it.tags) == Role::Server);
+    servers.filter_map(|it| Some((it.tags.get(tags::IMPORT)?.parse().ok()?, it)))
+}
+
+/// Waits until the cluster has a state, and imports `offer` if it is the newest.
+async fn import(offer: &Offer, (api, reader, raft): &(Api, Reader, Raft), lan: &Pool) {
+    let mut deadline = None;
+    while reader.peek(|it| it.catalog.node_count() == 0 && it.cluster.imported_at().0 == 0) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let members = lan.members();
+        let alive = offers(&members).filter(|(_, it)| it.status == MemberStatus::Alive);
+        let alive: Vec<_> = alive.map(|(position, it)| (position, &*it.name)).collect();
+        if raft.status().leader.is_none()
+            || alive.iter().max().is_none_or(|(_, name)| *name != lan.name())
+        {
+            continue;
+        }
+        if alive.len() < offer.quorum {
+            let deadline = deadline.get_or_insert_with(|| {
+                tracing::warn!(
+                    "waiting up to {MAJORITY_TIMEOUT:?} until {} servers have Consul's state, since this one's may lack the last writes",
+                    offer.quorum
+                );
+                clock::now() + MAJORITY_TIMEOUT
+            });
+            if clock::now() < *deadline {
+                continue;
+            }
+        }
+        match api.import(&offer.encoded, offer.needed_format).await {
+            Ok(()) => {
+                tracing::info!("the cluster has taken over Consul's state from this server");
+            }
+            Err(error) => {
+                tracing::warn!("cannot import Consul's state yet: {error}");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Imports `offer` if this server turns out to have the newest state, and withdraws it in any case.
+pub(super) fn start(
+    offer: Offer,
+    server: (Api, Reader, Raft),
+    membership: Membership,
+    tasks: &Tasks,
+) {
+    tracing::info!("Consul's state on this server has {}", offer.summary);
+    tasks.spawn(async move {
+        import(&offer, &server, &membership.lan).await;
+        // An import takes the index after Consul's last one.
+        let (_, reader, _) = server;
+        if reader.peek(|it| it.cluster.imported_at().0) <= offer.position.index {
+            tracing::warn!(
+                "Consul's state on this server was not taken over, because the cluster already had a state; to \
+                 replace that, restore a snapshot of Consul"
+            );
+        }
+        let directory = offer.directory;
+        // After a failure, the next start merely reads Consul's files once more.
+        if let Ok(Err(error)) = spawn_blocking(move || directory.finish_import()).await {
+            tracing::warn!("{error}");
+        }
+        // This fails only while the agent is stopping.
+        drop(membership.remove_tag(tags::IMPORT).await);
+    });
+}
