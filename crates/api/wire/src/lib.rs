@@ -34,7 +34,6 @@ pub mod record;
 mod reply;
 mod request;
 mod service;
-mod service_parts;
 mod status;
 pub mod stored;
 mod validate;
@@ -56,7 +55,6 @@ pub use self::query::*;
 pub use self::reply::*;
 pub use self::request::*;
 pub use self::service::*;
-pub use self::service_parts::*;
 pub use self::status::*;
 pub use self::value::{
     Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Raw, RawStruct, Text, check_length,

@@ -88,7 +88,7 @@ impl NodeService<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service_parts::ServicePort;
+    use crate::service::ServicePort;
     use crate::{decode, encode};
 
     fn service(port: i64, ports: &[(&str, i64, bool)]) -> NodeService<'static> {

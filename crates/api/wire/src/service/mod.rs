@@ -1,5 +1,7 @@
 //! Services on nodes, and rows that join a service with its node.
 
+mod parts;
+
 use herald_store::catalog::{Instance, NodeEntry};
 use herald_types::{
     self as types, Address, Datacenter, NameError, Service, Status, TaggedAddress, TaggedAddresses,
@@ -10,8 +12,9 @@ use super::convert::{
     tagged_addresses_to_wire, tags, tags_to_wire, text_or_empty,
 };
 use super::passthrough::{PassthroughRecord as _, ServicePassthrough};
-use super::service_parts::{Locality, Proxy, ServiceAddress, ServiceConnect, Weights};
-use super::{HealthCheck, Map, Node, ServicePort, Text, record};
+use super::{HealthCheck, Map, Node, Text, record};
+
+pub use self::parts::*;
 
 // In `record!`, each field starts with its name on the wire. `[rpc_omit_zero]` leaves a field out
 // of the msgpack (agent RPC) encoding if it is zero or empty. A marker after `=>` applies only to
