@@ -61,6 +61,9 @@ keys! {
 const INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(3_600);
 
+/// The largest pool whose push/pull interval is not scaled.
+const MAX_UNSCALED_NODES: usize = 32;
+
 impl SwimConfig {
     /// Returns the timing for a LAN pool, which is the default.
     pub fn lan() -> Self {
@@ -94,13 +97,14 @@ impl SwimConfig {
         if self.push_pull_interval.is_zero() {
             return None;
         }
-        // The factor grows by one each time the pool doubles beyond 32 nodes. This is
-        // `ceil(log2(nodes)) - log2(32) + 1`.
-        let factor = match nodes {
-            0..=32 => 1,
-            _ => (nodes - 1).ilog2() + 1 - 5 + 1,
-        };
-        Some(self.push_pull_interval.saturating_mul(factor))
+        if nodes <= MAX_UNSCALED_NODES {
+            return Some(self.push_pull_interval);
+        }
+
+        // The factor grows by one each time the pool doubles beyond the unscaled size.
+        let log2_rounded_up = (nodes - 1).ilog2() + 1;
+        let doublings = log2_rounded_up - MAX_UNSCALED_NODES.ilog2();
+        Some(self.push_pull_interval.saturating_mul(1 + doublings))
     }
 }
 
@@ -120,10 +124,11 @@ mod tests {
     fn push_pulls_become_rarer_beyond_32_nodes() {
         let config = SwimConfig::lan();
         for (nodes, seconds) in [(1, 30), (32, 30), (33, 60), (64, 60), (65, 90), (1_024, 180)] {
-            let every = config.scaled_push_pull_interval(nodes);
-            assert_eq!(every, Some(Duration::from_secs(seconds)), "{nodes} nodes");
+            let interval = config.scaled_push_pull_interval(nodes);
+            assert_eq!(interval, Some(Duration::from_secs(seconds)), "{nodes} nodes");
         }
-        let never = SwimConfig { push_pull_interval: Duration::ZERO, ..config };
-        assert_eq!(never.scaled_push_pull_interval(100), None);
+
+        let disabled = SwimConfig { push_pull_interval: Duration::ZERO, ..config };
+        assert_eq!(disabled.scaled_push_pull_interval(100), None);
     }
 }

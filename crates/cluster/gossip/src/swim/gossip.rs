@@ -3,12 +3,15 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::delegate::StepContext;
-use super::members::{NodeRecord, Slot};
+use super::members::{NodeRecord, Selection, Slot};
 use super::node::Recipient;
 use super::packet_budget::write_payload;
 use super::{LeavePhase, PacketBudget, Swim, SwimState};
 use crate::actions::Time;
 use crate::wire::{Message, Versions};
+
+/// The first protocol version that supports checksums.
+const CHECKSUM_SINCE: u8 = 5;
 
 impl Swim {
     /// Sends a message. Packets to members also carry as many broadcasts as fit.
@@ -22,8 +25,8 @@ impl Swim {
         if to.is_member {
             self.collect_broadcasts(step, self.buffers.message.len());
         }
-        // `false` sends the packet without a checksum.
-        self.emit(step, to.address, false);
+        let checksum = false;
+        self.emit(step, to.address, checksum);
     }
 
     /// Sends exactly two messages in one packet, without broadcasts, to the node at `slot` in the
@@ -32,17 +35,20 @@ impl Swim {
         &mut self,
         step: &mut StepContext<'_>,
         slot: Slot,
-        message: &Message<'_>,
+        first: &Message<'_>,
         second: &Message<'_>,
     ) {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (to, checksum) = (record.node.address, supports_checksums(record));
-        self.buffers.start_packet(message);
+        let to = record.node.address;
+        let checksum = supports_checksums(record);
+
+        self.buffers.start_packet(first);
         second.encode(&mut self.buffers.piggyback);
-        let length = u16::try_from(self.buffers.piggyback.len());
-        self.buffers.lengths.extend(length);
+        if let Ok(length) = u16::try_from(self.buffers.piggyback.len()) {
+            self.buffers.lengths.push(length);
+        }
         self.emit(step, to, checksum);
     }
 
@@ -51,8 +57,9 @@ impl Swim {
         // If the last peer is gone, this node's leave broadcast might never reach its retransmit
         // limit, so finish the leave now.
         if self.leaving == LeavePhase::Broadcasting && !self.members.has_live_peers() {
-            self.finish_leave_if(step, true);
+            self.finish_leave(step);
         }
+
         // Recently dead nodes are included, so that they learn that they were declared dead and can
         // refute it. `choose` stores the recipients in `buffers.chosen`.
         self.choose(step.now, self.config.gossip_nodes, |_, _| true);
@@ -63,11 +70,12 @@ impl Swim {
             if self.buffers.lengths.is_empty() {
                 return;
             }
-            let chosen = self.buffers.chosen.get(index);
-            let Some(record) = chosen.and_then(|&slot| self.members.get(slot)) else {
+
+            let Some(record) = self.members.get(self.buffers.chosen[index]) else {
                 continue;
             };
-            let (to, checksum) = (record.node.address, supports_checksums(record));
+            let to = record.node.address;
+            let checksum = supports_checksums(record);
             self.buffers.message.clear();
             self.emit(step, to, checksum);
         }
@@ -82,7 +90,7 @@ impl Swim {
 
     /// Fills `buffers.chosen` with up to `count` random nodes that satisfy the predicate.
     fn choose(&mut self, now: Time, count: usize, predicate: impl Fn(Slot, &NodeRecord) -> bool) {
-        let selection = (count, now, self.config.gossip_to_the_dead);
+        let selection = Selection { count, now, dead_retention: self.config.gossip_to_the_dead };
         let chosen = &mut self.buffers.chosen;
         self.members.choose(&mut self.random, selection, chosen, predicate);
     }
@@ -91,14 +99,16 @@ impl Swim {
     /// mean the port that this node uses.
     pub(super) fn normalize_address(&self, address: SocketAddr) -> Option<SocketAddr> {
         let ip = address.ip().to_canonical();
+        let is_broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
+        if ip.is_unspecified() || ip.is_multicast() || is_broadcast {
+            return None;
+        }
+
         let port = match address.port() {
             0 => self.own().address.port(),
             port => port,
         };
-        let is_invalid = ip.is_unspecified()
-            || ip.is_multicast()
-            || matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
-        (!is_invalid).then_some(SocketAddr::new(ip, port))
+        Some(SocketAddr::new(ip, port))
     }
 
     /// Collects the broadcasts that fit beside a message of the given size (0 for no message).
@@ -110,16 +120,22 @@ impl Swim {
             &mut self.buffers.piggyback,
             &mut self.buffers.lengths,
         );
-        let own_name = &self.members.own().node.name;
-        let mut own_finished = false;
+
         // SWIM's own messages get the space first, and the layer above gets the rest.
-        self.queue.fill(&mut budget, max_transmits, |key| {
-            own_finished |= key == Some(own_name);
+        let own_name = &self.members.own().node.name;
+        let mut own_broadcast_finished = false;
+        self.queue.fill(&mut budget, max_transmits, |finished_key| {
+            if finished_key == Some(own_name) {
+                own_broadcast_finished = true;
+            }
         });
         step.delegate.piggyback(&mut budget, max_transmits);
+
         // While this node is leaving, the broadcast under its name announces the leave. The leave
         // is complete once that broadcast has reached its retransmit limit.
-        self.finish_leave_if(step, own_finished);
+        if own_broadcast_finished {
+            self.finish_leave(step);
+        }
     }
 
     /// Emits the packet that the buffers hold.
@@ -133,7 +149,7 @@ impl Swim {
 
 /// Whether a node is known to understand checksums.
 fn supports_checksums(record: &NodeRecord) -> bool {
-    max_protocol_version(record) >= 5
+    max_protocol_version(record) >= CHECKSUM_SINCE
 }
 
 /// Returns the highest protocol version that a node supports.

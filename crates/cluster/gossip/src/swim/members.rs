@@ -70,6 +70,27 @@ impl NodeRecord {
     }
 }
 
+/// The limits of a random selection of nodes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Selection {
+    /// Maximum number of nodes to select.
+    pub(super) count: usize,
+    pub(super) now: Time,
+    /// Nodes that have been dead for longer than this are not selected.
+    pub(super) dead_retention: Duration,
+}
+
+/// The effect of a suspect message on a running suspicion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Confirmation {
+    /// The message counts as a new confirmation.
+    Counted,
+    /// The accuser is already known, or the suspicion has all its confirmations.
+    Redundant,
+    /// The node is not suspect.
+    NotSuspect,
+}
+
 /// All known nodes, with the local node first.
 ///
 /// **Invariant**: `gone` holds exactly the dead and left nodes other than the local one, and
@@ -121,7 +142,8 @@ impl NodeTable {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<Slot> {
-        let has_name = |slot: &Slot| self.get(*slot).is_some_and(|it| *it.node.name == *name);
+        let has_name =
+            |slot: &Slot| self.get(*slot).is_some_and(|record| *record.node.name == *name);
         self.by_name.find(self.hasher.hash_one(name), has_name).copied()
     }
 
@@ -159,6 +181,7 @@ impl NodeTable {
         self.records[slot] = Some(record);
         self.index_by_name(slot);
         self.gone.insert((now, slot));
+
         self.ring.push(slot);
         let last = self.ring.len() - 1;
         // Swap the node to a random position. If it were only appended, every member would probe it
@@ -172,14 +195,16 @@ impl NodeTable {
         if slot == LOCAL_SLOT {
             return;
         }
+
         self.remove_from_targets(slot);
         self.clear_suspicion(slot);
         let Some(record) = self.records.get_mut(slot).and_then(Option::take) else {
             return;
         };
+
         self.gone.remove(&(record.changed_at, slot));
         let hash = self.hasher.hash_one(&*record.node.name);
-        if let Ok(entry) = self.by_name.find_entry(hash, |it| *it == slot) {
+        if let Ok(entry) = self.by_name.find_entry(hash, |indexed| *indexed == slot) {
             entry.remove();
         }
         if let Some(position) = record.ring_index {
@@ -190,11 +215,11 @@ impl NodeTable {
 
     /// Removes the node that has been dead or left the longest. Returns whether there was one.
     pub(super) fn remove_oldest_gone(&mut self) -> bool {
-        let oldest = self.gone.first().copied();
-        if let Some((_, slot)) = oldest {
-            self.remove(slot);
-        }
-        oldest.is_some()
+        let Some(&(_, slot)) = self.gone.first() else {
+            return false;
+        };
+        self.remove(slot);
+        true
     }
 
     /// Sets a node's incarnation, if the slot is in use.
@@ -210,12 +235,14 @@ impl NodeTable {
         let Some(record) = self.get_mut(slot) else {
             return;
         };
+
         let old_key = (record.changed_at, slot);
         if record.state != state {
             record.state = state;
             record.changed_at = now;
         }
         let new_key = (record.changed_at, slot);
+
         // The local node is never a gossip target and is never evicted.
         if slot == LOCAL_SLOT {
             return;
@@ -224,6 +251,7 @@ impl NodeTable {
         if matches!(state, SwimState::Dead | SwimState::Left) {
             self.gone.insert(new_key);
         }
+
         // A dead node stays a gossip target, so that it can refute its death. A node that has left
         // has nothing to refute.
         match state {
@@ -242,17 +270,21 @@ impl NodeTable {
         }
     }
 
-    /// Records that the node `from` also suspects the node in `slot`. Returns whether that counts
-    /// as a new confirmation, or `None` if the node in `slot` is not suspect.
-    pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Option<bool> {
-        let suspicion = self.get_mut(slot)?.suspicion.as_deref_mut()?;
+    /// Records that the node `from` also suspects the node in `slot`.
+    pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Confirmation {
+        let record = self.get_mut(slot);
+        let Some(suspicion) = record.and_then(|record| record.suspicion.as_deref_mut()) else {
+            return Confirmation::NotSuspect;
+        };
+
         let old_deadline = suspicion.deadline();
         let is_counted = suspicion.confirm(from);
         let new_deadline = suspicion.deadline();
         // A confirmation moves the deadline, which is the sort key.
         self.suspicions.remove(&(old_deadline, slot));
         self.suspicions.insert((new_deadline, slot));
-        Some(is_counted)
+
+        if is_counted { Confirmation::Counted } else { Confirmation::Redundant }
     }
 
     /// Returns the deadline and slot of the suspicion that expires first.
@@ -273,16 +305,17 @@ impl NodeTable {
         }
     }
 
-    /// Fills `chosen` with up to `count` distinct random nodes that satisfy the predicate. Skips
-    /// nodes that have been dead for longer than `dead_for`.
+    /// Fills `chosen` with distinct random nodes that satisfy the predicate.
     pub(super) fn choose(
         &mut self,
         random: &mut SmallRng,
-        (count, now, dead_for): (usize, Time, Duration),
+        selection: Selection,
         chosen: &mut Vec<Slot>,
         predicate: impl Fn(Slot, &NodeRecord) -> bool,
     ) {
+        let Selection { count, now, dead_retention } = selection;
         chosen.clear();
+
         let mut visited = 0;
         // A partial Fisher-Yates shuffle, so that no node is visited twice.
         while chosen.len() < count && visited < self.targets.len() {
@@ -292,7 +325,10 @@ impl NodeTable {
             let Some(record) = self.get(slot) else {
                 break;
             };
-            if record.state == SwimState::Dead && record.is_in_state_longer_than(now, dead_for) {
+
+            if record.state == SwimState::Dead
+                && record.is_in_state_longer_than(now, dead_retention)
+            {
                 // Removal moves another node into this position, so `visited` does not advance.
                 self.remove_from_targets(slot);
                 continue;
@@ -305,18 +341,18 @@ impl NodeTable {
     }
 
     /// Returns the next node to probe. After each full round, removes nodes that have been dead or
-    /// left for longer than `dead_for` and reshuffles the order.
+    /// left for longer than `dead_retention` and reshuffles the order.
     pub(super) fn next_probe_target(
         &mut self,
         random: &mut SmallRng,
         now: Time,
-        dead_for: Duration,
+        dead_retention: Duration,
     ) -> Option<Slot> {
         let mut passed = 0;
         // Give up after one full pass, in case no node is live.
         while passed <= self.ring.len() {
             let Some(&slot) = self.ring.get(self.cursor) else {
-                self.start_round(random, now, dead_for);
+                self.start_round(random, now, dead_retention);
                 passed += 1;
                 continue;
             };
@@ -331,21 +367,22 @@ impl NodeTable {
 
     /// Adds the record in `slot` to the name index.
     fn index_by_name(&mut self, slot: Slot) {
-        let hash = |slot: &Slot| {
+        let hash_name = |slot: &Slot| {
             let record = self.records[*slot].as_ref();
-            self.hasher.hash_one(record.map_or("", |it| &it.node.name))
+            self.hasher.hash_one(record.map_or("", |record| &record.node.name))
         };
-        self.by_name.insert_unique(hash(&slot), slot, hash);
+        self.by_name.insert_unique(hash_name(&slot), slot, hash_name);
     }
 
-    /// Starts a probe round: removes the nodes that have been gone for longer than `dead_for`, and
-    /// shuffles the probe order.
-    fn start_round(&mut self, random: &mut SmallRng, now: Time, dead_for: Duration) {
+    /// Starts a probe round: removes the nodes that have been gone for longer than
+    /// `dead_retention`, and shuffles the probe order.
+    fn start_round(&mut self, random: &mut SmallRng, now: Time, dead_retention: Duration) {
         while let Some(&(since, slot)) = self.gone.first()
-            && now.saturating_sub(since) > dead_for
+            && now.saturating_sub(since) > dead_retention
         {
             self.remove(slot);
         }
+
         self.cursor = 0;
         for last in (1..self.ring.len()).rev() {
             self.swap_in_ring(random.random_range(0..=last), last);
@@ -427,6 +464,7 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
+    use crate::swim::{SuspicionBounds, SwimConfig};
     use crate::wire::Versions;
 
     const NOW: Time = Duration::from_secs(100);
@@ -453,8 +491,12 @@ mod tests {
         (members, random)
     }
 
+    fn selection(count: usize, now: Time) -> Selection {
+        Selection { count, now, dead_retention: DEAD_RETENTION }
+    }
+
     fn assert_invariants(members: &NodeTable) {
-        let live = members.iter().skip(1).filter(|r| r.is_live()).count();
+        let live = members.iter().skip(1).filter(|record| record.is_live()).count();
         let others = members.len() - 1;
         assert_eq!(members.gone.len(), others - live);
         assert_eq!(members.ring.len(), others);
@@ -477,6 +519,7 @@ mod tests {
         let (mut members, mut random) = table(20);
         let gone = members.find("n3").unwrap();
         members.set_state(gone, SwimState::Dead, NOW);
+
         for _ in 0..3 {
             let mut seen = BTreeSet::new();
             for _ in 0..19 {
@@ -498,14 +541,13 @@ mod tests {
             let (mut members, mut random) = table(10);
             let mut seen = BTreeSet::new();
             for _ in 0..5 {
-                assert!(
-                    seen.insert(
-                        members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap()
-                    )
-                );
+                let slot = members.next_probe_target(&mut random, NOW, DEAD_RETENTION).unwrap();
+                assert!(seen.insert(slot));
             }
+
             let gone = members.find(&format!("n{forgotten}")).unwrap();
             members.remove(gone);
+
             assert_invariants(&members);
             seen.remove(&gone);
             while seen.len() < 9 {
@@ -521,7 +563,7 @@ mod tests {
         // `choose` must clear what the vector held before.
         let mut chosen = vec![7];
         assert_eq!(members.next_probe_target(&mut random, NOW, DEAD_RETENTION), None);
-        members.choose(&mut random, (3, NOW, DEAD_RETENTION), &mut chosen, |_, _| true);
+        members.choose(&mut random, selection(3, NOW), &mut chosen, |_, _| true);
         assert!(chosen.is_empty());
     }
 
@@ -530,15 +572,17 @@ mod tests {
         let (mut members, mut random) = table(8);
         let left = members.find("n1").unwrap();
         members.set_state(left, SwimState::Left, NOW);
+
         let mut all = BTreeSet::new();
         for _ in 0..200 {
             let mut chosen = Vec::new();
-            members.choose(&mut random, (3, NOW, DEAD_RETENTION), &mut chosen, |slot, _| slot != 3);
+            members.choose(&mut random, selection(3, NOW), &mut chosen, |slot, _| slot != 3);
             chosen.sort_unstable();
             chosen.dedup();
             assert_eq!(chosen.len(), 3);
             all.extend(chosen);
         }
+
         // Of the eight peers, one has left and the predicate rejects the one in slot 3.
         assert_eq!(all.len(), 6);
         assert!(!all.contains(&left) && !all.contains(&3));
@@ -550,16 +594,15 @@ mod tests {
         let dead = members.find("n0").unwrap();
         members.set_state(dead, SwimState::Dead, NOW);
         let mut chosen = Vec::new();
-        members.choose(
-            &mut random,
-            (9, NOW + DEAD_RETENTION, DEAD_RETENTION),
-            &mut chosen,
-            |_, _| true,
-        );
+
+        let expiry = NOW + DEAD_RETENTION;
+        members.choose(&mut random, selection(9, expiry), &mut chosen, |_, _| true);
         assert_eq!(chosen.len(), 2);
-        let later = NOW + DEAD_RETENTION + Duration::from_millis(1);
-        members.choose(&mut random, (9, later, DEAD_RETENTION), &mut chosen, |_, _| true);
+
+        let later = expiry + Duration::from_millis(1);
+        members.choose(&mut random, selection(9, later), &mut chosen, |_, _| true);
         assert_eq!(chosen.len(), 1);
+
         members.start_round(&mut random, later, DEAD_RETENTION);
         assert_eq!((members.find("n0"), members.len()), (None, 2));
         assert_invariants(&members);
@@ -568,7 +611,7 @@ mod tests {
     #[test]
     fn invariants_hold_under_random_changes() {
         let (mut members, mut random) = table(5);
-        let bounds = super::super::SuspicionBounds::new(&super::super::SwimConfig::lan(), 9);
+        let bounds = SuspicionBounds::new(&SwimConfig::lan(), 9);
         let mut now = NOW;
         for _ in 0..5_000 {
             now += Duration::from_millis(700);
@@ -582,8 +625,13 @@ mod tests {
                 2 => members.set_state(slot, SwimState::Dead, now),
                 3 => members.set_state(slot, SwimState::Left, now),
                 4 => members.remove(slot),
-                5 => drop(members.next_probe_target(&mut random, now, DEAD_RETENTION)),
-                _ => drop(members.confirm(slot, &format!("y{}", random.random_range(0..3)))),
+                5 => {
+                    members.next_probe_target(&mut random, now, DEAD_RETENTION);
+                }
+                _ => {
+                    let accuser = format!("y{}", random.random_range(0..3));
+                    members.confirm(slot, &accuser);
+                }
             }
             assert_invariants(&members);
         }

@@ -33,8 +33,7 @@ impl Node {
 
     /// Returns this node as the reply address of a ping.
     pub(super) fn source(&self) -> PingSource<'_> {
-        let (address, node) = (self.address, &*self.name);
-        PingSource { address, node }
+        PingSource { address: self.address, node: &self.name }
     }
 
     /// Builds a ping from this node to `node`.
@@ -56,13 +55,11 @@ pub(super) struct Recipient {
 impl Recipient {
     /// Returns a recipient whose packets also carry broadcasts.
     pub(super) fn member(address: SocketAddr) -> Self {
-        let is_member = true;
-        Self { address, is_member }
+        Self { address, is_member: true }
     }
 
     /// Returns a recipient that gets only the message itself, without broadcasts.
     pub(super) fn bare(address: SocketAddr) -> Self {
-        let is_member = false;
-        Self { address, is_member }
+        Self { address, is_member: false }
     }
 }

@@ -21,8 +21,8 @@ pub struct PacketBudget<'b> {
 }
 
 impl<'b> PacketBudget<'b> {
-    /// Creates the budget of a packet that already holds a message of `used_bytes` bytes (0 for none).
-    /// Clears both buffers, which then receive the added messages and their lengths.
+    /// Creates the budget of a packet that already holds a message of `used_bytes` bytes (0 for
+    /// none). Clears both buffers, which then receive the added messages and their lengths.
     pub fn new(
         max_bytes: usize,
         used_bytes: usize,
@@ -31,13 +31,14 @@ impl<'b> PacketBudget<'b> {
     ) -> Self {
         bytes.clear();
         lengths.clear();
-        let first_part = if used_bytes == 0 { 0 } else { used_bytes + PART_HEADER_BYTES };
-        Self {
-            remaining_bytes: max_bytes.saturating_sub(COMPOUND_HEADER_BYTES + first_part),
-            parts_left: MAX_PARTS - usize::from(used_bytes != 0),
-            bytes,
-            lengths,
+
+        let mut remaining_bytes = max_bytes.saturating_sub(COMPOUND_HEADER_BYTES);
+        let mut parts_left = MAX_PARTS;
+        if used_bytes > 0 {
+            remaining_bytes = remaining_bytes.saturating_sub(used_bytes + PART_HEADER_BYTES);
+            parts_left -= 1;
         }
+        Self { remaining_bytes, parts_left, bytes, lengths }
     }
 
     /// Adds `message`, which includes its type byte, if it fits with its length prefix. Returns
@@ -50,6 +51,7 @@ impl<'b> PacketBudget<'b> {
         if needed > self.remaining_bytes || self.parts_left == 0 {
             return false;
         }
+
         self.remaining_bytes -= needed;
         self.parts_left -= 1;
         self.bytes.extend_from_slice(message);
@@ -70,17 +72,22 @@ impl<'b> PacketBudget<'b> {
 /// concatenated in `bytes` and have the sizes in `lengths`. More than one message is framed as a
 /// compound.
 pub(super) fn write_payload(out: &mut Vec<u8>, first: &[u8], bytes: &[u8], lengths: &[u16]) {
-    let parts = lengths.len() + usize::from(!first.is_empty());
+    let has_first = !first.is_empty();
+    let parts = if has_first { lengths.len() + 1 } else { lengths.len() };
+
     // A single message needs no compound header.
-    if let (2.., Ok(count)) = (parts, u8::try_from(parts)) {
+    if parts > 1
+        && let Ok(count) = u8::try_from(parts)
+    {
         out.extend([COMPOUND, count]);
-        if let (false, Ok(length)) = (first.is_empty(), u16::try_from(first.len())) {
+        if has_first && let Ok(length) = u16::try_from(first.len()) {
             out.extend(length.to_be_bytes());
         }
         for length in lengths {
             out.extend(length.to_be_bytes());
         }
     }
+
     out.extend_from_slice(first);
     out.extend_from_slice(bytes);
 }
@@ -89,44 +96,63 @@ pub(super) fn write_payload(out: &mut Vec<u8>, first: &[u8], bytes: &[u8], lengt
 mod tests {
     use super::*;
 
-    /// Fills a packet that starts with `first` with copies of `message`. Returns the number of
-    /// copies and the payload.
-    fn filled(max_bytes: usize, first: &[u8], message: &[u8]) -> (usize, Vec<u8>) {
-        let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
+    struct Filled {
+        /// Number of messages that were added.
+        added: usize,
+        payload: Vec<u8>,
+    }
+
+    /// Fills a packet that starts with `first` with copies of `message`.
+    fn fill(max_bytes: usize, first: &[u8], message: &[u8]) -> Filled {
+        let mut bytes = Vec::new();
+        let mut lengths = Vec::new();
         let mut budget = PacketBudget::new(max_bytes, first.len(), &mut bytes, &mut lengths);
         while budget.try_push(message) {}
-        let mut out = Vec::new();
-        write_payload(&mut out, first, &bytes, &lengths);
-        (lengths.len(), out)
+
+        let mut payload = Vec::new();
+        write_payload(&mut payload, first, &bytes, &lengths);
+        Filled { added: lengths.len(), payload }
     }
 
     #[test]
     fn single_message_is_not_a_compound() {
-        assert_eq!(filled(12, b"0123456789", b"abc"), (0, b"0123456789".to_vec()));
-        assert_eq!(filled(8, b"", b"abc"), (1, b"abc".to_vec()));
+        let only_first = fill(12, b"0123456789", b"abc");
+        assert_eq!(only_first.added, 0);
+        assert_eq!(only_first.payload, b"0123456789");
+
+        let only_added = fill(8, b"", b"abc");
+        assert_eq!(only_added.added, 1);
+        assert_eq!(only_added.payload, b"abc");
     }
 
     #[test]
     fn a_compound_has_lengths_before_bodies() {
+        let packet = fill(16, b"ping", b"abc");
+
+        assert_eq!(packet.added, 1);
         // Type 7, two parts, their two-byte lengths (4 and 3), then the parts.
-        assert_eq!(filled(16, b"ping", b"abc"), (1, b"\x07\x02\x00\x04\x00\x03pingabc".to_vec()));
+        assert_eq!(packet.payload, b"\x07\x02\x00\x04\x00\x03pingabc");
     }
 
     #[test]
     fn packet_is_filled_up_to_its_limit() {
         for limit in 10..200 {
-            let (_, out) = filled(limit, b"ping", b"abc");
-            assert!(out.len() <= limit, "{} of {limit}", out.len());
+            let size = fill(limit, b"ping", b"abc").payload.len();
+
+            assert!(size <= limit, "{size} of {limit}");
             // Either the packet holds only `ping`, or the rest is too small for `abc` and its
             // length.
-            assert!(out.len() == 4 || limit - out.len() < 5, "{} of {limit}", out.len());
+            assert!(size == 4 || limit - size < 5, "{size} of {limit}");
         }
     }
 
     #[test]
     fn a_packet_holds_255_messages_at_most() {
-        let (parts, out) = filled(10_000, b"p", b"x");
-        assert_eq!((parts, out.get(1).copied()), (254, Some(255)));
-        assert_eq!(filled(10_000, b"", b"x").0, 255);
+        let packet = fill(10_000, b"p", b"x");
+        assert_eq!(packet.added, 254);
+        // The second byte is the number of parts.
+        assert_eq!(packet.payload[1], 255);
+
+        assert_eq!(fill(10_000, b"", b"x").added, 255);
     }
 }

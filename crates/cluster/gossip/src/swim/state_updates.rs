@@ -1,12 +1,15 @@
 //! Handles alive, suspect and dead messages. The highest incarnation wins, and only a node itself
 //! may increase its incarnation.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::delegate::StepContext;
-use super::members::{LOCAL_SLOT, NodeRecord, Slot};
+use super::members::{Confirmation, LOCAL_SLOT, NodeRecord, Slot};
 use super::suspicion::Suspicion;
-use super::{Event, LeavePhase, MAX_META_BYTES, Node, SuspicionBounds, Swim, SwimError, SwimState};
+use super::{
+    Event, LeavePhase, MAX_META_BYTES, Name, Node, SuspicionBounds, Swim, SwimError, SwimState,
+};
 use crate::actions::Time;
 use crate::wire::{Accusation, Alive, Message, Versions, is_valid_name};
 
@@ -34,61 +37,15 @@ impl Swim {
             return;
         };
         let alive = Alive { address, ..*alive };
-        let known = self.members.by_name(alive.node);
-        let is_self = known.is_some_and(|(slot, _)| slot == LOCAL_SLOT);
-        // A delayed alive message must not make a leaving node refute its own departure.
-        if is_self && self.leaving != LeavePhase::NotLeaving {
-            return;
+        match self.members.find(alive.node) {
+            Some(LOCAL_SLOT) => self.on_alive_about_self(step, &alive),
+            Some(slot) => self.on_alive_about_peer(step, slot, &alive),
+            None => self.on_alive_about_new_node(step, &alive),
         }
-        let mut has_moved = false;
-        if let Some((slot, record)) = known {
-            has_moved = record.node.address != address;
-            if !has_moved && !is_self && alive.incarnation <= record.incarnation {
-                return; // Nothing new. This is the most common case.
-            }
-            if !self.is_plausible(step.now, slot, "alive", alive.incarnation) {
-                return;
-            }
-        } else if alive.incarnation == 0 || alive.incarnation > MAX_CLAIMED_INCARNATION {
-            // A node starts at incarnation 1, and the highest incarnations must stay free for its
-            // refutations.
-            return;
-        }
-        let known = self.members.by_name(alive.node);
-        if is_self {
-            return self.on_alive_about_self(step, &alive, has_moved);
-        }
-        let node = Node {
-            name: known.map_or_else(|| alive.node.into(), |(_, r)| r.node.name.clone()),
-            address,
-            // Reuse the stored `meta` (serf's encoded tags) if it is unchanged.
-            meta: known
-                .map(|(_, record)| &record.node.meta)
-                .filter(|meta| ***meta == *alive.meta)
-                .map_or_else(|| alive.meta.into(), Arc::clone),
-            versions: alive.versions,
-        };
-        let known = known.map(|(slot, _)| slot);
-        // Check admission before the name conflict, so that a rejected node cannot claim a name.
-        if let Err(error) = step.delegate.check_node(&node, SwimState::Alive) {
-            step.notify(Event::Rejected { node: alive.node, address, reason: &error });
-            return;
-        }
-        // Another address may mean another node with the same name. Incarnations of different nodes
-        // are not comparable, so `on_name_claim` decides by pinging the known address.
-        if let Some(slot) = known
-            && has_moved
-        {
-            return self.on_name_claim(step, slot, node, alive.incarnation);
-        }
-        let Some(slot) = known.or_else(|| self.insert_node(step.now, &node)) else {
-            return;
-        };
-        self.accept_alive(step, slot, node, &alive);
     }
 
     /// Validates an alive message and returns its address; `None` if it is unusable.
-    fn validate_alive(&self, alive: &Alive<'_>) -> Option<std::net::SocketAddr> {
+    fn validate_alive(&self, alive: &Alive<'_>) -> Option<SocketAddr> {
         let Versions([min, max, ..]) = alive.versions;
         let address = self.normalize_address(alive.address)?;
         let valid = is_valid_name(alive.node)
@@ -100,35 +57,109 @@ impl Swim {
 
     /// Handles an alive message about this node. Unless it repeats this node's own announcement, it
     /// comes from an earlier run or from another node with the same name, and is refuted or
-    /// reported as a conflict. `moved` is true if the message has another address than this node.
-    fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>, moved: bool) {
+    /// reported as a conflict.
+    fn on_alive_about_self(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>) {
+        // A delayed alive message must not make a leaving node refute its own departure.
+        if self.leaving != LeavePhase::NotLeaving {
+            return;
+        }
+        if !self.is_plausible(step.now, LOCAL_SLOT, "alive", alive.incarnation) {
+            return;
+        }
+
         let own = self.members.own();
-        if moved {
+        if own.node.address != alive.address {
             step.notify(Event::Conflict { known: &own.node, other: alive.address });
             return;
         }
         // Peers are gossiping this node's own address under its name, so no other node has taken
         // the name from it.
         self.displaced = false;
-        let is_unchanged = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
+
         // At the same incarnation, different meta comes from an earlier run and must be superseded.
-        if alive.incarnation < own.incarnation
-            || (alive.incarnation == own.incarnation && is_unchanged)
-        {
+        let is_unchanged = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
+        let is_stale = alive.incarnation < own.incarnation;
+        let is_echo = alive.incarnation == own.incarnation && is_unchanged;
+        if !is_stale && !is_echo {
+            self.refute(alive.incarnation);
+        }
+    }
+
+    /// Handles an alive message about the known node in `slot`.
+    fn on_alive_about_peer(&mut self, step: &mut StepContext<'_>, slot: Slot, alive: &Alive<'_>) {
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        let has_moved = record.node.address != alive.address;
+        if !has_moved && alive.incarnation <= record.incarnation {
+            return; // Nothing new. This is the most common case.
+        }
+
+        // Reuse the stored `meta` (serf's encoded tags) if it is unchanged.
+        let meta: Arc<[u8]> = if *record.node.meta == *alive.meta {
+            Arc::clone(&record.node.meta)
+        } else {
+            alive.meta.into()
+        };
+        let node = Node {
+            name: record.node.name.clone(),
+            address: alive.address,
+            meta,
+            versions: alive.versions,
+        };
+
+        if !self.is_plausible(step.now, slot, "alive", alive.incarnation) {
             return;
         }
-        self.refute(alive.incarnation);
+        // Check admission before the name conflict, so that a rejected node cannot claim a name.
+        if !check_admission(step, &node) {
+            return;
+        }
+
+        if has_moved {
+            // Another address may mean another node with the same name. Incarnations of different
+            // nodes are not comparable, so `on_name_claim` decides by pinging the known address.
+            self.on_name_claim(step, slot, node, alive.incarnation);
+        } else {
+            self.accept_alive(step, slot, node, alive);
+        }
+    }
+
+    /// Handles an alive message about a node that is not in the table.
+    fn on_alive_about_new_node(&mut self, step: &mut StepContext<'_>, alive: &Alive<'_>) {
+        // A node starts at incarnation 1, and the highest incarnations must stay free for its
+        // refutations.
+        if alive.incarnation == 0 || alive.incarnation > MAX_CLAIMED_INCARNATION {
+            return;
+        }
+
+        let node = Node {
+            name: alive.node.into(),
+            address: alive.address,
+            meta: alive.meta.into(),
+            versions: alive.versions,
+        };
+        if !check_admission(step, &node) {
+            return;
+        }
+
+        if let Some(slot) = self.insert_node(step.now, &node) {
+            self.accept_alive(step, slot, node, alive);
+        }
     }
 
     /// Inserts a new node, evicting a dead or left one if needed. Returns `None` if the table is
     /// full of live nodes.
     fn insert_node(&mut self, now: Time, node: &Node) -> Option<Slot> {
-        if self.members.len() >= self.config.max_nodes && !self.members.remove_oldest_gone() {
-            if self.may_log(now) {
-                let limit = self.config.max_nodes;
-                tracing::warn!(node = %node.name, limit, "the pool is full: node ignored");
+        let limit = self.config.max_nodes;
+        if self.members.len() >= limit {
+            let has_evicted = self.members.remove_oldest_gone();
+            if !has_evicted {
+                if self.may_log(now) {
+                    tracing::warn!(node = %node.name, limit, "the pool is full: node ignored");
+                }
+                return None;
             }
-            return None;
         }
         Some(self.members.insert(node.clone(), now, &mut self.random))
     }
@@ -146,9 +177,10 @@ impl Swim {
             return;
         };
         let was_live = record.is_live();
-        let moved = record.node.address != node.address;
-        let updated = moved || record.node.meta != node.meta;
-        if moved {
+        let has_moved = record.node.address != node.address;
+        let has_changed = has_moved || record.node.meta != node.meta;
+
+        if has_moved {
             // Remember the old address, so that stale gossip about it is not reported as a
             // conflict.
             record.previous_address = Some(Box::new(record.node.address));
@@ -157,13 +189,15 @@ impl Swim {
         record.node = node;
         self.members.set_state(slot, SwimState::Alive, step.now);
         self.broadcast(slot, &Message::Alive(*alive));
-        if let Some(record) = self.members.get(slot) {
-            match (was_live, updated) {
-                (false, _) => step.notify(Event::Joined(&record.node)),
-                (true, true) => step.notify(Event::Updated(&record.node)),
-                // A refuted suspicion is invisible to the layer above.
-                (true, false) => {}
-            }
+
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        // A refuted suspicion causes neither event, so it is invisible to the layer above.
+        if !was_live {
+            step.notify(Event::Joined(&record.node));
+        } else if has_changed {
+            step.notify(Event::Updated(&record.node));
         }
     }
 
@@ -173,25 +207,41 @@ impl Swim {
             return;
         };
         let state = record.state();
+
         match self.members.confirm(slot, accusation.from) {
             // Rebroadcast each new confirmation, so that other nodes shorten their timeouts too.
-            Some(true) => return self.broadcast(slot, &Message::Suspect(*accusation)),
-            Some(false) => return,
-            None if state != SwimState::Alive => return,
-            None if slot == LOCAL_SLOT => return self.refute(accusation.incarnation),
-            None => {}
+            Confirmation::Counted => self.broadcast(slot, &Message::Suspect(*accusation)),
+            Confirmation::NotSuspect if state == SwimState::Alive => {
+                if slot == LOCAL_SLOT {
+                    self.refute(accusation.incarnation);
+                } else {
+                    self.start_suspicion(step, slot, accusation);
+                }
+            }
+            Confirmation::Redundant | Confirmation::NotSuspect => {}
         }
+    }
+
+    /// Marks the alive peer in `slot` as suspect and rebroadcasts the accusation.
+    fn start_suspicion(
+        &mut self,
+        step: &mut StepContext<'_>,
+        slot: Slot,
+        accusation: &Accusation<'_>,
+    ) {
         self.failures.suspicions += 1;
         // Ask for a fast probe round (the servers' quick reachability check) before the node
         // becomes suspect, because such a request may be dropped for a node that is already
         // suspect.
         self.request_probe_round(step.now, accusation.node);
         self.broadcast(slot, &Message::Suspect(*accusation));
+
         self.members.set_incarnation(slot, accusation.incarnation);
         let bounds = SuspicionBounds::new(&self.config, self.members.len());
         let from = self.intern_name(accusation.from);
         let suspicion = Suspicion::new(step.now, from, bounds);
         self.members.suspect(slot, suspicion, step.now);
+
         self.reconsider_claims(step, slot);
     }
 
@@ -204,6 +254,7 @@ impl Swim {
         if !record.is_live() {
             return;
         }
+
         let is_leave = accusation.from == accusation.node;
         if is_leave && slot != LOCAL_SLOT && self.is_disputed(accusation.node) {
             // Two nodes have claimed this name, and the leave may come from the one that was denied
@@ -213,12 +264,16 @@ impl Swim {
         if slot == LOCAL_SLOT && self.leaving == LeavePhase::NotLeaving {
             return self.refute(accusation.incarnation);
         }
+
         self.broadcast(slot, &Message::Dead(*accusation));
         self.members.set_incarnation(slot, accusation.incarnation);
         let state = if is_leave { SwimState::Left } else { SwimState::Dead };
         self.members.set_state(slot, state, step.now);
+
         // The layer above needs no event for this node's own leave, which it already tracks.
-        if let Some(record) = self.members.get(slot).filter(|_| slot != LOCAL_SLOT) {
+        if slot != LOCAL_SLOT
+            && let Some(record) = self.members.get(slot)
+        {
             step.notify(Event::Left(&record.node));
             self.reconsider_claims(step, slot);
         }
@@ -230,7 +285,8 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (name, own_name) = (record.node.name.clone(), self.own().name.clone());
+        let name = record.node.name.clone();
+        let own_name = self.own().name.clone();
         let accusation =
             Accusation { incarnation: record.incarnation, node: &name, from: &own_name };
         self.on_dead(step, &accusation);
@@ -267,14 +323,20 @@ impl Swim {
         };
         let limit =
             MAX_CLAIMED_INCARNATION.max(record.incarnation.saturating_add(MAX_INCARNATION_STEP));
-        if claimed > limit {
-            let name = record.node.name.clone();
-            if self.may_log(now) {
-                tracing::warn!(node = %name, claimed, limit, "ignoring {message_type} message with an implausible incarnation");
-            }
-            return false;
+        if claimed <= limit {
+            return true;
         }
-        true
+
+        let name = record.node.name.clone();
+        if self.may_log(now) {
+            tracing::warn!(
+                node = %name,
+                claimed,
+                limit,
+                "ignoring {message_type} message with an implausible incarnation"
+            );
+        }
+        false
     }
 
     /// Broadcasts an alive message with an incarnation above both `accused` and this node's current
@@ -297,12 +359,12 @@ impl Swim {
     /// Replaces this node's meta and broadcasts it.
     pub(super) fn update_meta(&mut self, meta: Arc<[u8]>) -> Result<(), SwimError> {
         if meta.len() > MAX_META_BYTES {
-            let bytes = meta.len();
-            return Err(SwimError::MetaTooLarge { bytes });
+            return Err(SwimError::MetaTooLarge { bytes: meta.len() });
         }
         if self.leaving != LeavePhase::NotLeaving {
             return Ok(());
         }
+
         if let Some(record) = self.members.get_mut(LOCAL_SLOT) {
             record.node.meta = meta;
         }
@@ -318,12 +380,14 @@ impl Swim {
         self.leaving = LeavePhase::Broadcasting;
         self.declare_dead(step, LOCAL_SLOT);
         // Without live peers, nobody would ever receive the broadcast.
-        self.finish_leave_if(step, !self.members.has_live_peers());
+        if !self.members.has_live_peers() {
+            self.finish_leave(step);
+        }
     }
 
-    /// Completes this node's departure if it is being broadcast and `done` is true.
-    pub(super) fn finish_leave_if(&mut self, step: &mut StepContext<'_>, done: bool) {
-        if done && self.leaving == LeavePhase::Broadcasting {
+    /// Completes this node's departure if it is being broadcast.
+    pub(super) fn finish_leave(&mut self, step: &mut StepContext<'_>) {
+        if self.leaving == LeavePhase::Broadcasting {
             self.leaving = LeavePhase::Done;
             step.notify(Event::LeaveBroadcastDone);
         }
@@ -335,16 +399,19 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (name, buffer) = (record.node.name.clone(), &mut self.buffers.message);
+        let name = record.node.name.clone();
+        let buffer = &mut self.buffers.message;
         buffer.clear();
         message.encode(buffer);
         self.queue.push(Some(name), buffer.as_slice().into());
     }
 
     /// Returns the table's shared copy of `name` if there is one, to avoid an allocation.
-    fn intern_name(&self, name: &str) -> super::Name {
-        let known = self.members.by_name(name);
-        known.map_or_else(|| name.into(), |(_, record)| record.node.name.clone())
+    fn intern_name(&self, name: &str) -> Name {
+        match self.members.by_name(name) {
+            Some((_, record)) => record.node.name.clone(),
+            None => name.into(),
+        }
     }
 
     /// Worsens the local health score.
@@ -352,4 +419,13 @@ impl Swim {
         let score = self.health_score.saturating_add(delta);
         self.health_score = score.min(MAX_HEALTH_SCORE);
     }
+}
+
+/// Returns whether the layer above admits `node` as alive, and notifies it of a rejection.
+fn check_admission(step: &mut StepContext<'_>, node: &Node) -> bool {
+    let Err(reason) = step.delegate.check_node(node, SwimState::Alive) else {
+        return true;
+    };
+    step.notify(Event::Rejected { node: &node.name, address: node.address, reason: &reason });
+    false
 }

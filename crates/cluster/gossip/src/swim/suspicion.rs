@@ -28,12 +28,17 @@ impl SuspicionBounds {
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
-        let count = f64::from(u32::try_from(nodes.max(1)).unwrap_or(u32::MAX));
+
+        let pool_size = f64::from(u32::try_from(nodes.max(1)).unwrap_or(u32::MAX));
         // Truncate the scale to three decimals as peers do, so that all agree on the deadline.
-        let scale = (count.log10().max(1.0) * 1_000.0).floor() / 1_000.0;
+        let scale = (pool_size.log10().max(1.0) * 1_000.0).floor() / 1_000.0;
         let min = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
-        let longest = min.saturating_mul(config.suspicion_max_multiplier.max(1));
-        Self { confirmations, min, max: if confirmations == 0 { min } else { longest } }
+        let max = if confirmations == 0 {
+            min
+        } else {
+            min.saturating_mul(config.suspicion_max_multiplier.max(1))
+        };
+        Self { confirmations, min, max }
     }
 
     /// Returns the timeout after `confirmed` confirmations.
@@ -41,12 +46,16 @@ impl SuspicionBounds {
         if confirmed == 0 {
             return self.max;
         }
+
         // The decay is logarithmic, so the first confirmation shortens the timeout the most.
-        let share = f64::from(confirmed.saturating_add(1)).ln()
-            / f64::from(self.confirmations.saturating_add(1)).ln();
-        let reduction = (self.max.saturating_sub(self.min)).mul_f64(share.clamp(0.0, 1.0));
+        let log_confirmed = f64::from(confirmed.saturating_add(1)).ln();
+        let log_wanted = f64::from(self.confirmations.saturating_add(1)).ln();
+        let fraction = (log_confirmed / log_wanted).clamp(0.0, 1.0);
+        let reduction = self.max.saturating_sub(self.min).mul_f64(fraction);
+
         let millis = self.max.saturating_sub(reduction).as_millis();
-        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).max(self.min)
+        let timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
+        timeout.max(self.min)
     }
 }
 
@@ -68,12 +77,12 @@ impl Suspicion {
     /// Records a confirmation and returns whether it counts. It counts if `from` is a new accuser
     /// and the suspicion does not have all its confirmations yet.
     pub(super) fn confirm(&mut self, from: &str) -> bool {
-        let is_counted = self.confirmed() < self.bounds.confirmations
-            && self.accusers.iter().all(|known| **known != *from);
-        if is_counted {
-            self.accusers.push(from.into());
+        let is_complete = self.confirmed() >= self.bounds.confirmations;
+        if is_complete || self.accusers.iter().any(|accuser| **accuser == *from) {
+            return false;
         }
-        is_counted
+        self.accusers.push(from.into());
+        true
     }
 
     /// Returns when the suspect is declared dead.
@@ -95,20 +104,12 @@ impl Suspicion {
 mod tests {
     use super::*;
 
-    /// Returns the number of confirmations, and the minimum and maximum timeout in seconds.
-    fn seconds(bounds: SuspicionBounds) -> (u32, f64, f64) {
-        let (shortest, longest) = (bounds.min.as_secs_f64(), bounds.max.as_secs_f64());
-        (bounds.confirmations, shortest, longest)
-    }
-
     #[test]
     fn small_pools_do_not_wait_for_confirmations() {
+        let timeout = Duration::from_secs(4);
+        let expected = SuspicionBounds { confirmations: 0, min: timeout, max: timeout };
         for nodes in 0..=3 {
-            assert_eq!(
-                seconds(SuspicionBounds::new(&SwimConfig::lan(), nodes)),
-                (0, 4.0, 4.0),
-                "{nodes} nodes"
-            );
+            assert_eq!(SuspicionBounds::new(&SwimConfig::lan(), nodes), expected, "{nodes} nodes");
         }
     }
 
@@ -136,8 +137,10 @@ mod tests {
     fn only_new_accusers_count_as_confirmations() {
         let bounds = SuspicionBounds::new(&SwimConfig::lan(), 9);
         let mut suspicion = Suspicion::new(Duration::ZERO, "a".into(), bounds);
+
         assert!(!suspicion.confirm("a"));
         assert_eq!(suspicion.deadline(), Duration::from_secs(24));
+
         assert!(suspicion.confirm("b"));
         assert!(!suspicion.confirm("b"));
         assert!(suspicion.confirm("c"));
