@@ -29,7 +29,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::delegate::StepContext;
-use super::fast_prober::{FastProbeInput, Helper, ProbeRound, Target, report};
+use super::fast_prober::{FastProbeInput, Helper, ProbeRound, Target, report_unreachable};
 use super::gossip::max_protocol_version;
 use super::members::{LOCAL_SLOT, Slot};
 use super::node::Recipient;
@@ -67,11 +67,22 @@ const WATCHED_STREAM_BEATS: usize = 4;
 /// Number of ordinary nodes used as helpers if there is only one prober.
 const FALLBACK_HELPERS: usize = 2;
 
+/// Why a probe round is requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RoundCause {
+    /// The node has missed a ping.
+    MissedPing,
+    /// A connection to the node has closed.
+    Disconnect,
+}
+
 impl Swim {
     pub(super) fn handle_fast_probe_input(&mut self, now: Time, input: FastProbeInput) {
         match input {
             FastProbeInput::SetProbers(names) => self.fast_prober.probers = names,
-            FastProbeInput::Disconnected(name) => self.queue_round(now, &name, true),
+            FastProbeInput::Disconnected(name) => {
+                self.queue_round(now, &name, RoundCause::Disconnect);
+            }
             FastProbeInput::Watch(names) => self.set_watched(now, names),
         }
     }
@@ -82,7 +93,7 @@ impl Swim {
         // waiting in the queue.
         let is_suspect = matches!(self.find(name), Some((_, SwimState::Suspect, _)));
         if !is_suspect || self.fast_prober.queued.is_empty() {
-            self.queue_round(now, name, false);
+            self.queue_round(now, name, RoundCause::MissedPing);
         }
     }
 
@@ -95,14 +106,19 @@ impl Swim {
             return None;
         }
         // Sequence numbers start at a random value, which spreads the nodes across the probers.
-        self.round_robin_address(&others, usize::try_from(self.probes.sequence).ok()?)
+        let turn = usize::try_from(self.probes.sequence).ok()?;
+        self.round_robin_address(&others, turn)
     }
 
     /// Runs a beat if one is due.
     pub(super) fn fast_probe_tick(&mut self, step: &mut StepContext<'_>) {
-        let Some(due) = self.fast_prober.next_beat.filter(|due| *due <= step.now) else {
+        let Some(due) = self.fast_prober.next_beat else {
             return;
         };
+        if due > step.now {
+            return;
+        }
+
         // Take the rounds out, because advancing one needs all of `self`.
         let mut running = std::mem::take(&mut self.fast_prober.running);
         if step.now > due + self.beat_interval() * STARVED_BEATS {
@@ -112,8 +128,10 @@ impl Swim {
                 round.beat = 0;
             }
         }
+
         let queued = &mut self.fast_prober.queued;
-        running.extend(queued.drain(..queued.len().min(MAX_RUNNING_ROUNDS - running.len())));
+        let rounds_to_start = queued.len().min(MAX_RUNNING_ROUNDS - running.len());
+        running.extend(queued.drain(..rounds_to_start));
         running.retain_mut(|round| self.advance_round(step, round));
         self.ping_watched(step);
 
@@ -121,27 +139,30 @@ impl Swim {
         let prober = &mut self.fast_prober;
         let is_idle = running.is_empty() && prober.queued.is_empty() && prober.watched.is_empty();
         // An idle prober has no timer. New work sets it again.
-        prober.next_beat = (!is_idle).then_some(next_beat);
+        prober.next_beat = if is_idle { None } else { Some(next_beat) };
         prober.running = running;
         prober.beats = prober.beats.wrapping_add(1);
     }
 
     /// Queues a round for a live node, unless it already has one or this node is not a prober.
-    fn queue_round(&mut self, now: Time, name: &str, disconnected: bool) {
+    fn queue_round(&mut self, now: Time, name: &str, cause: RoundCause) {
         let Some((slot, record)) = self.members.by_name(name) else {
             return;
         };
         if slot == LOCAL_SLOT || !record.is_live() || !self.is_prober() {
             return;
         }
+
+        let disconnected = cause == RoundCause::Disconnect;
         let prober = &mut self.fast_prober;
         let mut rounds = prober.running.iter_mut().chain(&mut prober.queued);
-        if let Some(round) = rounds.find(|it| *it.target.name == *name) {
+        if let Some(round) = rounds.find(|round| *round.target.name == *name) {
             // Record the closed connection in the existing round, so that a refused TCP ping is
             // enough to report the node unreachable.
             round.disconnected |= disconnected;
             return;
         }
+
         let round = ProbeRound {
             target: Target {
                 name: record.node.name.clone(),
@@ -152,8 +173,10 @@ impl Swim {
             helpers: Vec::new(),
         };
         // Rounds caused by a closed connection go first, because they usually take a single beat.
-        let index = if disconnected { 0 } else { prober.queued.len() };
-        prober.queued.insert(index, round);
+        match cause {
+            RoundCause::Disconnect => prober.queued.push_front(round),
+            RoundCause::MissedPing => prober.queued.push_back(round),
+        }
         prober.queued.truncate(MAX_QUEUED_ROUNDS);
         prober.next_beat.get_or_insert(now);
     }
@@ -162,14 +185,16 @@ impl Swim {
     fn advance_round(&mut self, step: &mut StepContext<'_>, round: &mut ProbeRound) -> bool {
         let beat = round.beat;
         round.beat += 1;
+
         // SWIM has declared the node dead in the meantime, so a result would add nothing.
         let Some((slot, address)) = self.locate(&round.target) else {
             return false;
         };
         if beat >= DECISION_BEAT && round.nacks() >= self.fast_prober.nacks_needed() {
-            report(step, round.target.clone(), false);
+            report_unreachable(step, round.target.name.clone());
             return false;
         }
+
         self.ping_directly(step, &round.target, address);
         if beat == 0 && round.disconnected {
             // Try TCP right away, because a refused connection gives an immediate result. A dying
@@ -182,6 +207,7 @@ impl Swim {
             // beat.
             self.ping_by_stream(step, &round.target, DECISION_BEAT - beat);
         }
+
         if beat == *HELPER_BEATS.start() {
             round.helpers = self.choose_helpers(step.now, slot);
         }
@@ -207,14 +233,14 @@ impl Swim {
             self.choose_alive(now, FALLBACK_HELPERS, Some(target));
             slots.clone_from(&self.buffers.chosen);
         }
-        let records = slots.into_iter().filter_map(|slot| self.members.get(slot));
-        // A nack does not name its sender, so each helper gets its own sequence number.
-        let helpers = records.map(|record| Helper {
-            address: record.node.address,
-            sequence: self.probes.next_sequence(),
-            nacked: false,
-        });
-        helpers.collect()
+
+        let mut helpers = Vec::new();
+        for record in slots.into_iter().filter_map(|slot| self.members.get(slot)) {
+            // A nack does not name its sender, so each helper gets its own sequence number.
+            let sequence = self.probes.next_sequence();
+            helpers.push(Helper { address: record.node.address, sequence, nacked: false });
+        }
+        helpers
     }
 
     /// Replaces the watched nodes. Those that remain keep their position and sequence number.
@@ -223,6 +249,7 @@ impl Swim {
         let mut new_names: HashSet<Name> = names.iter().cloned().collect();
         // This keeps the nodes that are still wanted, and leaves only the new names in `new_names`.
         prober.watched.retain(|target| new_names.remove(&target.name));
+
         for name in names.into_iter().filter(|name| new_names.contains(name)) {
             let sequence = self.probes.next_sequence();
             // Newly watched nodes go first, so that they are pinged on the next beat.
@@ -237,21 +264,24 @@ impl Swim {
         let batch: Vec<_> = watched.iter().take(WATCHED_PER_BEAT).cloned().collect();
         // Rotate, so that silent nodes do not starve the rest of the list.
         watched.rotate_left(batch.len());
+
         let beats = self.fast_prober.beats;
         for target in &batch {
             let Some((slot, address)) = self.locate(target) else {
                 continue;
             };
             self.ping_directly(step, target, address);
-            if let Some(helper) = self.round_robin_address(&self.other_probers(slot), beats) {
+            let other_probers = self.other_probers(slot);
+            if let Some(helper) = self.round_robin_address(&other_probers, beats) {
                 let request = Message::IndirectPing(indirect_ping(target, address));
                 self.send(step, Recipient::bare(helper), &request);
             }
         }
+
         // Also ping at most one random watched node per beat over TCP, in case UDP does not reach
-        // it.
-        let draw_range = batch.len().max(WATCHED_STREAM_BEATS);
-        if let Some(target) = batch.get(self.random.random_range(0..draw_range)) {
+        // it. In a short batch the index may be past the end, and then this beat has no TCP ping.
+        let index = self.random.random_range(0..batch.len().max(WATCHED_STREAM_BEATS));
+        if let Some(target) = batch.get(index) {
             self.ping_by_stream(step, target, BEATS_PER_TIMEOUT);
         }
     }
@@ -289,17 +319,22 @@ impl Swim {
 
     /// Returns the live probers other than this node and `target`.
     fn other_probers(&self, target: Slot) -> Vec<Slot> {
-        let names = self.fast_prober.probers.iter();
-        let known = names.filter_map(|name| self.members.by_name(name));
-        let others =
-            known.filter(|(slot, it)| ![LOCAL_SLOT, target].contains(slot) && it.is_live());
-        others.map(|(slot, _)| slot).collect()
+        self.fast_prober
+            .probers
+            .iter()
+            .filter_map(|name| self.members.by_name(name))
+            .filter(|(slot, record)| *slot != LOCAL_SLOT && *slot != target && record.is_live())
+            .map(|(slot, _)| slot)
+            .collect()
     }
 
     /// Returns the address of the node at index `turn` in `slots`, wrapping around.
     fn round_robin_address(&self, slots: &[Slot], turn: usize) -> Option<SocketAddr> {
-        let slot = slots.get(turn.checked_rem(slots.len())?)?;
-        Some(self.members.get(*slot)?.node.address)
+        if slots.is_empty() {
+            return None;
+        }
+        let record = self.members.get(slots[turn % slots.len()])?;
+        Some(record.node.address)
     }
 
     fn beat_interval(&self) -> Duration {

@@ -47,7 +47,8 @@ pub(super) struct ProbeRound {
 
 impl ProbeRound {
     fn has_sequence(&self, sequence: u32) -> bool {
-        self.target.sequence == sequence || self.helpers.iter().any(|it| it.sequence == sequence)
+        self.target.sequence == sequence
+            || self.helpers.iter().any(|helper| helper.sequence == sequence)
     }
 
     pub(super) fn nacks(&self) -> usize {
@@ -72,7 +73,7 @@ pub(super) struct FastProber {
 impl FastProber {
     /// Records a helper's nack.
     pub(super) fn on_nack(&mut self, sequence: u32) {
-        let mut helpers = self.running.iter_mut().flat_map(|it| &mut it.helpers);
+        let mut helpers = self.running.iter_mut().flat_map(|round| &mut round.helpers);
         if let Some(helper) = helpers.find(|helper| helper.sequence == sequence) {
             helper.nacked = true;
         }
@@ -80,19 +81,23 @@ impl FastProber {
 
     /// Ends the probe round or the watch that an ack belongs to.
     pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
-        self.running.retain(|it| !it.has_sequence(sequence));
-        let index = self.watched.iter().position(|it| it.sequence == sequence);
-        if let Some(target) = index.and_then(|index| self.watched.remove(index)) {
-            report(step, target, true);
+        self.running.retain(|round| !round.has_sequence(sequence));
+
+        if let Some(index) = self.watched.iter().position(|target| target.sequence == sequence)
+            && let Some(target) = self.watched.remove(index)
+        {
+            step.notify(Event::Reachability(&Reachability { node: target.name, reachable: true }));
         }
     }
 
     /// Handles a refused TCP ping. The refusal counts only if a connection to the target has also
     /// closed, because a local packet filter may refuse all new connections.
     pub(super) fn on_stream_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
-        let is_conclusive = |it: &ProbeRound| it.disconnected && it.target.sequence == sequence;
+        let is_conclusive =
+            |round: &ProbeRound| round.disconnected && round.target.sequence == sequence;
         if let Some(index) = self.running.iter().position(is_conclusive) {
-            report(step, self.running.remove(index).target, false);
+            let round = self.running.remove(index);
+            report_unreachable(step, round.target.name);
         }
     }
 
@@ -103,8 +108,7 @@ impl FastProber {
     }
 }
 
-/// Notifies the layer above whether `target` is reachable.
-pub(super) fn report(step: &mut StepContext<'_>, target: Target, reachable: bool) {
-    let node = target.name;
-    step.notify(Event::Reachability(&Reachability { node, reachable }));
+/// Notifies the layer above that `node` is unreachable.
+pub(super) fn report_unreachable(step: &mut StepContext<'_>, node: Name) {
+    step.notify(Event::Reachability(&Reachability { node, reachable: false }));
 }

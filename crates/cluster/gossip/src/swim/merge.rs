@@ -21,6 +21,9 @@ const EARLY_PUSH_PULLS: u32 = 3;
 /// about 3 s in a LAN pool of 300 nodes.
 const EARLY_INTERVAL_DIVISOR: u32 = 50;
 
+/// The versions of a node that reports none.
+const NO_VERSIONS: Versions = Versions([0; 6]);
+
 impl Swim {
     /// Appends the local side of a push/pull to `out`. If `offer` is false, it contains no nodes
     /// and no state. That lets this node fetch a peer's members without revealing itself.
@@ -32,10 +35,10 @@ impl Swim {
         out: &mut Vec<u8>,
     ) {
         let mut user_state = Vec::new();
-        let mut states = Vec::new();
+        let mut nodes = Vec::new();
         if offer {
             delegate.write_state(join, &mut user_state);
-            states.extend(self.members.iter().map(|record| PushPullNode {
+            nodes.extend(self.members.iter().map(|record| PushPullNode {
                 name: &record.node.name,
                 address: record.node.address,
                 meta: &record.node.meta,
@@ -44,9 +47,9 @@ impl Swim {
                 versions: record.node.versions,
             }));
         }
-        let exchange =
-            StreamMessage::PushPull(PushPull { join, nodes: states, user_state: &user_state });
-        exchange.encode(out);
+
+        let push_pull = PushPull { join, nodes, user_state: &user_state };
+        StreamMessage::PushPull(push_pull).encode(out);
     }
 
     /// Checks whether the remote state may be merged.
@@ -64,7 +67,7 @@ impl Swim {
         // push/pulls they are admitted one by one.
         if remote.join {
             let nodes: Vec<_> =
-                (remote.nodes.iter()).filter_map(|node| self.candidate(node)).collect();
+                remote.nodes.iter().filter_map(|node| self.candidate(node)).collect();
             delegate.check_merge(&nodes)?;
         }
         Ok(())
@@ -79,6 +82,7 @@ impl Swim {
     ) -> Result<(), SwimError> {
         self.validate_push_pull(remote, step.delegate)?;
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
+
         let own_name = self.own().name.clone();
         // If the peer lists this node's name as live at another address, another node holds the
         // name.
@@ -88,46 +92,48 @@ impl Swim {
             self.displaced =
                 is_live && self.normalize_address(node.address) != Some(self.own().address);
         }
+
         for node in &remote.nodes {
-            let accusation =
+            let accusation_by =
                 |from| Accusation { incarnation: node.incarnation, node: node.name, from };
             match SwimState::from_repr(node.state) {
                 Some(SwimState::Alive) => self.on_alive(step, &alive_message(node)),
                 // A leave is expressed as a dead message that a node sends about itself.
-                Some(SwimState::Left) => self.on_dead(step, &accusation(node.name)),
+                Some(SwimState::Left) => self.on_dead(step, &accusation_by(node.name)),
                 // A node that the peer considers dead may be alive, so give it time to refute.
                 Some(SwimState::Suspect | SwimState::Dead) => {
-                    self.on_suspect(step, &accusation(&own_name));
+                    self.on_suspect(step, &accusation_by(&own_name));
                 }
                 None => {}
             }
         }
+
         // Merge the state of the layer above (serf) last, because it refers to the nodes that were
         // just merged.
         if !remote.user_state.is_empty() {
-            let delegate = &mut *step.delegate;
-            delegate.merge_state(step.now, remote.join, remote.user_state, step.actions);
+            step.delegate.merge_state(step.now, remote.join, remote.user_state, step.actions);
         }
         Ok(())
     }
 
     /// Brings the next push/pull forward while the pool grows quickly. A packet can announce only
     /// about five new nodes, so gossip alone takes a minute when hundreds start together.
-    pub(super) fn hasten_push_pull(&mut self, now: Time) {
-        let (nodes, schedule) = (self.len(), &mut self.schedule);
-        if nodes.saturating_sub(schedule.last_pool_size)
-            >= MIN_FAST_GROWTH.max(nodes / FAST_GROWTH_DIVISOR)
-        {
-            schedule.early_push_pulls = EARLY_PUSH_PULLS;
+    pub(super) fn advance_push_pull_on_growth(&mut self, now: Time) {
+        let nodes = self.len();
+        let new_nodes = nodes.saturating_sub(self.schedule.last_pool_size);
+        let growth_threshold = MIN_FAST_GROWTH.max(nodes / FAST_GROWTH_DIVISOR);
+        if new_nodes >= growth_threshold {
+            self.schedule.early_push_pulls = EARLY_PUSH_PULLS;
         }
-        if schedule.early_push_pulls == 0 {
+        if self.schedule.early_push_pulls == 0 {
             return;
         }
+
         let interval = self.config.scaled_push_pull_interval(nodes);
         let delay = interval.unwrap_or_default() / EARLY_INTERVAL_DIVISOR;
         // Twice the delay is more than the random factor below can produce, so a push/pull that has
         // already been brought forward is not rescheduled.
-        if let Some(due) = &mut schedule.push_pull
+        if let Some(due) = &mut self.schedule.push_pull
             && *due > now + delay * 2
         {
             *due = now + delay.mul_f64(self.random.random_range(0.5..1.5));
@@ -140,48 +146,46 @@ impl Swim {
         self.schedule.push_pull = interval.map(|interval| step.now + interval);
         self.schedule.last_pool_size = self.len();
         self.schedule.early_push_pulls = self.schedule.early_push_pulls.saturating_sub(1);
+
         self.choose_alive(step.now, 1, None);
-        let chosen = self.buffers.chosen.first();
-        if let Some(record) = chosen.and_then(|&slot| self.members.get(slot)) {
-            step.actions
-                .requests
-                .push(StreamRequest::PushPull { to: record.node.address, join: false });
+        if let Some(&slot) = self.buffers.chosen.first()
+            && let Some(record) = self.members.get(slot)
+        {
+            let request = StreamRequest::PushPull { to: record.node.address, join: false };
+            step.actions.requests.push(request);
         }
     }
 
     /// Checks that every node on both sides speaks a version that all alive nodes support.
     fn validate_versions(&self, remote: &[PushPullNode<'_>]) -> Result<(), SwimError> {
         // Skip nodes that report no versions. Their alive messages are rejected later anyway.
-        let theirs = remote
-            .iter()
-            .filter(|node| node.versions.0 != [0; 6])
-            .map(|node| (node.name, SwimState::from_repr(node.state), node.versions));
-        let ours = (self.nodes()).map(|(node, state)| (&*node.name, Some(state), node.versions));
-        // The range that all alive nodes support. Index 0 is memberlist's protocol, and index 1 is
-        // the delegate protocol (serf).
-        let (mut min, mut max) = ([0; 2], [u8::MAX; 2]);
-        let all: Vec<_> = theirs.chain(ours).collect();
-        for (_, state, Versions([protocol_min, protocol_max, _, delegate_min, delegate_max, _])) in
-            &all
-        {
-            // Only alive nodes narrow the supported range, but every node must be within it.
-            if *state == Some(SwimState::Alive) {
-                min = [min[0].max(*protocol_min), min[1].max(*delegate_min)];
-                max = [max[0].min(*protocol_max), max[1].min(*delegate_max)];
-            }
+        let remote_nodes =
+            remote.iter().filter(|node| node.versions != NO_VERSIONS).map(|node| NodeVersions {
+                name: node.name,
+                is_alive: SwimState::from_repr(node.state) == Some(SwimState::Alive),
+                versions: node.versions,
+            });
+        let local_nodes = self.nodes().map(|(node, state)| NodeVersions {
+            name: &node.name,
+            is_alive: state == SwimState::Alive,
+            versions: node.versions,
+        });
+        let nodes: Vec<_> = remote_nodes.chain(local_nodes).collect();
+
+        // Only alive nodes narrow the supported range, but every node must be within it.
+        let mut memberlist = VersionRange::new("protocol");
+        let mut delegate = VersionRange::new("delegate protocol");
+        for node in nodes.iter().filter(|node| node.is_alive) {
+            let Versions([memberlist_min, memberlist_max, _, delegate_min, delegate_max, _]) =
+                node.versions;
+            memberlist.narrow(memberlist_min, memberlist_max);
+            delegate.narrow(delegate_min, delegate_max);
         }
-        for (name, _, Versions([_, _, current, _, _, delegate_current])) in all {
-            for (layer, current, min, max) in [
-                ("protocol", current, min[0], max[0]),
-                ("delegate protocol", delegate_current, min[1], max[1]),
-            ] {
-                if !(min..=max).contains(&current) {
-                    return Err(SwimError::IncompatibleVersions(format!(
-                        "node {name:?} speaks version {current} of the {layer}, \
-                         all others speak {min} to {max}"
-                    )));
-                }
-            }
+
+        for node in &nodes {
+            let Versions([_, _, memberlist_current, _, _, serf_current]) = node.versions;
+            memberlist.check(node.name, memberlist_current)?;
+            delegate.check(node.name, serf_current)?;
         }
         Ok(())
     }
@@ -195,6 +199,46 @@ impl Swim {
             versions: node.versions,
         };
         Some((candidate, SwimState::from_repr(node.state)?))
+    }
+}
+
+/// A local or remote node, as the version check needs it.
+struct NodeVersions<'a> {
+    name: &'a str,
+    is_alive: bool,
+    versions: Versions,
+}
+
+/// The versions of one protocol that a set of nodes has in common.
+struct VersionRange {
+    /// The protocol's name in error messages.
+    protocol: &'static str,
+    min: u8,
+    max: u8,
+}
+
+impl VersionRange {
+    /// Creates a range that contains every version.
+    fn new(protocol: &'static str) -> Self {
+        Self { protocol, min: 0, max: u8::MAX }
+    }
+
+    /// Removes the versions outside `min..=max`.
+    fn narrow(&mut self, min: u8, max: u8) {
+        self.min = self.min.max(min);
+        self.max = self.max.min(max);
+    }
+
+    /// Checks that the range contains `current`, the version that the node `name` speaks.
+    fn check(&self, name: &str, current: u8) -> Result<(), SwimError> {
+        let Self { protocol, min, max } = *self;
+        if (min..=max).contains(&current) {
+            return Ok(());
+        }
+        Err(SwimError::IncompatibleVersions(format!(
+            "node {name:?} speaks version {current} of the {protocol}, \
+             all others speak {min} to {max}"
+        )))
     }
 }
 

@@ -63,6 +63,9 @@ use members::{NodeTable, Slot};
 /// isolated. Live peers both ack and send probes, so some message arrives within that time.
 const ISOLATION_PROBES: u32 = 3;
 
+/// Minimum interval between warnings about unusual input.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// An input to the SWIM protocol.
 #[derive(Debug)]
 pub enum Input<'a> {
@@ -214,13 +217,19 @@ impl Swim {
         // Stagger the timers, so that agents started together do not run in lockstep.
         let mut stagger = |interval: Duration| now + interval.mul_f64(random.random());
         let first_probe = stagger(config.probe_interval);
+        let first_gossip = stagger(config.gossip_interval);
+        let first_push_pull = if config.push_pull_interval.is_zero() {
+            None
+        } else {
+            Some(stagger(config.push_pull_interval))
+        };
         let schedule = Schedule {
-            gossip: stagger(config.gossip_interval),
-            push_pull: (!config.push_pull_interval.is_zero())
-                .then(|| stagger(config.push_pull_interval)),
+            gossip: first_gossip,
+            push_pull: first_push_pull,
             last_pool_size: 1,
             early_push_pulls: 0,
         };
+
         let mut swim = Self {
             members: NodeTable::new(own, now),
             queue: BroadcastQueue::new(),
@@ -238,6 +247,7 @@ impl Swim {
             buffers: Buffers::default(),
             config,
         };
+
         // Announce this node. The peer that it joins gossips about it too, but only a few times,
         // and those packets may go to dead nodes. The argument is the previous incarnation, so the
         // announcement has incarnation 1.
@@ -257,8 +267,10 @@ impl Swim {
             self.members.set_state(slot, SwimState::Alive, now);
             self.members.set_incarnation(slot, 1);
         }
+
         // `new` queued this node's alive message, which a converged pool does not need.
         self.queue.prune(0);
+
         self.schedule.last_pool_size = self.len();
         let interval = self.config.scaled_push_pull_interval(self.len());
         self.schedule.push_pull =
@@ -282,6 +294,7 @@ impl Swim {
         if matches!(input, Input::Packet { .. } | Input::StreamAck { .. }) {
             self.last_heard = now;
         }
+
         match input {
             Input::Packet { from, message } => self.handle_message(&mut step, from, &message),
             Input::StreamAck { sequence } => self.on_stream_ack(&mut step, sequence),
@@ -299,13 +312,13 @@ impl Swim {
     /// Returns when the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Time {
         let periodic = self.schedule.gossip.min(self.probes.deadline());
-        let others = [
+        let optional = [
             self.schedule.push_pull,
-            self.members.next_suspicion().map(|(end, _)| end),
+            self.members.next_suspicion().map(|(deadline, _)| deadline),
             self.name_claims.deadline(),
             self.fast_prober.next_beat,
         ];
-        others.into_iter().flatten().fold(periodic, Time::min)
+        optional.into_iter().flatten().fold(periodic, Time::min)
     }
 
     /// Returns the local node.
@@ -403,21 +416,24 @@ impl Swim {
             self.probes.postpone(lag);
             self.name_claims.postpone(lag);
         }
+
         self.probe_tick(step);
         self.claim_tick(step);
         self.fast_probe_tick(step);
+
         // Declaring a node dead clears its suspicion, so this loop makes progress.
-        while let Some((end, slot)) = self.members.next_suspicion()
-            && end <= step.now
+        while let Some((deadline, slot)) = self.members.next_suspicion()
+            && deadline <= step.now
         {
             self.declare_dead(step, slot);
         }
+
         if self.schedule.gossip <= step.now {
             self.schedule.gossip =
                 next_due(self.schedule.gossip, self.config.gossip_interval, step.now);
             self.gossip(step);
             // Check for fast growth once per gossip round rather than for every new node.
-            self.hasten_push_pull(step.now);
+            self.advance_push_pull_on_growth(step.now);
         }
         if self.schedule.push_pull.is_some_and(|due| due <= step.now) {
             self.push_pull(step);
@@ -429,7 +445,7 @@ impl Swim {
     fn may_log(&mut self, now: Time) -> bool {
         let allowed = self.quiet_until <= now;
         if allowed {
-            self.quiet_until = now + Duration::from_secs(60);
+            self.quiet_until = now + WARNING_INTERVAL;
         }
         allowed
     }

@@ -9,10 +9,11 @@ use std::net::SocketAddr;
 
 use super::delegate::StepContext;
 use super::gossip::max_protocol_version;
+use super::members::Slot;
 use super::node::Recipient;
 use super::probe_state::{Probe, RelayedPing};
 use super::{Event, Name, Swim, SwimState};
-use crate::actions::StreamRequest;
+use crate::actions::{StreamRequest, Time};
 use crate::wire::{Accusation, Ack, IndirectPing, Message, Ping, PingSource};
 
 /// Maximum number of relayed pings in flight. The oldest is evicted for a new one.
@@ -32,6 +33,13 @@ pub(super) const STREAM_PING_SINCE: u8 = 3;
 /// The first protocol version that supports nacks.
 const NACK_SINCE: u8 = 4;
 
+/// A node that is asked to ping the target of a probe.
+struct IndirectHelper {
+    address: SocketAddr,
+    /// Whether it is asked to send a nack if the target does not ack.
+    nack: bool,
+}
+
 impl Swim {
     /// Runs the probe timers that are due.
     pub(super) fn probe_tick(&mut self, step: &mut StepContext<'_>) {
@@ -45,6 +53,7 @@ impl Swim {
                 self.send(step, relayed.reply_to, &Message::Nack { sequence });
             }
         }
+
         if self.probes.next <= step.now {
             // A probe that is still unacked at the end of its interval has failed.
             if let Some(probe) = self.probes.running.take() {
@@ -65,13 +74,19 @@ impl Swim {
         // slow. It then probes less often, which gives its peers more time to ack.
         let interval = self.config.probe_interval * (self.health_score + 1);
         self.probes.next = step.now + interval;
-        let dead_for = self.config.gossip_to_the_dead;
-        let next_slot = self.members.next_probe_target(&mut self.random, step.now, dead_for);
-        let Some((slot, record)) = next_slot.and_then(|slot| Some((slot, self.members.get(slot)?)))
+
+        let retention = self.config.gossip_to_the_dead;
+        let Some(slot) = self.members.next_probe_target(&mut self.random, step.now, retention)
         else {
             return;
         };
-        let (node, state, incarnation) = (record.node.clone(), record.state(), record.incarnation);
+        let Some(record) = self.members.get(slot) else {
+            return;
+        };
+        let node = record.node.clone();
+        let state = record.state();
+        let incarnation = record.incarnation;
+
         let sequence = self.probes.next_sequence();
         self.probes.running = Some(Probe {
             name: node.name.clone(),
@@ -81,6 +96,7 @@ impl Swim {
             nacks_expected: 0,
             nacks: 0,
         });
+
         let own = self.own().clone();
         let ping = own.ping(&node.name, sequence);
         if state == SwimState::Alive {
@@ -97,11 +113,13 @@ impl Swim {
         let Some(probe) = &self.probes.running else {
             return;
         };
-        let (name, sequence) = (probe.name.clone(), probe.sequence);
+        let name = probe.name.clone();
+        let sequence = probe.sequence;
         let Some((slot, record)) = self.members.by_name(&name) else {
             return;
         };
         let target = record.node.address;
+
         // Try TCP in parallel, so that a node whose UDP is blocked is not declared dead.
         if max_protocol_version(record) >= STREAM_PING_SINCE {
             step.actions.requests.push(StreamRequest::Ping {
@@ -111,33 +129,50 @@ impl Swim {
                 deadline: self.probes.next,
             });
         }
+
         let own = self.own().clone();
-        self.choose_alive(step.now, self.config.indirect_checks, Some(slot));
-        let chosen = &self.buffers.chosen;
-        let peers = chosen.iter().filter_map(|&slot| self.members.get(slot));
-        let peers = peers.map(|peer| (peer.node.address, max_protocol_version(peer) >= NACK_SINCE));
-        // Also send the request to a fast prober, but without asking for a nack. A missing nack
-        // worsens the requester's health score, so a busy server would otherwise worsen the score
-        // of every node.
-        let prober = self.prober_to_notify(slot, chosen).map(|it| (it, false));
-        let peers: Vec<_> = peers.chain(prober).collect();
-        let mut expected_nacks = 0;
-        for (address, nack) in peers {
-            expected_nacks += u32::from(nack);
+        let mut nacks_expected = 0;
+        for helper in self.choose_indirect_helpers(step.now, slot) {
+            if helper.nack {
+                nacks_expected += 1;
+            }
             let request = Message::IndirectPing(IndirectPing {
                 sequence,
                 target,
                 node: &name,
-                nack,
+                nack: helper.nack,
                 source: Some(own.source()),
             });
-            self.send(step, Recipient::member(address), &request);
+            self.send(step, Recipient::member(helper.address), &request);
         }
+
         // If this node is itself a fast prober, it checks the target's reachability at once.
         self.request_probe_round(step.now, &name);
         if let Some(probe) = &mut self.probes.running {
-            probe.nacks_expected = expected_nacks;
+            probe.nacks_expected = nacks_expected;
         }
+    }
+
+    /// Chooses the nodes to ask for an indirect ping of `target`.
+    fn choose_indirect_helpers(&mut self, now: Time, target: Slot) -> Vec<IndirectHelper> {
+        self.choose_alive(now, self.config.indirect_checks, Some(target));
+        let chosen = &self.buffers.chosen;
+        let mut helpers: Vec<_> = chosen
+            .iter()
+            .filter_map(|&slot| self.members.get(slot))
+            .map(|record| IndirectHelper {
+                address: record.node.address,
+                nack: max_protocol_version(record) >= NACK_SINCE,
+            })
+            .collect();
+
+        // Also send the request to a fast prober, but without asking for a nack. A missing nack
+        // worsens the requester's health score, so a busy server would otherwise worsen the score
+        // of every node.
+        if let Some(address) = self.prober_to_notify(target, chosen) {
+            helpers.push(IndirectHelper { address, nack: false });
+        }
+        helpers
     }
 
     /// Handles a probe that was acked, over UDP or TCP.
@@ -159,10 +194,11 @@ impl Swim {
     fn probe_failed(&mut self, step: &mut StepContext<'_>, probe: &Probe) {
         self.failures.probes_failed += 1;
         // Missing nacks suggest that the problem is this node's own connectivity.
-        self.degrade_health(match probe.nacks_expected {
+        let penalty = match probe.nacks_expected {
             0 => 1,
             expected => expected.saturating_sub(probe.nacks),
-        });
+        };
+        self.degrade_health(penalty);
         self.suspect_probed(step, &probe.name);
     }
 
@@ -180,15 +216,13 @@ impl Swim {
     /// Handles an ack. It may answer the current probe, a relayed ping, a ping that checks the
     /// holder of a disputed name, or a ping of the fast prober.
     pub(super) fn on_ack(&mut self, step: &mut StepContext<'_>, ack: &Ack<'_>) {
-        let running = self.probes.finish(ack.sequence);
         // A UDP ack that arrives after the TCP ack still shows that UDP works.
-        let after_tcp =
-            (self.probes.last_tcp_ack).take_if(|(_, sequence)| *sequence == ack.sequence);
-        let name = running.as_ref().map(|probe| &probe.name);
-        if let Some(name) = name.or(after_tcp.as_ref().map(|(name, _)| name)) {
-            self.update_tcp_only_acks(name, |_| 0);
+        if let Some(name) = self.probes.take_tcp_ack(ack.sequence) {
+            self.update_tcp_only_acks(&name, |_| 0);
         }
-        if let Some(probe) = running {
+
+        if let Some(probe) = self.probes.finish(ack.sequence) {
+            self.update_tcp_only_acks(&probe.name, |_| 0);
             self.probe_succeeded();
             // Once indirect pings are out, the ack may have been relayed, so it is not a round-trip
             // sample.
@@ -201,11 +235,11 @@ impl Swim {
                     payload: ack.payload,
                 });
             }
-        } else if let Some((sequence, reply_to)) = self.probes.complete_relay(ack.sequence) {
+        } else if let Some(relayed) = self.probes.complete_relay(ack.sequence) {
             // Do not forward the payload: it holds the target's network coordinate, which is
             // useless without a direct round trip.
-            let payload = &[];
-            self.send(step, reply_to, &Message::Ack(Ack { sequence, payload }));
+            let forwarded = Ack { sequence: relayed.requester_sequence, payload: &[] };
+            self.send(step, relayed.reply_to, &Message::Ack(forwarded));
         } else {
             self.on_holder_ack(step, ack.sequence);
             self.fast_prober.on_ack(step, ack.sequence);
@@ -268,6 +302,7 @@ impl Swim {
             return;
         }
         self.probes.acked_since_pinged = 0;
+
         let reply_to = self.reply_recipient(from, ping.source);
         // Take the buffer out, because `send` borrows all of `self`.
         let mut payload = std::mem::take(&mut self.buffers.payload);
@@ -288,6 +323,7 @@ impl Swim {
         let Some(address) = self.normalize_address(request.target) else {
             return;
         };
+
         // Use a local sequence number, since the requester's may collide with this node's own.
         let sequence = self.probes.next_sequence();
         if self.probes.relayed.len() >= MAX_RELAYED_PINGS {
@@ -302,6 +338,7 @@ impl Swim {
             acked: false,
             expires: step.now + self.config.probe_timeout,
         });
+
         let own = self.own().clone();
         let ping = own.ping(request.node, sequence);
         // Only a regular probe names its source, so `reply_to.is_member` is false if the request
@@ -317,11 +354,13 @@ impl Swim {
     /// Chooses where to reply: the source that the sender names if it is a member, otherwise the
     /// packet's origin. A forged source thus cannot direct acks at a third party.
     fn reply_recipient(&self, from: SocketAddr, source: Option<PingSource<'_>>) -> Recipient {
-        let named = source.and_then(|source| {
-            let address = self.normalize_address(source.address)?;
-            self.is_member_at(source.node, address).then_some(address)
-        });
-        Recipient { address: named.unwrap_or(from), is_member: named.is_some() }
+        if let Some(source) = source
+            && let Some(address) = self.normalize_address(source.address)
+            && self.is_member_at(source.node, address)
+        {
+            return Recipient::member(address);
+        }
+        Recipient::bare(from)
     }
 
     /// Whether the member with this name has this address.

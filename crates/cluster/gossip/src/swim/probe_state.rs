@@ -68,8 +68,7 @@ impl Probes {
     pub(super) fn deadline(&self) -> Time {
         let indirect_at = self.running.as_ref().and_then(|probe| probe.indirect_at);
         let expires = self.relayed.front().map(|relayed| relayed.expires);
-        let others = [indirect_at, expires].into_iter().flatten();
-        others.fold(self.next, Time::min)
+        [indirect_at, expires].into_iter().flatten().fold(self.next, Time::min)
     }
 
     /// Extends all running deadlines by `time`.
@@ -98,8 +97,7 @@ impl Probes {
     /// Returns the target and sequence number of the probe in flight.
     #[cfg(test)]
     pub(super) fn running(&self) -> Option<(Name, u32)> {
-        let running = self.running.as_ref();
-        running.map(|probe| (probe.name.clone(), probe.sequence))
+        self.running.as_ref().map(|probe| (probe.name.clone(), probe.sequence))
     }
 
     /// Returns the number of relayed pings in flight.
@@ -113,21 +111,31 @@ impl Probes {
         self.running.take_if(|probe| probe.sequence == sequence)
     }
 
+    /// Takes the name of the node whose probe was last acked over TCP, if that probe had this
+    /// sequence number.
+    pub(super) fn take_tcp_ack(&mut self, sequence: u32) -> Option<Name> {
+        let (name, _) = self.last_tcp_ack.take_if(|(_, acked)| *acked == sequence)?;
+        Some(name)
+    }
+
     pub(super) fn next_sequence(&mut self) -> u32 {
         self.sequence = self.sequence.wrapping_add(1);
         self.sequence
     }
 
-    /// Marks a relayed ping as acked, and returns the requester's sequence number and address.
-    /// Returns `None` for a duplicate or late ack.
-    pub(super) fn complete_relay(&mut self, sequence: u32) -> Option<(u32, Recipient)> {
-        let first = self.relayed.front()?.sequence;
+    /// Marks a relayed ping as acked and returns it. Returns `None` for a duplicate or late ack.
+    pub(super) fn complete_relay(&mut self, sequence: u32) -> Option<RelayedPing> {
         // Sequence numbers wrap, so search by distance from the oldest.
-        let distance = sequence.wrapping_sub(first);
-        let distance_of = |relayed: &RelayedPing| relayed.sequence.wrapping_sub(first);
-        let found = self.relayed.binary_search_by_key(&distance, distance_of);
-        let relayed = self.relayed.get_mut(found.ok()?).filter(|it| !it.acked)?;
+        let oldest = self.relayed.front()?.sequence;
+        let distance = sequence.wrapping_sub(oldest);
+        let distance_of = |relayed: &RelayedPing| relayed.sequence.wrapping_sub(oldest);
+        let index = self.relayed.binary_search_by_key(&distance, distance_of).ok()?;
+
+        let relayed = self.relayed.get_mut(index)?;
+        if relayed.acked {
+            return None;
+        }
         relayed.acked = true;
-        Some((relayed.requester_sequence, relayed.reply_to))
+        Some(*relayed)
     }
 }
