@@ -7,9 +7,24 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::{Name, PacketBudget};
 
-/// The sort key of the queue: transmit count, then length (longest first), then the position in the
-/// order of pushes (newest first).
-type Priority = (u32, Reverse<usize>, Reverse<u64>);
+/// The sort key of the queue. The fields are compared in order, and the smallest key goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Priority {
+    /// How many times the broadcast has been sent.
+    transmits: u32,
+    /// The length of the message. The longest goes first.
+    length: Reverse<usize>,
+    /// The position in the order of pushes. The newest goes first.
+    push_number: Reverse<u64>,
+}
+
+impl Priority {
+    /// Returns the smallest key of any broadcast that has been sent `transmits` times and has at
+    /// most `max_len` bytes.
+    fn first_fitting(transmits: u32, max_len: usize) -> Self {
+        Self { transmits, length: Reverse(max_len), push_number: Reverse(u64::MAX) }
+    }
+}
 
 #[derive(Clone, Debug)]
 struct Broadcast {
@@ -40,7 +55,11 @@ impl BroadcastQueue {
     /// however often that was sent. A broadcast without a key replaces nothing.
     pub fn push(&mut self, key: Option<Name>, message: Box<[u8]>) {
         self.pushed += 1;
-        let priority = (0, Reverse(message.len()), Reverse(self.pushed));
+        let priority = Priority {
+            transmits: 0,
+            length: Reverse(message.len()),
+            push_number: Reverse(self.pushed),
+        };
         if let Some(key) = &key {
             self.remove(key);
             self.by_key.insert(key.clone(), priority);
@@ -50,8 +69,10 @@ impl BroadcastQueue {
 
     /// Removes the broadcast with this key. Returns whether there was one.
     pub fn remove(&mut self, key: &str) -> bool {
-        let priority = self.by_key.remove(key);
-        priority.is_some_and(|priority| self.by_priority.remove(&priority).is_some())
+        let Some(priority) = self.by_key.remove(key) else {
+            return false;
+        };
+        self.by_priority.remove(&priority).is_some()
     }
 
     /// Packs broadcasts into the packet in priority order and counts one transmit for each. A
@@ -62,26 +83,51 @@ impl BroadcastQueue {
         retransmit_limit: u32,
         mut on_finished: impl FnMut(Option<&Name>),
     ) {
-        // Packed broadcasts go back into the queue only after the loop, so that none is packed
+        // Broadcasts go back into the queue only after the packet is full, so that none is packed
         // twice.
+        for (mut priority, broadcast) in self.pack(budget) {
+            priority.transmits = priority.transmits.saturating_add(1);
+            if priority.transmits >= retransmit_limit {
+                if let Some(key) = &broadcast.key {
+                    self.by_key.remove(key);
+                }
+                on_finished(broadcast.key.as_ref());
+                continue;
+            }
+
+            if let Some(key) = &broadcast.key
+                && let Some(indexed) = self.by_key.get_mut(key)
+            {
+                *indexed = priority;
+            }
+            self.by_priority.insert(priority, broadcast);
+        }
+    }
+
+    /// Adds the broadcasts that fit to the packet, and takes them out of `by_priority`. The caller
+    /// must update `by_key`.
+    fn pack(&mut self, budget: &mut PacketBudget<'_>) -> Vec<(Priority, Broadcast)> {
         let mut packed = Vec::new();
-        let mut cursor = (0, Reverse(usize::MAX), Reverse(u64::MAX));
+        let mut cursor = Priority::first_fitting(0, usize::MAX);
         loop {
             let max_len = budget.max_message_len();
             if max_len == 0 {
                 break;
             }
+
             // Skip the broadcasts that have the cursor's transmit count and are too long.
-            cursor = cursor.max((cursor.0, Reverse(max_len), Reverse(u64::MAX)));
+            cursor = cursor.max(Priority::first_fitting(cursor.transmits, max_len));
             let Some((&priority, _)) = self.by_priority.range(cursor..).next() else {
                 break;
             };
-            // `priority.1.0` is the entry's length. An entry that is too long here has a higher
-            // transmit count, so search again within that count.
-            if priority.1.0 > max_len {
-                cursor = (priority.0, Reverse(max_len), Reverse(u64::MAX));
+            // An entry that is still too long has a higher transmit count, so search again within
+            // that count.
+            let Reverse(length) = priority.length;
+            if length > max_len {
+                cursor = Priority::first_fitting(priority.transmits, max_len);
                 continue;
             }
+
             cursor = priority;
             let Some(broadcast) = self.by_priority.remove(&priority) else {
                 break;
@@ -90,21 +136,7 @@ impl BroadcastQueue {
             budget.try_push(&broadcast.message);
             packed.push((priority, broadcast));
         }
-        for ((transmits, length, age), broadcast) in packed {
-            let transmits = transmits.saturating_add(1);
-            if transmits >= retransmit_limit {
-                if let Some(key) = &broadcast.key {
-                    self.by_key.remove(key);
-                }
-                on_finished(broadcast.key.as_ref());
-                continue;
-            }
-            let priority = (transmits, length, age);
-            if let Some(indexed) = (broadcast.key.as_ref()).and_then(|k| self.by_key.get_mut(k)) {
-                *indexed = priority;
-            }
-            self.by_priority.insert(priority, broadcast);
-        }
+        packed
     }
 
     /// Trims the queue to `depth`, dropping the most-sent broadcasts first.
@@ -138,17 +170,23 @@ impl BroadcastQueue {
 mod tests {
     use super::*;
 
+    /// The result of filling one packet.
+    struct Filled {
+        /// The messages of the packet, in order.
+        messages: Vec<String>,
+        /// The keys of the broadcasts that reached the retransmit limit.
+        finished: Vec<Name>,
+    }
+
     /// Fills one packet of `bytes` bytes, of which two go to the compound header and two to the
-    /// length of each message. Returns its messages in order, and the keys that reached the
-    /// retransmit limit `limit`.
-    fn fill_packet(
-        queue: &mut BroadcastQueue,
-        bytes: usize,
-        limit: u32,
-    ) -> (Vec<String>, Vec<Name>) {
-        let (mut taken, mut lengths, mut finished) = (Vec::new(), Vec::new(), Vec::new());
+    /// length of each message.
+    fn fill_packet(queue: &mut BroadcastQueue, bytes: usize, retransmit_limit: u32) -> Filled {
+        let mut taken = Vec::new();
+        let mut lengths = Vec::new();
+        let mut finished = Vec::new();
         let mut budget = PacketBudget::new(bytes, 0, &mut taken, &mut lengths);
-        queue.fill(&mut budget, limit, |key| finished.extend(key.cloned()));
+        queue.fill(&mut budget, retransmit_limit, |key| finished.extend(key.cloned()));
+
         let mut rest = taken.as_slice();
         let mut messages = Vec::new();
         for length in lengths {
@@ -156,12 +194,12 @@ mod tests {
             messages.push(String::from_utf8(message.to_vec()).unwrap());
             rest = tail;
         }
-        (messages, finished)
+        Filled { messages, finished }
     }
 
     /// Queues `message` under `key`, or without a key if `key` is empty.
     fn push(queue: &mut BroadcastQueue, key: &str, message: &str) {
-        let key = (!key.is_empty()).then(|| key.into());
+        let key = if key.is_empty() { None } else { Some(Name::from(key)) };
         queue.push(key, message.as_bytes().into());
     }
 
@@ -171,9 +209,9 @@ mod tests {
         push(&mut queue, "a", "aa");
         push(&mut queue, "b", "bb");
         push(&mut queue, "c", "ccc");
-        assert_eq!(fill_packet(&mut queue, 2 + 5, 9).0, ["ccc"]);
+        assert_eq!(fill_packet(&mut queue, 2 + 5, 9).messages, ["ccc"]);
         push(&mut queue, "d", "d");
-        assert_eq!(fill_packet(&mut queue, 100, 9).0, ["bb", "aa", "d", "ccc"]);
+        assert_eq!(fill_packet(&mut queue, 100, 9).messages, ["bb", "aa", "d", "ccc"]);
     }
 
     #[test]
@@ -182,20 +220,27 @@ mod tests {
         for message in ["1234567", "123456", "12", "1"] {
             push(&mut queue, message, message);
         }
-        assert_eq!(fill_packet(&mut queue, 2 + 4 + 3, 9).0, ["12", "1"]);
-        assert_eq!(fill_packet(&mut queue, 2 + 9 + 3, 9).0, ["1234567", "1"]);
-        assert_eq!(fill_packet(&mut queue, 2, 9).0, Vec::<String>::new());
+        assert_eq!(fill_packet(&mut queue, 2 + 4 + 3, 9).messages, ["12", "1"]);
+        assert_eq!(fill_packet(&mut queue, 2 + 9 + 3, 9).messages, ["1234567", "1"]);
+        assert_eq!(fill_packet(&mut queue, 2, 9).messages, Vec::<String>::new());
     }
 
     #[test]
     fn broadcast_is_dropped_at_retransmit_limit() {
         let mut queue = BroadcastQueue::new();
         push(&mut queue, "a", "aa");
+
         for _ in 0..2 {
-            assert_eq!(fill_packet(&mut queue, 100, 3), (vec!["aa".to_owned()], vec![]));
+            let filled = fill_packet(&mut queue, 100, 3);
+            assert_eq!(filled.messages, ["aa"]);
+            assert!(filled.finished.is_empty());
         }
-        assert_eq!(fill_packet(&mut queue, 100, 3), (vec!["aa".to_owned()], vec!["a".into()]));
-        assert_eq!((queue.len(), queue.contains("a")), (0, false));
+
+        let last = fill_packet(&mut queue, 100, 3);
+        assert_eq!(last.messages, ["aa"]);
+        assert_eq!(last.finished, [Name::from("a")]);
+        assert!(queue.is_empty());
+        assert!(!queue.contains("a"));
     }
 
     #[test]
@@ -203,9 +248,14 @@ mod tests {
         let mut queue = BroadcastQueue::new();
         push(&mut queue, "a", "old");
         fill_packet(&mut queue, 100, 2);
+
         push(&mut queue, "a", "new");
         assert_eq!(queue.len(), 1);
-        assert_eq!(fill_packet(&mut queue, 100, 2), (vec!["new".to_owned()], vec![]));
+        let filled = fill_packet(&mut queue, 100, 2);
+        assert_eq!(filled.messages, ["new"]);
+        assert!(filled.finished.is_empty());
+
+        // Broadcasts without a key do not replace each other.
         push(&mut queue, "", "x");
         push(&mut queue, "", "x");
         assert_eq!(queue.len(), 3);
@@ -217,7 +267,9 @@ mod tests {
         push(&mut queue, "a", "aa");
         fill_packet(&mut queue, 100, 9);
         push(&mut queue, "b", "b");
+
         queue.prune(1);
+
         assert!(queue.contains("b") && !queue.contains("a"));
         assert_eq!(queue.len(), 1);
     }

@@ -12,6 +12,21 @@ pub(super) const MAX_CLAIMS: usize = 256;
 /// How long a rejected claim is retained.
 const CLAIM_TTL: Duration = Duration::from_secs(10 * 60);
 
+/// Identifies a claim.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClaimKey {
+    /// The claimed name.
+    pub(super) name: Name,
+    /// The claimant's address.
+    pub(super) address: SocketAddr,
+}
+
+impl ClaimKey {
+    pub(super) fn new(claimant: &Node) -> Self {
+        Self { name: claimant.name.clone(), address: claimant.address }
+    }
+}
+
 /// A claim on a name that another node holds.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
@@ -22,8 +37,8 @@ pub(super) struct Claim {
     pub(super) last_claimed: Time,
     /// When the holder was last pinged.
     pub(super) last_pinged: Time,
-    /// The sequence number and deadline of the ping in flight.
-    pub(super) pending_ping: Option<(u32, Time)>,
+    /// The ping to the holder, while it is in flight.
+    pub(super) pending_ping: Option<PendingPing>,
     /// Whether the claim was rejected because the holder acked.
     pub(super) rejected: bool,
     /// Whether a node with this name, possibly the claimant, has since announced a leave.
@@ -43,7 +58,7 @@ pub(super) struct PendingPing {
 /// All claims, keyed by name and claimant address, and all challenges, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct NameClaims {
-    pub(super) all: BTreeMap<(Name, SocketAddr), Claim>,
+    pub(super) all: BTreeMap<ClaimKey, Claim>,
     /// A challenge is a ping that checks whether a node is still alive, after another node has
     /// appeared with the same node ID under a different name.
     pub(super) challenges: Vec<PendingPing>,
@@ -52,16 +67,15 @@ pub(super) struct NameClaims {
 impl NameClaims {
     /// Returns the earliest deadline of any ping in flight.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let pending = self.all.values().filter_map(|claim| claim.pending_ping);
-        let challenges = self.challenges.iter().map(|challenge| challenge.deadline);
-        pending.map(|(_, until)| until).chain(challenges).min()
+        let holder_pings = self.all.values().filter_map(|claim| claim.pending_ping.as_ref());
+        holder_pings.chain(&self.challenges).map(|ping| ping.deadline).min()
     }
 
     /// Extends all running deadlines by `time`.
     pub(super) fn postpone(&mut self, time: Duration) {
         for claim in self.all.values_mut() {
-            if let Some((_, deadline)) = &mut claim.pending_ping {
-                *deadline += time;
+            if let Some(ping) = &mut claim.pending_ping {
+                ping.deadline += time;
             }
         }
         for challenge in &mut self.challenges {
@@ -71,8 +85,7 @@ impl NameClaims {
 
     /// Whether a node at `ip` was denied `name` because its holder responds.
     pub(super) fn is_rejected(&self, name: &str, ip: IpAddr) -> bool {
-        let mut claims = self.all.values();
-        claims.any(|claim| {
+        self.all.values().any(|claim| {
             claim.rejected && *claim.node.name == *name && claim.node.address.ip() == ip
         })
     }
@@ -85,28 +98,31 @@ impl NameClaims {
         self.all.len() < MAX_CLAIMS
     }
 
+    /// Removes the claims that are older than [`CLAIM_TTL`] and have no ping in flight.
     pub(super) fn expire(&mut self, now: Time) {
         self.all.retain(|_, claim| {
             claim.pending_ping.is_some() || now.saturating_sub(claim.last_claimed) <= CLAIM_TTL
         });
     }
 
-    /// Returns the key of a claim whose ping in flight satisfies `predicate`, which receives the
-    /// ping's sequence number and deadline.
+    /// Returns the key of a claim whose ping in flight satisfies `predicate`.
     pub(super) fn find_by_ping(
         &self,
-        predicate: impl Fn(u32, Time) -> bool,
-    ) -> Option<(Name, SocketAddr)> {
-        let is_match = |(sequence, deadline): (u32, Time)| predicate(sequence, deadline);
-        let is_pending = |claim: &Claim| claim.pending_ping.is_some_and(is_match);
-        let mut claims = self.all.iter();
-        claims.find_map(|(key, claim)| is_pending(claim).then(|| key.clone()))
+        predicate: impl Fn(&PendingPing) -> bool,
+    ) -> Option<ClaimKey> {
+        for (key, claim) in &self.all {
+            if let Some(ping) = &claim.pending_ping
+                && predicate(ping)
+            {
+                return Some(key.clone());
+            }
+        }
+        None
     }
 
     /// Removes the challenge with this ping sequence number and returns the node's name.
     pub(super) fn take_challenge(&mut self, sequence: u32) -> Option<Name> {
-        let index =
-            (self.challenges.iter()).position(|challenge| challenge.sequence == sequence)?;
+        let index = self.challenges.iter().position(|challenge| challenge.sequence == sequence)?;
         Some(self.challenges.remove(index).name)
     }
 }

@@ -6,16 +6,16 @@
 //! notified of the other. A rejected claim is retained for a while, and reconsidered when the
 //! holder stops responding.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::delegate::StepContext;
 use super::members::{LOCAL_SLOT, NodeRecord, Slot};
-use super::name_claims::{Claim, MAX_CLAIMS, PendingPing};
+use super::name_claims::{Claim, ClaimKey, MAX_CLAIMS, PendingPing};
 use super::node::Recipient;
 use super::{Event, Name, Node, Swim};
-use crate::actions::StreamRequest;
+use crate::actions::{StreamRequest, Time};
 use crate::wire::{Accusation, Message};
+
 /// Minimum time to wait for the holder's ack before a claim succeeds.
 const MIN_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between pings of the holder for one claim.
@@ -40,7 +40,8 @@ impl Swim {
         if !self.members.get(slot).is_some_and(NodeRecord::is_live) {
             return self.replace_holder(step, slot, &node, incarnation);
         }
-        let key = (node.name.clone(), node.address);
+
+        let key = ClaimKey::new(&node);
         let now = step.now;
         if let Some(claim) = self.name_claims.all.get_mut(&key) {
             claim.node = node;
@@ -48,12 +49,14 @@ impl Swim {
             claim.last_claimed = now;
             claim.withdrawn = false;
             // Gossip repeats a claim many times. Do not ping the holder for each copy.
-            if claim.pending_ping.is_some()
-                || now.saturating_sub(claim.last_pinged) < MIN_PING_INTERVAL
-            {
+            let was_pinged_recently = now.saturating_sub(claim.last_pinged) < MIN_PING_INTERVAL;
+            if claim.pending_ping.is_some() || was_pinged_recently {
                 return;
             }
-        } else if self.name_claims.ensure_capacity(now) {
+        } else {
+            if !self.name_claims.ensure_capacity(now) {
+                return;
+            }
             let claim = Claim {
                 node,
                 incarnation,
@@ -65,30 +68,34 @@ impl Swim {
                 quiet_until: now,
             };
             self.name_claims.all.insert(key.clone(), claim);
-        } else {
-            return;
         }
+
         self.ping_holder(step, slot, &key);
     }
 
     /// Pings the holder of the name over UDP and TCP. Either ack is enough.
-    fn ping_holder(&mut self, step: &mut StepContext<'_>, slot: Slot, key: &(Name, SocketAddr)) {
+    fn ping_holder(&mut self, step: &mut StepContext<'_>, slot: Slot, key: &ClaimKey) {
         if let Some(ping) = self.ping_udp_and_tcp(step, slot)
             && let Some(claim) = self.name_claims.all.get_mut(key)
         {
             claim.last_pinged = step.now;
-            claim.pending_ping = Some((ping.sequence, ping.deadline));
+            claim.pending_ping = Some(ping);
         }
     }
 
     /// Checks whether a known node is still alive, because another node now has its ID.
     pub(super) fn challenge(&mut self, step: &mut StepContext<'_>, name: &str) {
-        if let Some((slot, record)) = self.members.by_name(name)
-            && record.is_live()
-            && slot != LOCAL_SLOT
-            && self.name_claims.challenges.len() < MAX_CLAIMS
-            && let Some(ping) = self.ping_udp_and_tcp(step, slot)
+        let Some((slot, record)) = self.members.by_name(name) else {
+            return;
+        };
+        if !record.is_live()
+            || slot == LOCAL_SLOT
+            || self.name_claims.challenges.len() >= MAX_CLAIMS
         {
+            return;
+        }
+
+        if let Some(ping) = self.ping_udp_and_tcp(step, slot) {
             self.name_claims.challenges.push(ping);
         }
     }
@@ -96,9 +103,11 @@ impl Swim {
     /// Pings the node in `slot` over UDP and TCP. Returns `None` if the slot is empty.
     fn ping_udp_and_tcp(&mut self, step: &mut StepContext<'_>, slot: Slot) -> Option<PendingPing> {
         let node = &self.members.get(slot)?.node;
-        let (name, address) = (node.name.clone(), node.address);
+        let name = node.name.clone();
+        let address = node.address;
         let sequence = self.probes.next_sequence();
         let deadline = step.now + MIN_HOLDER_TIMEOUT.max(self.config.probe_timeout * 2);
+
         step.actions.requests.push(StreamRequest::Ping {
             to: address,
             node: name.clone(),
@@ -116,18 +125,22 @@ impl Swim {
     pub(super) fn on_holder_ack(&mut self, step: &mut StepContext<'_>, sequence: u32) {
         // For a challenge, an ack needs no further action: the node is alive.
         self.name_claims.take_challenge(sequence);
-        let Some(key) = self.name_claims.find_by_ping(|sent, _| sent == sequence) else {
+        let Some(key) = self.name_claims.find_by_ping(|ping| ping.sequence == sequence) else {
             return;
         };
-        // The key is the claimed name and the claimant's address.
-        let known = self.members.by_name(&key.0);
-        let known = known.map(|(_, record)| record.clone());
-        // Peers may still gossip the node's previous address, which is not a conflict.
-        let Some(known) = known.filter(|known| known.previous_address.as_deref() != Some(&key.1))
-        else {
-            self.name_claims.all.remove(&key);
-            return;
+
+        let holder = match self.members.by_name(&key.name) {
+            Some((_, record)) if record.previous_address.as_deref() != Some(&key.address) => {
+                record.clone()
+            }
+            // There is no conflict if the holder is no longer known, or if the claim is only stale
+            // gossip about its previous address.
+            _ => {
+                self.name_claims.all.remove(&key);
+                return;
+            }
         };
+
         let Some(claim) = self.name_claims.all.get_mut(&key) else {
             return;
         };
@@ -137,22 +150,20 @@ impl Swim {
             return;
         }
         claim.quiet_until = step.now + NOTIFY_INTERVAL;
-        let claim = claim.clone();
-        step.notify(Event::Conflict { known: &known.node, other: claim.node.address });
-        for (address, node, incarnation) in [
-            (known.node.address, &claim.node, claim.incarnation),
-            (claim.node.address, &known.node, known.incarnation),
-        ] {
-            // The claimant's address is unverified, so send no broadcasts with these messages.
-            let alive = Message::Alive(node.alive(incarnation));
-            self.send(step, Recipient::bare(address), &alive);
-        }
+
+        let claimant = claim.node.clone();
+        let claimant_alive = Message::Alive(claimant.alive(claim.incarnation));
+        let holder_alive = Message::Alive(holder.node.alive(holder.incarnation));
+        step.notify(Event::Conflict { known: &holder.node, other: claimant.address });
+        // The claimant's address is unverified, so send no broadcasts with these messages.
+        self.send(step, Recipient::bare(holder.node.address), &claimant_alive);
+        self.send(step, Recipient::bare(claimant.address), &holder_alive);
     }
 
     /// Handles a refused TCP connection to a name's holder or to a challenged node. The refusal
     /// means that the pinged node is gone.
     pub(super) fn on_holder_refused(&mut self, step: &mut StepContext<'_>, sequence: u32) {
-        if let Some(key) = self.name_claims.find_by_ping(|sent, _| sent == sequence) {
+        if let Some(key) = self.name_claims.find_by_ping(|ping| ping.sequence == sequence) {
             self.grant_claim(step, &key);
         } else if let Some(name) = self.name_claims.take_challenge(sequence) {
             self.challenge_failed(step, &name);
@@ -170,23 +181,22 @@ impl Swim {
     pub(super) fn claim_tick(&mut self, step: &mut StepContext<'_>) {
         let now = step.now;
         self.name_claims.expire(now);
-        while let Some(key) = self.name_claims.find_by_ping(|_, deadline| deadline <= now) {
+        while let Some(key) = self.name_claims.find_by_ping(|ping| ping.deadline <= now) {
             self.grant_claim(step, &key);
         }
+
         // All challenges have the same timeout, so the oldest expires first.
-        while let Some(challenge) =
-            (self.name_claims.challenges.first()).filter(|it| it.deadline <= step.now)
+        while let Some(oldest) = self.name_claims.challenges.first()
+            && oldest.deadline <= now
         {
-            let name = challenge.name.clone();
-            self.name_claims.challenges.remove(0);
-            self.challenge_failed(step, &name);
+            let expired = self.name_claims.challenges.remove(0);
+            self.challenge_failed(step, &expired.name);
         }
     }
 
     /// Whether another node was recently denied this name and may still be using it.
     pub(super) fn is_disputed(&self, name: &str) -> bool {
-        let mut claims = self.name_claims.all.values();
-        claims.any(|claim| claim.rejected && *claim.node.name == *name)
+        self.name_claims.all.values().any(|claim| claim.rejected && *claim.node.name == *name)
     }
 
     /// Reconsiders the rejected claims on the name of a node that has stopped responding.
@@ -194,24 +204,30 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let (name, is_live) = (record.node.name.clone(), record.is_live());
-        let is_fresh =
-            |claim: &Claim| step.now.saturating_sub(claim.last_claimed) <= FRESH_CLAIM_AGE;
-        let newest = (self.name_claims.all.iter())
-            .filter(|((claimed, _), claim)| {
-                *claimed == name
-                    && claim.pending_ping.is_none()
-                    && !claim.withdrawn
-                    && is_fresh(claim)
-            })
-            .max_by_key(|(_, claim)| claim.last_claimed)
-            .map(|(key, _)| key.clone());
+        let Some(key) = self.newest_open_claim(step.now, &record.node.name) else {
+            return;
+        };
+
         // A suspect holder gets one more ping. A dead one loses the name immediately.
-        match newest {
-            Some(key) if is_live => self.ping_holder(step, slot, &key),
-            Some(key) => self.grant_claim(step, &key),
-            None => {}
+        if record.is_live() {
+            self.ping_holder(step, slot, &key);
+        } else {
+            self.grant_claim(step, &key);
         }
+    }
+
+    /// Returns the newest claim on `name` that is fresh, not withdrawn and not waiting for a ping.
+    fn newest_open_claim(&self, now: Time, name: &str) -> Option<ClaimKey> {
+        let is_open = |claim: &Claim| {
+            let is_fresh = now.saturating_sub(claim.last_claimed) <= FRESH_CLAIM_AGE;
+            is_fresh && !claim.withdrawn && claim.pending_ping.is_none()
+        };
+        self.name_claims
+            .all
+            .iter()
+            .filter(|(key, claim)| *key.name == *name && is_open(claim))
+            .max_by_key(|(_, claim)| claim.last_claimed)
+            .map(|(key, _)| key.clone())
     }
 
     /// Withdraws all claims on a disputed name after a leave, which may have come from a rejected
@@ -225,9 +241,9 @@ impl Swim {
 
     /// Transfers a name to its claimant. The holder keeps the name if it acked an earlier ping for
     /// this claim and has not been declared dead since.
-    fn grant_claim(&mut self, step: &mut StepContext<'_>, key: &(Name, SocketAddr)) {
-        let holder_is_live =
-            (self.members.by_name(&key.0)).is_some_and(|(_, record)| record.is_live());
+    fn grant_claim(&mut self, step: &mut StepContext<'_>, key: &ClaimKey) {
+        let holder = self.members.by_name(&key.name);
+        let holder_is_live = holder.is_some_and(|(_, record)| record.is_live());
         if let Some(claim) = self.name_claims.all.get_mut(key)
             && claim.rejected
             && holder_is_live
@@ -237,10 +253,11 @@ impl Swim {
             claim.pending_ping = None;
             return;
         }
+
         let Some(claim) = self.name_claims.all.remove(key) else {
             return;
         };
-        if let Some(slot) = self.members.find(&key.0) {
+        if let Some(slot) = self.members.find(&key.name) {
             self.replace_holder(step, slot, &claim.node, claim.incarnation);
         }
     }
@@ -253,16 +270,19 @@ impl Swim {
         node: &Node,
         incarnation: u32,
     ) {
-        let Some(known) = self.members.get(slot) else {
+        let Some(holder) = self.members.get(slot) else {
             return;
         };
-        let (old_address, old_incarnation) = (known.node.address, known.incarnation);
-        let (name, address) = (&node.name, node.address);
-        self.name_claims.all.remove(&(name.clone(), address));
+        let old_address = holder.node.address;
+        let old_incarnation = holder.incarnation;
+
+        self.name_claims.all.remove(&ClaimKey::new(node));
         // Another claim from this address has already succeeded.
-        if old_address == address {
+        if old_address == node.address {
             return;
         }
+
+        let Node { name, address, .. } = node;
         tracing::info!(
             "{name} moved to {address}: its old address {old_address} no longer responds"
         );
@@ -270,6 +290,7 @@ impl Swim {
         if incarnation > old_incarnation {
             return;
         }
+
         // Stale gossip about the old holder must not count against the new one. Send the new holder
         // a suspicion at the old incarnation, so that it refutes with a higher one.
         let own_name = self.own().name.clone();
