@@ -28,8 +28,7 @@ fn names(names: &[&str]) -> Vec<Name> {
 }
 
 fn ack(sequence: u32) -> Message<'static> {
-    let payload = &[];
-    Message::Ack(Ack { sequence, payload })
+    Message::Ack(Ack { sequence, payload: &[] })
 }
 
 /// How the other nodes respond to this node's pings. The lists hold node names.
@@ -54,16 +53,20 @@ impl Fixture {
         self.handle(Input::FastProbe(input)).unwrap();
     }
 
-    /// Delivers a request to ping `x`. If `from_probe` is true, it comes from a regular probe by
-    /// node `c`. Otherwise it comes from another fast prober and has no source.
-    fn receive_indirect_ping(&mut self, from_probe: bool) {
+    /// Delivers the request to ping `x` that node `c` sends when its regular probe times out.
+    fn receive_request_from_probe(&mut self) {
         let source = PingSource { address: address_of("c"), node: "c" };
+        self.receive_indirect_ping(Some(source));
+    }
+
+    /// Delivers a request to ping `x`. A request from another fast prober has no source.
+    fn receive_indirect_ping(&mut self, source: Option<PingSource<'_>>) {
         self.receive(Message::IndirectPing(IndirectPing {
             sequence: 1,
             target: address_of("x"),
             node: "x",
             nack: false,
-            source: from_probe.then_some(source),
+            source,
         }));
     }
 
@@ -80,6 +83,7 @@ impl Fixture {
         self.events()
     }
 
+    /// Takes the pings that this node has sent, and answers them according to `replies`.
     fn reply(&mut self, replies: Replies) {
         let actions = std::mem::take(&mut self.actions);
         for (to, _, payload) in actions.packets() {
@@ -95,8 +99,11 @@ impl Fixture {
                 self.receive(Message::Nack { sequence });
             }
         }
+
         for request in actions.requests {
-            if let (StreamRequest::Ping { sequence, .. }, Some(reply)) = (request, replies.stream) {
+            if let StreamRequest::Ping { sequence, .. } = request
+                && let Some(reply) = replies.stream
+            {
                 self.handle(reply(sequence)).unwrap();
             }
         }
@@ -106,7 +113,8 @@ impl Fixture {
 #[test]
 fn node_that_most_probers_cannot_reach_is_unreachable_after_600_ms_but_stays_alive() {
     let mut fixture = pool(&["own", "a", "b"]);
-    fixture.receive_indirect_ping(true);
+    fixture.receive_request_from_probe();
+
     assert!(fixture.run(SECOND * 59 / 100, nacks(&["a"])).is_empty());
     assert_eq!(fixture.run(SECOND / 100, nacks(&["a"])), ["unreachable x"]);
     assert_eq!(fixture.state("x"), Some((SwimState::Alive, 1)));
@@ -136,8 +144,9 @@ fn node_is_unreachable_only_if_a_majority_of_probers_cannot_reach_it() {
         (&five[1..], nacks(&["a", "b", "c", "d"]), 0),
     ] {
         let mut fixture = pool(probers);
-        fixture.receive_indirect_ping(true);
+        fixture.receive_request_from_probe();
         let events = fixture.run(SECOND * 5, replies);
+
         assert_eq!(events.len(), event_count, "{probers:?} {:?}", replies.nacks);
         assert!(fixture.advance(SECOND).is_empty(), "the probe round is over");
     }
@@ -146,18 +155,19 @@ fn node_is_unreachable_only_if_a_majority_of_probers_cannot_reach_it() {
 /// Returns three sets of replies. In each, `a` nacks but an ack still arrives: directly from `x`,
 /// through the prober `b`, or over TCP.
 fn ack_paths() -> [Replies; 3] {
-    let mut paths = [nacks(&["a"]); 3];
-    paths[0].acks = &["x"];
-    paths[1].acks = &["b"];
-    paths[2].stream = Some(|sequence| Input::StreamAck { sequence });
-    paths
+    let base = nacks(&["a"]);
+    [
+        Replies { acks: &["x"], ..base },
+        Replies { acks: &["b"], ..base },
+        Replies { stream: Some(|sequence| Input::StreamAck { sequence }), ..base },
+    ]
 }
 
 #[test]
 fn any_ack_ends_a_probe_round() {
     for replies in ack_paths() {
         let mut fixture = pool(&["own", "a", "b"]);
-        fixture.receive_indirect_ping(true);
+        fixture.receive_request_from_probe();
         assert!(fixture.run(SECOND * 5, replies).is_empty());
     }
 }
@@ -167,6 +177,7 @@ fn watched_node_is_reported_reachable_once_on_any_ack() {
     for replies in ack_paths() {
         let mut fixture = pool(&["own", "a", "b"]);
         fixture.fast_probe(FastProbeInput::Watch(names(&["x"])));
+
         assert!(fixture.run(SECOND * 5, nacks(&["a", "b"])).is_empty());
         assert_eq!(fixture.run(SECOND * 20, replies), ["reachable x"]);
     }
@@ -179,6 +190,7 @@ fn silent_watched_nodes_do_not_delay_others() {
     fixture.run(SECOND, nacks(&[]));
     let [directly, ..] = ack_paths();
     assert_eq!(fixture.run(SECOND / 20, directly), ["reachable x"]);
+
     fixture.fast_probe(FastProbeInput::Watch(Vec::new()));
     assert!(fixture.advance(SECOND).is_empty());
 }
@@ -190,8 +202,9 @@ fn refused_tcp_ping_marks_a_node_unreachable_only_after_a_disconnect() {
         ..Replies::default()
     };
     let mut fixture = pool(&["own", "a", "b"]);
-    fixture.receive_indirect_ping(true);
+    fixture.receive_request_from_probe();
     assert!(fixture.run(SECOND * 5, refuses).is_empty());
+
     fixture.fast_probe(FastProbeInput::Disconnected("x".into()));
     assert_eq!(fixture.run(Duration::ZERO, refuses), ["unreachable x"]);
 }
@@ -199,10 +212,11 @@ fn refused_tcp_ping_marks_a_node_unreachable_only_after_a_disconnect() {
 #[test]
 fn stalled_prober_restarts_its_rounds() {
     let mut fixture = pool(&["own", "a", "b"]);
-    fixture.receive_indirect_ping(true);
+    fixture.receive_request_from_probe();
     fixture.run(SECOND / 2, nacks(&["a"]));
     // Stall for half a second: the clock advances without ticks.
     fixture.now += SECOND / 2;
+
     assert!(fixture.run(SECOND / 2, nacks(&["a"])).is_empty());
     assert_eq!(fixture.run(SECOND / 5, nacks(&["a"])), ["unreachable x"]);
 }
@@ -212,8 +226,9 @@ fn ping_requested_by_another_prober_starts_no_round_and_carries_no_broadcasts() 
     let mut fixture = pool(&["own", "a", "b"]);
     // Queue a broadcast that could be piggybacked.
     fixture.receive(Message::Alive(alive("d", 2)));
-    fixture.receive_indirect_ping(false);
-    assert_eq!(fixture.sent()[0].2, ["ping x"]);
+    fixture.receive_indirect_ping(None);
+
+    assert_eq!(fixture.sent()[0].messages, ["ping x"]);
     assert!(fixture.run(SECOND * 5, nacks(&["a", "b"])).is_empty());
 }
 
@@ -225,11 +240,19 @@ fn probe_timeout_sends_an_indirect_ping_to_one_prober() {
     for _ in all {
         let (target, sequence) = fixture.next_ping();
         let sent = fixture.advance(SECOND / 2);
-        // `it.0` is a packet's destination and `it.2` its messages. An indirect ping is written as
-        // `ask`.
-        let requests = sent.iter().filter(|it| it.2[0].starts_with("ask"));
-        let notified = requests.filter(|it| it.0 == address_of("a")).count();
-        assert_eq!(notified, usize::from(&*target != "a"), "{sent:?}");
+
+        let requests_to_prober = sent
+            .iter()
+            .filter(|packet| packet.to == address_of("a"))
+            .filter(|packet| packet.messages[0].starts_with("indirect"))
+            .count();
+        // The prober is not asked to ping itself.
+        let expected = match &*target {
+            "a" => 0,
+            _ => 1,
+        };
+        assert_eq!(requests_to_prober, expected, "{sent:?}");
+
         fixture.receive(ack(sequence));
     }
 }

@@ -16,7 +16,9 @@ fn nodes_that_a_push_pull_lists_as_dead_become_suspects() {
         ("f", 1, SwimState::Dead),
         ("own", 4, SwimState::Dead),
     ];
-    fixture.exchange(false, &remote).unwrap();
+
+    fixture.receive_push_pull(&remote).unwrap();
+
     for (name, expected) in [
         ("a", Some((SwimState::Suspect, 2))),
         ("b", Some((SwimState::Suspect, 1))),
@@ -40,20 +42,23 @@ fn node_that_is_not_admitted_makes_a_join_fail_but_not_a_periodic_push_pull() {
     let remote = [("a", 1, SwimState::Alive), ("b", 1, SwimState::Alive)];
     let mut fixture = Fixture::with_peers(&[]);
     fixture.delegate.rejected_name = Some("b");
-    // The first argument says whether the push/pull is a join.
-    let error = fixture.exchange(true, &remote).unwrap_err();
+
+    let error = fixture.receive_join(&remote).unwrap_err();
     assert_eq!(error, SwimError::Rejected(AdmissionError("b is not admitted".to_owned())));
-    assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (1, 0));
-    fixture.exchange(false, &remote).unwrap();
-    assert_eq!((fixture.swim.len(), fixture.delegate.merged.len()), (2, 1));
+    assert_eq!(fixture.swim.len(), 1);
+    assert_eq!(fixture.delegate.merged.len(), 0);
+
+    fixture.receive_push_pull(&remote).unwrap();
+    assert_eq!(fixture.swim.len(), 2);
+    assert_eq!(fixture.delegate.merged.len(), 1);
 }
 
 #[test]
 fn merge_requires_compatible_versions() {
-    let ok = Versions::OWN;
+    // Columns: the remote node's versions, its state, and whether the merge succeeds.
     // Versions are the minimum, maximum and current version of memberlist, then of serf.
     for (theirs, state, accepted) in [
-        (ok, SwimState::Alive, true),
+        (Versions::OWN, SwimState::Alive, true),
         // The remote node speaks a version that this node does not support.
         (Versions([1, 6, 6, 2, 5, 4]), SwimState::Alive, false),
         (Versions([1, 5, 2, 2, 7, 7]), SwimState::Dead, false),
@@ -79,9 +84,11 @@ fn merge_requires_compatible_versions() {
         };
         let from = address_of("a");
         let result = fixture.handle(Input::PushPull { from, remote });
+
         assert_eq!(result.is_ok(), accepted, "{theirs:?} {result:?}");
-        let is_added = accepted && state == SwimState::Alive && theirs == ok;
-        assert_eq!(fixture.swim.len(), 1 + usize::from(is_added), "{theirs:?}");
+        let is_added = accepted && state == SwimState::Alive && theirs == Versions::OWN;
+        let pool_size = if is_added { 2 } else { 1 };
+        assert_eq!(fixture.swim.len(), pool_size, "{theirs:?}");
         assert_eq!(fixture.delegate.merged.len(), 0);
     }
 }
@@ -94,9 +101,8 @@ fn push_pull_contains_all_nodes_or_none() {
     for (include_nodes, expected) in [(true, &[("own", 0), ("a", 0), ("b", 2)][..]), (false, &[])] {
         let mut out = Vec::new();
         fixture.swim.write_push_pull(true, include_nodes, &mut fixture.delegate, &mut out);
-        let Ok(crate::wire::StreamMessage::PushPull(written)) =
-            crate::wire::StreamMessage::decode(&out)
-        else {
+
+        let Ok(StreamMessage::PushPull(written)) = StreamMessage::decode(&out) else {
             panic!("{out:?} is not a push/pull");
         };
         assert!(written.join);
@@ -113,10 +119,12 @@ fn periodic_push_pulls_go_only_to_alive_nodes() {
     for dead in ["b", "c"] {
         fixture.receive(Message::Dead(accusation(dead, 1, "a")));
     }
+
     let mut exchanges = 0;
     for _ in 0..100 {
         let (name, sequence) = fixture.next_ping();
         assert_eq!(&*name, "a");
+
         fixture.receive(Message::Ack(crate::wire::Ack { sequence, payload: &[] }));
         for request in std::mem::take(&mut fixture.actions.requests) {
             let to = address_of("a");
@@ -124,6 +132,7 @@ fn periodic_push_pulls_go_only_to_alive_nodes() {
             exchanges += 1;
         }
     }
+
     assert!((3..=4).contains(&exchanges), "{exchanges} in 100 s");
 }
 
@@ -141,9 +150,10 @@ fn gossip_goes_to_three_nodes_until_queue_is_empty() {
     };
     let first = gossip(&mut fixture);
     assert_eq!(first.len(), 3, "{first:?}");
-    for (_, checksum, texts) in &first {
-        assert!(checksum, "packets to members with protocol version 5 have a checksum");
-        assert_eq!(texts, &["alive a 2"]);
+
+    for packet in &first {
+        assert!(packet.checksum, "packets to members with protocol version 5 have a checksum");
+        assert_eq!(packet.messages, ["alive a 2"]);
     }
     assert_eq!(gossip(&mut fixture).len(), 1, "the message is transmitted four times in all");
     assert_eq!(gossip(&mut fixture).len(), 0);
@@ -161,8 +171,9 @@ fn recently_dead_nodes_receive_gossip_but_left_nodes_do_not() {
         fixture.delegate.broadcasts.push(None, b"\x08news".as_slice().into());
         fixture.handle(Input::Tick).unwrap();
         fixture.delegate.broadcasts.prune(0);
-        fixture.sent().iter().map(|sent| sent.0).collect::<Vec<_>>()
+        fixture.sent().iter().map(|packet| packet.to).collect::<Vec<_>>()
     };
+
     assert_eq!(recipients_at(2), [address_of("a")]);
     assert_eq!(recipients_at(30), [address_of("a")]);
     assert_eq!(recipients_at(31), []);
@@ -176,9 +187,10 @@ fn delegate_broadcasts_follow_swim_broadcasts() {
     fixture.delegate.broadcasts.push(None, b"\x08\x03\x80".as_slice().into());
     fixture.now = fixture.swim.schedule.gossip;
     fixture.handle(Input::Tick).unwrap();
+
     let sent = fixture.sent();
-    let expected = ["suspect a 1 b".to_owned(), "user [3, 128]".to_owned()];
-    assert!(sent.iter().any(|(_, _, texts)| *texts == expected), "{sent:?}");
+    let expected = ["suspect a 1 b", "user [3, 128]"];
+    assert!(sent.iter().any(|packet| packet.messages == expected), "{sent:?}");
 }
 
 #[test]

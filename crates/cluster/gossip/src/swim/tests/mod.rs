@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use super::*;
 use crate::actions::StreamRequest;
-use crate::wire::{Accusation, Alive, MessageError, PushPullNode, Versions};
+use crate::wire::{
+    Accusation, Alive, COMPOUND, MessageError, PushPullNode, StreamMessage, Versions,
+};
 
 /// A delegate that records its events.
 #[derive(Default)]
@@ -49,8 +51,8 @@ impl Delegate for RecordingDelegate {
 
     fn on_event(&mut self, _now: Time, event: Event<'_>, _actions: &mut Actions) {
         self.events.push(match event {
-            Event::Reachability(it) if it.reachable => format!("reachable {}", it.node),
-            Event::Reachability(it) => format!("unreachable {}", it.node),
+            Event::Reachability(result) if result.reachable => format!("reachable {}", result.node),
+            Event::Reachability(result) => format!("unreachable {}", result.node),
             Event::Joined(node) => format!("joined {}", node.name),
             Event::Left(node) => format!("left {}", node.name),
             Event::Updated(node) => format!("updated {}", node.name),
@@ -59,10 +61,10 @@ impl Delegate for RecordingDelegate {
                 format!("round trip {} {time:?} {payload:?}", node.name)
             }
             Event::User { from, bytes } => format!("user {from} {bytes:?}"),
-            Event::Rejected { node, address, reason: error } => {
-                format!("refused {node} {address}: {error}")
+            Event::Rejected { node, address, reason } => {
+                format!("rejected {node} {address}: {reason}")
             }
-            Event::LeaveBroadcastDone => "leave spread".to_owned(),
+            Event::LeaveBroadcastDone => "leave broadcast done".to_owned(),
         });
     }
 
@@ -84,8 +86,36 @@ impl Delegate for RecordingDelegate {
     }
 }
 
-/// A sent packet: its destination, checksum flag, and messages as text.
-type Sent = (SocketAddr, bool, Vec<String>);
+/// A packet that the local node has sent.
+#[derive(Debug, PartialEq)]
+struct Sent {
+    to: SocketAddr,
+    checksum: bool,
+    /// The messages, as `describe` formats them.
+    messages: Vec<String>,
+}
+
+impl Sent {
+    /// Builds the expected value of a packet without a checksum.
+    fn new(to: SocketAddr, messages: &[&str]) -> Self {
+        let messages = messages.iter().map(|&message| message.to_owned()).collect();
+        Self { to, checksum: false, messages }
+    }
+
+    fn contains(&self, expected: &str) -> bool {
+        self.messages.iter().any(|message| message == expected)
+    }
+}
+
+/// A kind of message that reports the state of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Update {
+    Alive,
+    Suspect,
+    Dead,
+    /// A dead message that the node sends about itself.
+    Leave,
+}
 
 /// A SWIM node named `own`, with peers whose addresses derive from their names.
 struct Fixture {
@@ -113,14 +143,28 @@ fn accusation<'a>(node: &'a str, incarnation: u32, from: &'a str) -> Accusation<
     Accusation { incarnation, node, from }
 }
 
+/// Builds a received push/pull that lists `nodes`, each as its name, incarnation and state.
+fn push_pull_input<'a>(nodes: &[(&'a str, u32, SwimState)], join: bool) -> Input<'a> {
+    let nodes = nodes.iter().map(|&(name, incarnation, state)| PushPullNode {
+        name,
+        address: address_of(name),
+        meta: &[],
+        incarnation,
+        state: state as u8,
+        versions: Versions::OWN,
+    });
+    let remote = PushPull { join, nodes: nodes.collect(), user_state: b"above" };
+    Input::PushPull { from: address_of("z"), remote }
+}
+
 /// Splits a packet's payload into its messages.
 fn parts(payload: &[u8]) -> Vec<&[u8]> {
-    // Type 7 is a compound message: a count, a two-byte length for each part, then the parts.
-    if payload.first() != Some(&7) {
+    // A compound message has a count, a two-byte length for each part, then the parts.
+    let [COMPOUND, count, rest @ ..] = payload else {
         return vec![payload];
-    }
-    let count = usize::from(payload[1]);
-    let (lengths, mut bodies) = payload[2..].split_at(2 * count);
+    };
+    let (lengths, mut bodies) = rest.split_at(2 * usize::from(*count));
+
     let mut parts = Vec::new();
     for length in lengths.chunks(2) {
         let (part, rest) = bodies.split_at(usize::from(u16::from_be_bytes([length[0], length[1]])));
@@ -131,13 +175,13 @@ fn parts(payload: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-/// Decodes a message and formats it as the text that tests compare against. An indirect ping is
-/// written as `ask`; a suspect or dead message lists the node, its incarnation and the accuser.
+/// Decodes a message and formats it as the text that tests compare against. A suspect or dead
+/// message lists the node, its incarnation and the accuser.
 fn describe(bytes: &[u8]) -> Result<String, MessageError> {
     Ok(match Message::decode(bytes)? {
         Message::Ping(ping) => format!("ping {}", ping.node),
         Message::IndirectPing(request) => {
-            format!("ask {} {} {}", request.node, request.target, request.nack)
+            format!("indirect {} {} {}", request.node, request.target, request.nack)
         }
         Message::Ack(ack) => format!("ack {} {:?}", ack.sequence, ack.payload),
         Message::Nack { sequence } => format!("nack {sequence}"),
@@ -148,6 +192,11 @@ fn describe(bytes: &[u8]) -> Result<String, MessageError> {
         Message::Alive(alive) => format!("alive {} {}", alive.node, alive.incarnation),
         Message::User(bytes) => format!("user {bytes:?}"),
     })
+}
+
+/// Formats each message of a packet.
+fn describe_packet(payload: &[u8]) -> Vec<String> {
+    parts(payload).into_iter().map(|part| describe(part).unwrap()).collect()
 }
 
 impl Fixture {
@@ -177,7 +226,7 @@ impl Fixture {
     }
 
     fn handle(&mut self, input: Input<'_>) -> Result<(), SwimError> {
-        (self.swim).handle(self.now, input, &mut self.delegate, &mut self.actions)
+        self.swim.handle(self.now, input, &mut self.delegate, &mut self.actions)
     }
 
     /// Delivers a message from an address that belongs to no member.
@@ -189,19 +238,24 @@ impl Fixture {
         self.handle(Input::Packet { from, message }).unwrap();
     }
 
-    /// Delivers a push/pull that lists `nodes`, each as its name, incarnation and state.
-    fn exchange(&mut self, join: bool, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
-        let nodes = nodes.iter().map(|&(name, incarnation, state)| PushPullNode {
-            name,
-            address: address_of(name),
-            meta: &[],
-            incarnation,
-            state: state as u8,
-            versions: Versions::OWN,
+    /// Delivers an update about `node`. The accuser in a suspect or dead message is `b`.
+    fn apply(&mut self, update: Update, node: &str, incarnation: u32) {
+        self.receive(match update {
+            Update::Alive => Message::Alive(alive(node, incarnation)),
+            Update::Suspect => Message::Suspect(accusation(node, incarnation, "b")),
+            Update::Dead => Message::Dead(accusation(node, incarnation, "b")),
+            Update::Leave => Message::Dead(accusation(node, incarnation, node)),
         });
-        let remote = PushPull { join, nodes: nodes.collect(), user_state: b"above" };
-        let from = address_of("z");
-        self.handle(Input::PushPull { from, remote })
+    }
+
+    /// Delivers the push/pull of a joining peer.
+    fn receive_join(&mut self, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
+        self.handle(push_pull_input(nodes, true))
+    }
+
+    /// Delivers a periodic push/pull.
+    fn receive_push_pull(&mut self, nodes: &[(&str, u32, SwimState)]) -> Result<(), SwimError> {
+        self.handle(push_pull_input(nodes, false))
     }
 
     /// Advances the clock by `time`, ticking at each deadline. Returns the packets sent meanwhile.
@@ -232,35 +286,41 @@ impl Fixture {
 
     /// Takes the packets sent since the last call.
     fn sent(&mut self) -> Vec<Sent> {
-        let packets = self.actions.packets();
-        let sent = packets.map(|(to, checksum, payload)| {
+        let mut sent = Vec::new();
+        for (to, checksum, payload) in self.actions.packets() {
             assert!(payload.len() <= 1_400);
-            let texts = parts(payload).into_iter().map(|part| describe(part).unwrap());
-            (to, checksum, texts.collect())
-        });
-        let sent = sent.collect();
+            sent.push(Sent { to, checksum, messages: describe_packet(payload) });
+        }
         self.actions.clear();
         sent
     }
 
     /// Drains the broadcast queue and returns each message once.
     fn take_broadcasts(&mut self) -> Vec<String> {
-        let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut lengths = Vec::new();
         let mut budget = PacketBudget::new(60_000, 0, &mut bytes, &mut lengths);
+        // With a retransmit limit of 1, each broadcast leaves the queue once it is packed.
         self.swim.queue.fill(&mut budget, 1, |_| {});
-        let mut packet = Vec::new();
-        packet_budget::write_payload(&mut packet, &[], &bytes, &lengths);
         if lengths.is_empty() {
             return Vec::new();
         }
-        let mut texts: Vec<_> = parts(&packet).into_iter().map(|p| describe(p).unwrap()).collect();
-        texts.sort();
-        texts
+
+        let mut packet = Vec::new();
+        packet_budget::write_payload(&mut packet, &[], &bytes, &lengths);
+        let mut messages = describe_packet(&packet);
+        messages.sort();
+        messages
     }
 
     /// Returns the state and incarnation of the node `name`.
     fn state(&self, name: &str) -> Option<(SwimState, u32)> {
         self.swim.find(name).map(|(_, state, incarnation)| (state, incarnation))
+    }
+
+    fn incarnation(&self, name: &str) -> u32 {
+        let (_, incarnation) = self.state(name).unwrap();
+        incarnation
     }
 
     /// Takes the events that the delegate has recorded since the last call.
@@ -278,7 +338,10 @@ fn same_seed_and_inputs_give_the_same_actions() {
         }
         (fixture.advance(Duration::from_secs(60)), fixture.events())
     };
-    let first = run();
-    assert!(first.0.len() > 100 && first.1.len() > 10, "{first:?}");
-    assert_eq!(first, run());
+
+    let (packets, events) = run();
+
+    assert!(packets.len() > 100, "{packets:?}");
+    assert!(events.len() > 10, "{events:?}");
+    assert_eq!(run(), (packets, events));
 }

@@ -29,7 +29,7 @@ fn merge_side(fixture: &mut Fixture, side: Side) {
         .zip(side)
         .map(|(name, (state, incarnation))| (*name, incarnation, state))
         .collect();
-    fixture.exchange(false, &nodes).unwrap();
+    fixture.receive_push_pull(&nodes).unwrap();
 }
 
 /// Generates one side of a push/pull. A node that it reports as suspect or dead gets its
@@ -49,11 +49,12 @@ fn sides() -> impl Strategy<Value = Vec<Side>> {
         .prop_flat_map(|accused| proptest::collection::vec(side(accused), 1..6))
 }
 
-/// Generates the arguments for `state_updates::apply_update`: the kind of update, the node and the
-/// incarnation. The kinds are (A)live, (S)uspect, (D)ead and (L)eave.
-fn any_update() -> impl Strategy<Value = (char, &'static str, u32)> {
+/// Generates the arguments for `Fixture::apply`: the kind of update, the node and the incarnation.
+fn any_update() -> impl Strategy<Value = (Update, &'static str, u32)> {
+    let kinds =
+        prop::sample::select(vec![Update::Alive, Update::Suspect, Update::Dead, Update::Leave]);
     let names = prop::sample::select(vec!["a", "b", "c", "own", "new"]);
-    (prop::sample::select(vec!['A', 'S', 'D', 'L']), names, 0_u32..9)
+    (kinds, names, 0_u32..9)
 }
 
 proptest! {
@@ -64,6 +65,7 @@ proptest! {
         for last in (1..shuffled.len()).rev() {
             shuffled.swap(random.random_range(0..=last), last);
         }
+
         let mut one = Fixture::with_peers(&NAMES);
         let mut other = Fixture::with_peers(&NAMES);
         for side in sides {
@@ -95,11 +97,11 @@ proptest! {
     fn state_update_is_idempotent(updates in proptest::collection::vec(any_update(), 1..20)) {
         let mut fixture = Fixture::with_peers(&NAMES);
         for (kind, name, incarnation) in updates {
-            state_updates::apply_update(&mut fixture, kind, name, incarnation);
+            fixture.apply(kind, name, incarnation);
             fixture.take_broadcasts();
             let before = (table(&fixture), fixture.swim.health_score());
             fixture.events();
-            state_updates::apply_update(&mut fixture, kind, name, incarnation);
+            fixture.apply(kind, name, incarnation);
             prop_assert_eq!((table(&fixture), fixture.swim.health_score()), before);
             prop_assert_eq!(fixture.take_broadcasts(), Vec::<String>::new());
             prop_assert_eq!(fixture.events(), Vec::<String>::new());
@@ -116,24 +118,30 @@ proptest! {
         for side in theirs {
             merge_side(&mut other, side);
         }
+
         for _ in 0..2 {
             exchange(&mut one, &mut other);
         }
+
         for name in NAMES {
-            let (one, other) = (one.state(name).unwrap(), other.state(name).unwrap());
-            prop_assert_eq!(one.0, other.0, "{}", name);
+            let (our_state, _) = one.state(name).unwrap();
+            let (their_state, _) = other.state(name).unwrap();
+            prop_assert_eq!(our_state, their_state, "{}", name);
         }
     }
 }
 
 /// Runs a push/pull in which both sides write their state before either merges.
 fn exchange(one: &mut Fixture, other: &mut Fixture) {
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    one.swim.write_push_pull(false, true, &mut one.delegate, &mut ours);
-    other.swim.write_push_pull(false, true, &mut other.delegate, &mut theirs);
+    let join = false;
+    let offer = true;
+    let mut ours = Vec::new();
+    one.swim.write_push_pull(join, offer, &mut one.delegate, &mut ours);
+    let mut theirs = Vec::new();
+    other.swim.write_push_pull(join, offer, &mut other.delegate, &mut theirs);
+
     for (fixture, bytes) in [(one, theirs), (other, ours)] {
-        let decoded = crate::wire::StreamMessage::decode(&bytes);
-        let Ok(crate::wire::StreamMessage::PushPull(mut remote)) = decoded else {
+        let Ok(StreamMessage::PushPull(mut remote)) = StreamMessage::decode(&bytes) else {
             panic!("{bytes:?} is not a push/pull");
         };
         // Both fixtures are named `own`, so each would mistake the other's entry for a report about

@@ -1,15 +1,13 @@
 //! Tests of pings, acks, and the handling of nodes that do not respond.
 //!
-//! The fixture returns each sent packet as its destination, whether it has a checksum, and its
-//! messages as text. An indirect ping is written as `ask NODE ADDRESS WANTS_NACK`. The health score
-//! is that of the local node: 0 is best, and higher is worse.
+//! The fixture writes an indirect ping as `indirect NODE ADDRESS WANTS_NACK`. The health score is
+//! that of the local node: 0 is best, and higher is worse.
 
 use super::*;
 use crate::wire::{Ack, IndirectPing, Ping, PingSource};
 
 fn ack(sequence: u32) -> Message<'static> {
-    let payload = b"coordinate";
-    Message::Ack(Ack { sequence, payload })
+    Message::Ack(Ack { sequence, payload: b"coordinate" })
 }
 
 fn source(name: &str) -> PingSource<'_> {
@@ -21,11 +19,13 @@ fn ack_reports_round_trip_and_improves_health() {
     let mut fixture = Fixture::with_peers(&["a"]);
     fixture.swim.degrade_health(3);
     let (name, sequence) = fixture.next_ping();
-    assert_eq!(fixture.sent(), [(address_of("a"), false, vec!["ping a".to_owned()])]);
+    assert_eq!(fixture.sent(), [Sent::new(address_of("a"), &["ping a"])]);
+
     fixture.now += Duration::from_millis(20);
     // An ack with another sequence number is ignored, and so is the duplicate of the right ack.
     fixture.receive(ack(sequence.wrapping_add(1)));
     assert_eq!(fixture.events(), Vec::<String>::new());
+
     fixture.receive(ack(sequence));
     fixture.receive(ack(sequence));
     let expected = format!("round trip {name} 20ms {:?}", b"coordinate");
@@ -39,15 +39,16 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     let (name, sequence) = fixture.next_ping();
     fixture.sent();
     let sent = fixture.advance(Duration::from_millis(500));
-    let request_text = format!("ask {name} {} true", address_of(&name));
-    let requests: Vec<_> =
-        sent.iter().filter(|(_, _, texts)| texts.contains(&request_text)).collect();
+    let request_text = format!("indirect {name} {} true", address_of(&name));
+    let requests: Vec<_> = sent.iter().filter(|packet| packet.contains(&request_text)).collect();
     assert_eq!(requests.len(), 3, "{sent:?}");
-    assert!(requests.iter().all(|(to, checksum, _)| *to != address_of(&name) && !checksum));
+    assert!(requests.iter().all(|packet| packet.to != address_of(&name) && !packet.checksum));
+
     // `Fixture::sent` discarded the TCP ping request along with the packets, so repeat the run to
     // see that request.
     let mut fixture = Fixture::with_peers(&["a", "b", "c", "d", "e"]);
     assert_eq!(fixture.next_ping(), (name.clone(), sequence));
+
     fixture.now += Duration::from_millis(500);
     fixture.handle(Input::Tick).unwrap();
     let request = StreamRequest::Ping {
@@ -60,28 +61,37 @@ fn missed_ack_triggers_indirect_and_tcp_pings() {
     assert_eq!(fixture.swim.probes.next, fixture.now + Duration::from_millis(500));
 }
 
+#[derive(Clone, Copy)]
+enum Transport {
+    Tcp,
+    Udp,
+}
+
 /// Several consecutive probes that are acked only over TCP trigger a warning that UDP is blocked. A
 /// single lost or delayed UDP packet must not trigger that warning.
 #[test]
 fn only_consecutive_tcp_only_acks_are_counted() {
     let mut fixture = Fixture::with_peers(&["a"]);
-    // Runs one probe that is acked over TCP (`stream`), over UDP (`packet`) or both. Returns the
-    // count of consecutive TCP-only acks.
-    let mut run_probe = |stream: bool, packet: bool| {
+    // Runs one probe that is acked over each of `transports`, in that order. Returns the count of
+    // consecutive TCP-only acks.
+    let mut run_probe = |transports: &[Transport]| {
         let (_, sequence) = fixture.next_ping();
-        if stream {
-            fixture.handle(Input::StreamAck { sequence }).unwrap();
-        }
-        if packet {
-            fixture.receive(ack(sequence));
+        for transport in transports {
+            match transport {
+                Transport::Tcp => fixture.handle(Input::StreamAck { sequence }).unwrap(),
+                Transport::Udp => fixture.receive(ack(sequence)),
+            }
         }
         let (_, record) = fixture.swim.members.by_name("a").unwrap();
         record.tcp_only_acks
     };
-    assert_eq!((run_probe(true, false), run_probe(true, false)), (1, 2));
-    assert_eq!(run_probe(false, true), 0);
+
+    assert_eq!(run_probe(&[Transport::Tcp]), 1);
+    assert_eq!(run_probe(&[Transport::Tcp]), 2);
+    assert_eq!(run_probe(&[Transport::Udp]), 0);
     // A UDP ack that arrives after the TCP ack also resets the count.
-    assert_eq!((run_probe(true, true), run_probe(true, false)), (0, 1));
+    assert_eq!(run_probe(&[Transport::Tcp, Transport::Udp]), 0);
+    assert_eq!(run_probe(&[Transport::Tcp]), 1);
 }
 
 #[test]
@@ -96,6 +106,7 @@ fn isolation_is_detected_before_any_node_is_declared_dead() {
         fixture.next_ping();
     }
     assert!(fixture.swim.is_isolated(fixture.now));
+
     // A single received packet ends the isolation.
     fixture.receive(ack(0));
     assert!(!fixture.swim.is_isolated(fixture.now));
@@ -114,9 +125,10 @@ fn peers_with_protocol_version_2_get_no_tcp_ping_or_nack_request() {
     fixture.actions.clear();
     fixture.now += Duration::from_millis(500);
     fixture.handle(Input::Tick).unwrap();
+
     assert_eq!(fixture.actions.requests, []);
-    let expected = format!("ask {name} {} false", address_of(&name));
-    assert!(fixture.sent().iter().any(|(_, _, texts)| *texts == [expected.as_str()]));
+    let expected = format!("indirect {name} {} false", address_of(&name));
+    assert!(fixture.sent().iter().any(|packet| packet.messages == [expected.as_str()]));
 }
 
 #[test]
@@ -125,6 +137,7 @@ fn unreachable_node_becomes_suspect() {
     let (name, _) = fixture.next_ping();
     fixture.advance(Duration::from_millis(999));
     assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
+
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     // The node that was asked for an indirect ping sent no nack, which worsens the local health
@@ -140,31 +153,34 @@ fn refused_connection_causes_immediate_suspicion() {
     let stray = sequence.wrapping_add(1);
     fixture.handle(Input::StreamRefused { sequence: stray }).unwrap();
     assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
+
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
     // The host responded, so the problem is not local.
     assert_eq!(fixture.swim.health_score(), 0);
+
     // The suspect still gets the normal suspicion timeout, and the probe schedule is unchanged.
     fixture.advance(Duration::from_millis(3_999));
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
+
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.state(&name), Some((SwimState::Dead, 1)));
 }
 
 #[test]
 fn late_ack_prevents_suspicion() {
-    for stream in [false, true] {
+    for transport in [Transport::Udp, Transport::Tcp] {
         let mut fixture = Fixture::with_peers(&["a", "b"]);
         fixture.swim.degrade_health(1);
         let (name, sequence) = fixture.next_ping();
         // A health score of 1 doubles the probe interval, but not the timeout of the direct ping.
         fixture.advance(Duration::from_millis(1_999));
-        if stream {
-            fixture.handle(Input::StreamAck { sequence }).unwrap();
-        } else {
-            fixture.receive(ack(sequence));
+        match transport {
+            Transport::Tcp => fixture.handle(Input::StreamAck { sequence }).unwrap(),
+            Transport::Udp => fixture.receive(ack(sequence)),
         }
         fixture.advance(Duration::from_millis(1));
+
         assert_eq!(fixture.state(&name), Some((SwimState::Alive, 1)));
         assert_eq!(fixture.swim.health_score(), 0);
         assert_eq!(fixture.events(), Vec::<String>::new(), "only direct acks report a round trip");
@@ -186,6 +202,7 @@ fn missing_nacks_worsen_health_score() {
             fixture.receive(Message::Nack { sequence });
         }
         fixture.advance(Duration::from_millis(400));
+
         assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
         assert_eq!(fixture.swim.health_score(), score, "{nacks} nacks");
     }
@@ -194,8 +211,10 @@ fn missing_nacks_worsen_health_score() {
 #[test]
 fn health_score_is_capped_and_scales_probe_interval() {
     let mut fixture = Fixture::with_peers(&["a"]);
+
     fixture.swim.degrade_health(100);
     assert_eq!(fixture.swim.health_score(), 7);
+
     fixture.next_ping();
     assert_eq!(fixture.swim.probes.next.saturating_sub(fixture.now), Duration::from_secs(8));
 }
@@ -206,8 +225,9 @@ fn ping_to_suspect_carries_the_suspicion() {
     fixture.receive(Message::Suspect(accusation("a", 1, "b")));
     fixture.swim.queue.prune(0);
     fixture.next_ping();
-    let expected = ["ping a".to_owned(), "suspect a 1 own".to_owned()];
-    assert_eq!(fixture.sent(), [(address_of("a"), true, expected.to_vec())]);
+
+    let expected = Sent::new(address_of("a"), &["ping a", "suspect a 1 own"]);
+    assert_eq!(fixture.sent(), [Sent { checksum: true, ..expected }]);
 }
 
 #[test]
@@ -216,10 +236,12 @@ fn ping_is_acked_only_if_it_names_this_node_or_no_node() {
     for (name, acked) in [("own", true), ("", true), ("a", false)] {
         let mut fixture = Fixture::with_peers(&["a"]);
         fixture.delegate.payload = vec![1, 2];
+
         let ping = Ping { sequence: 9, node: name, source: None };
         fixture.receive_from(from, Message::Ping(ping));
-        let expected = acked.then(|| (from, false, vec!["ack 9 [1, 2]".to_owned()]));
-        assert_eq!(fixture.sent(), Vec::from_iter(expected), "{name:?}");
+
+        let expected = if acked { vec![Sent::new(from, &["ack 9 [1, 2]"])] } else { vec![] };
+        assert_eq!(fixture.sent(), expected, "{name:?}");
     }
 }
 
@@ -237,37 +259,38 @@ fn acks_go_to_a_member_or_the_packet_origin() {
     ] {
         let mut fixture = Fixture::with_peers(&["a"]);
         fixture.receive(Message::Alive(alive("b", 1)));
+
         let ping = Ping { sequence: 9, node: "own", source };
         fixture.receive_from(from, Message::Ping(ping));
-        let mut texts = vec!["ack 9 []".to_owned()];
+
         // Broadcasts are piggybacked on the ack only if it goes to a member.
-        texts.extend((expected != from).then(|| "alive b 1".to_owned()));
-        assert_eq!(fixture.sent(), [(expected, false, texts)], "{source:?}");
+        let packet = if expected == from {
+            Sent::new(expected, &["ack 9 []"])
+        } else {
+            Sent::new(expected, &["ack 9 []", "alive b 1"])
+        };
+        assert_eq!(fixture.sent(), [packet], "{source:?}");
     }
 }
 
-/// Builds a request from node `a` to ping `node`. With `nack`, it asks for a nack on timeout.
-fn indirect_ping(sequence: u32, node: &str, nack: bool) -> Message<'_> {
-    Message::IndirectPing(IndirectPing {
-        sequence,
-        target: address_of(node),
-        node,
-        nack,
-        source: Some(source("a")),
-    })
+/// Builds a request from node `a` to ping `node`, and to send a nack on timeout.
+fn indirect_ping(sequence: u32, node: &str) -> IndirectPing<'_> {
+    IndirectPing { sequence, target: address_of(node), node, nack: true, source: Some(source("a")) }
 }
 
 #[test]
 fn indirect_ping_ack_is_relayed() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
-    fixture.receive(indirect_ping(77, "b", true));
-    assert_eq!(fixture.sent(), [(address_of("b"), false, vec!["ping b".to_owned()])]);
+
+    fixture.receive(Message::IndirectPing(indirect_ping(77, "b")));
+    assert_eq!(fixture.sent(), [Sent::new(address_of("b"), &["ping b"])]);
     let sequence = fixture.swim.probes.sequence;
     assert_ne!(sequence, 77);
+
     fixture.receive(ack(sequence));
     fixture.receive(ack(sequence));
-    let response = vec!["ack 77 []".to_owned()];
-    assert_eq!(fixture.sent(), [(address_of("a"), false, response)]);
+    assert_eq!(fixture.sent(), [Sent::new(address_of("a"), &["ack 77 []"])]);
+
     let sent = fixture.advance(Duration::from_secs(1));
     assert!(!format!("{sent:?}").contains("nack"), "{sent:?}");
 }
@@ -276,12 +299,13 @@ fn indirect_ping_ack_is_relayed() {
 fn indirect_ping_timeout_sends_nack_if_requested() {
     for nack in [true, false] {
         let mut fixture = Fixture::with_peers(&["a", "b"]);
-        fixture.receive(indirect_ping(77, "b", nack));
+        fixture.receive(Message::IndirectPing(IndirectPing { nack, ..indirect_ping(77, "b") }));
         fixture.sent();
         let sequence = fixture.swim.probes.sequence;
         let sent = fixture.advance(Duration::from_millis(500));
-        let response = (address_of("a"), false, vec!["nack 77".to_owned()]);
+        let response = Sent::new(address_of("a"), &["nack 77"]);
         assert_eq!(sent.contains(&response), nack, "{sent:?}");
+
         // An ack that arrives after the timeout is not relayed.
         fixture.receive(ack(sequence));
         assert_eq!(fixture.sent(), []);
@@ -291,19 +315,23 @@ fn indirect_ping_timeout_sends_nack_if_requested() {
 #[test]
 fn relayed_pings_are_bounded_and_evict_the_oldest() {
     let mut fixture = Fixture::with_peers(&["a", "b"]);
-    fixture.receive(indirect_ping(0, "b", true));
+
+    fixture.receive(Message::IndirectPing(indirect_ping(0, "b")));
     let first = fixture.swim.probes.sequence;
     for sequence in 1..=1_024 {
-        fixture.receive(indirect_ping(sequence, "b", true));
+        fixture.receive(Message::IndirectPing(indirect_ping(sequence, "b")));
     }
     fixture.sent();
     assert_eq!(fixture.swim.probes.relayed_count(), 1_024);
+
     fixture.receive(ack(first));
     assert_eq!(fixture.sent(), []);
+
     fixture.receive(ack(first.wrapping_add(1)));
     assert_eq!(fixture.sent().len(), 1);
+
     let sent = fixture.advance(Duration::from_millis(500));
-    let nacks = sent.iter().filter(|(_, _, texts)| texts[0].starts_with("nack"));
+    let nacks = sent.iter().filter(|packet| packet.messages[0].starts_with("nack"));
     assert_eq!(nacks.count(), 1_023);
     assert_eq!(fixture.swim.probes.relayed_count(), 0);
 }
@@ -321,7 +349,9 @@ fn invalid_addresses_are_not_pinged() {
             source: None,
         }));
     }
-    assert_eq!((fixture.sent(), fixture.swim.probes.relayed_count()), (vec![], 0));
+
+    assert_eq!(fixture.sent(), []);
+    assert_eq!(fixture.swim.probes.relayed_count(), 0);
 }
 
 #[test]
@@ -331,6 +361,7 @@ fn no_indirect_pings_are_sent_if_the_probe_timeout_equals_the_interval() {
     let (name, _) = fixture.next_ping();
     fixture.sent();
     let sent = fixture.advance(Duration::from_secs(1));
+
     assert_eq!(fixture.state(&name), Some((SwimState::Suspect, 1)));
-    assert!(!format!("{sent:?}").contains("ask"), "{sent:?}");
+    assert!(!format!("{sent:?}").contains("indirect"), "{sent:?}");
 }
