@@ -12,6 +12,15 @@ const MAX_AHEAD: u64 = 1 << 32;
 /// as too old.
 const MAX_JOIN_TIME: u64 = 1 << 62;
 
+/// One time for each of serf's three Lamport clocks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClockTimes {
+    /// The time of the clock that orders joins and leaves.
+    pub(super) member: LamportTime,
+    pub(super) event: LamportTime,
+    pub(super) query: LamportTime,
+}
+
 /// A Lamport clock. Starts at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LamportClock(LamportTime);

@@ -15,10 +15,21 @@ const SLOTS: u64 = 512;
 /// Maximum total size of the retained events.
 const MAX_BYTES: usize = 4 << 20;
 /// Approximate bytes per event in addition to its name and payload.
-const OVERHEAD: usize = 64;
+const OVERHEAD_BYTES: usize = 64;
 
-/// The name and payload of an event.
-type Event = (Box<str>, Box<[u8]>);
+/// An event that has been delivered.
+#[derive(Debug)]
+pub(super) struct Event {
+    pub(super) name: Box<str>,
+    pub(super) payload: Box<[u8]>,
+}
+
+impl Event {
+    /// Returns how much the event counts towards [`MAX_BYTES`].
+    fn size_bytes(&self) -> usize {
+        self.name.len() + self.payload.len() + OVERHEAD_BYTES
+    }
+}
 
 /// The events of the last 512 Lamport times.
 #[derive(Debug)]
@@ -27,6 +38,7 @@ pub(super) struct RecentEvents {
     slots: BTreeMap<LamportTime, Vec<Event>>,
     /// Events before this time are ignored.
     min_time: LamportTime,
+    /// Total size of the retained events.
     bytes: usize,
 }
 
@@ -58,15 +70,18 @@ impl RecentEvents {
         if time < self.min_time || time < oldest {
             return false;
         }
+
         let events = self.slots.entry(time).or_default();
         // Different members can fire events at the same Lamport time, so compare name and payload
         // too.
-        let is_duplicate = |event: &Event| *event.0 == *name && *event.1 == *payload;
+        let is_duplicate = |event: &Event| *event.name == *name && *event.payload == *payload;
         if events.len() >= MAX_EVENTS_PER_SLOT || events.iter().any(is_duplicate) {
             return false;
         }
-        events.push((name.into(), payload.into()));
-        self.bytes += name.len() + payload.len() + OVERHEAD;
+
+        let event = Event { name: name.into(), payload: payload.into() };
+        self.bytes += event.size_bytes();
+        events.push(event);
         self.shrink();
         true
     }
@@ -89,8 +104,7 @@ impl RecentEvents {
     /// Removes the oldest slot and returns its time.
     fn drop_oldest(&mut self) -> Option<LamportTime> {
         let (time, events) = self.slots.pop_first()?;
-        let bytes = |(name, payload): &Event| name.len() + payload.len() + OVERHEAD;
-        self.bytes -= events.iter().map(bytes).sum::<usize>();
+        self.bytes -= events.iter().map(Event::size_bytes).sum::<usize>();
         Some(time)
     }
 }
@@ -101,67 +115,72 @@ mod tests {
 
     use super::*;
 
-    /// Receives an event as the serf layer does. Returns whether it would be delivered to the
-    /// agent.
-    fn deliver(
-        events: &mut RecentEvents,
-        clock: &mut LamportClock,
-        time: u64,
-        name: &str,
-        payload: &[u8],
-    ) -> bool {
-        clock.witness(time);
-        events.insert(*clock, time, name, payload)
+    /// The event buffer and the event clock, as the serf layer holds them.
+    struct Receiver {
+        events: RecentEvents,
+        clock: LamportClock,
+    }
+
+    impl Receiver {
+        fn new(min_time: LamportTime) -> Self {
+            Self { events: RecentEvents::new(min_time), clock: LamportClock::new() }
+        }
+
+        /// Receives an event. Returns whether it would be delivered to the agent.
+        fn deliver(&mut self, time: LamportTime, name: &str, payload: &[u8]) -> bool {
+            self.clock.witness(time);
+            self.events.insert(self.clock, time, name, payload)
+        }
     }
 
     #[test]
     fn duplicates_are_dropped_but_distinct_events_share_a_time() {
-        let (mut events, mut clock) = (RecentEvents::new(0), LamportClock::new());
-        assert!(deliver(&mut events, &mut clock, 5, "a", b"x"));
-        assert!(!deliver(&mut events, &mut clock, 5, "a", b"x"));
-        assert!(deliver(&mut events, &mut clock, 5, "a", b"y"));
-        assert!(deliver(&mut events, &mut clock, 5, "b", b"x"));
-        assert!(deliver(&mut events, &mut clock, 4, "a", b"x"));
-        let times: Vec<_> = events.slots().map(|(time, _)| *time).collect();
+        let mut receiver = Receiver::new(0);
+        assert!(receiver.deliver(5, "a", b"x"));
+        assert!(!receiver.deliver(5, "a", b"x"));
+        assert!(receiver.deliver(5, "a", b"y"));
+        assert!(receiver.deliver(5, "b", b"x"));
+        assert!(receiver.deliver(4, "a", b"x"));
+        let times: Vec<_> = receiver.events.slots().map(|(time, _)| *time).collect();
         assert_eq!(times, [4, 5]);
     }
 
     #[test]
     fn an_event_from_before_the_last_512_times_is_dropped() {
-        let (mut events, mut clock) = (RecentEvents::new(0), LamportClock::new());
-        assert!(deliver(&mut events, &mut clock, 1_000, "a", b""));
+        let mut receiver = Receiver::new(0);
+        assert!(receiver.deliver(1_000, "a", b""));
         // The clock is now at 1001, so the oldest retained time is 489.
-        assert!(!deliver(&mut events, &mut clock, 488, "a", b""));
-        assert!(deliver(&mut events, &mut clock, 489, "a", b""));
+        assert!(!receiver.deliver(488, "a", b""));
+        assert!(receiver.deliver(489, "a", b""));
         // This moves the window forward by one, which evicts the slot of time 489.
-        assert!(deliver(&mut events, &mut clock, 1_001, "a", b""));
-        assert_eq!(events.slots().len(), 2);
+        assert!(receiver.deliver(1_001, "a", b""));
+        assert_eq!(receiver.events.slots().len(), 2);
     }
 
     #[test]
     fn an_event_below_the_minimum_is_dropped() {
-        let (mut events, mut clock) = (RecentEvents::new(10), LamportClock::new());
-        assert!(!deliver(&mut events, &mut clock, 9, "a", b""));
-        assert!(deliver(&mut events, &mut clock, 10, "a", b""));
-        events.ignore_before(20);
-        events.ignore_before(15);
-        assert!(!deliver(&mut events, &mut clock, 19, "a", b""));
+        let mut receiver = Receiver::new(10);
+        assert!(!receiver.deliver(9, "a", b""));
+        assert!(receiver.deliver(10, "a", b""));
+        receiver.events.ignore_before(20);
+        receiver.events.ignore_before(15);
+        assert!(!receiver.deliver(19, "a", b""));
     }
 
     #[test]
     fn flood_is_bounded_without_redelivery() {
-        let (mut events, mut clock) = (RecentEvents::new(0), LamportClock::new());
+        let mut receiver = Receiver::new(0);
         let payload = vec![0; 9_000];
         for time in 1..=500_u64 {
             for name in ["a", "b"] {
-                assert!(deliver(&mut events, &mut clock, time, name, &payload));
-                assert!(!deliver(&mut events, &mut clock, time, name, &payload));
+                assert!(receiver.deliver(time, name, &payload));
+                assert!(!receiver.deliver(time, name, &payload));
             }
-            assert!(events.bytes <= MAX_BYTES);
+            assert!(receiver.events.bytes <= MAX_BYTES);
         }
         // The events of time 1 have been evicted, but are still not delivered again.
-        assert!(!deliver(&mut events, &mut clock, 1, "a", &payload));
-        let retained = events.slots().len();
+        assert!(!receiver.deliver(1, "a", &payload));
+        let retained = receiver.events.slots().len();
         assert!(retained < 500 && retained > 200, "{retained}");
     }
 
@@ -170,13 +189,17 @@ mod tests {
         fn each_event_is_delivered_once_in_any_order(
             arrivals in proptest::collection::vec((1_u64..400, 0_u8..3), 0..600),
         ) {
-            let (mut events, mut clock) = (RecentEvents::new(0), LamportClock::new());
-            let mut count = BTreeMap::new();
-            for (time, payload) in &arrivals {
-                let first = deliver(&mut events, &mut clock, *time, "e", &[*payload]);
-                *count.entry((*time, *payload)).or_insert(0) += u32::from(first);
+            let mut receiver = Receiver::new(0);
+            let mut deliveries = BTreeMap::new();
+
+            for (time, payload) in arrivals {
+                let count = deliveries.entry((time, payload)).or_insert(0_u32);
+                if receiver.deliver(time, "e", &[payload]) {
+                    *count += 1;
+                }
             }
-            prop_assert!(count.values().all(|deliveries| *deliveries == 1), "{count:?}");
+
+            prop_assert!(deliveries.values().all(|count| *count == 1), "{deliveries:?}");
         }
     }
 }

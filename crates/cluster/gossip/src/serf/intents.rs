@@ -13,6 +13,7 @@ use crate::swim::Name;
 const INTENT_TTL: Duration = Duration::from_secs(5 * 60);
 /// The buffer's capacity for each member of the pool.
 const CAPACITY_PER_MEMBER: usize = 4;
+/// The buffer's capacity in a small pool.
 const MIN_CAPACITY: usize = 1_024;
 
 /// A node's intent to join or leave. At equal Lamport times, leaving wins.
@@ -28,10 +29,19 @@ pub(super) fn capacity(members: usize) -> usize {
     members.saturating_mul(CAPACITY_PER_MEMBER).max(MIN_CAPACITY)
 }
 
+/// An intent that waits for its node to become a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct BufferedIntent {
+    pub(super) intent: Intent,
+    pub(super) time: LamportTime,
+    received_at: Time,
+}
+
+/// The intents about nodes that are not members.
 #[derive(Debug, Default)]
 pub(super) struct IntentBuffer {
-    /// The newest intent of each node, with its Lamport time and the time at which it was received.
-    newest: BTreeMap<Name, (LamportTime, Intent, Time)>,
+    /// The newest intent of each node.
+    newest: BTreeMap<Name, BufferedIntent>,
     /// The names in `newest`, ordered by age.
     by_age: BTreeSet<(Time, Name)>,
 }
@@ -48,31 +58,36 @@ impl IntentBuffer {
         members: usize,
     ) -> bool {
         // Gossip repeats and reorders intents, so only a strictly newer one counts.
-        if let Some((known_time, known_intent, _)) = self.newest.get(node)
-            && (time, intent) <= (*known_time, *known_intent)
+        if let Some(known) = self.newest.get(node)
+            && (time, intent) <= (known.time, known.intent)
         {
             return false;
         }
+
         self.remove(node);
         // The capacity shrinks with the pool, so more than one entry may have to be evicted.
         while self.newest.len() >= capacity(members) {
             self.drop_oldest();
         }
+
         let name = Name::from(node);
         self.by_age.insert((now, name.clone()));
-        self.newest.insert(name, (time, intent, now));
+        self.newest.insert(name, BufferedIntent { intent, time, received_at: now });
         true
     }
 
     /// Removes and returns the unexpired intent of a node that has become a member.
-    pub(super) fn take(&mut self, node: &str, now: Time) -> Option<(LamportTime, Intent)> {
-        let (time, intent, received_at) = self.remove(node)?;
-        (now.saturating_sub(received_at) <= INTENT_TTL).then_some((time, intent))
+    pub(super) fn take(&mut self, node: &str, now: Time) -> Option<BufferedIntent> {
+        let buffered = self.remove(node)?;
+        if now.saturating_sub(buffered.received_at) > INTENT_TTL {
+            return None;
+        }
+        Some(buffered)
     }
 
     /// Returns whether the newest intent of `node` is to leave.
     pub(super) fn has_leave(&self, node: &str) -> bool {
-        matches!(self.newest.get(node), Some((_, Intent::Leave, _)))
+        self.newest.get(node).is_some_and(|buffered| buffered.intent == Intent::Leave)
     }
 
     /// Removes expired intents.
@@ -84,10 +99,10 @@ impl IntentBuffer {
         }
     }
 
-    fn remove(&mut self, node: &str) -> Option<(LamportTime, Intent, Time)> {
-        let (name, (time, intent, received_at)) = self.newest.remove_entry(node)?;
-        self.by_age.remove(&(received_at, name));
-        Some((time, intent, received_at))
+    fn remove(&mut self, node: &str) -> Option<BufferedIntent> {
+        let (name, buffered) = self.newest.remove_entry(node)?;
+        self.by_age.remove(&(buffered.received_at, name));
+        Some(buffered)
     }
 
     fn drop_oldest(&mut self) {
@@ -111,7 +126,9 @@ mod tests {
         assert!(!intents.insert("a", Intent::Leave, 4, NOW, 1));
         assert!(intents.insert("a", Intent::Leave, 5, NOW, 1));
         assert!(!intents.insert("a", Intent::Join, 5, NOW, 1));
-        assert_eq!(intents.take("a", NOW), Some((5, Intent::Leave)));
+
+        let newest = BufferedIntent { intent: Intent::Leave, time: 5, received_at: NOW };
+        assert_eq!(intents.take("a", NOW), Some(newest));
         assert_eq!(intents.take("a", NOW), None);
     }
 

@@ -1,5 +1,6 @@
 //! The state and timers of the serf layer.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use herald_runtime::log::OncePerMinute;
 use herald_types::MemberStatus;
 
-use super::clock::LamportClock;
+use super::clock::{ClockTimes, LamportClock};
 use super::event::RecentEvents;
 use super::former_members::FormerMembers;
 use super::intents::IntentBuffer;
@@ -82,8 +83,8 @@ pub(super) struct SerfLayer {
     pub(super) newest_event: LamportTime,
     /// The Lamport time of the newest query seen.
     pub(super) newest_query: LamportTime,
-    /// The times of the member, event and query clocks that were last sent to the snapshot file.
-    persisted_clocks: [LamportTime; 3],
+    /// The clock times that were last sent to the snapshot file.
+    persisted_clocks: ClockTimes,
     /// Until this time, this node logs nothing when it refutes a leave intent about itself.
     pub(super) quiet_until: Time,
     pub(super) reap_due: Time,
@@ -108,11 +109,13 @@ impl SerfLayer {
         // Do not redeliver events or queries that were seen before the restart. A saved time of 0
         // means that there were none.
         let min_time = |time: LamportTime| if time == 0 { 0 } else { time.saturating_add(1) };
+
         let mut random = StdRng::seed_from_u64(seed);
         let mut former = FormerMembers::default();
         for name in saved_state.alive.keys() {
             former.insert(name, swim.max_nodes);
         }
+
         Self {
             name: own.name.clone(),
             gossip_interval: swim.gossip_interval,
@@ -141,7 +144,11 @@ impl SerfLayer {
             to_challenge: Vec::new(),
             newest_event: saved_state.event_clock,
             newest_query: saved_state.query_clock,
-            persisted_clocks: [saved_state.clock, saved_state.event_clock, saved_state.query_clock],
+            persisted_clocks: ClockTimes {
+                member: saved_state.clock,
+                event: saved_state.event_clock,
+                query: saved_state.query_clock,
+            },
             quiet_until: now,
             reap_due: now + config.reap_interval,
             reconnect_due: now + config.reconnect_interval,
@@ -164,7 +171,10 @@ impl SerfLayer {
 
     /// Fails once this node has started to leave.
     pub(super) fn ensure_not_leaving(&self) -> Result<(), SerfError> {
-        (!self.is_leaving()).then_some(()).ok_or(SerfError::Leaving)
+        if self.is_leaving() {
+            return Err(SerfError::Leaving);
+        }
+        Ok(())
     }
 
     /// Returns when [`SerfLayer::tick`] next has work to do.
@@ -176,9 +186,8 @@ impl SerfLayer {
             LeaveState::NotLeaving | LeaveState::Done => None,
         };
         let periodic = self.reap_due.min(self.reconnect_due);
-        let query = self.outbound_queries.deadline();
-        let others = [leave, query, self.members.next_prune()];
-        others.into_iter().flatten().fold(periodic, Time::min)
+        let optional = [leave, self.outbound_queries.deadline(), self.members.next_prune()];
+        optional.into_iter().flatten().fold(periodic, Time::min)
     }
 
     /// Runs the timers that are due.
@@ -189,6 +198,7 @@ impl SerfLayer {
         while let Some(name) = self.members.pop_due_prune(now) {
             self.erase(&name, actions);
         }
+
         if self.reap_due <= now {
             self.reap_due = now + self.config.reap_interval;
             self.reap(now, actions);
@@ -207,15 +217,20 @@ impl SerfLayer {
         self.intent_queue.prune(depth);
         self.event_queue.prune(depth);
         self.query_queue.prune(depth);
+
         // The member clock holds the next time to use, while the snapshot stores the last one used.
-        let times = [self.clock.time().saturating_sub(1), self.newest_event, self.newest_query];
-        let records =
-            [SnapshotRecord::Clock, SnapshotRecord::EventClock, SnapshotRecord::QueryClock];
-        for (index, time) in times.into_iter().enumerate() {
-            if time > self.persisted_clocks[index] {
-                self.persisted_clocks[index] = time;
-                self.persist(records[index](time), actions);
-            }
+        let member_time = self.clock.time().saturating_sub(1);
+        if member_time > self.persisted_clocks.member {
+            self.persisted_clocks.member = member_time;
+            self.persist(SnapshotRecord::Clock(member_time), actions);
+        }
+        if self.newest_event > self.persisted_clocks.event {
+            self.persisted_clocks.event = self.newest_event;
+            self.persist(SnapshotRecord::EventClock(self.newest_event), actions);
+        }
+        if self.newest_query > self.persisted_clocks.query {
+            self.persisted_clocks.query = self.newest_query;
+            self.persist(SnapshotRecord::QueryClock(self.newest_query), actions);
         }
     }
 
@@ -226,16 +241,19 @@ impl SerfLayer {
         }
     }
 
-    /// Picks up to `count` random members that satisfy the predicate.
-    pub(super) fn sample_members(
+    /// Returns the addresses of up to `count` random members that satisfy the predicate.
+    pub(super) fn sample_addresses(
         &mut self,
         count: usize,
         predicate: impl Fn(&MemberRecord) -> bool,
-    ) -> Vec<(Name, std::net::SocketAddr)> {
-        let mut candidates: Vec<_> = (self.members.iter())
+    ) -> Vec<SocketAddr> {
+        let mut candidates: Vec<_> = self
+            .members
+            .iter()
             .filter(|record| predicate(record))
-            .map(|record| (record.name.clone(), record.address))
+            .map(|record| record.address)
             .collect();
+
         let mut sampled = Vec::new();
         while sampled.len() < count && !candidates.is_empty() {
             let index = self.random.random_range(0..candidates.len());
@@ -272,8 +290,10 @@ impl SerfLayer {
     /// Whether the leave intent has reached its retransmit limit or timed out, so that the SWIM
     /// departure can be broadcast next.
     pub(super) fn is_intent_broadcast_done(&self, now: Time) -> bool {
-        matches!(self.leave, LeaveState::BroadcastingIntent(until)
-            if until <= now || !self.intent_queue.contains(&self.name))
+        let LeaveState::BroadcastingIntent(until) = self.leave else {
+            return false;
+        };
+        until <= now || !self.intent_queue.contains(&self.name)
     }
 
     /// Enters the departure phase.
@@ -288,6 +308,7 @@ impl SerfLayer {
         if matches!(self.leave, LeaveState::Departing(until) if until <= now) {
             self.on_departure_sent(now);
         }
+
         if matches!(self.leave, LeaveState::Propagating(until) if until <= now) {
             self.leave = LeaveState::Done;
             let own_name = self.name.clone();
@@ -304,9 +325,9 @@ impl SerfLayer {
     fn on_departure_sent(&mut self, now: Time) {
         if matches!(self.leave, LeaveState::Departing(_)) {
             // The delay lets peers gossip the leave further. A node without peers need not wait.
-            let has_peers = self.has_live_peers();
-            let delay = self.config.leave_propagate_delay;
-            self.leave = LeaveState::Propagating(if has_peers { now + delay } else { now });
+            let until =
+                if self.has_live_peers() { now + self.config.leave_propagate_delay } else { now };
+            self.leave = LeaveState::Propagating(until);
         }
     }
 }
@@ -317,6 +338,7 @@ impl Delegate for SerfLayer {
         if node.name == self.name {
             return Ok(());
         }
+
         let decoded;
         // Most alive messages repeat known tags, which need not be decoded again.
         let tags = if let Some(known) = self.members.known_tags(node) {
@@ -327,6 +349,7 @@ impl Delegate for SerfLayer {
             })?;
             &decoded
         };
+
         self.admission.check_node(&Candidate {
             name: &node.name,
             address: node.address,
@@ -338,8 +361,10 @@ impl Delegate for SerfLayer {
     fn check_merge(&mut self, nodes: &[(Node, SwimState)]) -> Result<(), AdmissionError> {
         // A node with malformed tags does not fail the merge. `check_node` rejects that node later.
         let tags: Vec<_> =
-            (nodes.iter()).map(|(node, _)| meta::decode(&node.meta).unwrap_or_default()).collect();
-        let candidates: Vec<_> = (nodes.iter().zip(&tags))
+            nodes.iter().map(|(node, _)| meta::decode(&node.meta).unwrap_or_default()).collect();
+        let candidates: Vec<_> = nodes
+            .iter()
+            .zip(&tags)
             .map(|((node, state), tags)| Candidate {
                 name: &node.name,
                 address: node.address,
@@ -360,9 +385,11 @@ impl Delegate for SerfLayer {
             }
             Event::Conflict { known, other } => {
                 if self.conflicts.should_log(now, &known.name) {
-                    let (node, known) = (known.name.clone(), known.address);
-                    let notice = Notice::Conflict { node, known, other };
-                    actions.notices.push(notice);
+                    actions.notices.push(Notice::Conflict {
+                        node: known.name.clone(),
+                        known: known.address,
+                        other,
+                    });
                 }
             }
             Event::RoundTrip { node, time, payload } => self.on_round_trip(node, time, payload),
@@ -388,7 +415,11 @@ impl Delegate for SerfLayer {
     }
 
     fn write_state(&mut self, _join: bool, out: &mut Vec<u8>) {
-        let times = [self.clock, self.event_clock, self.query_clock].map(LamportClock::time);
+        let times = ClockTimes {
+            member: self.clock.time(),
+            event: self.event_clock.time(),
+            query: self.query_clock.time(),
+        };
         state::write(times, &self.members, &self.events, out);
     }
 
@@ -405,9 +436,11 @@ impl SerfLayer {
     fn on_round_trip(&mut self, node: &Node, time: Duration, payload: &[u8]) {
         // Measure only round trips to members, which bounds the number of stored coordinates.
         let member = self.members.get(&node.name);
-        if member.is_none_or(|record| record.status == MemberStatus::None) || payload.is_empty() {
+        let is_member = member.is_some_and(|record| record.status != MemberStatus::None);
+        if !is_member || payload.is_empty() {
             return;
         }
+
         match coordinate::read_payload(payload) {
             Ok(other) => {
                 if let Err(error) = self.vivaldi.measure(&node.name, other, time) {

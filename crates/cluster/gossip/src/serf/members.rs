@@ -188,7 +188,7 @@ impl Members {
 
     /// Records that SWIM declared a member dead. Returns the new status, if it changed.
     pub(super) fn mark_dead(&mut self, name: &str, now: Time) -> Option<MemberStatus> {
-        self.modify(name, |record| record.mark_dead(now)).flatten()
+        self.modify(name, |record| record.mark_dead(now))?
     }
 
     /// Marks a member as alive, whatever its status was.
@@ -208,7 +208,9 @@ impl Members {
         let result = change(record);
         // `status_time` is not part of the public `Member`, so only a new status counts as a
         // change.
-        self.version += u64::from(record.status != old_status);
+        if record.status != old_status {
+            self.version += 1;
+        }
         Some(result)
     }
 
@@ -228,10 +230,9 @@ impl Members {
     /// Adds a live member. If the table is full, evicts and returns the member that has been gone
     /// longest.
     pub(super) fn insert(&mut self, node: &Node) -> Option<MemberRecord> {
-        let evicted = (self.records.len() >= self.limit)
-            .then(|| self.longest_gone())
-            .flatten()
-            .and_then(|name| self.remove(&name));
+        let evicted =
+            if self.records.len() >= self.limit { self.remove_longest_gone() } else { None };
+
         self.version += 1;
         *self.addresses.entry(node.address).or_default() += 1;
         self.records.insert(node.name.clone(), MemberRecord::new(node));
@@ -252,8 +253,11 @@ impl Members {
     pub(super) fn register_id(&mut self, name: &Name) -> Option<Name> {
         let id = self.get(name)?.id()?.to_owned();
         let previous_holder = self.ids.insert(id, name.clone())?;
+        if previous_holder == *name {
+            return None;
+        }
         let is_alive = self.get(&previous_holder)?.status == MemberStatus::Alive;
-        (is_alive && previous_holder != *name).then_some(previous_holder)
+        is_alive.then_some(previous_holder)
     }
 
     /// Updates a known member's address, tags and versions. Returns whether anything changed.
@@ -266,6 +270,7 @@ impl Members {
         if same_address && same_meta && record.versions == node.versions {
             return false;
         }
+
         self.version += 1;
         record.versions = node.versions;
         if !same_meta {
@@ -315,22 +320,25 @@ impl Members {
     pub(super) fn pop_due_prune(&mut self, now: Time) -> Option<Name> {
         while self.next_prune().is_some_and(|due| due <= now) {
             let (_, name) = self.prunes.pop_front()?;
-            let has_rejoined = |record: &MemberRecord| {
-                matches!(record.status, MemberStatus::Alive | MemberStatus::Failed)
+            let Some(record) = self.get(&name) else {
+                continue;
             };
-            if !self.get(&name).is_none_or(has_rejoined) {
+            let has_rejoined = matches!(record.status, MemberStatus::Alive | MemberStatus::Failed);
+            if !has_rejoined {
                 return Some(name);
             }
         }
         None
     }
 
-    /// Returns the name of the member that failed or left the longest time ago.
-    fn longest_gone(&self) -> Option<Name> {
-        self.iter()
+    /// Removes and returns the member that failed or left the longest time ago.
+    fn remove_longest_gone(&mut self) -> Option<MemberRecord> {
+        let longest_gone = self
+            .iter()
             .filter(|record| matches!(record.status, MemberStatus::Failed | MemberStatus::Left))
-            .min_by_key(|record| record.gone_at)
-            .map(|record| record.name.clone())
+            .min_by_key(|record| record.gone_at)?;
+        let name = longest_gone.name.clone();
+        self.remove(&name)
     }
 
     /// Decrements the number of members at `address`.

@@ -2,15 +2,16 @@
 //! joining or leaving. Each member's *status time* is the Lamport time of the latest intent about
 //! it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use herald_types::MemberStatus;
 
 use super::intents::Intent;
-use super::layer::{LeaveState, SerfLayer};
+use super::layer::SerfLayer;
 use super::members::{LeaveEffect, MemberRecord};
 use super::message::{self, Message};
-use super::state::PushPullState;
+use super::state::{PushPullState, TimedEvent};
 use super::{LamportTime, MemberChange, Notice, SerfError, SnapshotRecord, meta};
 use crate::actions::{Actions, StreamRequest, Time};
 use crate::swim::{Name, Node};
@@ -28,6 +29,7 @@ impl SerfLayer {
         if node.name == self.name {
             return;
         }
+
         if self.members.get(&node.name).is_some() {
             self.members.update(node);
             self.members.revive(&node.name);
@@ -35,19 +37,33 @@ impl SerfLayer {
             if let Some(evicted) = self.members.insert(node) {
                 self.on_erased(&evicted, actions);
             }
-            // An intent may have arrived before the node's alive message.
-            match self.intents.take(&node.name, now) {
-                Some((time, Intent::Join)) => drop(self.members.join(&node.name, time)),
-                Some((time, Intent::Leave)) => drop(self.members.leave(&node.name, time, now)),
-                None => {}
-            }
+            self.apply_buffered_intent(now, &node.name);
         }
+
         // A live member with the same ID may be the joined node under its former name, so have SWIM
         // check whether that member still responds.
-        self.to_challenge.extend(self.members.register_id(&node.name));
+        if let Some(previous_holder) = self.members.register_id(&node.name) {
+            self.to_challenge.push(previous_holder);
+        }
+
         self.notify(MemberChange::Joined, &node.name, actions);
         let record = SnapshotRecord::Alive(node.name.clone(), node.address);
         self.persist(record, actions);
+    }
+
+    /// Applies any intent about a new member that arrived before its alive message.
+    fn apply_buffered_intent(&mut self, now: Time, name: &str) {
+        let Some(buffered) = self.intents.take(name, now) else {
+            return;
+        };
+        match buffered.intent {
+            Intent::Join => {
+                self.members.join(name, buffered.time);
+            }
+            Intent::Leave => {
+                self.members.leave(name, buffered.time, now);
+            }
+        }
     }
 
     /// Handles a node that SWIM reports as dead or left. Only a preceding leave intent
@@ -68,9 +84,11 @@ impl SerfLayer {
     /// Handles a change of a node's tags or address.
     pub(super) fn on_updated(&mut self, node: &Node, actions: &mut Actions) {
         let old_address = self.members.get(&node.name).map(|record| record.address);
-        if !self.members.update(node) {
+        let has_changed = self.members.update(node);
+        if !has_changed {
             return;
         }
+
         self.notify(MemberChange::Updated, &node.name, actions);
         // The snapshot file records only addresses, and only those of peers.
         if old_address != Some(node.address) && node.name != self.name {
@@ -89,20 +107,22 @@ impl SerfLayer {
         if !self.clock.witness(leave.time) {
             return false;
         }
-        // The node's alive message may still be on its way, so buffer the intent.
+
         let Some(record) = self.members.get(leave.node) else {
-            // Or it has failed before this node joined, and its node in the catalog should go.
+            // The node may have failed before this node joined. Record it as a former member, so
+            // that it is removed from the catalog.
             if is_valid_name(leave.node) {
                 self.former.insert(leave.node, MAX_FORMER_MEMBERS);
             }
-            let members = self.members.len();
-            let intents = &mut self.intents;
-            return intents.insert(leave.node, Intent::Leave, leave.time, now, members);
+            // Or its alive message may still be on its way, so buffer the intent.
+            let pool_size = self.members.len();
+            return self.intents.insert(leave.node, Intent::Leave, leave.time, now, pool_size);
         };
+
         let is_self = record.name == self.name;
         // If the intent is about this node, which is not leaving, refute it with a newer join
         // intent.
-        if is_self && leave.time > record.status_time && self.leave == LeaveState::NotLeaving {
+        if is_self && leave.time > record.status_time && !self.is_leaving() {
             if self.quiet_until <= now {
                 self.quiet_until = now + LOG_INTERVAL;
                 tracing::info!("refuting a leave intent about this node");
@@ -110,13 +130,17 @@ impl SerfLayer {
             self.broadcast_join();
             return false;
         }
+
         let effect = self.members.leave(leave.node, leave.time, now);
+        if effect == LeaveEffect::Stale {
+            return false;
+        }
         self.notify_if_left(leave.node, effect, actions);
         // This node never removes itself from its own member list.
-        if leave.prune && !is_self && effect != LeaveEffect::Stale {
+        if leave.prune && !is_self {
             self.prune(now, leave.node, actions);
         }
-        effect != LeaveEffect::Stale
+        true
     }
 
     /// Handles a join intent. Returns whether to rebroadcast it.
@@ -127,9 +151,10 @@ impl SerfLayer {
         if self.members.get(join.node).is_some() {
             return self.members.join(join.node, join.time);
         }
-        let members = self.members.len();
-        let intents = &mut self.intents;
-        intents.insert(join.node, Intent::Join, join.time, now, members)
+
+        // The node's alive message may still be on its way, so buffer the intent.
+        let pool_size = self.members.len();
+        self.intents.insert(join.node, Intent::Join, join.time, now, pool_size)
     }
 
     /// Merges the serf state of a push/pull. Nothing from it is rebroadcast.
@@ -155,34 +180,40 @@ impl SerfLayer {
                 clock.witness(time);
             }
         }
-        let status_times: std::collections::BTreeMap<_, _> =
-            state.statuses.iter().copied().collect();
-        let left_names: std::collections::BTreeSet<_> = state.left.iter().copied().collect();
-        if let Some(time) = status_times.get(&*self.name).filter(|_| is_first_join) {
-            self.witness_own_leave(*time);
+
+        let status_times: BTreeMap<_, _> = state.statuses.iter().copied().collect();
+        let own_status_time = status_times.get(&*self.name).copied();
+        if is_first_join && let Some(time) = own_status_time {
+            self.witness_own_leave(time);
         }
+
+        let left_names: BTreeSet<_> = state.left.iter().copied().collect();
         for name in &left_names {
             let time = status_times.get(name).copied().unwrap_or(0);
             self.merge_left(now, name, time, actions);
         }
-        self.renew_join(state.time, status_times.get(&*self.name).copied());
+        self.renew_join(state.time, own_status_time);
+
         for (name, time) in status_times {
+            if !is_valid_name(name) {
+                continue;
+            }
             // The peer may list members that this node never saw or has already reaped.
-            if is_valid_name(name) && self.members.get(name).is_none() {
+            if self.members.get(name).is_none() {
                 self.former.insert(name, MAX_FORMER_MEMBERS);
             }
-            if !left_names.contains(name) && is_valid_name(name) {
-                let join = message::Join { time, node: name };
-                self.on_join_intent(now, join);
+            if !left_names.contains(name) {
+                self.on_join_intent(now, message::Join { time, node: name });
             }
         }
+
         // With `ignore_old`, events from before the join are not delivered. Set that cutoff first,
         // so that it applies to the events below.
         if join && self.ignore_old {
             self.events.ignore_before(state.event_time);
         }
-        for (time, name, payload) in &state.events {
-            let event = message::Event { time: *time, name, payload, coalesce: false };
+        for &TimedEvent { time, name, payload } in &state.events {
+            let event = message::Event { time, name, payload, coalesce: false };
             self.on_user_event(event, actions);
         }
     }
@@ -194,38 +225,39 @@ impl SerfLayer {
             return;
         }
         let Some(record) = self.members.get(name) else {
-            let members = self.members.len();
-            self.intents.insert(name, Intent::Leave, time, now, members);
+            let pool_size = self.members.len();
+            self.intents.insert(name, Intent::Leave, time, now, pool_size);
             return;
         };
+
         if record.name == self.name {
             // Compare with `time + 1`, because peers that learn of a leave by push/pull add one to
             // its time.
-            if time.saturating_add(1) >= record.status_time && self.leave == LeaveState::NotLeaving
-            {
+            if time.saturating_add(1) >= record.status_time && !self.is_leaving() {
                 self.witness_own_leave(time);
                 self.broadcast_join();
             }
             return;
         }
+
         let effect = self.members.merge_leave(name, time, now);
         self.notify_if_left(name, effect, actions);
     }
 
     /// Broadcasts a new join intent if a peer may remember that this node left, with a Lamport time
-    /// later than this node's last join intent. `clock` is the peer's clock, and `listed` is the
-    /// status time that the peer has for this node.
+    /// later than this node's last join intent. `listed_time` is the status time that the peer has
+    /// for this node.
     ///
     /// A peer can remember such a leave if this node's first join was to another new node or to
     /// itself, so that it did not learn the pool's time. Its first join intent can then be older
     /// than a leave that the rest of the pool remembers.
-    fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
+    fn renew_join(&mut self, peer_clock: LamportTime, listed_time: Option<LamportTime>) {
         // A peer does not list a member that it considers to be leaving. The peer's clock is then
         // the only upper bound on the time of that leave.
-        let latest_leave = listed.unwrap_or(clock.saturating_sub(1));
+        let latest_leave = listed_time.unwrap_or(peer_clock.saturating_sub(1));
         let own = self.members.get(&self.name);
         let is_join_outdated = own.is_some_and(|own| own.status_time < latest_leave);
-        if is_join_outdated && self.join_announced && self.leave == LeaveState::NotLeaving {
+        if is_join_outdated && self.join_announced && !self.is_leaving() {
             self.witness_own_leave(latest_leave);
             self.broadcast_join();
         }
@@ -262,8 +294,8 @@ impl SerfLayer {
         !self.join_announced && !self.is_leaving()
     }
 
-    /// Applies and broadcasts a leave intent on behalf of another member. This node need not list it,
-    /// since members do not learn of those that failed before they joined.
+    /// Applies and broadcasts a leave intent on behalf of another member. This node need not list
+    /// it, since members do not learn of those that failed before they joined.
     pub(super) fn force_leave(
         &mut self,
         now: Time,
@@ -276,7 +308,8 @@ impl SerfLayer {
         let leave = message::Leave { time, node, prune };
         // Apply it locally as if it had been received, which also refutes a forced leave of this
         // node.
-        if self.on_leave_intent(now, leave, actions) {
+        let should_broadcast = self.on_leave_intent(now, leave, actions);
+        if should_broadcast {
             self.broadcast_intent(None, &Message::Leave(leave));
         }
         Ok(())
@@ -285,28 +318,35 @@ impl SerfLayer {
     /// Removes members that failed or left longer ago than the timeout for their status.
     pub(super) fn reap(&mut self, now: Time, actions: &mut Actions) {
         self.intents.expire(now);
-        let max_timeout = self.config.reconnect_timeout;
-        let tombstone_timeout = self.config.tombstone_timeout;
-        let due: Vec<Name> = (self.members.iter())
-            .filter(|record| {
-                let gone_for = now.saturating_sub(record.gone_at);
-                match record.status {
-                    // A node's `rc_tm` tag requests its own reconnect timeout. That can shorten the
-                    // configured timeout, but not extend it.
-                    MemberStatus::Failed => {
-                        let requested = meta::reconnect_timeout(&record.tags);
-                        let timeout =
-                            requested.map_or(max_timeout, |timeout| timeout.min(max_timeout));
-                        gone_for.saturating_add(record.failed_before) > timeout
-                    }
-                    MemberStatus::Left => gone_for > tombstone_timeout && record.name != self.name,
-                    _ => false,
-                }
-            })
+
+        let expired: Vec<Name> = self
+            .members
+            .iter()
+            .filter(|record| self.is_expired(record, now))
             .map(|record| record.name.clone())
             .collect();
-        for name in due {
+        for name in expired {
             self.erase(&name, actions);
+        }
+    }
+
+    /// Whether a member failed or left longer ago than the timeout for its status.
+    fn is_expired(&self, record: &MemberRecord, now: Time) -> bool {
+        let gone_for = now.saturating_sub(record.gone_at);
+        match record.status {
+            MemberStatus::Failed => {
+                // A node's `rc_tm` tag requests its own reconnect timeout. That can shorten the
+                // configured timeout, but not extend it.
+                let timeout = match meta::reconnect_timeout(&record.tags) {
+                    Some(requested) => requested.min(self.config.reconnect_timeout),
+                    None => self.config.reconnect_timeout,
+                };
+                gone_for.saturating_add(record.failed_before) > timeout
+            }
+            MemberStatus::Left => {
+                gone_for > self.config.tombstone_timeout && record.name != self.name
+            }
+            MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => false,
         }
     }
 
@@ -317,16 +357,18 @@ impl SerfLayer {
         use rand::RngExt;
 
         let failed = self.members.count(MemberStatus::Failed);
-        let gone = failed + self.members.count(MemberStatus::Left);
         if failed == 0 || self.is_leaving() {
             return;
         }
+
+        let gone = failed + self.members.count(MemberStatus::Left);
         let alive = self.members.len().saturating_sub(gone).max(1);
         if self.random.random_range(0..alive) >= failed {
             return;
         }
+
         // A push/pull shows the member that it is considered dead, so that it can refute that.
-        for (_, to) in self.sample_members(1, |record| record.status == MemberStatus::Failed) {
+        for to in self.sample_addresses(1, |record| record.status == MemberStatus::Failed) {
             let request = StreamRequest::PushPull { to, join: true };
             actions.requests.push(request);
         }

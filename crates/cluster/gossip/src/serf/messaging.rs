@@ -23,6 +23,8 @@ const RELAY_VERSION: u8 = 5;
 const MAX_RELAYS: usize = 5;
 /// Upper bound on the timeout of a query.
 const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+/// The `checksum` argument of [`Actions::send`]: messages to a single node carry none.
+const NO_CHECKSUM: bool = false;
 
 impl SerfLayer {
     /// Handles a serf message from a peer, and rebroadcasts it if it is new.
@@ -40,22 +42,33 @@ impl SerfLayer {
                 return;
             }
         };
-        let (is_new, queue) = match message {
-            Message::Leave(body) => {
-                (self.on_leave_intent(now, body, actions), &mut self.intent_queue)
+
+        let (should_rebroadcast, queue) = match message {
+            Message::Leave(leave) => {
+                let is_new = self.on_leave_intent(now, leave, actions);
+                (is_new, &mut self.intent_queue)
             }
-            Message::Join(body) => (self.on_join_intent(now, body), &mut self.intent_queue),
-            Message::Event(body) => (self.on_user_event(body, actions), &mut self.event_queue),
-            Message::Query(body) => (
-                self.on_query(now, &body, actions) && body.flags & FLAG_NO_BROADCAST == 0,
-                &mut self.query_queue,
-            ),
+            Message::Join(join) => {
+                let is_new = self.on_join_intent(now, join);
+                (is_new, &mut self.intent_queue)
+            }
+            Message::Event(event) => {
+                let is_new = self.on_user_event(event, actions);
+                (is_new, &mut self.event_queue)
+            }
+            Message::Query(query) => {
+                let is_new = self.on_query(now, &query, actions);
+                let allows_broadcast = query.flags & FLAG_NO_BROADCAST == 0;
+                (is_new && allows_broadcast, &mut self.query_queue)
+            }
             Message::Response(response) => return self.on_response(now, &response, actions),
             Message::Relay(relay) => return self.relay(&relay, actions),
         };
+
         // Rebroadcast a message only if it fits in a packet together with memberlist's type byte.
-        if is_new && bytes.len() < self.max_broadcast_bytes {
-            queue.push(None, [&[USER], bytes].concat().into());
+        if should_rebroadcast && bytes.len() < self.max_broadcast_bytes {
+            let packet = [&[USER], bytes].concat();
+            queue.push(None, packet.into());
         }
     }
 
@@ -65,18 +78,22 @@ impl SerfLayer {
         event: message::Event<'_>,
         actions: &mut Actions,
     ) -> bool {
-        let (time, name, payload) = (event.time, event.name, event.payload);
-        if !self.event_clock.witness(time)
-            || !self.events.insert(self.event_clock, time, name, payload)
-        {
+        let message::Event { time, name, payload, coalesce } = event;
+        let is_plausible = self.event_clock.witness(time);
+        if !is_plausible {
             return false;
         }
+        let is_new = self.events.insert(self.event_clock, time, name, payload);
+        if !is_new {
+            return false;
+        }
+
         self.newest_event = self.newest_event.max(time);
         actions.notices.push(Notice::Event(UserEvent {
             time,
             name: name.to_owned(),
             payload: payload.to_vec(),
-            coalesce: event.coalesce,
+            coalesce,
         }));
         true
     }
@@ -90,6 +107,7 @@ impl SerfLayer {
         actions: &mut Actions,
     ) -> Result<LamportTime, SerfError> {
         self.ensure_not_leaving()?;
+
         let limit = self.config.max_event_bytes;
         // Serf checks the size both before and after encoding, with a different error message for
         // each.
@@ -103,6 +121,7 @@ impl SerfLayer {
         if packet.len() - 1 > limit {
             return Err(SerfError::EventTooLarge("after"));
         }
+
         // Handling the event locally also advances the event clock, and records the event so that
         // it is not delivered again when peers echo it.
         self.on_user_event(event, actions);
@@ -121,26 +140,26 @@ impl SerfLayer {
     ) -> Result<QueryId, SerfError> {
         self.ensure_not_leaving()?;
         if !self.outbound_queries.has_capacity() {
-            let limit = MAX_OUTBOUND_QUERIES;
-            return Err(SerfError::TooManyQueries { limit });
+            return Err(SerfError::TooManyQueries { limit: MAX_OUTBOUND_QUERIES });
         }
-        let filter = (!query.nodes.is_empty()).then(|| query::nodes_filter(&query.nodes));
-        let timeout = query.timeout.unwrap_or_else(|| {
-            let alive = self.members.count(MemberStatus::Alive);
-            query::default_timeout(self.gossip_interval, alive)
-        });
-        let timeout = timeout.min(MAX_TIMEOUT);
+
+        let timeout = self.query_timeout(query);
         let own_name = self.name.clone();
         let Some(address) = self.members.get(&own_name).map(|record| record.address) else {
             return Err(SerfError::UnknownMember(own_name.as_ref().to_owned()));
         };
+        let mut filters = Vec::new();
+        if !query.nodes.is_empty() {
+            filters.push(query::nodes_filter(&query.nodes));
+        }
+
         let wire_query = message::Query {
             time: self.query_clock.time(),
             id: self.random.random(),
             address,
             source: &own_name,
-            filters: filter.as_deref().into_iter().collect(),
-            flags: u32::from(query.acknowledge) * FLAG_ACKNOWLEDGE,
+            filters: filters.iter().map(Vec::as_slice).collect(),
+            flags: if query.acknowledge { FLAG_ACKNOWLEDGE } else { 0 },
             relay_factor: query.relay_factor,
             timeout_nanoseconds: timeout.as_nanos().try_into().unwrap_or(u64::MAX),
             name: &query.name,
@@ -151,6 +170,7 @@ impl SerfLayer {
         if packet.len() - 1 > self.config.max_query_bytes {
             return Err(SerfError::QueryTooLarge);
         }
+
         let id = QueryId { time: wire_query.time, id: wire_query.id };
         // Register the query first, because this node may respond to it immediately.
         self.outbound_queries.start(id, now + timeout);
@@ -159,20 +179,33 @@ impl SerfLayer {
         Ok(id)
     }
 
+    /// Returns how long to wait for the responses to a query that this node sends.
+    fn query_timeout(&self, query: &Query) -> Duration {
+        let timeout = query.timeout.unwrap_or_else(|| {
+            let alive = self.members.count(MemberStatus::Alive);
+            query::default_timeout(self.gossip_interval, alive)
+        });
+        timeout.min(MAX_TIMEOUT)
+    }
+
     /// Handles a query, responding if its filters match. Returns whether it was new.
     fn on_query(&mut self, now: Time, query: &message::Query<'_>, actions: &mut Actions) -> bool {
+        let is_plausible = self.query_clock.witness(query.time);
+        if !is_plausible {
+            return false;
+        }
         let id = QueryId { time: query.time, id: query.id };
-        if !self.query_clock.witness(query.time)
-            || !self.recent_queries.insert(self.query_clock, id)
-        {
+        let is_new = self.recent_queries.insert(self.query_clock, id);
+        if !is_new {
             return false;
         }
         self.newest_query = self.newest_query.max(query.time);
+
         // A query that is filtered out still counts as new, so that it reaches the nodes it is
         // meant for.
-        let is_recipient = (self.members.get(&self.name))
-            .is_some_and(|own| query::filters_match(&query.filters, &self.name, &own.tags));
-        if is_recipient {
+        if let Some(own) = self.members.get(&self.name)
+            && query::filters_match(&query.filters, &self.name, &own.tags)
+        {
             self.execute_query(now, id, query, actions);
         }
         true
@@ -188,15 +221,18 @@ impl SerfLayer {
     ) {
         // The timeout comes from the network, so bound it.
         let timeout = Duration::from_nanos(query.timeout_nanoseconds).min(MAX_TIMEOUT);
+        let is_own_query = query.source == self.name.as_ref();
         let origin = QueryOrigin {
-            address: (query.source != self.name.as_ref()).then_some(query.address),
+            address: if is_own_query { None } else { Some(query.address) },
             name: query.source.into(),
             relay_factor: query.relay_factor,
             deadline: now + timeout,
         };
+
         if query.flags & FLAG_ACKNOWLEDGE != 0 {
             self.send_response(now, &origin, id, None, actions);
         }
+
         match query.name {
             // The acknowledgement above is the whole response.
             PING => {}
@@ -238,9 +274,10 @@ impl SerfLayer {
         let Some(origin) = self.inbound_queries.take(query, now) else {
             return;
         };
+
         // The overhead is measured with an empty payload, which is encoded as nil. The length
         // prefix of a real payload takes up to two bytes more than that nil.
-        let overhead = self.encode_response(query, false, &[]).len() + 2;
+        let overhead = self.encode_response(query, Some(&[])).len() + 2;
         let max_bytes = self.config.max_query_bytes.saturating_sub(overhead);
         let payload = response.encode_within(max_bytes);
         self.send_response(now, &origin, query, Some(&payload), actions);
@@ -255,12 +292,14 @@ impl SerfLayer {
         payload: Option<&[u8]>,
         actions: &mut Actions,
     ) {
-        let bytes = self.encode_response(query, payload.is_none(), payload.unwrap_or_default());
-        if bytes.len() > self.config.max_query_bytes {
-            let (bytes, limit) = (bytes.len(), self.config.max_query_bytes);
-            tracing::warn!("dropping a query response of {bytes} bytes: the limit is {limit}");
+        let bytes = self.encode_response(query, payload);
+        let limit = self.config.max_query_bytes;
+        if bytes.len() > limit {
+            let size = bytes.len();
+            tracing::warn!("dropping a query response of {size} bytes: the limit is {limit}");
             return;
         }
+
         // Without an address, the query came from this node, so the response skips the network.
         let Some(to) = origin.address else {
             let own_name = self.name.clone();
@@ -271,11 +310,8 @@ impl SerfLayer {
             tracing::trace!(%to, "ignoring a query from a non-member");
             return;
         }
-        // `false` sends the packet without a checksum.
-        actions.send(to, false, |out| {
-            out.push(USER);
-            out.extend_from_slice(&bytes);
-        });
+
+        send_message(to, &bytes, actions);
         self.send_via_relays(origin, to, &bytes, actions);
     }
 
@@ -292,29 +328,32 @@ impl SerfLayer {
         if factor == 0 || self.members.len() < factor + 1 {
             return;
         }
+
         let relay =
             Message::Relay(message::Relay { address: to, node: &origin.name, inner: bytes });
         let packet = relay.to_packet();
+
         let own_name = self.name.clone();
-        let relays = self.sample_members(factor, |record| {
+        let relay_addresses = self.sample_addresses(factor, |record| {
             let [_, max_version, ..] = record.versions.0;
             record.status == MemberStatus::Alive
                 && max_version >= RELAY_VERSION
                 && record.name != own_name
         });
-        for (_, relay) in relays {
-            actions.send(relay, false, |out| out.extend_from_slice(&packet));
+        for address in relay_addresses {
+            actions.send(address, NO_CHECKSUM, |out| out.extend_from_slice(&packet));
         }
     }
 
-    fn encode_response(&self, query: QueryId, acknowledgement: bool, payload: &[u8]) -> Vec<u8> {
+    /// Encodes a response to a query, or an acknowledgement if there is no payload.
+    fn encode_response(&self, query: QueryId, payload: Option<&[u8]>) -> Vec<u8> {
         let mut bytes = Vec::new();
         let response = message::QueryResponse {
             time: query.time,
             id: query.id,
             from: &self.name,
-            acknowledgement,
-            payload,
+            acknowledgement: payload.is_none(),
+            payload: payload.unwrap_or_default(),
         };
         Message::Response(response).encode(&mut bytes);
         bytes
@@ -327,7 +366,7 @@ impl SerfLayer {
         actions: &mut Actions,
     ) {
         let query = QueryId { time: response.time, id: response.id };
-        let payload = (!response.acknowledgement).then_some(response.payload);
+        let payload = if response.acknowledgement { None } else { Some(response.payload) };
         self.deliver(now, query, &Name::from(response.from), payload, actions);
     }
 
@@ -342,8 +381,10 @@ impl SerfLayer {
     ) {
         // Responder names are not verified, so limit how many are remembered per query.
         let max_names = capacity(self.members.len());
-        let queries = &mut self.outbound_queries;
-        if queries.record_response(query, from, payload.is_none(), now, max_names) {
+        let is_acknowledgement = payload.is_none();
+        let is_accepted =
+            self.outbound_queries.record_response(query, from, is_acknowledgement, now, max_names);
+        if is_accepted {
             actions.notices.push(Notice::QueryResponse {
                 query,
                 from: from.clone(),
@@ -355,13 +396,21 @@ impl SerfLayer {
     /// Forwards a relayed response, but only to a member.
     fn relay(&mut self, relay: &message::Relay<'_>, actions: &mut Actions) {
         if relay.inner.is_empty() || !self.members.has_address(relay.address) {
-            let (node, to) = (relay.node, relay.address);
-            tracing::trace!(node, %to, "dropping a relay that is empty or addressed to a non-member");
+            tracing::trace!(
+                node = relay.node,
+                to = %relay.address,
+                "dropping a relay that is empty or addressed to a non-member"
+            );
             return;
         }
-        actions.send(relay.address, false, |out| {
-            out.push(USER);
-            out.extend_from_slice(relay.inner);
-        });
+        send_message(relay.address, relay.inner, actions);
     }
+}
+
+/// Sends an encoded serf message to one node, prefixed with memberlist's type byte.
+fn send_message(to: SocketAddr, message: &[u8], actions: &mut Actions) {
+    actions.send(to, NO_CHECKSUM, |out| {
+        out.push(USER);
+        out.extend_from_slice(message);
+    });
 }

@@ -4,12 +4,18 @@ use herald_msgpack::{ReadError, Reader, Writer, read_map};
 use herald_types::MemberStatus;
 
 use super::LamportTime;
+use super::clock::ClockTimes;
 use super::event::RecentEvents;
 use super::members::Members;
 use super::message::{self, MessageError};
 
-/// Time, name and payload of a recent event.
-type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
+/// One of the peer's recent user events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TimedEvent<'a> {
+    pub(super) time: LamportTime,
+    pub(super) name: &'a str,
+    pub(super) payload: &'a [u8],
+}
 
 /// A peer's serf state, borrowed from the push/pull.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,67 +49,82 @@ impl<'a> PushPullState<'a> {
 }
 
 fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTime)>, ReadError> {
-    let pairs = (0..reader.map()?).map(|_| Ok((reader.string()?, reader.unsigned()?)));
-    pairs.collect()
+    let mut statuses = Vec::new();
+    for _ in 0..reader.map()? {
+        let name = reader.string()?;
+        let time = reader.unsigned()?;
+        statuses.push((name, time));
+    }
+    Ok(statuses)
 }
 
 /// Reads the slots of the peer's event buffer, each a Lamport time with its events.
 fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
     let mut events = Vec::new();
     for _ in 0..reader.array()? {
-        // Consul agents send all 512 slots of their event buffer. Most are nil, which decodes as an
-        // empty map.
-        let slot_start = events.len();
-        let mut time = 0;
-        for _ in 0..reader.map()? {
-            match reader.bytes()? {
-                b"LTime" => time = reader.unsigned()?,
-                b"Events" => {
-                    for _ in 0..reader.array()? {
-                        read_map!(reader {
-                            b"Name" => name = reader.string()?,
-                            b"Payload" => payload = reader.bytes()?,
-                        });
-                        events.push((0, name, payload));
-                    }
-                }
-                _ => reader.skip()?,
-            }
-        }
-        // The map's keys come in any order, so the slot's time is known only after the whole map
-        // has been read.
-        for event in events.iter_mut().skip(slot_start) {
-            event.0 = time;
-        }
+        read_event_slot(reader, &mut events)?;
     }
     Ok(events)
 }
 
-/// Appends this node's state. `times` holds the Lamport clocks for joins and leaves, for user
-/// events and for queries.
+/// Reads one slot and appends its events to `events`. Consul agents send all 512 slots of their
+/// event buffer. Most are nil, which decodes as an empty map.
+fn read_event_slot<'a>(
+    reader: &mut Reader<'a>,
+    events: &mut Vec<TimedEvent<'a>>,
+) -> Result<(), ReadError> {
+    let slot_start = events.len();
+    let mut time = 0;
+    for _ in 0..reader.map()? {
+        match reader.bytes()? {
+            b"LTime" => time = reader.unsigned()?,
+            b"Events" => {
+                for _ in 0..reader.array()? {
+                    read_map!(reader {
+                        b"Name" => name = reader.string()?,
+                        b"Payload" => payload = reader.bytes()?,
+                    });
+                    events.push(TimedEvent { time: 0, name, payload });
+                }
+            }
+            _ => reader.skip()?,
+        }
+    }
+
+    // The map's keys come in any order, so the slot's time is known only after the whole map has
+    // been read.
+    for event in events.iter_mut().skip(slot_start) {
+        event.time = time;
+    }
+    Ok(())
+}
+
+/// Appends this node's state.
 ///
 /// Members that are still leaving are omitted. Their status time (the Lamport time of their status)
 /// is the time of the leave. A peer would record it as the time of a join, and then ignore the
 /// broadcast that announces the leave (the leave intent).
 pub(super) fn write(
-    times: [LamportTime; 3],
+    times: ClockTimes,
     members: &Members,
     events: &RecentEvents,
     out: &mut Vec<u8>,
 ) {
-    let [time, event_time, query_time] = times;
-    let with_status = |status| members.iter().filter(move |record| record.status == status);
     let mut writer = message::body_writer(message::STATE, out);
     writer.map(6);
-    writer.key("EventLTime").unsigned(event_time);
+    writer.key("EventLTime").unsigned(times.event);
     write_events(events, writer.key("Events"));
-    writer.key("LTime").unsigned(time);
-    let left_count = members.count(MemberStatus::Left);
-    writer.key("LeftMembers").array(left_count);
-    for record in with_status(MemberStatus::Left) {
-        writer.string(&record.name);
+    writer.key("LTime").unsigned(times.member);
+
+    writer.key("LeftMembers").array(members.count(MemberStatus::Left));
+    for record in members.iter() {
+        if record.status == MemberStatus::Left {
+            writer.string(&record.name);
+        }
     }
-    writer.key("QueryLTime").unsigned(query_time);
+
+    writer.key("QueryLTime").unsigned(times.query);
+
     let status_count = members.len() - members.count(MemberStatus::Leaving);
     writer.key("StatusLTimes").map(status_count);
     for record in members.iter() {
@@ -119,10 +140,10 @@ fn write_events(events: &RecentEvents, writer: &mut Writer<'_>) {
     for (time, slot) in events.slots() {
         writer.map(2);
         writer.key("Events").array(slot.len());
-        for (name, payload) in slot {
+        for event in slot {
             writer.map(2);
-            writer.key("Name").string(name);
-            writer.key("Payload").bytes_or_nil(payload);
+            writer.key("Name").string(&event.name);
+            writer.key("Payload").bytes_or_nil(&event.payload);
         }
         writer.key("LTime").unsigned(*time);
     }

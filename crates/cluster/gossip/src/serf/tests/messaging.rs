@@ -1,12 +1,10 @@
 //! Tests of events, queries, responses and relays.
-//!
-//! This file is long because all tests share one harness and the same message builders.
 
 use std::time::Duration;
 
 use super::*;
 use crate::serf::query;
-use crate::serf::{KeyOperation, KeyResponse, Query, QueryId, SerfError};
+use crate::serf::{KeyOperation, KeyResponse, Query, QueryId, SerfError, UserEvent};
 
 const ID: QueryId = QueryId { time: 5, id: 77 };
 
@@ -60,7 +58,9 @@ fn own_query(name: &str) -> Query {
 /// Takes the delivered query responses, each as its sender and payload. An acknowledgement has no
 /// payload.
 fn take_responses(harness: &mut Harness) -> Vec<(String, Option<Vec<u8>>)> {
-    (harness.take_notices().into_iter())
+    harness
+        .take_notices()
+        .into_iter()
         .filter_map(|notice| match notice {
             Notice::QueryResponse { from, payload, .. } => {
                 Some((from.as_ref().to_owned(), payload))
@@ -76,12 +76,10 @@ fn event_is_delivered_and_rebroadcast_once() {
     let event = message::Event { time: 3, name: "deploy", payload: b"v2", coalesce: true };
     harness.receive(&Message::Event(event));
     harness.receive(&Message::Event(event));
-    let notices = harness.take_notices();
-    assert!(
-        matches!(&notices[..], [Notice::Event(delivered)] if delivered.time == 3
-            && delivered.name == "deploy" && delivered.payload == b"v2" && delivered.coalesce),
-        "{notices:?}"
-    );
+
+    let delivered =
+        UserEvent { time: 3, name: "deploy".to_owned(), payload: b"v2".to_vec(), coalesce: true };
+    assert_eq!(harness.take_notices(), [Notice::Event(delivered)]);
     let broadcasts = harness.take_broadcasts();
     assert_eq!(broadcasts.len(), 1);
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Event(event)));
@@ -94,10 +92,12 @@ fn oversized_event_is_neither_sent_nor_accepted() {
     let payload = vec![0; 9_300];
     // The 512-byte limit is checked before and after the event is encoded. The error names the
     // check that failed.
-    let fired = (harness.layer).fire_event("e", &payload[..512], false, &mut harness.actions);
+    let fired = harness.layer.fire_event("e", &payload[..512], false, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("before")));
-    let fired = (harness.layer).fire_event("e", &payload[..511], false, &mut harness.actions);
+
+    let fired = harness.layer.fire_event("e", &payload[..511], false, &mut harness.actions);
     assert_eq!(fired, Err(SerfError::EventTooLarge("after")));
+
     // A received message is dropped if it is larger than 9 KiB.
     harness.receive(&Message::Event(message::Event {
         time: 3,
@@ -113,11 +113,13 @@ fn oversized_event_is_neither_sent_nor_accepted() {
 #[test]
 fn local_event_is_delivered_and_broadcast() {
     let mut harness = harness_with_peer();
+
     let fired = harness.layer.fire_event("e", b"x", false, &mut harness.actions);
     assert_eq!(fired, Ok(1));
     assert_eq!(harness.take_notices().len(), 1);
     let broadcasts = harness.take_broadcasts();
     assert_eq!(broadcasts.len(), 1);
+
     // A peer echoes the event, which is not delivered again.
     harness.receive_bytes(&broadcasts[0]);
     assert_eq!(harness.take_notices(), []);
@@ -129,10 +131,11 @@ fn query_is_acknowledged_and_rebroadcast_once() {
     let request = message::Query { flags: message::FLAG_ACKNOWLEDGE, ..query("_serf_ping", b"") };
     harness.receive(&Message::Query(request.clone()));
     harness.receive(&Message::Query(request.clone()));
+
     let packets = harness.take_packets();
     assert_eq!(packets.len(), 1);
-    assert_eq!(packets[0].0, address(2));
-    assert_eq!(Message::decode(&packets[0].1), Ok(response_from("own", None)));
+    assert_eq!(packets[0].to, address(2));
+    assert_eq!(Message::decode(&packets[0].bytes), Ok(response_from("own", None)));
     let broadcasts = harness.take_broadcasts();
     assert_eq!(broadcasts.len(), 1);
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Query(request)));
@@ -145,6 +148,7 @@ fn query_with_no_broadcast_flag_is_acknowledged_but_not_rebroadcast() {
         flags: message::FLAG_ACKNOWLEDGE | message::FLAG_NO_BROADCAST,
         ..query("_serf_ping", b"")
     }));
+
     assert_eq!(harness.take_packets().len(), 1);
     assert_eq!(harness.take_broadcasts(), Vec::<Vec<u8>>::new());
 }
@@ -158,6 +162,7 @@ fn responses_go_only_to_members() {
         address: address(200),
         ..query("_serf_ping", b"")
     }));
+
     assert_eq!(harness.take_packets(), []);
     assert_eq!(harness.take_broadcasts().len(), 1);
 }
@@ -185,6 +190,7 @@ fn filtered_query_is_always_rebroadcast_but_acknowledged_only_if_it_matches() {
             filters: filters.clone(),
             ..query("_serf_ping", b"")
         }));
+
         assert_eq!(harness.take_packets().len(), response_count, "{filters:?}");
         assert_eq!(harness.take_broadcasts().len(), 1, "{filters:?}");
     }
@@ -202,6 +208,7 @@ fn oversized_filter_expression_matches_nothing() {
     writer.string(expression);
     writer.string("Tag");
     writer.string("role");
+
     assert!(!query::filters_match(&[&filter], "own", &tags(&[("role", &"w".repeat(20_000))])));
 }
 
@@ -237,8 +244,10 @@ fn duplicate_and_late_responses_are_dropped() {
     ];
     assert_eq!(take_responses(&mut harness), expected);
     assert_eq!(harness.layer.deadline(), harness.now + Duration::from_secs(2));
+
     harness.advance(Duration::from_secs(2));
     assert_eq!(harness.take_notices(), [Notice::QueryFinished(id)]);
+
     harness.receive(&response("o", Some(b"late")));
     assert_eq!(harness.take_notices(), []);
 }
@@ -254,28 +263,33 @@ fn responses_to_unknown_queries_are_dropped() {
 fn node_responds_to_its_own_query() {
     let mut harness = harness_with_peer();
     let request = Query { acknowledge: true, ..Query::for_key_operation(&KeyOperation::List, 0) };
-    let id = (harness.layer).send_query(harness.now, &request, &mut harness.actions).unwrap();
+    let id = harness.layer.send_query(harness.now, &request, &mut harness.actions).unwrap();
+
     let notices = harness.take_notices();
-    let [acknowledged, request] = &notices[..] else {
+    let [acknowledgement, key_request] = &notices[..] else {
         panic!("{notices:?}");
     };
-    assert!(matches!(acknowledged, Notice::QueryResponse { payload: None, .. }));
+    assert!(matches!(acknowledgement, Notice::QueryResponse { payload: None, .. }));
     let operation = KeyOperation::List;
-    assert_eq!(*request, Notice::KeyRequest { sender: "own".into(), query: id, operation });
-    let sent = KeyResponse {
+    assert_eq!(*key_request, Notice::KeyRequest { sender: "own".into(), query: id, operation });
+
+    let response = KeyResponse {
         success: true,
         message: String::new(),
         keys: vec!["AAECAwQFBgcICQoLDA0ODw==".to_owned()],
         primary: "AAECAwQFBgcICQoLDA0ODw==".to_owned(),
     };
-    let (now, response) = (harness.now, sent.clone());
     // Respond twice. Only the first response is delivered.
-    harness.layer.respond_to_key_query(now, id, response.clone(), &mut harness.actions);
-    harness.layer.respond_to_key_query(now, id, response, &mut harness.actions);
+    for _ in 0..2 {
+        harness.layer.respond_to_key_query(harness.now, id, response.clone(), &mut harness.actions);
+    }
+
     let delivered = take_responses(&mut harness);
-    assert_eq!(delivered.len(), 1);
-    assert_eq!(delivered[0].0, "own");
-    assert_eq!(KeyResponse::decode(delivered[0].1.as_ref().unwrap()), Ok(sent));
+    let [(from, Some(payload))] = &delivered[..] else {
+        panic!("{delivered:?}");
+    };
+    assert_eq!(from, "own");
+    assert_eq!(KeyResponse::decode(payload), Ok(response));
     assert_eq!(harness.take_packets(), []);
 }
 
@@ -301,6 +315,7 @@ fn key_query_is_delivered_and_response_is_sent() {
         harness.receive(&Message::Query(query(&name, &payload)));
         let expected = Notice::KeyRequest { sender: "m".into(), query: ID, operation };
         assert_eq!(harness.take_notices(), [expected]);
+
         let failure = KeyResponse {
             message: "No keyring to modify (encryption not enabled)".to_owned(),
             ..KeyResponse::default()
@@ -308,7 +323,7 @@ fn key_query_is_delivered_and_response_is_sent() {
         let now = harness.now;
         harness.layer.respond_to_key_query(now, ID, failure.clone(), &mut harness.actions);
         let packets = harness.take_packets();
-        let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
+        let Ok(Message::Response(response)) = Message::decode(&packets[0].bytes) else {
             panic!("{packets:?}");
         };
         assert_eq!(KeyResponse::decode(response.payload), Ok(failure));
@@ -324,6 +339,7 @@ fn late_key_response_is_not_sent() {
     harness.now += Duration::from_millis(2_001);
     let now = harness.now;
     harness.layer.respond_to_key_query(now, ID, KeyResponse::default(), &mut harness.actions);
+
     assert_eq!(harness.take_packets(), []);
 }
 
@@ -353,10 +369,11 @@ fn long_key_list_is_truncated_with_a_message() {
         ..KeyResponse::default()
     };
     harness.layer.respond_to_key_query(harness.now, ID, response, &mut harness.actions);
+
     let packets = harness.take_packets();
-    let bytes = packets[0].1.len();
+    let bytes = packets[0].bytes.len();
     assert!(bytes <= 1_024 && bytes > 1_024 - 46, "{bytes}");
-    let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
+    let Ok(Message::Response(response)) = Message::decode(&packets[0].bytes) else {
         panic!("{packets:?}");
     };
     let delivered = KeyResponse::decode(response.payload).unwrap();
@@ -371,7 +388,7 @@ fn conflict_query_is_answered_unless_it_names_the_local_node() {
     let mut harness = harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"m")));
     let packets = harness.take_packets();
-    let Ok(Message::Response(response)) = Message::decode(&packets[0].1) else {
+    let Ok(Message::Response(response)) = Message::decode(&packets[0].bytes) else {
         panic!("{packets:?}");
     };
     // The type byte of a conflict response, then the member `m` as a msgpack map.
@@ -380,14 +397,14 @@ fn conflict_query_is_answered_unless_it_names_the_local_node() {
         \xabProtocolMin\x01\xa6Status\x01\xa4Tags\x81\xa4role\xa3web";
     assert_eq!(response.payload, expected);
 
-    let mut harness = self::harness_with_peer();
+    let mut harness = harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"nobody")));
     let packets = harness.take_packets();
     // For an unknown name, the type byte is followed by nil.
-    let nobody = self::response_from("own", Some(b"\x06\xc0"));
-    assert_eq!(Message::decode(&packets[0].1), Ok(nobody));
+    let nobody = response_from("own", Some(b"\x06\xc0"));
+    assert_eq!(Message::decode(&packets[0].bytes), Ok(nobody));
 
-    let mut harness = self::harness_with_peer();
+    let mut harness = harness_with_peer();
     harness.receive(&Message::Query(query("_serf_conflict", b"own")));
     assert_eq!(harness.take_packets(), []);
 }
@@ -400,10 +417,11 @@ fn responses_are_relayed_according_to_relay_factor() {
     // Two members must not be chosen as relays: `old`, whose maximum protocol version is only 4,
     // and `failed`.
     let mut old = node("old", 5);
-    old.versions.0[1] = 4;
+    old.versions = Versions([1, 4, 2, 2, 5, 4]);
     harness.event(Event::Joined(&old));
     harness.join("failed", 6);
     harness.die("failed", 6);
+
     harness.receive(&Message::Query(message::Query {
         flags: message::FLAG_ACKNOWLEDGE,
         relay_factor: 5,
@@ -411,10 +429,11 @@ fn responses_are_relayed_according_to_relay_factor() {
     }));
     // The first packet is the direct acknowledgement, and the others go to the relays.
     let packets = harness.take_packets();
-    let mut relays: Vec<_> = packets[1..].iter().map(|(to, _)| *to).collect();
+    let mut relays: Vec<_> = packets[1..].iter().map(|packet| packet.to).collect();
     relays.sort();
     assert_eq!(relays, [address(2), address(3), address(4)]);
-    for (_, bytes) in &packets[1..] {
+
+    for Sent { bytes, .. } in &packets[1..] {
         let Ok(Message::Relay(relay)) = Message::decode(bytes) else {
             panic!("{bytes:?}");
         };
@@ -431,7 +450,8 @@ fn relayed_responses_are_forwarded_only_to_members() {
     let mut harness = harness_with_peer();
     // The relayed message is a query response (type 5) with an empty body.
     harness.receive(&relay(2, b"\x05\x80"));
-    assert_eq!(harness.take_packets(), [(address(2), b"\x05\x80".to_vec())]);
+    assert_eq!(harness.take_packets(), [Sent { to: address(2), bytes: b"\x05\x80".to_vec() }]);
+
     harness.receive(&relay(200, b"\x05\x80"));
     harness.receive(&relay(2, b""));
     assert_eq!(harness.take_packets(), []);
@@ -442,8 +462,9 @@ fn outbound_queries_are_bounded() {
     let mut harness = harness_with_peer();
     let long = Query { payload: vec![0; 1_000], ..own_query("q") };
     let now = harness.now;
-    let request = harness.layer.send_query(now, &long, &mut harness.actions);
-    assert_eq!(request, Err(SerfError::QueryTooLarge));
+    let result = harness.layer.send_query(now, &long, &mut harness.actions);
+    assert_eq!(result, Err(SerfError::QueryTooLarge));
+
     let mut send = || harness.layer.send_query(now, &own_query("q"), &mut harness.actions);
     for _ in 0..query::MAX_OUTBOUND_QUERIES {
         send().unwrap();
@@ -456,6 +477,7 @@ fn node_filter_limits_query_recipients() {
     let mut harness = harness_with_peer();
     let request = Query { nodes: vec!["m".to_owned()], acknowledge: true, ..own_query("uptime") };
     harness.layer.send_query(harness.now, &request, &mut harness.actions).unwrap();
+
     // The filter excludes the local node, so it does not acknowledge its own query.
     assert_eq!(harness.take_notices(), []);
     let broadcasts = harness.take_broadcasts();

@@ -45,6 +45,25 @@ fn tags(pairs: &[(&str, &str)]) -> Tags {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
+/// Returns the member changes among `notices`, each with the member's name.
+fn member_changes(notices: Vec<Notice>) -> Vec<(MemberChange, String)> {
+    notices
+        .into_iter()
+        .filter_map(|notice| match notice {
+            Notice::Member(change, member) => Some((change, member.name)),
+            _ => None,
+        })
+        .collect()
+}
+
+/// A serf message that the local node has sent to one address.
+#[derive(Debug, PartialEq)]
+struct Sent {
+    to: SocketAddr,
+    /// The message, without memberlist's type byte.
+    bytes: Vec<u8>,
+}
+
 impl Harness {
     /// Creates a harness whose local node is named `own` and has the address 10.0.0.1.
     fn new() -> Self {
@@ -92,10 +111,14 @@ impl Harness {
         self.event(Event::User { from, bytes });
     }
 
-    /// Delivers a leave intent, the broadcast that announces that `node` is leaving. With `prune`,
-    /// the intent also requests that the member be removed from the member list.
-    fn leave_intent(&mut self, node: &str, time: LamportTime, prune: bool) {
-        self.receive(&Message::Leave(message::Leave { time, node, prune }));
+    /// Delivers a leave intent, the broadcast that announces that `node` is leaving.
+    fn leave_intent(&mut self, node: &str, time: LamportTime) {
+        self.receive(&Message::Leave(message::Leave { time, node, prune: false }));
+    }
+
+    /// Delivers a leave intent that also requests that `node` be removed from the member list.
+    fn prune_intent(&mut self, node: &str, time: LamportTime) {
+        self.receive(&Message::Leave(message::Leave { time, node, prune: true }));
     }
 
     /// Delivers a join intent for `node`.
@@ -111,28 +134,21 @@ impl Harness {
 
     /// Takes the member changes reported since the last call.
     fn changes(&mut self) -> Vec<(MemberChange, String)> {
-        self.take_notices()
-            .into_iter()
-            .filter_map(|notice| match notice {
-                Notice::Member(change, member) => Some((change, member.name)),
-                _ => None,
-            })
-            .collect()
+        member_changes(self.take_notices())
     }
 
     fn take_notices(&mut self) -> Vec<Notice> {
         std::mem::take(&mut self.actions.notices)
     }
 
-    /// Takes the packets sent since the last call, without memberlist's type byte.
-    fn take_packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
-        let packets = (self.actions.packets())
-            .map(|(to, checksum, payload)| {
-                assert!(!checksum, "messages to one node carry no checksum");
-                assert_eq!(payload[0], USER);
-                (to, payload[1..].to_vec())
-            })
-            .collect();
+    /// Takes the packets sent since the last call.
+    fn take_packets(&mut self) -> Vec<Sent> {
+        let mut packets = Vec::new();
+        for (to, checksum, payload) in self.actions.packets() {
+            assert!(!checksum, "messages to one node carry no checksum");
+            assert_eq!(payload[0], USER);
+            packets.push(Sent { to, bytes: payload[1..].to_vec() });
+        }
         self.actions.clear();
         packets
     }
@@ -140,10 +156,12 @@ impl Harness {
     /// Takes as many queued broadcasts as fit in one packet, and returns them without memberlist's
     /// type byte. They are not retransmitted afterwards.
     fn take_broadcasts(&mut self) -> Vec<Vec<u8>> {
-        let (mut bytes, mut lengths) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut lengths = Vec::new();
         let mut budget = PacketBudget::new(1_400, 0, &mut bytes, &mut lengths);
         // With a retransmit limit of 1, each broadcast leaves its queue once it is packed.
         self.layer.piggyback(&mut budget, 1);
+
         let mut rest = bytes.as_slice();
         let mut broadcasts = Vec::new();
         for length in lengths {

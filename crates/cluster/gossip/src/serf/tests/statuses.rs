@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::*;
 use crate::actions::StreamRequest;
 use crate::serf::SnapshotRecord;
-use crate::serf::state::PushPullState;
+use crate::serf::state::{PushPullState, TimedEvent};
 
 use MemberStatus::{Alive, Failed, Leaving, Left};
 
@@ -17,7 +17,7 @@ fn harness_with(status: MemberStatus) -> Harness {
     harness.join("m", 2);
     match status {
         Alive | Failed => harness.join_intent("m", 10),
-        _ => harness.leave_intent("m", 10, false),
+        _ => harness.leave_intent("m", 10),
     }
     if matches!(status, Failed | Left) {
         harness.die("m", 2);
@@ -71,16 +71,19 @@ fn status_transitions_match_table() {
     for (before, stimulus, status, time, rebroadcast, notified) in table {
         let mut harness = harness_with(before);
         match stimulus {
-            Leave(time) => harness.leave_intent("m", time, false),
+            Leave(time) => harness.leave_intent("m", time),
             Join(time) => harness.join_intent("m", time),
             Die => harness.die("m", 2),
             Revive => harness.join("m", 2),
         }
+
         let row = format!("{before:?} {stimulus:?}");
         assert_eq!(harness.status("m"), Some((status, time)), "{row}");
         assert_eq!(!harness.take_broadcasts().is_empty(), rebroadcast, "{row}");
-        let expected: Vec<_> =
-            notified.map(|change| (change, "m".to_owned())).into_iter().collect();
+        let expected = match notified {
+            Some(change) => vec![(change, "m".to_owned())],
+            None => Vec::new(),
+        };
         assert_eq!(harness.changes(), expected, "{row}");
     }
 }
@@ -88,14 +91,16 @@ fn status_transitions_match_table() {
 #[test]
 fn intents_for_unknown_nodes_are_buffered_and_rebroadcast_once() {
     let mut harness = Harness::new();
-    harness.leave_intent("goes", 20, false);
-    harness.leave_intent("goes", 20, false);
+    harness.leave_intent("goes", 20);
+    harness.leave_intent("goes", 20);
     harness.join_intent("comes", 21);
     assert_eq!(harness.take_broadcasts().len(), 2);
+
     harness.join("goes", 2);
     harness.join("comes", 3);
     assert_eq!(harness.status("goes"), Some((Leaving, 20)));
     assert_eq!(harness.status("comes"), Some((Alive, 21)));
+
     harness.die("goes", 2);
     let left = (MemberChange::Left, "goes".to_owned());
     assert_eq!(harness.changes().last(), Some(&left));
@@ -105,14 +110,15 @@ fn intents_for_unknown_nodes_are_buffered_and_rebroadcast_once() {
 fn leave_intent_about_self_is_refuted() {
     let mut harness = Harness::new();
     harness.join("m", 2);
-    harness.leave_intent("own", 500, false);
+    harness.leave_intent("own", 500);
     assert_eq!(harness.status("own"), Some((Alive, 501)));
     let broadcasts = harness.take_broadcasts();
     let join = message::Join { time: 501, node: "own" };
     assert_eq!(broadcasts.len(), 1);
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Join(join)));
+
     // A delayed duplicate is stale.
-    harness.leave_intent("own", 500, false);
+    harness.leave_intent("own", 500);
     assert_eq!(harness.take_broadcasts(), Vec::<Vec<u8>>::new());
 }
 
@@ -120,16 +126,18 @@ fn leave_intent_about_self_is_refuted() {
 fn local_node_cannot_be_pruned() {
     let mut harness = Harness::new();
     harness.join("m", 2);
-    harness.leave_intent("own", 500, true);
+    harness.prune_intent("own", 500);
     harness.advance(Duration::from_secs(60));
+
     assert_eq!(harness.status("own"), Some((Alive, 501)));
 }
 
 #[test]
 fn an_intent_from_the_far_future_is_ignored() {
     let mut harness = harness_with(Alive);
-    harness.leave_intent("m", u64::MAX, false);
+    harness.leave_intent("m", u64::MAX);
     harness.join_intent("m", 1 << 40);
+
     assert_eq!(harness.status("m"), Some((Alive, 10)));
     assert_eq!(harness.layer.clock.time(), 11);
     assert_eq!(harness.take_broadcasts(), Vec::<Vec<u8>>::new());
@@ -139,12 +147,14 @@ fn an_intent_from_the_far_future_is_ignored() {
 fn force_leave_marks_a_failed_member_as_left() {
     let mut harness = harness_with(Failed);
     harness.join("other", 3);
-    let (layer, actions) = (&mut harness.layer, &mut harness.actions);
-    actions.clear();
-    layer.force_leave(harness.now, "m", false, actions).unwrap();
+    harness.actions.clear();
+
+    let prune = false;
+    harness.layer.force_leave(harness.now, "m", prune, &mut harness.actions).unwrap();
+
     assert_eq!(harness.status("m"), Some((Left, 11)));
     assert_eq!(harness.changes(), [(MemberChange::Left, "m".to_owned())]);
-    let leave = message::Leave { time: 11, node: "m", prune: false };
+    let leave = message::Leave { time: 11, node: "m", prune };
     let broadcasts = harness.take_broadcasts();
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Leave(leave)));
 }
@@ -152,10 +162,11 @@ fn force_leave_marks_a_failed_member_as_left() {
 #[test]
 fn pruning_a_failed_member_removes_it_immediately() {
     let mut harness = harness_with(Failed);
-    harness.leave_intent("m", 11, true);
+    harness.prune_intent("m", 11);
+
     assert_eq!(harness.status("m"), None);
-    let m = "m".to_owned();
-    assert_eq!(harness.changes(), [(MemberChange::Left, m.clone()), (MemberChange::Reaped, m)]);
+    let expected = [(MemberChange::Left, "m".to_owned()), (MemberChange::Reaped, "m".to_owned())];
+    assert_eq!(harness.changes(), expected);
     assert_eq!(harness.layer.to_forget.len(), 1);
     assert!(!harness.layer.members.has_address(address(2)));
 }
@@ -163,25 +174,29 @@ fn pruning_a_failed_member_removes_it_immediately() {
 #[test]
 fn pruning_a_leaving_member_is_delayed() {
     let mut harness = harness_with(Alive);
-    harness.leave_intent("m", 11, true);
-    harness.leave_intent("m", 12, true);
+    harness.prune_intent("m", 11);
+    harness.prune_intent("m", 12);
     // Removal waits for the broadcast timeout (5 s) plus the propagation delay (3 s).
     let wait = Duration::from_secs(5 + 3);
     assert_eq!(harness.layer.deadline(), harness.now + wait);
+
     harness.advance(Duration::from_millis(7_999));
     assert_eq!(harness.status("m"), Some((Leaving, 12)));
+
     harness.advance(Duration::from_millis(1));
     assert_eq!(harness.status("m"), None);
+
     // A member that refutes the leave in the meantime is not removed.
     let mut harness = harness_with(Alive);
-    harness.leave_intent("m", 11, true);
+    harness.prune_intent("m", 11);
     harness.join_intent("m", 12);
     harness.advance(wait);
     assert_eq!(harness.status("m"), Some((Alive, 12)));
+
     // A member that refutes the leave and then fails is not removed either, because the forced
     // leave predates the failure.
     let mut harness = harness_with(Alive);
-    harness.leave_intent("m", 11, true);
+    harness.prune_intent("m", 11);
     harness.join_intent("m", 12);
     harness.die("m", 2);
     harness.advance(wait);
@@ -195,12 +210,15 @@ fn failed_and_left_members_are_reaped_after_timeout() {
         let time = Duration::from_secs(hours * 3_600);
         harness.advance(time);
         assert!(harness.status("m").is_some(), "{status:?}");
+
         harness.take_notices();
         // The next scan for members to reap runs 15 s later.
         harness.advance(Duration::from_secs(15));
         assert_eq!(harness.status("m"), None, "{status:?}");
         assert_eq!(harness.changes(), [(MemberChange::Reaped, "m".to_owned())]);
     }
+
+    // An alive member is never reaped.
     let mut harness = harness_with(Alive);
     harness.advance(Duration::from_secs(1_000 * 3_600));
     assert!(harness.status("m").is_some());
@@ -216,6 +234,7 @@ fn member_with_a_short_reconnect_timeout_tag_is_reaped_sooner() {
     harness.die("m", 2);
     harness.advance(Duration::from_secs(60));
     assert!(harness.status("m").is_some());
+
     harness.advance(Duration::from_secs(15));
     assert_eq!(harness.status("m"), None);
 }
@@ -239,11 +258,13 @@ fn reconnect_probability_falls_with_pool_size() {
     for number in 3..=11 {
         harness.join(&format!("n{number}"), number);
     }
+
     let mut attempts = 0;
     for _ in 0..1_000 {
         harness.advance(Duration::from_secs(30));
         attempts += std::mem::take(&mut harness.actions.requests).len();
     }
+
     // With one failed and ten alive members, each round reconnects with a probability of 1/10.
     assert!((60..140).contains(&attempts), "{attempts}");
 }
@@ -258,7 +279,10 @@ fn member_and_clock_changes_are_persisted() {
     harness.layer.finish_input(&mut harness.actions);
     // The second call must not persist the clock again.
     harness.layer.finish_input(&mut harness.actions);
-    let records: Vec<_> = (harness.take_notices().into_iter())
+
+    let records: Vec<_> = harness
+        .take_notices()
+        .into_iter()
         .filter_map(|notice| match notice {
             Notice::Persist(record) => Some(record),
             _ => None,
@@ -285,12 +309,15 @@ fn clocks_resume_after_restart() {
     assert_eq!(layer.clock.time(), 6);
     assert_eq!(layer.event_clock.time(), 7);
     assert_eq!(layer.query_clock.time(), 8);
+
     harness.layer.finish_input(&mut harness.actions);
     assert_eq!(harness.take_notices(), []);
+
     // Events from before the restart are not delivered again.
     let event = |time| message::Event { time, name: "deploy", payload: b"", coalesce: false };
     harness.receive(&Message::Event(event(6)));
     assert_eq!(harness.take_notices(), []);
+
     harness.receive(&Message::Event(event(7)));
     assert_eq!(harness.take_notices().len(), 1);
 }
@@ -298,14 +325,17 @@ fn clocks_resume_after_restart() {
 #[test]
 fn update_is_reported_only_if_the_member_changed() {
     let mut harness = harness_with(Alive);
+
     harness.event(Event::Updated(&node("m", 2)));
     assert_eq!(harness.changes(), []);
+
     let mut other = node("m", 2);
     other.meta = meta::encode(&tags(&[("role", "db")])).unwrap().into();
     harness.event(Event::Updated(&other));
     assert_eq!(harness.changes(), [(MemberChange::Updated, "m".to_owned())]);
     let record = harness.layer.members.get("m").unwrap();
     assert_eq!(*record.tags, tags(&[("role", "db")]));
+
     harness.event(Event::Updated(&node("m", 5)));
     assert!(harness.layer.members.has_address(address(5)));
     assert!(!harness.layer.members.has_address(address(2)));
@@ -320,6 +350,7 @@ fn name_conflict_is_reported_at_most_once_a_minute() {
     harness.event(conflict);
     harness.event(conflict);
     assert_eq!(harness.take_notices().len(), 1);
+
     harness.now += Duration::from_secs(60);
     harness.event(conflict);
     assert_eq!(harness.take_notices().len(), 1);
@@ -331,8 +362,9 @@ fn node_with_malformed_tags_is_rejected() {
     let mut bad = node("bad", 2);
     // The encoded map ends after its first key.
     bad.meta = b"\xff\x81\xa1k".as_slice().into();
+
     let result = harness.layer.check_node(&bad, swim::SwimState::Alive);
-    assert!(result.unwrap_err().0.contains("'bad' has invalid tags"));
+    assert!(result.unwrap_err().to_string().contains("'bad' has invalid tags"));
     assert_eq!(harness.layer.check_node(&node("m", 2), swim::SwimState::Alive), Ok(()));
 }
 
@@ -345,6 +377,7 @@ fn full_member_table_evicts_the_member_that_died_first() {
     members.insert(&node("b", 3));
     members.mark_dead("b", Time::from_secs(1));
     members.mark_dead("a", Time::from_secs(2));
+
     let evicted = members.insert(&node("c", 4)).unwrap();
     assert_eq!(evicted.name.as_ref(), "b");
     assert_eq!(members.len(), 3);
@@ -356,7 +389,7 @@ fn push_pull_carries_left_members_and_status_times() {
     sender.join("here", 3);
     sender.join_intent("here", 12);
     sender.join("going", 4);
-    sender.leave_intent("going", 13, false);
+    sender.leave_intent("going", 13);
     let mut bytes = Vec::new();
     sender.layer.write_state(true, &mut bytes);
     let state = PushPullState::decode(&bytes).unwrap();
@@ -369,8 +402,7 @@ fn push_pull_carries_left_members_and_status_times() {
     harness.join("m", 2);
     harness.join("here", 3);
     harness.take_broadcasts();
-    let (now, actions) = (harness.now, &mut harness.actions);
-    harness.layer.merge_state(now, true, &bytes, actions);
+    harness.layer.merge_state(harness.now, true, &bytes, &mut harness.actions);
     assert_eq!(harness.status("m"), Some((Leaving, 10)));
     assert_eq!(harness.status("here"), Some((Alive, 12)));
     assert_eq!(harness.layer.clock.time(), 14);
@@ -380,6 +412,7 @@ fn push_pull_carries_left_members_and_status_times() {
 #[test]
 fn local_node_refutes_a_push_pull_that_lists_it_as_left() {
     let mut harness = Harness::new();
+
     harness.join("m", 2);
     let state = PushPullState {
         time: 31,
@@ -388,6 +421,7 @@ fn local_node_refutes_a_push_pull_that_lists_it_as_left() {
         ..PushPullState::default()
     };
     harness.layer.merge(harness.now, true, &state, &mut harness.actions);
+
     // Peers that learn of a leave through a push/pull add one to its time. They may thus have
     // recorded this leave at time 31, so the refutation uses time 32.
     assert_eq!(harness.status("own"), Some((Alive, 32)));
@@ -407,12 +441,12 @@ fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
             left,
             ..PushPullState::default()
         };
-        let (layer, actions) = (&mut harness.layer, &mut harness.actions);
-        layer.merge(harness.now, true, &state, actions);
-        if layer.needs_join_intent() {
-            layer.broadcast_join();
+        harness.layer.merge(harness.now, true, &state, &mut harness.actions);
+        if harness.layer.needs_join_intent() {
+            harness.layer.broadcast_join();
         }
         assert_eq!(harness.status("own"), Some((Alive, 32)));
+
         // A delayed push/pull arrives from a peer that lists the leave at time 31. Other peers may
         // thus record it at time 32, so the refutation uses time 33.
         let late = PushPullState {
@@ -421,20 +455,21 @@ fn join_intent_after_a_rejoin_is_newer_than_any_leave_that_peers_recorded() {
             left: vec!["own"],
             ..PushPullState::default()
         };
-        let (layer, actions) = (&mut harness.layer, &mut harness.actions);
-        layer.merge(harness.now, false, &late, actions);
+        harness.layer.merge(harness.now, false, &late, &mut harness.actions);
         assert_eq!(harness.status("own"), Some((Alive, 33)));
     }
 }
 
 #[test]
 fn ignore_old_skips_events_from_before_the_join() {
-    let state =
-        PushPullState { event_time: 8, events: vec![(6, "old", b"")], ..PushPullState::default() };
+    let old = TimedEvent { time: 6, name: "old", payload: b"" };
+    let state = PushPullState { event_time: 8, events: vec![old], ..PushPullState::default() };
+
     let mut harness = Harness::new();
     harness.layer.ignore_old = true;
     harness.layer.merge(harness.now, true, &state, &mut harness.actions);
     assert_eq!(harness.take_notices(), []);
+
     let mut harness = Harness::new();
     harness.layer.merge(harness.now, true, &state, &mut harness.actions);
     assert_eq!(harness.take_notices().len(), 1);
