@@ -42,10 +42,12 @@ impl Query {
             KeyOperation::Remove(key) => (REMOVE, key),
             KeyOperation::List => (LIST, &[]),
         };
+
         let mut payload = vec![KEY_REQUEST];
         let mut writer = Writer::old_dialect(&mut payload);
         writer.map(1);
         writer.key("Key").bytes(key);
+
         Self {
             name: name.to_owned(),
             payload,
@@ -87,6 +89,7 @@ pub(super) fn conflict_response(record: Option<&MemberRecord>) -> Vec<u8> {
         writer.nil();
         return payload;
     };
+
     let [protocol_min, protocol_max, protocol_current, delegate @ ..] = record.versions.0;
     let [delegate_min, delegate_max, delegate_current] = delegate;
     // These are the fields of serf's `Member`, sorted by name as in its encoding.
@@ -142,7 +145,8 @@ impl KeyResponse {
         let total = self.keys.len();
         let mut payload = self.encode();
         // The `message` field counts towards the size too, so encode again after each removal.
-        while payload.len() > max_bytes && self.keys.pop().is_some() {
+        while payload.len() > max_bytes && !self.keys.is_empty() {
+            self.keys.pop();
             let shown = self.keys.len();
             self.message =
                 format!("truncated key list response, showing first {shown} of {total} keys");

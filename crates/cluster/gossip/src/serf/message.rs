@@ -124,9 +124,9 @@ impl<'a> Message<'a> {
     /// Decodes a message whose memberlist type byte has been removed.
     pub(super) fn decode(bytes: &'a [u8]) -> Result<Self, MessageError> {
         if bytes.len() > MAX_BYTES {
-            let bytes = bytes.len();
-            return Err(MessageError::TooLarge { bytes });
+            return Err(MessageError::TooLarge { bytes: bytes.len() });
         }
+
         let (kind, body) = bytes.split_first().ok_or(MessageError::Empty)?;
         let reader = Reader::new(body);
         match *kind {
@@ -162,8 +162,10 @@ impl<'a> Message<'a> {
 
 /// Validates a node name.
 fn node_name(name: &str) -> Result<&str, MessageError> {
-    let name = is_valid_name(name).then_some(name);
-    name.ok_or(MessageError::Field("node name"))
+    if !is_valid_name(name) {
+        return Err(MessageError::Field("node name"));
+    }
+    Ok(name)
 }
 
 fn socket_address(bytes: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
@@ -307,7 +309,7 @@ fn read_response(mut reader: Reader<'_>) -> Result<QueryResponse<'_>, MessageErr
 
 fn write_response(response: &QueryResponse<'_>, mut writer: Writer<'_>) {
     writer.map(5);
-    let flags = u32::from(response.acknowledgement) * FLAG_ACKNOWLEDGEMENT;
+    let flags = if response.acknowledgement { FLAG_ACKNOWLEDGEMENT } else { 0 };
     writer.key("Flags").unsigned(flags);
     writer.key("From").string(response.from);
     writer.key("ID").unsigned(response.id);

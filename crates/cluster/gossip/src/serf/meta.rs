@@ -23,11 +23,13 @@ pub fn decode(meta: &[u8]) -> Result<Tags, ReadError> {
         let role = std::str::from_utf8(meta).map_err(|_| ReadError::Utf8)?;
         return Ok(Tags::from([("role".to_owned(), role.to_owned())]));
     }
+
     let mut reader = Reader::new(map);
     let mut tags = Tags::new();
     for _ in 0..reader.map()? {
         let key = reader.string()?.to_owned();
-        tags.insert(key, reader.string()?.to_owned());
+        let value = reader.string()?.to_owned();
+        tags.insert(key, value);
     }
     Ok(tags)
 }
@@ -51,26 +53,36 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
     let mut total = Duration::ZERO;
     // Each iteration parses one number and its unit, such as `30m`.
     while !rest.is_empty() {
-        let number_end =
-            rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
-        let (number, from_unit) = rest.split_at_checked(number_end)?;
-        let end = from_unit.find(|character: char| character.is_ascii_digit() || character == '.');
-        let (unit, after_unit) = from_unit.split_at_checked(end.unwrap_or(from_unit.len()))?;
-        let unit_seconds = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        let part = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit_seconds).ok()?;
+        let number_end = rest.find(|character: char| !is_part_of_number(character))?;
+        let (number, after_number) = rest.split_at_checked(number_end)?;
+        let unit_end = after_number.find(is_part_of_number).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at_checked(unit_end)?;
+
+        let seconds = number.parse::<f64>().ok()? * seconds_per_unit(unit)?;
+        let part = Duration::try_from_secs_f64(seconds).ok()?;
         total = total.checked_add(part)?;
         rest = after_unit;
     }
+
     // A zero timeout means that none was requested.
-    (!total.is_zero()).then_some(total)
+    if total.is_zero() { None } else { Some(total) }
+}
+
+fn is_part_of_number(character: char) -> bool {
+    character.is_ascii_digit() || character == '.'
+}
+
+/// Returns the length of a unit of a Go duration, or `None` if there is no such unit.
+fn seconds_per_unit(unit: &str) -> Option<f64> {
+    match unit {
+        "h" => Some(3_600.0),
+        "m" => Some(60.0),
+        "s" => Some(1.0),
+        "ms" => Some(1e-3),
+        "us" | "µs" => Some(1e-6),
+        "ns" => Some(1e-9),
+        _ => None,
+    }
 }
 
 /// Writes tags as a map.

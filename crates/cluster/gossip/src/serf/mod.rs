@@ -111,6 +111,7 @@ impl Serf {
         // Any input can complete a step of this node's leave, for example by sending the last copy
         // of the leave intent.
         self.advance_leave(now, actions);
+
         // The layer runs as SWIM's delegate and cannot call back into SWIM, so it queues its calls,
         // which are made here. `forget` removes a node from SWIM, and a challenge checks whether a
         // node still responds.
@@ -121,6 +122,7 @@ impl Serf {
             let result = self.handle_swim(now, swim::Input::Challenge { node: &name }, actions);
             debug_assert!(result.is_ok(), "only a push/pull can be rejected");
         }
+
         self.layer.finish_input(actions);
         outcome
     }
@@ -187,6 +189,7 @@ impl Serf {
         let merged = self.handle_swim(now, swim::Input::PushPull { from, remote }, actions);
         self.layer.ignore_old = false;
         merged?;
+
         // Peers may remember that a node with this name left, so the first join broadcasts a join
         // intent. Later joins need none, because every push/pull carries the time of that intent.
         if join && self.layer.needs_join_intent() {
@@ -203,12 +206,14 @@ impl Serf {
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
         self.layer.ensure_not_leaving()?;
+
         let mut tags = meta::decode(&self.swim.own().meta).expect("this node has encoded them");
         match value {
             Some(value) => tags.insert(name, value),
             None => tags.remove(&name),
         };
         let meta = encode_tags(&tags)?;
+
         self.handle_swim(now, swim::Input::Update { meta }, actions)?;
         // SWIM reports no event for this node's own update, so notify the layer directly.
         self.layer.on_updated(self.swim.own(), actions);
@@ -264,8 +269,7 @@ impl Serf {
 
     /// Returns all members, including this node, sorted by name.
     pub fn members(&self) -> Vec<Member> {
-        let records = self.layer.members.iter();
-        records.map(MemberRecord::to_member).collect()
+        self.layer.members.iter().map(MemberRecord::to_member).collect()
     }
 
     /// Returns a counter that increases whenever [`Serf::members`] changes. That includes a member
@@ -294,19 +298,17 @@ impl Serf {
     pub fn stats(&self) -> Vec<(&'static str, u64)> {
         let layer = &self.layer;
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-        let [member_time, event_time, query_time] = self.clocks().map(|(_, time)| time);
-        let [intents, events, queries] = self.queue_lengths().map(|(_, length)| count(length));
         vec![
             ("members", count(layer.members.len())),
             ("failed", count(layer.members.count(MemberStatus::Failed))),
             ("left", count(layer.members.count(MemberStatus::Left))),
             ("health_score", self.swim.health_score().into()),
-            ("member_time", member_time),
-            ("event_time", event_time),
-            ("query_time", query_time),
-            ("intent_queue", intents),
-            ("event_queue", events),
-            ("query_queue", queries),
+            ("member_time", layer.clock.time()),
+            ("event_time", layer.event_clock.time()),
+            ("query_time", layer.query_clock.time()),
+            ("intent_queue", count(layer.intent_queue.len())),
+            ("event_queue", count(layer.event_queue.len())),
+            ("query_queue", count(layer.query_queue.len())),
             ("coordinate_resets", self.coordinate_resets()),
         ]
     }

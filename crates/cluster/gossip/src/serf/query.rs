@@ -32,6 +32,8 @@ const MAX_COMPILED_BYTES: usize = 1 << 16;
 const MAX_INBOUND_QUERIES: usize = 64;
 /// Maximum number of outbound queries in flight.
 pub(super) const MAX_OUTBOUND_QUERIES: usize = 128;
+/// The default query timeout in gossip intervals, per decimal digit of the number of nodes.
+const TIMEOUT_INTERVALS_PER_DIGIT: u32 = 16;
 
 /// Recently seen queries, for deduplication.
 #[derive(Debug)]
@@ -44,8 +46,7 @@ pub(super) struct RecentQueries {
 
 impl RecentQueries {
     pub(super) fn new(min_time: LamportTime) -> Self {
-        let slots = BTreeMap::new();
-        Self { slots, min_time }
+        Self { slots: BTreeMap::new(), min_time }
     }
 
     /// Records a query and returns whether it is new. `clock` must already have advanced past the
@@ -59,27 +60,35 @@ impl RecentQueries {
         if query.time < self.min_time || query.time < oldest {
             return false;
         }
+
         let seen = self.slots.entry(query.time).or_default();
-        seen.len() < MAX_QUERIES_PER_SLOT && seen.insert(query.id)
+        if seen.len() >= MAX_QUERIES_PER_SLOT {
+            return false;
+        }
+        seen.insert(query.id)
     }
 }
 
 /// Whether a query's filters match this node. A malformed filter matches no node.
 pub(super) fn filters_match(filters: &[&[u8]], local_name: &str, tags: &Tags) -> bool {
-    let mut all = filters.iter();
-    filters.len() <= MAX_FILTERS
-        && all.all(|filter| matches(filter, local_name, tags).unwrap_or(false))
+    if filters.len() > MAX_FILTERS {
+        return false;
+    }
+    filters.iter().all(|filter| filter_matches(filter, local_name, tags).unwrap_or(false))
 }
 
 /// Whether one encoded filter matches this node.
-fn matches(filter: &[u8], local_name: &str, tags: &Tags) -> Result<bool, MessageError> {
+fn filter_matches(filter: &[u8], local_name: &str, tags: &Tags) -> Result<bool, MessageError> {
     let (kind, body) = filter.split_first().ok_or(MessageError::Empty)?;
     let mut reader = Reader::new(body);
     match *kind {
         FILTER_NODES => {
+            // Read the whole list even after a match, so that a malformed list is an error.
             let mut is_listed = false;
             for _ in 0..reader.array()? {
-                is_listed |= reader.bytes()? == local_name.as_bytes();
+                if reader.bytes()? == local_name.as_bytes() {
+                    is_listed = true;
+                }
             }
             Ok(is_listed)
         }
@@ -91,13 +100,14 @@ fn matches(filter: &[u8], local_name: &str, tags: &Tags) -> Result<bool, Message
             if expression.len() > MAX_EXPRESSION_BYTES {
                 return Err(MessageError::Field("expression of a filter"));
             }
+
             // As in Go, a missing tag reads as an empty string, which the expression may still
             // match.
             let value = tags.get(tag).map_or("", String::as_str);
             // Matching is linear in the value's length, and the compiled size is bounded.
-            let expression = Pattern::with_limit(expression, MAX_COMPILED_BYTES)
+            let pattern = Pattern::with_limit(expression, MAX_COMPILED_BYTES)
                 .map_err(|_| MessageError::Field("expression of a filter"))?;
-            Ok(expression.is_match(value))
+            Ok(pattern.is_match(value))
         }
         kind => Err(MessageError::Type(kind)),
     }
@@ -186,7 +196,10 @@ impl OutboundQueries {
         // A node may send one acknowledgement and one response, and relays duplicate both.
         let names =
             if acknowledgement { &mut pending.acknowledged } else { &mut pending.responded };
-        now <= pending.deadline && names.len() < max_names && names.insert(from.clone())
+        if now > pending.deadline || names.len() >= max_names {
+            return false;
+        }
+        names.insert(from.clone())
     }
 
     /// Returns the earliest deadline of any query.
@@ -196,14 +209,15 @@ impl OutboundQueries {
 
     /// Removes and returns a query whose deadline has passed.
     pub(super) fn pop_expired(&mut self, now: Time) -> Option<QueryId> {
-        let (&query, _) = self.0.iter().find(|(_, it)| it.deadline <= now)?;
-        self.0.remove(&query).map(|_| query)
+        let (&query, _) = self.0.iter().find(|(_, pending)| pending.deadline <= now)?;
+        self.0.remove(&query);
+        Some(query)
     }
 }
 
-/// Returns the default query timeout: 16 gossip intervals per decimal digit of the number of nodes.
+/// Returns the default query timeout for a pool of `nodes`.
 pub(super) fn default_timeout(gossip_interval: Duration, nodes: usize) -> Duration {
     // This is `ceil(log10(nodes + 1))`, without floating point.
     let digits = nodes.checked_ilog10().map_or(0, |power| power + 1);
-    gossip_interval.saturating_mul(16 * digits)
+    gossip_interval.saturating_mul(TIMEOUT_INTERVALS_PER_DIGIT * digits)
 }

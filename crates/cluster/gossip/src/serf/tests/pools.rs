@@ -1,6 +1,7 @@
 //! Tests with several nodes connected in memory, on a virtual clock.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::*;
@@ -10,7 +11,7 @@ use crate::serf::{
     Input, KeyOperation, KeyResponse, LocalNode, Outcome, Query, QueryId, Serf, SerfError,
     SnapshotRecord,
 };
-use crate::wire::{Message as Packet, StreamMessage};
+use crate::wire::{COMPOUND, Message as Packet, StreamMessage};
 
 impl Serf {
     /// Whether the leave has completed and [`Notice::LeftPool`] was emitted.
@@ -40,6 +41,14 @@ fn name(number: u8) -> String {
     format!("n{number}")
 }
 
+/// Returns the number of the node at `at`, which is the last byte of its IP address.
+fn number_of(at: SocketAddr) -> u8 {
+    let IpAddr::V4(ip) = at.ip() else {
+        panic!("{at} is not an IPv4 address");
+    };
+    ip.octets()[3]
+}
+
 impl Network {
     fn new() -> Self {
         Self {
@@ -57,7 +66,7 @@ impl Network {
         for number in 1..=count {
             network.start(number);
             if number > 1 {
-                network.exchange(address(number), address(1), true);
+                network.join(number, 1);
             }
         }
         network.advance(Duration::from_secs(5));
@@ -77,10 +86,10 @@ impl Network {
             address: address(number),
             tags: tags(&[("role", "web"), ("number", &number.to_string())]),
         };
-        let (seed, now) = (u64::from(number), self.now);
+        let seed = u64::from(number);
         let swim = swim::SwimConfig::lan();
         let saved_state = SavedState::default();
-        let node = Serf::new(config, swim, own, Arc::new(AdmitAll), &saved_state, seed, now);
+        let node = Serf::new(config, swim, own, Arc::new(AdmitAll), &saved_state, seed, self.now);
         self.nodes.insert(address(number), node.unwrap());
     }
 
@@ -96,6 +105,7 @@ impl Network {
         let mut actions = Actions::new();
         let node = self.nodes.get_mut(&at).unwrap();
         let outcome = node.handle(self.now, input, &mut actions);
+
         for (to, _, payload) in actions.packets() {
             let payload = payload.to_vec();
             self.in_flight.push_back(InFlight { from: at, to, payload });
@@ -133,19 +143,20 @@ impl Network {
         }
     }
 
+    /// Joins node `number` to node `peer`.
+    fn join(&mut self, number: u8, peer: u8) {
+        self.exchange(address(number), address(peer), true);
+    }
+
     /// Runs a push/pull between two nodes, which counts as a join if `join` is true. As on a real
     /// stream, both write their state before either merges.
     fn exchange(&mut self, from: SocketAddr, to: SocketAddr, join: bool) {
         if !self.reaches(from, to) {
             return;
         }
-        let mut write_state = |at| {
-            let mut bytes = Vec::new();
-            let node: &mut Serf = self.nodes.get_mut(at).unwrap();
-            node.write_push_pull(join, true, &mut bytes);
-            bytes
-        };
-        let (request, response) = (write_state(&from), write_state(&to));
+
+        let request = self.write_state(from, join);
+        let response = self.write_state(to, join);
         for (at, other, bytes) in [(to, from, request), (from, to, response)] {
             let Ok(StreamMessage::PushPull(remote)) = StreamMessage::decode(&bytes) else {
                 panic!("{bytes:?}");
@@ -156,14 +167,25 @@ impl Network {
         self.deliver();
     }
 
+    /// Returns the side of a push/pull that the node at `at` sends.
+    fn write_state(&mut self, at: SocketAddr, join: bool) -> Vec<u8> {
+        let offer = true;
+        let mut bytes = Vec::new();
+        self.nodes.get_mut(&at).unwrap().write_push_pull(join, offer, &mut bytes);
+        bytes
+    }
+
+    /// Returns the earliest deadline of any node, and the address of that node.
+    fn next_deadline(&self) -> Option<(Time, SocketAddr)> {
+        self.nodes.iter().map(|(at, node)| (node.deadline(), *at)).min()
+    }
+
     /// Advances the clock by `time`, ticking each node whenever its deadline is due.
     fn advance(&mut self, time: Duration) {
         let end = self.now + time;
-        loop {
-            let next = (self.nodes.iter()).map(|(address, node)| (node.deadline(), *address)).min();
-            let Some((due, at)) = next.filter(|(due, _)| *due <= end) else {
-                break;
-            };
+        while let Some((due, at)) = self.next_deadline()
+            && due <= end
+        {
             self.now = self.now.max(due);
             self.handle(at, Input::Tick).unwrap();
             self.deliver();
@@ -180,12 +202,10 @@ impl Network {
 
     /// Returns the status of node `of` as seen by every other node.
     fn statuses_of(&self, of: u8) -> Vec<Option<MemberStatus>> {
-        (self.nodes.keys())
+        self.nodes
+            .keys()
             .filter(|at| **at != address(of))
-            .map(|at| {
-                // A node's number is the last byte of its IP address.
-                self.status(at.ip().to_string().rsplit('.').next().unwrap().parse().unwrap(), of)
-            })
+            .map(|at| self.status(number_of(*at), of))
             .collect()
     }
 
@@ -196,30 +216,26 @@ impl Network {
 
     /// Takes the notices of node `at` and returns the member changes among them.
     fn changes(&mut self, at: u8) -> Vec<(MemberChange, String)> {
-        (self.notices(at).into_iter())
-            .filter_map(|notice| match notice {
-                Notice::Member(change, member) => Some((change, member.name)),
-                _ => None,
-            })
-            .collect()
+        member_changes(self.notices(at))
     }
 }
 
 /// Splits a packet into its messages.
 fn parts(payload: &[u8]) -> Vec<&[u8]> {
-    // Type 7 is a compound message: a count, a two-byte length for each part, then the parts.
-    let [7, count, rest @ ..] = payload else {
+    // A compound message has a count, a two-byte length for each part, then the parts.
+    let [COMPOUND, count, rest @ ..] = payload else {
         return vec![payload];
     };
-    let (lengths, mut rest) = rest.split_at(2 * usize::from(*count));
-    (lengths.chunks(2))
-        .map(|length| {
-            let length = u16::from_be_bytes([length[0], length[1]]);
-            let (part, tail) = rest.split_at(length.into());
-            rest = tail;
-            part
-        })
-        .collect()
+    let (lengths, mut bodies) = rest.split_at(2 * usize::from(*count));
+
+    let mut parts = Vec::new();
+    for prefix in lengths.chunks(2) {
+        let length = u16::from_be_bytes([prefix[0], prefix[1]]);
+        let (part, tail) = bodies.split_at(length.into());
+        parts.push(part);
+        bodies = tail;
+    }
+    parts
 }
 
 #[test]
@@ -229,6 +245,7 @@ fn nodes_that_join_see_each_other_with_their_tags() {
         let members = node.members();
         let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
         assert_eq!(names, ["n1", "n2", "n3", "n4", "n5"]);
+
         for member in &members {
             assert_eq!(member.status, MemberStatus::Alive);
             assert_eq!(member.tags["number"], member.name[1..]);
@@ -253,6 +270,7 @@ fn tag_changes_propagate() {
         let members = network.nodes[&address(number)].members();
         assert_eq!(*members[1].tags, tags);
     }
+
     let result = network.feed(2, set_tag("k", &"v".repeat(600)));
     assert_eq!(result, Err(SerfError::TagsTooLarge { bytes: 624 }));
 }
@@ -266,7 +284,9 @@ fn event_is_delivered_once_to_every_member() {
     // second delivery.
     network.advance(Duration::from_secs(90));
     for number in 1..=5 {
-        let events: Vec<_> = (network.notices(number).into_iter())
+        let events: Vec<_> = network
+            .notices(number)
+            .into_iter()
             .filter_map(|notice| match notice {
                 Notice::Event(event) => Some(event),
                 _ => None,
@@ -274,14 +294,13 @@ fn event_is_delivered_once_to_every_member() {
             .collect();
         assert_eq!(events.len(), 1, "n{number}");
         assert_eq!(fired, Outcome::EventFired(events[0].time));
-        assert_eq!(
-            (events[0].name.as_str(), events[0].payload.as_slice()),
-            ("deploy", b"v2".as_slice())
-        );
+        assert_eq!(events[0].name, "deploy");
+        assert_eq!(events[0].payload, b"v2");
     }
+
     // A node that joins later learns of the event through its initial push/pull.
     network.start(6);
-    network.exchange(address(6), address(1), true);
+    network.join(6, 1);
     let notices = network.notices(6);
     assert!(notices.iter().any(|notice| matches!(notice, Notice::Event(_))), "{notices:?}");
 }
@@ -308,6 +327,7 @@ fn relayed_key_responses_are_deduplicated() {
     network.advance(Duration::from_secs(1));
     respond_to_key_queries(&mut network);
     network.advance(Duration::from_secs(5));
+
     let mut responses = BTreeMap::new();
     let mut finished: Option<QueryId> = None;
     for notice in network.notices(4) {
@@ -329,19 +349,23 @@ fn relayed_key_responses_are_deduplicated() {
 #[test]
 fn graceful_leave_is_seen_by_all_members() {
     let mut network = Network::with_nodes(4);
+
     network.feed(3, Input::Leave).unwrap();
     assert_eq!(network.feed(3, Input::Leave), Err(SerfError::Leaving));
     assert_eq!(network.notices(3), [Notice::Persist(SnapshotRecord::Leave)]);
+
     network.advance(Duration::from_secs(12));
     let notices = network.notices(3);
     assert_eq!(notices.last(), Some(&Notice::LeftPool));
     assert!(network.nodes[&address(3)].has_left());
     assert_eq!(network.status(3, 3), Some(MemberStatus::Left));
     assert!(notices.iter().all(|notice| !matches!(notice, Notice::Persist(_))), "{notices:?}");
+
     network.nodes.remove(&address(3));
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Left); 3]);
     assert_eq!(network.changes(1), [(MemberChange::Left, name(3))]);
+
     // The member that left is reaped after the tombstone timeout, which is 300 s for these nodes.
     network.advance(Duration::from_secs(300));
     assert_eq!(network.statuses_of(3), [None; 3]);
@@ -361,6 +385,7 @@ fn leave_waits_for_propagation_unless_alone() {
     // A node with peers waits 3 s for its leave to propagate.
     network.advance(Duration::from_millis(2_999));
     assert!(!network.nodes[&address(1)].has_left());
+
     network.advance(Duration::from_secs(15));
     assert!(network.nodes[&address(1)].has_left());
 }
@@ -371,11 +396,13 @@ fn node_that_rejoins_after_leaving_is_alive_everywhere() {
     network.feed(3, Input::Leave).unwrap();
     network.advance(Duration::from_secs(15));
     network.start(3);
-    network.exchange(address(3), address(2), true);
+    network.join(3, 2);
     network.advance(Duration::from_secs(5));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
+
     network.advance(Duration::from_secs(120));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
+
     // If the node dies now, its status must be `Failed`, not `Left`.
     network.nodes.remove(&address(3));
     network.advance(Duration::from_secs(60));
@@ -390,7 +417,7 @@ fn network_that_remembers_a_leave() -> Network {
     network.advance(Duration::from_secs(15));
     network.nodes.remove(&address(3));
     network.start(1);
-    network.exchange(address(1), address(2), true);
+    network.join(1, 2);
     network.nodes.remove(&address(2));
     network
 }
@@ -399,9 +426,10 @@ fn network_that_remembers_a_leave() -> Network {
 fn returning_node_is_alive_even_if_its_first_join_is_to_its_own_address() {
     let mut network = network_that_remembers_a_leave();
     network.start(3);
-    network.exchange(address(3), address(3), true);
-    network.exchange(address(3), address(1), true);
+    network.join(3, 3);
+    network.join(3, 1);
     network.advance(Duration::from_secs(5));
+
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive)]);
 }
 
@@ -410,9 +438,10 @@ fn returning_node_is_alive_after_joining_through_a_new_node() {
     let mut network = network_that_remembers_a_leave();
     network.start(3);
     network.start(4);
-    network.exchange(address(3), address(4), true);
-    network.exchange(address(4), address(1), true);
+    network.join(3, 4);
+    network.join(4, 1);
     network.advance(Duration::from_secs(120));
+
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 2]);
 }
 
@@ -423,6 +452,7 @@ fn dead_node_fails_and_is_eventually_reaped() {
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(2), [Some(MemberStatus::Failed); 4]);
     assert_eq!(network.changes(1), [(MemberChange::Failed, name(2))]);
+
     // The reconnect timeout of these nodes is 600 s.
     network.advance(Duration::from_secs(620));
     assert_eq!(network.statuses_of(2), [None; 4]);
@@ -435,17 +465,18 @@ fn force_leave_marks_failed_node_as_left() {
     network.nodes.remove(&address(2));
     network.advance(Duration::from_secs(60));
     network.notices.clear();
-    let force = |node: &str, prune| Input::ForceLeave { node: node.into(), prune };
+
     // An unknown name changes no member.
-    network.feed(1, force("nobody", false)).unwrap();
-    network.feed(1, force("n2", false)).unwrap();
+    network.feed(1, Input::ForceLeave { node: "nobody".into(), prune: false }).unwrap();
+    network.feed(1, Input::ForceLeave { node: "n2".into(), prune: false }).unwrap();
     network.advance(Duration::from_secs(5));
     assert_eq!(network.statuses_of(2), [Some(MemberStatus::Left); 3]);
-    network.feed(3, force("n2", true)).unwrap();
+
+    network.feed(3, Input::ForceLeave { node: "n2".into(), prune: true }).unwrap();
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(2), [None; 3]);
-    let n2 = name(2);
-    assert_eq!(network.changes(4), [(MemberChange::Left, n2.clone()), (MemberChange::Reaped, n2)]);
+    let expected = [(MemberChange::Left, name(2)), (MemberChange::Reaped, name(2))];
+    assert_eq!(network.changes(4), expected);
 }
 
 #[test]
@@ -454,8 +485,10 @@ fn live_node_refutes_force_leave() {
     let force = Input::ForceLeave { node: "n3".into(), prune: true };
     network.feed(1, force).unwrap();
     assert_eq!(network.status(1, 3), Some(MemberStatus::Leaving));
+
     network.advance(Duration::from_secs(60));
     assert_eq!(network.statuses_of(3), [Some(MemberStatus::Alive); 3]);
+
     for number in 1..=4 {
         assert_eq!(network.changes(number), []);
     }
@@ -468,6 +501,7 @@ fn partitioned_node_reconnects() {
     network.advance(Duration::from_secs(90));
     assert_eq!(network.statuses_of(4), [Some(MemberStatus::Failed); 3]);
     assert_eq!(network.status(4, 1), Some(MemberStatus::Failed));
+
     network.partitioned.clear();
     network.advance(Duration::from_secs(300));
     assert_eq!(network.statuses_of(4), [Some(MemberStatus::Alive); 3]);
@@ -477,12 +511,14 @@ fn partitioned_node_reconnects() {
 #[test]
 fn acks_carry_coordinates() {
     let mut network = Network::with_nodes(3);
+
     network.advance(Duration::from_secs(10));
     let node = &network.nodes[&address(1)];
     assert!(node.coordinate().is_valid());
     assert_eq!(node.coordinate_of("n1"), Some(node.coordinate()));
     assert!(node.coordinate_of("n2").is_some());
     assert_eq!(node.coordinate_of("nobody"), None);
+
     // The coordinate is forgotten once the node has failed and is reaped.
     network.nodes.remove(&address(2));
     network.advance(Duration::from_secs(700));

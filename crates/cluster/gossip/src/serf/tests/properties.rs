@@ -1,24 +1,28 @@
 //! Property tests with arbitrary input in arbitrary order.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 
 use super::*;
 use crate::serf::state::PushPullState;
 
-/// The statuses that one side of a push/pull (a full state exchange) reports for members `a` to
-/// `d`.
-#[derive(Clone, Debug)]
-struct RemoteStatuses {
-    /// Each member's name, the Lamport time of its status, and whether it has left.
-    statuses: Vec<(&'static str, LamportTime, bool)>,
+/// The status that one side of a push/pull (a full state exchange) reports for a member.
+#[derive(Clone, Copy, Debug)]
+struct RemoteStatus {
+    time: LamportTime,
+    has_left: bool,
 }
 
+/// The statuses that one side of a push/pull reports, by member name.
+type RemoteStatuses = BTreeMap<&'static str, RemoteStatus>;
+
+/// Generates statuses for some of the members `a` to `d`.
 fn remote_statuses() -> impl Strategy<Value = RemoteStatuses> {
     let name = proptest::sample::select(vec!["a", "b", "c", "d"]);
-    let statuses = proptest::collection::btree_map(name, (0_u64..6, any::<bool>()), 0..4);
-    statuses.prop_map(|statuses| RemoteStatuses {
-        statuses: (statuses.into_iter()).map(|(name, (time, left))| (name, time, left)).collect(),
-    })
+    let status =
+        (0_u64..6, any::<bool>()).prop_map(|(time, has_left)| RemoteStatus { time, has_left });
+    proptest::collection::btree_map(name, status, 0..4)
 }
 
 /// Merges the push/pulls in order and returns the statuses of members `a` to `d`. Members `a` and
@@ -27,15 +31,18 @@ fn merged(remotes: &[&RemoteStatuses]) -> Vec<Option<(MemberStatus, LamportTime)
     let mut harness = Harness::new();
     harness.join("a", 2);
     harness.join("b", 3);
-    for reported in remotes {
-        let left = reported.statuses.iter().filter(|(.., left)| *left);
-        let state = PushPullState {
-            statuses: (reported.statuses.iter()).map(|(name, time, _)| (*name, *time)).collect(),
-            left: left.map(|(name, ..)| *name).collect(),
-            ..PushPullState::default()
-        };
+
+    for &reported in remotes {
+        let mut state = PushPullState::default();
+        for (&name, status) in reported {
+            state.statuses.push((name, status.time));
+            if status.has_left {
+                state.left.push(name);
+            }
+        }
         harness.layer.merge(harness.now, false, &state, &mut harness.actions);
     }
+
     harness.join("c", 4);
     harness.join("d", 5);
     ["a", "b", "c", "d"].map(|name| harness.status(name)).to_vec()
@@ -64,19 +71,23 @@ proptest! {
         arrivals in proptest::collection::vec(any::<prop::sample::Index>(), 0..200),
     ) {
         let sent: Vec<_> = sent.into_iter().collect();
-        let all = (0..sent.len()).map(|index| sent[index]);
-        let arrivals = arrivals.iter().map(|index| sent[index.index(sent.len())]);
+        let selected = arrivals.iter().map(|index| sent[index.index(sent.len())]);
         let mut harness = Harness::new();
+
         // Deliver a random selection first, with repeats, and then every event once more.
-        for (time, payload) in arrivals.chain(all) {
+        for (time, payload) in selected.chain(sent.iter().copied()) {
             let payload = &[payload];
             let event = message::Event { time, name: "e", payload, coalesce: false };
             harness.receive(&Message::Event(event));
         }
-        let mut reported: Vec<_> = harness.take_notices().into_iter().map(|notice| match notice {
-            Notice::Event(event) => (event.time, event.payload[0]),
-            other => panic!("{other:?}"),
-        }).collect();
+
+        let mut reported = Vec::new();
+        for notice in harness.take_notices() {
+            let Notice::Event(event) = notice else {
+                panic!("{notice:?}");
+            };
+            reported.push((event.time, event.payload[0]));
+        }
         reported.sort_unstable();
         prop_assert_eq!(reported, sent);
     }
@@ -88,10 +99,12 @@ proptest! {
         let bytes: Vec<u8> = std::iter::once(kind).chain(body).collect();
         harness.receive_bytes(&bytes);
         harness.layer.merge_state(harness.now, join, &bytes, &mut harness.actions);
+
         let mut unknown = node("stranger", 3);
         unknown.meta = bytes.into();
-        let _ = harness.layer.check_node(&unknown, swim::SwimState::Alive);
-        let _ = harness.layer.check_merge(&[(unknown, swim::SwimState::Dead)]);
+        // Either result is acceptable, as long as neither check panics.
+        harness.layer.check_node(&unknown, swim::SwimState::Alive).ok();
+        harness.layer.check_merge(&[(unknown, swim::SwimState::Dead)]).ok();
     }
 
     #[test]
@@ -127,8 +140,9 @@ proptest! {
             sender.layer.fire_event("e", b"x", false, &mut sender.actions).unwrap();
             sender.layer.write_state(true, &mut bytes);
         }
-        let index = index.index(bytes.len());
-        bytes[index] = byte;
+        let position = index.index(bytes.len());
+        bytes[position] = byte;
+
         let mut harness = Harness::new();
         harness.join("m", 2);
         harness.receive_bytes(&bytes);
@@ -142,7 +156,9 @@ proptest! {
         payload in proptest::collection::vec(any::<u8>(), 0..300),
         flags in 0_u32..4, relay_factor: u8, timeout in 0_i64.., flag: bool,
     ) {
-        let (payload, node, name) = (payload.as_slice(), node.as_str(), name.as_str());
+        let payload = payload.as_slice();
+        let node = node.as_str();
+        let name = name.as_str();
         let timeout_nanoseconds = timeout.unsigned_abs();
         for message in [
             Message::Leave(message::Leave { time, node, prune: flag }),

@@ -7,8 +7,13 @@ use serde_json::Value;
 use herald_msgpack::Reader;
 
 use super::*;
-use crate::serf::message::MessageError;
 use crate::serf::state::PushPullState;
+use crate::wire::COMPOUND;
+
+/// memberlist's type byte of a compressed message.
+const COMPRESSED: u8 = 9;
+/// memberlist's type byte of a message with a checksum. The checksum follows in four bytes.
+const CHECKSUM: u8 = 12;
 
 /// A recorded serf message, and the result of decoding it with an independent reference decoder.
 struct Recorded {
@@ -22,16 +27,18 @@ struct Recorded {
 /// Loads the recorded packets and streams from `tests/vectors/gossip`.
 fn load_vectors() -> Vec<Value> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/gossip");
-    ["packets_plain", "packets_encrypted", "constructed", "wan", "hostile", "streams_plain"]
-        .into_iter()
-        .flat_map(|name| {
-            let text = std::fs::read_to_string(directory.join(format!("{name}.json"))).unwrap();
-            let Value::Array(vectors) = serde_json::from_str(&text).unwrap() else {
-                panic!("{name} is not an array");
-            };
-            vectors
-        })
-        .collect()
+    let names =
+        ["packets_plain", "packets_encrypted", "constructed", "wan", "hostile", "streams_plain"];
+
+    let mut all = Vec::new();
+    for name in names {
+        let text = std::fs::read_to_string(directory.join(format!("{name}.json"))).unwrap();
+        let Value::Array(vectors) = serde_json::from_str(&text).unwrap() else {
+            panic!("{name} is not an array");
+        };
+        all.extend(vectors);
+    }
+    all
 }
 
 fn unhex(text: &str) -> Vec<u8> {
@@ -40,11 +47,10 @@ fn unhex(text: &str) -> Vec<u8> {
 
 /// Strips checksum, compression and compound framing, and appends the packet's messages in order.
 fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
-    // memberlist's type bytes: 12 is a checksum, 9 compression and 7 a compound message.
     match bytes[0] {
-        12 => unframe(&bytes[5..], messages),
-        9 => unframe(&inflate(&bytes[1..]), messages),
-        7 => {
+        CHECKSUM => unframe(&bytes[5..], messages),
+        COMPRESSED => unframe(&inflate(&bytes[1..]), messages),
+        COMPOUND => {
             let count = usize::from(bytes[1]);
             let (lengths, mut rest) = bytes[2..].split_at(2 * count);
             for length in lengths.chunks(2) {
@@ -62,14 +68,15 @@ fn unframe(bytes: &[u8], messages: &mut Vec<Vec<u8>>) {
 
 /// Decompresses the body of a memberlist compression message, a msgpack map with LZW data in `Buf`.
 fn inflate(map: &[u8]) -> Vec<u8> {
+    let mut reader = Reader::new(map);
     let mut packed: &[u8] = &[];
-    read_map(&mut Reader::new(map), |key, value| {
-        if key == b"Buf" {
-            packed = value.bytes()?;
+    for _ in 0..reader.map().unwrap() {
+        match reader.bytes().unwrap() {
+            b"Buf" => packed = reader.bytes().unwrap(),
+            _ => reader.skip().unwrap(),
         }
-        Ok(key == b"Buf")
-    })
-    .unwrap();
+    }
+
     let mut decoder = weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8);
     decoder.decode(packed).unwrap()
 }
@@ -78,12 +85,14 @@ fn inflate(map: &[u8]) -> Vec<u8> {
 /// `unframe`. The entry is the serf message, or `None` for one of memberlist's own messages.
 fn collect_serf_messages<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
     if let Some(inner) = tree.get("inner") {
-        return collect_serf_messages(inner, found);
+        collect_serf_messages(inner, found);
+    } else if let Some(parts) = tree.get("parts").and_then(Value::as_array) {
+        for part in parts {
+            collect_serf_messages(part, found);
+        }
+    } else {
+        found.push(tree.get("user"));
     }
-    if let Some(parts) = tree.get("parts").and_then(Value::as_array) {
-        return parts.iter().for_each(|part| collect_serf_messages(part, found));
-    }
-    found.push(tree.get("user"));
 }
 
 /// Returns the serf messages of all recorded UDP packets that are valid and have no memberlist
@@ -99,9 +108,12 @@ fn recorded() -> Vec<Recorded> {
         if vector["label"].is_string() {
             continue;
         }
-        let (mut messages, mut trees) = (Vec::new(), Vec::new());
+
+        let mut messages = Vec::new();
         unframe(&unhex(plain), &mut messages);
+        let mut trees = Vec::new();
         collect_serf_messages(&decoded["message"], &mut trees);
+
         for (message, tree) in messages.iter().zip(trees) {
             let Some(tree) = tree else { continue };
             assert_eq!(message[0], USER);
@@ -116,16 +128,27 @@ fn recorded() -> Vec<Recorded> {
     recorded
 }
 
-/// Returns a message's kind (as the reference decoder names it), its Lamport time, and the name of
-/// its node, event or query.
-fn summarize(message: &Message<'_>) -> (&'static str, LamportTime, String) {
+/// The fields of a message that are compared with the reference decoder's output.
+struct Summary<'a> {
+    /// The kind of message, as the reference decoder names it.
+    kind: &'static str,
+    time: LamportTime,
+    /// The name of the message's node, event or query.
+    subject: &'a str,
+}
+
+fn summarize<'a>(message: &Message<'a>) -> Summary<'a> {
     match message {
-        Message::Leave(leave) => ("leave", leave.time, leave.node.to_owned()),
-        Message::Join(join) => ("join", join.time, join.node.to_owned()),
-        Message::Event(event) => ("userEvent", event.time, event.name.to_owned()),
-        Message::Query(query) => ("query", query.time, query.name.to_owned()),
-        Message::Response(response) => ("queryResponse", response.time, response.from.to_owned()),
-        Message::Relay(relay) => ("relay", 0, relay.node.to_owned()),
+        Message::Leave(leave) => Summary { kind: "leave", time: leave.time, subject: leave.node },
+        Message::Join(join) => Summary { kind: "join", time: join.time, subject: join.node },
+        Message::Event(event) => {
+            Summary { kind: "userEvent", time: event.time, subject: event.name }
+        }
+        Message::Query(query) => Summary { kind: "query", time: query.time, subject: query.name },
+        Message::Response(response) => {
+            Summary { kind: "queryResponse", time: response.time, subject: response.from }
+        }
+        Message::Relay(relay) => Summary { kind: "relay", time: 0, subject: relay.node },
     }
 }
 
@@ -139,7 +162,7 @@ fn recorded_messages_match_reference_decoder() {
             continue;
         }
         let message = Message::decode(&bytes).unwrap_or_else(|cause| panic!("{id}: {cause}"));
-        let (kind, time, subject) = summarize(&message);
+        let Summary { kind, time, subject } = summarize(&message);
         assert_eq!(decoded["serf"], kind, "{id}");
         if kind == "relay" {
             assert_eq!(decoded["header"]["DestName"], subject, "{id}");
@@ -164,10 +187,18 @@ fn captured_messages_reencode_identically() {
         let mut reencoded = Vec::new();
         message.encode(&mut reencoded);
         assert_eq!(reencoded, recorded.bytes, "{}: {message:?}", recorded.id);
-        kinds.insert(summarize(&message).0);
+        kinds.insert(summarize(&message).kind);
     }
     let all = ["join", "leave", "query", "queryResponse", "relay", "userEvent"];
     assert!(kinds.iter().eq(all.iter()), "{kinds:?}");
+}
+
+/// Counts the events in an event buffer that the reference decoder has decoded.
+fn count_events(buffer: &Value) -> usize {
+    let Some(slots) = buffer["non_nil"].as_array() else {
+        return 0;
+    };
+    slots.iter().filter_map(|slot| slot["Events"].as_array()).map(Vec::len).sum()
 }
 
 #[test]
@@ -180,28 +211,28 @@ fn recorded_states_match_reference_decoder() {
         if vector["transport"] != "tcp" || !state.is_object() || !vector["key"].is_null() {
             continue;
         }
+
         let bytes = unhex(vector["hex"].as_str().unwrap());
-        // Type 9 is a compressed message.
-        let plain = if bytes[0] == 9 { inflate(&bytes[1..]) } else { bytes };
-        let length = tree["header"]["UserStateLen"].as_u64().unwrap();
-        let length = usize::try_from(length).unwrap();
-        let id = &vector["id"];
+        let plain = if bytes[0] == COMPRESSED { inflate(&bytes[1..]) } else { bytes };
         // The serf state is the last part of a push/pull.
-        let parsed = PushPullState::decode(&plain[plain.len() - length..]).unwrap();
+        let state_length = tree["header"]["UserStateLen"].as_u64().unwrap();
+        let state_start = plain.len() - usize::try_from(state_length).unwrap();
+        let parsed = PushPullState::decode(&plain[state_start..]).unwrap();
+
+        let id = &vector["id"];
         assert_eq!(state["LTime"], parsed.time, "{id}");
         assert_eq!(state["EventLTime"], parsed.event_time, "{id}");
         assert_eq!(state["QueryLTime"], parsed.query_time, "{id}");
-        let times: serde_json::Map<_, _> = (parsed.statuses.iter())
+        let times: serde_json::Map<_, _> = parsed
+            .statuses
+            .iter()
             .map(|(name, time)| ((*name).to_owned(), (*time).into()))
             .collect();
         assert_eq!(state["StatusLTimes"], Value::Object(times), "{id}");
         let left = state["LeftMembers"].as_array().cloned().unwrap_or_default();
         assert_eq!(left, parsed.left, "{id}");
-        let slots = state["Events"]["non_nil"].as_array();
-        let events = slots.map_or(0, |slots| {
-            slots.iter().map(|slot| slot["Events"].as_array().map_or(0, Vec::len)).sum()
-        });
-        assert_eq!(events, parsed.events.len(), "{id}: {}", state["Events"]);
+        let event_count = count_events(&state["Events"]);
+        assert_eq!(event_count, parsed.events.len(), "{id}: {}", state["Events"]);
         count += 1;
     }
     assert!(count > 20, "{count}");
@@ -219,19 +250,4 @@ fn hostile_recorded_messages_are_harmless() {
     // Some queries ask for responses to be sent to addresses of non-members. No such response may
     // be sent.
     assert_eq!(harness.take_packets(), []);
-}
-
-/// Reads a msgpack map, calling `take` with each key. `take` returns `true` if it has read the
-/// value; otherwise the value is skipped.
-fn read_map<'a>(
-    reader: &mut Reader<'a>,
-    mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,
-) -> Result<(), MessageError> {
-    for _ in 0..reader.map()? {
-        let key = reader.bytes()?;
-        if !take(key, reader)? {
-            reader.skip()?;
-        }
-    }
-    Ok(())
 }
