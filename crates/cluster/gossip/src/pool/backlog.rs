@@ -49,6 +49,7 @@ impl Backlog {
         if stack.len() >= MAX_DEPTH {
             return false;
         }
+
         let mut bytes = self.spare.pop().unwrap_or_default();
         // The message borrows from the receive buffer, which the next packet overwrites.
         message.encode(&mut bytes);
@@ -101,18 +102,26 @@ mod tests {
         Message::Suspect(Accusation { incarnation, node: "n", from: "m" })
     }
 
-    /// Pops all messages. Returns the type (`a` for alive, `s` for suspect) and incarnation of
-    /// each.
-    fn drain(backlog: &mut Backlog) -> Vec<(char, u32)> {
+    /// The type and incarnation of a popped message.
+    #[derive(Debug, PartialEq)]
+    enum Popped {
+        Alive(u32),
+        Suspect(u32),
+    }
+
+    /// Pops all messages.
+    fn drain(backlog: &mut Backlog) -> Vec<Popped> {
         let mut popped = Vec::new();
-        while backlog.pop(|_, message| {
-            popped.push(match message {
-                Message::Alive(alive) => ('a', alive.incarnation),
-                Message::Suspect(suspect) => ('s', suspect.incarnation),
+        loop {
+            let had_message = backlog.pop(|_, message| match message {
+                Message::Alive(alive) => popped.push(Popped::Alive(alive.incarnation)),
+                Message::Suspect(suspect) => popped.push(Popped::Suspect(suspect.incarnation)),
                 other => panic!("{other:?}"),
             });
-        }) {}
-        popped
+            if !had_message {
+                return popped;
+            }
+        }
     }
 
     #[test]
@@ -122,7 +131,8 @@ mod tests {
             assert!(backlog.push(from(), &suspect(number)));
             assert!(backlog.push(from(), &alive(number)));
         }
-        let order = [('a', 2), ('a', 1), ('s', 2), ('s', 1)];
+
+        let order = [Popped::Alive(2), Popped::Alive(1), Popped::Suspect(2), Popped::Suspect(1)];
         assert_eq!(drain(&mut backlog), order);
         assert_eq!(backlog.len(), 0);
     }
@@ -133,10 +143,12 @@ mod tests {
         for _ in 0..MAX_DEPTH {
             assert!(backlog.push(from(), &suspect(1)));
         }
+
         assert!(!backlog.push(from(), &suspect(2)));
         assert!(backlog.push(from(), &alive(3)));
+
         let messages = drain(&mut backlog);
         assert_eq!(messages.len(), MAX_DEPTH + 1);
-        assert!(!messages.contains(&('s', 2)));
+        assert!(!messages.contains(&Popped::Suspect(2)));
     }
 }

@@ -18,49 +18,59 @@ use crate::wire::{PushPull, StreamMessage};
 /// Maximum number of characters retained from a peer's error message.
 const MAX_REMOTE_ERROR_CHARS: usize = 256;
 
+/// How a push/pull that this node starts is run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PushPullOptions {
+    /// Whether the exchange is part of a join.
+    pub(super) join: bool,
+    /// Whether to skip user events from before the join.
+    pub(super) ignore_old: bool,
+}
+
 /// Fetches the state of the pool that `to` belongs to, without revealing this node, and checks
 /// whether the admission rules allow joining that pool.
 ///
 /// # Errors
 /// The peer is unreachable, or the pool may not be joined.
 pub(super) async fn inspect_pool(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
-    // The arguments are `join` and `offer`: an inspection is not a join, and offers no state.
-    let content = local_state(shared, false, false).await?;
+    let content = shared.inspection_request().await.ok_or_else(stopped)?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let mut remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+
     // A member that has just stopped is still listed as alive, and must not block the join.
     let unresponsive = unresponsive_blockers(shared, &remote.nodes).await;
     remote.mark_dead(&unresponsive);
+
     let tags = decode_tags(&remote.nodes);
     let candidates = candidates(&remote.nodes, &tags, shared.address.port());
     let admitted = shared.admission.check_join(&candidates);
     admitted.map_err(|error| JoinFailure::Join(error.0))
 }
 
-/// Exchanges state with the peer at `to` and merges the peer's state. `join` says whether the
-/// exchange is part of a join. With `ignore_old`, user events from before the join are not
-/// delivered.
+/// Exchanges state with the peer at `to` and merges the peer's state.
 ///
 /// # Errors
 /// The peer is unreachable, or its state is rejected.
 pub(super) async fn push_pull(
     shared: &Shared,
     to: SocketAddr,
-    join: bool,
-    ignore_old: bool,
+    options: PushPullOptions,
 ) -> Result<(), JoinFailure> {
-    let content = local_state(shared, join, true).await?;
+    let PushPullOptions { join, ignore_old } = options;
+    let content = shared.local_state(join).await.ok_or_else(stopped)?;
     let response = dial_and_exchange(shared, to, &content).await?;
     let remote = decode_push_pull(to, &response).map_err(JoinFailure::Join)?;
+
     // On a join, the admission rules check the remote pool as a whole, so a member that has just
     // stopped but is still listed as alive could block the join. Pinging finds such members. A
     // periodic push/pull has no such check, and needs no pings.
     let unresponsive =
         if join { unresponsive_blockers(shared, &remote.nodes).await } else { Vec::new() };
+
     let remote_state = RemoteState { from: to, content: response, unresponsive, ignore_old };
-    let command = |reply| Command::Merge(remote_state, reply);
-    let merged = shared.call(command).await;
-    merged.ok_or_else(stopped)?.map_err(JoinFailure::Join)
+    let merged =
+        shared.call(|reply| Command::Merge(remote_state, reply)).await.ok_or_else(stopped)?;
+    merged.map_err(JoinFailure::Join)
 }
 
 /// Spawns a task for a stream that the protocol requested. Drops the request if too many streams
@@ -75,32 +85,32 @@ pub(super) fn spawn_request(shared: &Arc<Shared>, request: StreamRequest) {
         tracing::debug!("not opening a stream to {to}: too many are open");
         return;
     };
+
     let task_shared = Arc::clone(shared);
     shared.spawn(async move {
-        match request {
-            StreamRequest::Ping { to, node, sequence, deadline } => {
-                // The deadline counts from the start of the pool. Part of the time may have passed
-                // before this task runs.
-                let time_limit = deadline.saturating_sub(task_shared.now());
-                if let Some(input) = ping(&task_shared, to, &node, sequence, time_limit).await {
-                    task_shared.feed(Input::Swim(input)).await;
-                }
-            }
-            StreamRequest::PushPull { to, join } => {
-                if let Err(error) = push_pull(&task_shared, to, join, false).await {
-                    tracing::debug!("push/pull with {to} failed: {error}");
-                }
-            }
-        }
+        run_request(&task_shared, request).await;
         drop(permit);
     });
 }
 
-/// Gets this node's encoded side of a push/pull from the driver, the task that owns the protocol
-/// state. If `offer` is false, the result contains no state.
-async fn local_state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, JoinFailure> {
-    let command = |reply| Command::LocalState { join, offer, reply };
-    shared.call(command).await.ok_or_else(stopped)
+/// Opens the stream that the protocol requested, and passes the result back to the protocol.
+async fn run_request(shared: &Shared, request: StreamRequest) {
+    match request {
+        StreamRequest::Ping { to, node, sequence, deadline } => {
+            // The deadline counts from the start of the pool. Part of the time may have passed
+            // before this task runs.
+            let time_limit = deadline.saturating_sub(shared.now());
+            if let Some(input) = ping(shared, to, &node, sequence, time_limit).await {
+                shared.feed(Input::Swim(input)).await;
+            }
+        }
+        StreamRequest::PushPull { to, join } => {
+            let options = PushPullOptions { join, ignore_old: false };
+            if let Err(error) = push_pull(shared, to, options).await {
+                tracing::debug!("push/pull with {to} failed: {error}");
+            }
+        }
+    }
 }
 
 fn stopped() -> JoinFailure {

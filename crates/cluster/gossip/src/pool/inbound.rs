@@ -39,6 +39,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
                 continue;
             }
         };
+
         // Check the allowed networks first, so that peers outside them cannot use up the stream
         // permits.
         if !is_allowed(&shared.allowed_networks, from.ip()) {
@@ -49,6 +50,7 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener, max_strea
             shared.metrics.record_stream(StreamOutcome::TooMany);
             continue;
         };
+
         let task_shared = Arc::clone(&shared);
         shared.spawn(async move {
             // The timeout covers the whole exchange, so that a slow peer cannot hold its permit for
@@ -72,6 +74,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
         Err(StreamError::Io(_)) => return StreamOutcome::Failed,
         Err(error) => return reject(shared, stream, from, &error.to_string()).await,
     };
+
     let response = match StreamMessage::decode(&content) {
         Ok(StreamMessage::PushPull(remote)) => {
             // A member that has just stopped may still be listed as alive, and must not block the
@@ -104,6 +107,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
         Ok(StreamMessage::Ack(_) | StreamMessage::Error(_)) => return StreamOutcome::Unreadable,
         Err(malformed) => return reject(shared, stream, from, &malformed.to_string()).await,
     };
+
     match shared.streams.write(&mut stream, &response).await {
         Ok(()) => StreamOutcome::Served,
         Err(_) => StreamOutcome::Failed,

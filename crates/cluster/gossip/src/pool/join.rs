@@ -6,7 +6,7 @@ use std::sync::Arc;
 use herald_types::{Member, MemberStatus};
 
 use super::config::{Scope, is_allowed};
-use super::exchange::{inspect_pool, push_pull};
+use super::exchange::{PushPullOptions, inspect_pool, push_pull};
 use super::outgoing::JoinFailure;
 use super::shared::Shared;
 use crate::serf::SavedState;
@@ -33,12 +33,12 @@ pub struct JoinOutcome {
 
 /// Formats each failed target and its reason on one line.
 pub fn format_join_failures(failed: &[(JoinTarget, JoinFailure)]) -> String {
-    let reasons = failed.iter();
-    let reasons = reasons.map(|(target, failure)| format!("{target}: {failure}"));
     if failed.is_empty() {
         return "there is no address to join".to_owned();
     }
-    reasons.collect::<Vec<_>>().join("; ")
+    let reasons: Vec<_> =
+        failed.iter().map(|(target, failure)| format!("{target}: {failure}")).collect();
+    reasons.join("; ")
 }
 
 /// Joins `targets` sequentially. With `ignore_old`, user events from before the join are not
@@ -59,6 +59,7 @@ pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bo
                 continue;
             }
         };
+
         // Try every address, not just the first: one DNS name often stands for all servers.
         for address in addresses {
             match join_one(shared, address, ignore_old).await {
@@ -70,15 +71,17 @@ pub(super) async fn join(shared: &Shared, targets: &[JoinTarget], ignore_old: bo
     outcome
 }
 
+/// Joins the agent at `to`.
 async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(), JoinFailure> {
     if !is_allowed(&shared.allowed_networks, to.ip()) {
         let reason = format!("address {} is not in the allowed networks", to.ip());
         return Err(JoinFailure::Join(reason));
     }
+
     // First fetch and check the peer's members without revealing this node, so that a pool that may
     // not be joined never learns of this node.
     inspect_pool(shared, to).await?;
-    push_pull(shared, to, true, ignore_old).await
+    push_pull(shared, to, PushPullOptions { join: true, ignore_old }).await
 }
 
 /// Tries to join the members known before the restart. A member that responds may not know the others:
@@ -86,22 +89,17 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
 /// own datacenter. So the LAN pool also tries a few of those that are still unknown, and the WAN pool all
 /// that are still failed.
 pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
-    let saved = saved_state.members.into_iter();
-    let failed = saved.filter(|(name, _)| !saved_state.alive.contains_key(name.as_str()));
-    let failed: Vec<(Name, _)> =
-        failed.map(|(name, member)| (name.into(), member.address)).collect();
-    // The attempts that remain once the LAN pool has been rejoined.
-    let mut attempts_left = None;
-    // Try the members that were alive first, since they are the most likely to respond.
-    for (name, address) in saved_state.alive.into_iter().chain(failed) {
-        let is_failed =
-            |member: &Member| *member.name == *name && member.status == MemberStatus::Failed;
-        // An earlier join may have brought this WAN member back already.
+    let pool = shared.scope.as_str();
+    let ignore_old = false;
+    // The attempts that remain once the LAN pool has been rejoined. Until then there is no limit.
+    let mut attempts_left: Option<u32> = None;
+
+    for (name, address) in rejoin_order(saved_state) {
+        let has_rejoined = attempts_left.is_some();
         let should_join = match shared.scope {
-            Scope::Lan => {
-                attempts_left.is_none() || !shared.members.load().iter().any(|it| *it.name == *name)
-            }
-            Scope::Wan => shared.members.load().iter().any(is_failed),
+            Scope::Lan => !has_rejoined || listed_status(&shared, &name).is_none(),
+            // An earlier join may have brought this WAN member back already.
+            Scope::Wan => listed_status(&shared, &name) == Some(MemberStatus::Failed),
         };
         if name == shared.name || !should_join {
             continue;
@@ -111,13 +109,13 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
             Some(left) => *left -= 1,
             None => {}
         }
-        let pool = shared.scope.as_str();
+
         let _permit = shared.join_permits.acquire().await;
-        match join_one(&shared, address, false).await {
+        match join_one(&shared, address, ignore_old).await {
             Ok(()) => {
                 tracing::info!(pool, "rejoined the pool through {name} at {address}");
-                if shared.scope == Scope::Lan {
-                    attempts_left.get_or_insert(MAX_FURTHER_REJOINS);
+                if shared.scope == Scope::Lan && !has_rejoined {
+                    attempts_left = Some(MAX_FURTHER_REJOINS);
                 }
             }
             Err(error) => {
@@ -125,4 +123,23 @@ pub(super) async fn rejoin(shared: Arc<Shared>, saved_state: SavedState) {
             }
         }
     }
+}
+
+/// Returns the name and address of each saved member. Those that were alive come first, since they
+/// are the most likely to respond.
+fn rejoin_order(saved_state: SavedState) -> Vec<(Name, SocketAddr)> {
+    let mut failed = Vec::new();
+    for (name, member) in saved_state.members {
+        if !saved_state.alive.contains_key(name.as_str()) {
+            failed.push((Name::from(name), member.address));
+        }
+    }
+    saved_state.alive.into_iter().chain(failed).collect()
+}
+
+/// Returns the status of `name` in the published member list, or `None` if it is not listed.
+fn listed_status(shared: &Shared, name: &str) -> Option<MemberStatus> {
+    let members = shared.members.load();
+    let member: &Member = members.iter().find(|member| *member.name == *name)?;
+    Some(member.status)
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::shared::{QueryResponses, Shared};
-use crate::keyring::{Key, Keyring, KeyringError};
+use crate::keyring::{Key, KeyError, Keyring, KeyringError};
 use crate::serf::{Input, KeyOperation, KeyResponse, QueryId};
 
 /// The response to a keyring change when encryption is disabled. Other agents send the same text.
@@ -36,29 +36,41 @@ pub struct KeyReport {
 
 /// Decodes the responses to a keyring query. A malformed one is reported as a failure.
 pub(super) fn build_report(collected: QueryResponses) -> KeyReport {
-    let responses = collected.responses.into_iter();
-    let mut responses: Vec<_> = responses
-        .map(|(from, payload)| {
-            let response = KeyResponse::decode(&payload);
-            let response = response.unwrap_or_else(|error| failure_response(error.to_string()));
-            (from.to_string(), response)
-        })
-        .collect();
+    let mut responses = Vec::with_capacity(collected.responses.len());
+    for (from, payload) in collected.responses {
+        let response = match KeyResponse::decode(&payload) {
+            Ok(response) => response,
+            Err(error) => failure_response(error.to_string()),
+        };
+        responses.push((from.to_string(), response));
+    }
     responses.sort_by(|(left, _), (right, _)| left.cmp(right));
     KeyReport { members: collected.members, responses }
 }
 
 /// An operation on the local keyring, with the query to respond to.
-pub(super) type Operation = (QueryId, KeyOperation);
+pub(super) struct QueuedOperation {
+    pub(super) query: QueryId,
+    pub(super) operation: KeyOperation,
+}
+
+/// Why the keyring was not changed. The message becomes that of the response.
+#[derive(Debug, thiserror::Error)]
+enum ChangeError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Keyring(#[from] KeyringError),
+}
 
 /// Applies operations one at a time, so that each sees the result of the previous one. The keyring
 /// file is written before a change takes effect or is acknowledged.
 pub(super) async fn run_worker(
     shared: Arc<Shared>,
     file: Option<PathBuf>,
-    mut queue: mpsc::Receiver<Operation>,
+    mut queue: mpsc::Receiver<QueuedOperation>,
 ) {
-    while let Some((query, operation)) = queue.recv().await {
+    while let Some(QueuedOperation { query, operation }) = queue.recv().await {
         let pool = shared.scope.as_str();
         let response = perform(&shared.keyring, file.as_ref(), &operation).await;
         if !response.success {
@@ -93,47 +105,51 @@ async fn perform(
             _ => NO_KEYRING,
         });
     };
-    let updated = match operation {
+
+    let changed = match operation {
         KeyOperation::List => return list_response(&current),
         KeyOperation::Install(bytes) => with_key(bytes, |key| current.install(key)),
         KeyOperation::Use(bytes) => with_key(bytes, |key| current.use_key(&key)),
         KeyOperation::Remove(bytes) => with_key(bytes, |key| current.remove(&key)),
     };
-    let updated = match updated {
+    let updated = match changed {
         Ok(updated) => Arc::new(updated),
-        Err(message) => return failure_response(message),
+        Err(error) => return failure_response(error.to_string()),
     };
+
     if let Some(file) = file.cloned() {
         let to_save = Arc::clone(&updated);
         // Saving syncs to disk, so it runs on a blocking thread.
-        let saved = spawn_blocking(move || to_save.save(&file)).await;
-        let saved = saved.map_err(|_| "the agent is stopping".to_owned());
-        if let Err(message) = saved.and_then(|saved| saved.map_err(|error| error.to_string())) {
-            return failure_response(format!("cannot write the keyring file: {message}"));
+        match spawn_blocking(move || to_save.save(&file)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => return save_failure_response(&error.to_string()),
+            Err(_) => return save_failure_response("the agent is stopping"),
         }
     }
     keyring.store(Some(updated));
     KeyResponse { success: true, ..KeyResponse::default() }
 }
 
-/// Parses `bytes` as a key and applies `change` to it. Either failure becomes the message of the
-/// response.
+/// Parses `bytes` as a key and applies `change` to it.
 fn with_key(
     bytes: &[u8],
     change: impl FnOnce(Key) -> Result<Keyring, KeyringError>,
-) -> Result<Keyring, String> {
-    let key = Key::new(bytes).map_err(|error| error.to_string())?;
-    change(key).map_err(|error| error.to_string())
+) -> Result<Keyring, ChangeError> {
+    let key = Key::new(bytes)?;
+    Ok(change(key)?)
 }
 
 fn list_response(keyring: &Keyring) -> KeyResponse {
-    let keys = keyring.keys().iter();
     KeyResponse {
         success: true,
         message: String::new(),
-        keys: keys.map(Key::to_base64).collect(),
+        keys: keyring.keys().iter().map(Key::to_base64).collect(),
         primary: keyring.primary().to_base64(),
     }
+}
+
+fn save_failure_response(cause: &str) -> KeyResponse {
+    failure_response(format!("cannot write the keyring file: {cause}"))
 }
 
 pub(super) fn failure_response(message: impl Into<String>) -> KeyResponse {
@@ -168,13 +184,16 @@ mod tests {
     #[tokio::test]
     async fn keys_are_rotated_by_install_use_remove() {
         let keyring = keyring_with(1);
-        let (old_key, new_key) = (vec![1; 16], vec![2; 32]);
+        let old_key = vec![1; 16];
+        let new_key = vec![2; 32];
         let operations = vec![
             KeyOperation::Install(new_key.clone()),
             KeyOperation::Use(new_key.clone()),
             KeyOperation::Remove(old_key),
         ];
+
         assert_eq!(perform_all(&keyring, operations).await, ["", "", ""]);
+
         let listed = perform(&keyring, None, &KeyOperation::List).await;
         assert_eq!(listed.keys, [BASE64.encode(&new_key)]);
         assert_eq!(listed.primary, BASE64.encode(&new_key));
@@ -216,7 +235,9 @@ mod tests {
         let before = keyring.load_full();
         let file = PathBuf::from("/proc/no-such-directory/local.keyring");
         let operation = KeyOperation::Install(vec![2; 16]);
+
         let response = perform(&keyring, Some(&file), &operation).await;
+
         assert!(!response.success);
         assert!(response.message.starts_with("cannot write the keyring file: "));
         assert_eq!(keyring.load_full(), before);

@@ -2,8 +2,8 @@
 //! member blocks a merge if the admission rules reject it, for example for a duplicate node ID.
 //!
 //! A stopped agent is listed as alive for a while, so it is pinged before a join is rejected
-//! because of it. So is a Consul server that herald has just replaced under the same name. That answers
-//! the ping, so it is asked what it runs.
+//! because of it. A Consul server that herald has just replaced under the same name also stays listed
+//! for a while. Its replacement acks the ping, so the node's current tags are fetched as well.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::config::is_allowed;
 use super::outgoing::{dial_and_exchange, ping};
-use super::shared::{Command, Shared};
+use super::shared::Shared;
 use crate::admission::Candidate;
 use crate::serf::{Tags, meta};
 use crate::swim::{Input, SwimState};
@@ -26,11 +26,20 @@ use crate::wire::{Message, Ping, PushPullNode, StreamMessage};
 const MAX_PINGS: usize = 16;
 /// A member that does not ack within this time is considered gone.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of UDP pings that are sent within [`PING_TIMEOUT`].
+const UDP_PING_ATTEMPTS: u32 = 4;
+
+/// A node that would block the merge if it is really alive.
+struct Blocker {
+    name: String,
+    address: SocketAddr,
+    /// Whether the node is listed as a server that does not run herald.
+    is_consul_server: bool,
+}
 
 /// Decodes the tags of each node, in order. Malformed tags become empty.
 pub(super) fn decode_tags(nodes: &[PushPullNode<'_>]) -> Vec<Tags> {
-    let tags = nodes.iter().map(|node| meta::decode(node.meta));
-    tags.map(Result::unwrap_or_default).collect()
+    nodes.iter().map(|node| meta::decode(node.meta).unwrap_or_default()).collect()
 }
 
 /// Converts the nodes of a push/pull to candidates for the admission rules. A node that reports
@@ -40,8 +49,7 @@ pub(super) fn candidates<'a>(
     tags: &'a [Tags],
     port: u16,
 ) -> Vec<Candidate<'a>> {
-    let pairs = nodes.iter().zip(tags);
-    pairs.filter_map(|(node, tags)| candidate(node, tags, port)).collect()
+    nodes.iter().zip(tags).filter_map(|(node, tags)| candidate(node, tags, port)).collect()
 }
 
 /// Returns the names of the nodes that would block the merge but do not respond to a ping.
@@ -49,90 +57,120 @@ pub(super) async fn unresponsive_blockers(
     shared: &Shared,
     nodes: &[PushPullNode<'_>],
 ) -> Vec<String> {
-    let blockers: Vec<_> = {
-        let tags = decode_tags(nodes);
-        let candidates = candidates(nodes, &tags, shared.address.port());
-        let indexes = shared.admission.merge_blockers(&candidates);
-        let blockers = indexes.iter().filter_map(|index| candidates.get(*index));
-        let blockers =
-            blockers.map(|it| (it.name.to_owned(), it.address, is_non_herald_server(it.tags)));
-        blockers.take(MAX_PINGS).collect()
-    };
-    let mut pings = Vec::with_capacity(blockers.len());
-    for (name, address, is_consul_server) in blockers {
-        pings.push(name_if_gone(shared, name, address, is_consul_server));
+    let blockers = find_blockers(shared, nodes);
+    let mut checks = Vec::with_capacity(blockers.len());
+    for blocker in &blockers {
+        checks.push(is_gone(shared, blocker));
     }
-    let unresponsive: Vec<_> = join_all(pings).await.into_iter().flatten().collect();
+    let results = join_all(checks).await;
+
+    let mut unresponsive = Vec::new();
+    for (blocker, gone) in blockers.into_iter().zip(results) {
+        if gone {
+            unresponsive.push(blocker.name);
+        }
+    }
     if !unresponsive.is_empty() {
         tracing::debug!("listed as alive but not responding: {unresponsive:?}");
     }
     unresponsive
 }
 
-/// Returns `name` if no node of that name responds to a ping at `address`, or if it is no longer the
-/// Consul server that it is listed as.
-async fn name_if_gone(
-    shared: &Shared,
-    name: String,
-    address: SocketAddr,
-    is_consul_server: bool,
-) -> Option<String> {
-    // A node outside the allowed networks cannot be pinged, so assume that it is alive.
-    if !is_allowed(&shared.allowed_networks, address.ip()) {
-        return None;
-    }
-    // If too many streams are open, skip the ping and assume that the node is alive.
-    let _permit = shared.outbound_permits.try_acquire().ok()?;
-    let is_gone = !responds_to_ping(shared, &name, address).await
-        || is_consul_server && runs_herald(shared, &name, address).await == Some(true);
-    is_gone.then_some(name)
+/// Returns the first [`MAX_PINGS`] of the nodes that would block the merge.
+fn find_blockers(shared: &Shared, nodes: &[PushPullNode<'_>]) -> Vec<Blocker> {
+    let tags = decode_tags(nodes);
+    let candidates = candidates(nodes, &tags, shared.address.port());
+    let indexes = shared.admission.merge_blockers(&candidates);
+    indexes
+        .iter()
+        .filter_map(|index| candidates.get(*index))
+        .take(MAX_PINGS)
+        .map(|candidate| Blocker {
+            name: candidate.name.to_owned(),
+            address: candidate.address,
+            is_consul_server: is_non_herald_server(candidate.tags),
+        })
+        .collect()
 }
 
-/// Asks the node at `address` for its own tags, without revealing this node.
-async fn runs_herald(shared: &Shared, name: &str, address: SocketAddr) -> Option<bool> {
-    let request =
-        shared.call(|reply| Command::LocalState { join: false, offer: false, reply }).await?;
-    let response =
-        timeout(PING_TIMEOUT, dial_and_exchange(shared, address, &request)).await.ok()?.ok()?;
+/// Whether `blocker` does not respond to a ping, or is no longer the Consul server that it is listed
+/// as.
+async fn is_gone(shared: &Shared, blocker: &Blocker) -> bool {
+    // A node outside the allowed networks cannot be pinged, so assume that it is alive.
+    if !is_allowed(&shared.allowed_networks, blocker.address.ip()) {
+        return false;
+    }
+    // If too many streams are open, skip the ping and assume that the node is alive.
+    let Ok(_permit) = shared.outbound_permits.try_acquire() else {
+        return false;
+    };
+
+    if !responds_to_ping(shared, &blocker.name, blocker.address).await {
+        return true;
+    }
+    if !blocker.is_consul_server {
+        return false;
+    }
+    let current_tags = fetch_tags(shared, &blocker.name, blocker.address).await;
+    current_tags.is_some_and(|tags| is_herald(&tags))
+}
+
+/// Fetches the tags that the node at `address` reports for itself, without revealing this node.
+async fn fetch_tags(shared: &Shared, name: &str, address: SocketAddr) -> Option<Tags> {
+    let request = shared.inspection_request().await?;
+    let exchange = dial_and_exchange(shared, address, &request);
+    let Ok(Ok(response)) = timeout(PING_TIMEOUT, exchange).await else {
+        return None;
+    };
     let Ok(StreamMessage::PushPull(state)) = StreamMessage::decode(&response) else {
         return None;
     };
-    let own = state.nodes.iter().find(|node| node.name == name)?;
-    Some(is_herald(&meta::decode(own.meta).ok()?))
+    let node = state.nodes.iter().find(|node| node.name == name)?;
+    meta::decode(node.meta).ok()
 }
 
 /// Whether a node of this name answers a ping at `address`.
 pub(super) async fn responds_to_ping(shared: &Shared, name: &str, address: SocketAddr) -> bool {
     // The ping has its own stream, so any sequence number will do.
-    let response = ping(shared, address, name, 0, PING_TIMEOUT).await;
+    let sequence = 0;
+    let response = ping(shared, address, name, sequence, PING_TIMEOUT).await;
     matches!(response, Some(Input::StreamAck { .. }))
 }
 
 /// Like [`responds_to_ping`], over UDP.
 pub(super) async fn responds_to_udp_ping(shared: &Shared, name: &str, address: SocketAddr) -> bool {
-    const ATTEMPTS: u32 = 4;
-    let (mut payload, mut datagram) = (Vec::new(), Vec::new());
+    let mut payload = Vec::new();
     // Without a source, the ack goes to the address that the ping came from.
     Message::Ping(Ping { sequence: 0, node: name, source: None }).encode(&mut payload);
-    shared.streams.packet_codec().seal(&payload, false, &mut datagram);
-    // A wildcard covers both families, so the member's family decides.
-    let source: IpAddr = match (shared.address.ip(), address) {
-        (bound, _) if !bound.is_unspecified() => bound,
-        (_, SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
-        (_, SocketAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-    };
+    let checksum = false;
+    let mut datagram = Vec::new();
+    shared.streams.packet_codec().seal(&payload, checksum, &mut datagram);
+
+    let source = source_ip(shared.address.ip(), address);
     let exchange = async || {
         let socket = UdpSocket::bind((source, 0)).await?;
         socket.send_to(&datagram, address).await?;
         // Only a member that has understood the ping responds at all.
         socket.recv(&mut [0; 1]).await
     };
-    for _ in 0..ATTEMPTS {
-        if let Ok(Ok(_)) = timeout(PING_TIMEOUT / ATTEMPTS, exchange()).await {
+    for _ in 0..UDP_PING_ATTEMPTS {
+        if let Ok(Ok(_)) = timeout(PING_TIMEOUT / UDP_PING_ATTEMPTS, exchange()).await {
             return true;
         }
     }
     false
+}
+
+/// Returns the address to send from, if the pool is bound to `bound` and the packet goes to `to`.
+fn source_ip(bound: IpAddr, to: SocketAddr) -> IpAddr {
+    if !bound.is_unspecified() {
+        return bound;
+    }
+    // A wildcard covers both families, so the member's family decides.
+    match to {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
 }
 
 /// Converts one node to a candidate for the admission rules. If it reports port 0, it gets `port`

@@ -146,7 +146,7 @@ impl GossipMetrics {
     pub(super) fn set_members(&self, members: &[Member]) {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         for status in [Alive, Leaving, Left, Failed] {
-            let count = members.iter().filter(|it| it.status == status).count();
+            let count = members.iter().filter(|member| member.status == status).count();
             let labels = [self.pool, status.as_str()];
             set_count(&self.families.members.with(labels), count);
         }
@@ -193,6 +193,7 @@ mod tests {
             pool_metrics.set_queue_lengths([("intent", 4)]);
             pool_metrics.record_stream(StreamOutcome::TimedOut);
         }
+
         let text = metrics.to_openmetrics();
         for line in [
             "herald_gossip_messages_total{pool=\"lan\",type=\"nack\"} 1",

@@ -73,11 +73,7 @@ impl Pool {
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
         // Open the snapshot before the driver starts, so that a failure leaves no task running.
-        let snapshot_file = config.snapshot.as_ref().map(|path| {
-            SnapshotFile::open(path, config.rejoin_after_leave)
-                .map_err(|source| StartError::File { path: path.display().to_string(), source })
-        });
-        let snapshot_file = snapshot_file.transpose()?;
+        let snapshot_file = open_snapshot(&config)?;
         let driver = Driver::start(config, admission, snapshot_file, metrics, tasks)?;
         let shared = Arc::clone(&driver.shared);
         shared.tasks.spawn(driver.run());
@@ -138,9 +134,8 @@ impl Pool {
     /// # Errors
     /// The agent is leaving or stopping.
     pub async fn force_leave(&self, node: &str, prune: bool) -> Result<(), PoolError> {
-        let node = node.to_owned();
-        let result = self.apply(Input::ForceLeave { node, prune });
-        result.await.map(drop)
+        self.apply(Input::ForceLeave { node: node.to_owned(), prune }).await?;
+        Ok(())
     }
 
     /// Broadcasts a user event to all members and returns its Lamport time.
@@ -183,7 +178,8 @@ impl Pool {
     /// The encoded tags are too long.
     pub async fn set_tag(&self, name: &str, value: Option<&str>) -> Result<(), PoolError> {
         let input = Input::SetTag { name: name.to_owned(), value: value.map(str::to_owned) };
-        self.apply(input).await.map(drop)
+        self.apply(input).await?;
+        Ok(())
     }
 
     /// Returns this node's coordinate.
@@ -198,7 +194,9 @@ impl Pool {
 
     /// Estimates the round-trip time from this node to a member.
     pub fn round_trip(&self, name: &str) -> Option<Duration> {
-        Some(self.coordinate().distance(&self.coordinate_of(name)?))
+        let own = self.coordinate();
+        let other = self.coordinate_of(name)?;
+        Some(own.distance(&other))
     }
 
     /// Whether `name`, which this agent does not list, has been forced to leave in the last minutes.
@@ -257,19 +255,34 @@ impl Pool {
 
     /// Returns the names and values of the statistics that `herald info` shows.
     pub fn stats(&self) -> Vec<(String, String)> {
-        let numbers = self.shared.protocol().stats().into_iter();
-        let numbers = numbers.map(|(name, value)| (name.to_owned(), value.to_string()));
-        let encrypted = ("encrypted".to_owned(), self.is_encrypted().to_string());
-        numbers.chain([encrypted]).collect()
+        let numbers = self.shared.protocol().stats();
+        let mut stats: Vec<_> = numbers
+            .into_iter()
+            .map(|(name, number)| (name.to_owned(), number.to_string()))
+            .collect();
+        stats.push(("encrypted".to_owned(), self.is_encrypted().to_string()));
+        stats
     }
 
     /// Passes `input` to the protocol through the driver, and returns the outcome.
     async fn apply(&self, input: Input<'static>) -> Result<Outcome, PoolError> {
-        Ok(self.call(|reply| Command::Apply(input, reply)).await??)
+        let result = self.call(|reply| Command::Apply(input, reply)).await?;
+        result.map_err(PoolError::Serf)
     }
 
     /// Sends a command to the driver and waits for the reply.
     async fn call<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, PoolError> {
         self.shared.call(command).await.ok_or(PoolError::Stopped)
+    }
+}
+
+/// Opens the pool's snapshot file, if it is configured to have one.
+fn open_snapshot(config: &GossipPoolConfig) -> Result<Option<SnapshotFile>, StartError> {
+    let Some(path) = &config.snapshot else {
+        return Ok(None);
+    };
+    match SnapshotFile::open(path, config.rejoin_after_leave) {
+        Ok(file) => Ok(Some(file)),
+        Err(source) => Err(StartError::File { path: path.display().to_string(), source }),
     }
 }

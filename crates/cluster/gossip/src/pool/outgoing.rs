@@ -38,22 +38,25 @@ pub(super) async fn ping(
     limit: Duration,
 ) -> Option<Input<'static>> {
     let ping = StreamMessage::Ping(Ping { sequence, node, source: None });
-    let exchange = timeout(limit, async {
+    let exchange = async {
         let stream = match dial(to, limit).await {
+            Ok(stream) => stream,
             // A refused connection shows that the host is up but the agent is gone. A server that
             // is checking whether the member has failed (the fast prober) can then decide early.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 return Some(Input::StreamRefused { sequence });
             }
-            dialled => dialled.ok()?,
+            Err(_) => return None,
         };
         let response = send_and_receive(shared, stream, to, &ping.to_bytes()).await.ok()?;
-        let StreamMessage::Ack(ack) = StreamMessage::decode(&response).ok()? else {
-            return None;
-        };
-        (ack.sequence == sequence).then_some(Input::StreamAck { sequence })
-    });
-    exchange.await.ok()?
+        match StreamMessage::decode(&response) {
+            Ok(StreamMessage::Ack(ack)) if ack.sequence == sequence => {
+                Some(Input::StreamAck { sequence })
+            }
+            _ => None,
+        }
+    };
+    timeout(limit, exchange).await.ok()?
 }
 
 /// Connects to `to`, sends `content` and reads the response, all within the stream timeout.
@@ -63,13 +66,14 @@ pub(super) async fn dial_and_exchange(
     content: &[u8],
 ) -> Result<StreamContent, JoinFailure> {
     let limit = shared.stream_timeout;
-    let exchanged = timeout(limit, async {
-        let stream = dial(to, limit).await;
-        let stream = stream.map_err(|error| JoinFailure::Join(error.to_string()))?;
+    let exchange = async {
+        let stream = dial(to, limit).await.map_err(|error| JoinFailure::Join(error.to_string()))?;
         send_and_receive(shared, stream, to, content).await
-    });
-    let result = exchanged.await;
-    result.unwrap_or_else(|_| Err(JoinFailure::Join(format!("stream with {to}: i/o timeout"))))
+    };
+    match timeout(limit, exchange).await {
+        Ok(result) => result,
+        Err(_) => Err(JoinFailure::Join(format!("stream with {to}: i/o timeout"))),
+    }
 }
 
 /// Sends `content` on an open stream and reads the response.
@@ -79,20 +83,23 @@ async fn send_and_receive(
     to: SocketAddr,
     content: &[u8],
 ) -> Result<StreamContent, JoinFailure> {
-    let to_failure = |error: StreamError| {
-        let reason = format!("stream with {to}: {error}");
-        match error {
-            // An agent that has too many open streams just closes the connection. `retry_join` uses
-            // a shorter delay after this kind of failure.
-            StreamError::Io(_) => JoinFailure::Closed(reason),
-            StreamError::Dropped(DropReason::Key | NO_KEYS) => JoinFailure::Join(format!(
-                "{reason}; the peer has another gossip key: pass -secret with a current join secret \
-                 (and no -secure), or set encrypt"
-            )),
-            _ => JoinFailure::Join(reason),
-        }
-    };
-    let written = shared.streams.write(&mut stream, content).await;
-    written.map_err(|error| to_failure(error.into()))?;
-    shared.streams.read(&mut stream).await.map_err(to_failure)
+    if let Err(error) = shared.streams.write(&mut stream, content).await {
+        return Err(stream_failure(to, &StreamError::Io(error)));
+    }
+    shared.streams.read(&mut stream).await.map_err(|error| stream_failure(to, &error))
+}
+
+/// Describes an error on the stream with `peer` for operators.
+fn stream_failure(peer: SocketAddr, error: &StreamError) -> JoinFailure {
+    let reason = format!("stream with {peer}: {error}");
+    match *error {
+        // An agent that has too many open streams just closes the connection. `retry_join` uses a
+        // shorter delay after this kind of failure.
+        StreamError::Io(_) => JoinFailure::Closed(reason),
+        StreamError::Dropped(DropReason::Key | NO_KEYS) => JoinFailure::Join(format!(
+            "{reason}; the peer has another gossip key: pass -secret with a current join secret \
+             (and no -secure), or set encrypt"
+        )),
+        _ => JoinFailure::Join(reason),
+    }
 }

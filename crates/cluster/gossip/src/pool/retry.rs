@@ -41,25 +41,28 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
     max_attempts: u32,
 ) -> Result<usize, RetryError> {
     let scope = pool.shared.scope.as_str();
+    // Skip the user events from before the join, so that they are not delivered as if they were new.
+    let ignore_old = true;
     let mut attempts: u32 = 0;
     let mut found = targets().await;
     let mut found_at = clock::now();
     loop {
-        // `true` skips the user events from before the join, so that they are not delivered as if
-        // they were new.
-        let outcome = pool.join(&found, true).await;
+        let outcome = pool.join(&found, ignore_old).await;
         if outcome.reached > 0 {
             return Ok(outcome.reached);
         }
+
         let failed = outcome.failed;
         attempts = attempts.saturating_add(1);
         if max_attempts != 0 && attempts >= max_attempts {
             return Err(RetryError { attempts, failed });
         }
+
         let pause = retry_delay(interval, &failed);
         let reasons = format_join_failures(&failed);
         tracing::warn!(pool = scope, "no agent joined, next attempt in {pause:?}: {reasons}");
         tokio::time::sleep(pause).await;
+
         if clock::now().duration_since(found_at) >= interval {
             found = targets().await;
             found_at = clock::now();
@@ -70,11 +73,11 @@ pub async fn retry_join<F: Future<Output = Vec<JoinTarget>>>(
 /// Returns the delay before the next attempt. A busy target closes the stream, and the delay is
 /// then shorter. Jitter spreads out the agents that such a target rejected at the same time.
 fn retry_delay(interval: Duration, failed: &[(JoinTarget, JoinFailure)]) -> Duration {
-    let is_closed =
-        |(_, failure): &(JoinTarget, JoinFailure)| matches!(failure, JoinFailure::Closed(_));
-    if !failed.iter().any(is_closed) {
+    let is_any_busy = failed.iter().any(|(_, failure)| matches!(failure, JoinFailure::Closed(_)));
+    if !is_any_busy {
         return interval;
     }
+    // The jitter is 0 to 510 ms.
     let jitter_ms = u64::from(rand::rng().random::<u8>()) * 2;
     interval.min(BUSY_RETRY_DELAY + Duration::from_millis(jitter_ms))
 }

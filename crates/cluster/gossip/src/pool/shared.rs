@@ -151,6 +151,18 @@ impl Shared {
         response.await.ok()
     }
 
+    /// Returns this node's encoded side of a push/pull, or `None` if the pool has stopped. `join`
+    /// says whether the push/pull is part of a join.
+    pub(super) async fn local_state(&self, join: bool) -> Option<Vec<u8>> {
+        self.call(|reply| Command::LocalState { join, offer: true, reply }).await
+    }
+
+    /// Returns an encoded push/pull that asks for a peer's state without revealing this node, or
+    /// `None` if the pool has stopped.
+    pub(super) async fn inspection_request(&self) -> Option<Vec<u8>> {
+        self.call(|reply| Command::LocalState { join: false, offer: false, reply }).await
+    }
+
     /// Spawns a task that runs `future` until it completes or the pool closes.
     pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let closing = self.closing.clone();

@@ -27,10 +27,12 @@ impl Driver {
                 let _ = reply.send(outcome);
             }
             Command::LocalState { join, offer, reply } => {
-                drop(reply.send(encode_local_state(protocol, join, offer)));
+                let content = encode_local_state(protocol, join, offer);
+                let _ = reply.send(content);
             }
             Command::Merge(remote_state, reply) => {
-                drop(reply.send(self.merge(protocol, &remote_state)));
+                let merged = self.merge(protocol, &remote_state);
+                let _ = reply.send(merged);
             }
             Command::Respond(remote_state, reply) => self.respond(protocol, &remote_state, reply),
             Command::User(from, content) => {
@@ -46,7 +48,8 @@ impl Driver {
 
     /// Merges the response to a push/pull that this node started.
     fn merge(&mut self, protocol: &mut Serf, remote_state: &RemoteState) -> Result<(), String> {
-        let merged = self.feed(protocol, remote_state.merge_input(remote_state.decode()?));
+        let remote = remote_state.decode()?;
+        let merged = self.feed(protocol, remote_state.merge_input(remote));
         self.publish(protocol);
         merged.map(drop).map_err(|error| error.to_string())
     }
@@ -59,15 +62,19 @@ impl Driver {
             // Dropping `reply` makes the stream's task close the connection.
             return;
         };
-        let response = match protocol.validate_push_pull(&remote) {
-            Err(SerfError::Exchange(SwimError::Rejected(rejection))) => {
-                self.shared.metrics.record_rejected();
-                StreamMessage::Error(&rejection.to_string()).to_bytes()
-            }
+
+        let validation = protocol.validate_push_pull(&remote);
+        let response = if let Err(SerfError::Exchange(SwimError::Rejected(rejection))) = validation
+        {
+            self.shared.metrics.record_rejected();
+            StreamMessage::Error(&rejection.to_string()).to_bytes()
+        } else {
             // A version mismatch needs no error message: the peer detects it from the versions in
             // this node's state.
-            Ok(()) | Err(_) => encode_local_state(protocol, remote.join, true),
+            let offer = true;
+            encode_local_state(protocol, remote.join, offer)
         };
+
         // Respond before merging, so that the response does not echo the peer's own state back to
         // it.
         let _ = reply.send(response);
@@ -84,7 +91,7 @@ impl Driver {
     fn leave(&mut self, protocol: &mut Serf, reply: Sender<()>) {
         // Several callers may request a leave. They all wait for the same leave.
         let is_first_request = self.leave_waiters.is_empty();
-        self.leave_waiters.retain(|leave| !leave.is_closed());
+        self.leave_waiters.retain(|waiter| !waiter.is_closed());
         self.leave_waiters.push(reply);
         if is_first_request {
             let _ = self.feed(protocol, Input::Leave);
@@ -102,14 +109,15 @@ impl Driver {
         // Queries whose callers have given up do not count towards the limit.
         self.queries.retain(|_, open| !open.reply.is_closed());
         if self.queries.len() >= MAX_QUERIES {
-            let limit = MAX_QUERIES;
-            let _ = reply.send(Err(SerfError::TooManyQueries { limit }));
+            let _ = reply.send(Err(SerfError::TooManyQueries { limit: MAX_QUERIES }));
             return;
         }
+
         // With this count the query can finish as soon as every live member has responded.
         let members = protocol.members();
         let alive = members.iter().filter(|member| member.status == MemberStatus::Alive);
         let collected = QueryResponses { members: alive.count(), responses: Vec::new() };
+
         // This input may already produce the local node's response, so register the query before
         // dispatching the notices.
         let now = self.shared.now();

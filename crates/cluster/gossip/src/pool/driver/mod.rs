@@ -34,9 +34,7 @@ use super::shared::{Command, QueryResponses, Shared};
 use super::{StartError, exchange, inbound, join, keys};
 use crate::actions::{Actions, Time};
 use crate::admission::Admission;
-use crate::serf::{
-    Input, MemberChange, Outcome, QueryId, SavedMember, SavedState, Serf, SerfError,
-};
+use crate::serf::{Input, Outcome, QueryId, SavedState, Serf, SerfError};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::swim::{self, FastProbeInput, Name};
 use crate::tags::Server;
@@ -99,7 +97,7 @@ pub(super) struct Driver {
     /// Holds the datagram being sent.
     send_buffer: Vec<u8>,
     /// Queues operations for the task that owns the keyring.
-    keys: mpsc::Sender<keys::Operation>,
+    keys: mpsc::Sender<keys::QueuedOperation>,
     queries: HashMap<QueryId, OpenQuery>,
     leave_waiters: Vec<oneshot::Sender<()>>,
     snapshot: Option<Arc<Snapshot>>,
@@ -128,18 +126,16 @@ impl Driver {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
-        let address = config.bind;
-        let sockets = bind(address).map_err(|source| StartError::Bind { address, source })?;
-        let (address, listener) = (sockets.address, sockets.listener);
+        let sockets = bind(config.bind)
+            .map_err(|source| StartError::Bind { address: config.bind, source })?;
+        let address = sockets.address;
         warn_if_encryption_not_enforced(&config);
-        let saved_state = snapshot_file.as_ref().map(SnapshotFile::saved_state);
-        let mut saved_state = saved_state.unwrap_or_default();
-        let (max_streams, keyring_file) = (config.max_streams, config.keyring_file.clone());
-        let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
-        let (keys, operations) = mpsc::channel(keys::MAX_QUEUED_OPERATIONS);
+
         // Packets and streams share one keyring, so that a key change applies to both immediately.
         let keyring = Arc::new(ArcSwapOption::from_pointee(config.keyring.clone()));
         let codec = PacketCodec::new(config.wire.clone(), Arc::clone(&keyring));
+        let mut saved_state =
+            snapshot_file.as_ref().map(SnapshotFile::saved_state).unwrap_or_default();
         let mut serf = make_protocol(&config, address, &admission, &saved_state, codec.overhead())?;
         let snapshot = Arc::new(Snapshot::default());
         // Remote datacenters are known only through the WAN pool, so its failed members are
@@ -147,9 +143,11 @@ impl Driver {
         if config.scope == Scope::Wan {
             wan_snapshot::restore(&mut serf, &mut saved_state, &snapshot);
         }
+
+        let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
         let shared = Arc::new(Shared {
             scope: config.scope,
-            rejoins: saved_state.alive.keys().any(|it| *it != config.own.name),
+            rejoins: saved_state.alive.keys().any(|name| *name != config.own.name),
             address,
             name: config.own.name,
             admission,
@@ -170,17 +168,13 @@ impl Driver {
             started: clock::now(),
             serf: Mutex::new(serf),
         });
-        let snapshot = snapshot_file.map(|file| {
-            let writer = Arc::clone(&snapshot).run_writer(file, shared.closing.clone());
-            // Shutdown waits for a task that was started with `spawn_draining`, so the last records
-            // reach the disk.
-            shared.tasks.spawn_draining(writer);
-            snapshot
-        });
-        shared.spawn(inbound::accept(Arc::clone(&shared), listener, max_streams));
-        let key_worker = keys::run_worker(Arc::clone(&shared), keyring_file, operations);
-        shared.spawn(key_worker);
+
+        let snapshot = spawn_snapshot_writer(&shared, snapshot, snapshot_file);
+        shared.spawn(inbound::accept(Arc::clone(&shared), sockets.listener, config.max_streams));
+        let (keys, operations) = mpsc::channel(keys::MAX_QUEUED_OPERATIONS);
+        shared.spawn(keys::run_worker(Arc::clone(&shared), config.keyring_file, operations));
         shared.spawn(join::rejoin(Arc::clone(&shared), saved_state));
+
         Ok(Self {
             shared,
             datagrams: sockets.datagrams,
@@ -258,6 +252,7 @@ impl Driver {
         // Lock the protocol through a clone of the `Arc`, so that the guard does not borrow `self`.
         let shared = Arc::clone(&self.shared);
         let protocol = &mut *shared.protocol();
+
         // Read packets before running timers, so that an ack that has already arrived is not
         // treated as missed.
         self.receive(protocol);
@@ -271,6 +266,7 @@ impl Driver {
                 Err(_) => break,
             }
         }
+
         let now = self.shared.now();
         if protocol.deadline() <= now {
             // A tick cannot fail.
@@ -286,19 +282,24 @@ impl Driver {
             }
         }
         self.execute_actions(protocol);
+
         if protocol.members_version() != self.published_version && now >= self.publish_due {
             self.publish(protocol);
         }
         if now >= self.metrics_due {
             self.metrics_due = now + METRICS_INTERVAL;
-            let pool_metrics = &shared.metrics;
-            let failures = protocol.swim().failure_counts();
-            pool_metrics.sync_totals(failures, protocol.coordinate_resets());
-            pool_metrics.set_clocks(protocol.clocks());
-            let queues = protocol.queue_lengths().into_iter();
-            pool_metrics.set_queue_lengths(queues.chain([("backlog", self.backlog.len())]));
-            pool_metrics.set_health_score(protocol.swim().health_score());
+            self.update_metrics(protocol);
         }
+    }
+
+    /// Copies the protocol's statistics to the metrics.
+    fn update_metrics(&self, protocol: &Serf) {
+        let pool_metrics = &self.shared.metrics;
+        pool_metrics.sync_totals(protocol.swim().failure_counts(), protocol.coordinate_resets());
+        pool_metrics.set_clocks(protocol.clocks());
+        pool_metrics.set_queue_lengths(protocol.queue_lengths());
+        pool_metrics.set_queue_lengths([("backlog", self.backlog.len())]);
+        pool_metrics.set_health_score(protocol.swim().health_score());
     }
 
     /// Reads the datagrams that are ready, up to the limit per iteration.
@@ -317,13 +318,15 @@ impl Driver {
 
     /// Handles the packet in the first `bytes` bytes of the receive buffer.
     fn handle_packet(&mut self, protocol: &mut Serf, bytes: usize, from: SocketAddr) {
-        let (shared, pool_metrics) = (&self.shared, &self.shared.metrics);
+        let shared = &self.shared;
+        let pool_metrics = &shared.metrics;
         pool_metrics.record_received(bytes);
         // Filter by address first, which is cheaper than decrypting.
         if !is_allowed(&shared.allowed_networks, from.ip()) {
             pool_metrics.record_dropped(PoolDropReason::Network);
             return;
         }
+
         let now = shared.now();
         let datagram = self.receive_buffer.get(..bytes).unwrap_or_default();
         let decoded = self.codec.open(datagram, &mut |message| {
@@ -339,6 +342,7 @@ impl Driver {
             pool_metrics.record_dropped(dropped);
             self.log_dropped(dropped, from, now);
         }
+
         // Send acks now rather than after all ready datagrams, because the peer measures the
         // round-trip time.
         self.execute_actions(protocol);
@@ -369,7 +373,8 @@ impl Driver {
     /// because a notice can cause further inputs, and so further actions.
     fn execute_actions(&mut self, protocol: &mut Serf) {
         loop {
-            let (shared, sealed) = (&self.shared, &mut self.send_buffer);
+            let shared = &self.shared;
+            let sealed = &mut self.send_buffer;
             for (to, checksum, payload) in self.actions.packets() {
                 self.codec.seal(payload, checksum, sealed);
                 match self.datagrams.send(sealed, to) {
@@ -383,6 +388,7 @@ impl Driver {
             for request in self.actions.requests.drain(..) {
                 exchange::spawn_request(shared, request);
             }
+
             // Take the notices out first, because handling one may append new actions.
             let notices = std::mem::take(&mut self.actions.notices);
             self.actions.clear();
@@ -399,16 +405,18 @@ impl Driver {
     /// pools publish less often.
     fn publish(&mut self, protocol: &mut Serf) {
         let members: Arc<[_]> = protocol.members().into();
-        let delay = PUBLISH_DELAY_PER_MEMBER
-            .saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX));
+        let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX);
+        let delay = PUBLISH_DELAY_PER_MEMBER.saturating_mul(member_count);
         self.publish_due = self.shared.now() + delay;
         self.published_version = protocol.members_version();
+
         // The fast probers are the live servers, so they change with the member list.
         if self.shared.scope == Scope::Lan {
             let input = swim::Input::FastProbe(FastProbeInput::SetProbers(prober_names(&members)));
             // This input cannot fail.
             let _ = self.feed(protocol, Input::Swim(input));
         }
+
         self.shared.metrics.set_members(&members);
         // Store the list before notifying, so that a woken watcher sees the new one.
         self.shared.members.store(Arc::new(members));
@@ -423,9 +431,13 @@ fn packet_input(from: SocketAddr, message: Message<'_>) -> Input<'_> {
 
 /// Returns the fast probers of a LAN pool: its live herald servers.
 fn prober_names(members: &[Member]) -> Vec<Name> {
-    let servers = members.iter().filter_map(Server::from_member);
-    let alive_servers = servers.filter(|it| it.is_herald() && it.status == MemberStatus::Alive);
-    alive_servers.take(MAX_PROBERS).map(|server| server.name.into()).collect()
+    members
+        .iter()
+        .filter_map(Server::from_member)
+        .filter(|server| server.is_herald() && server.status == MemberStatus::Alive)
+        .take(MAX_PROBERS)
+        .map(|server| server.name.into())
+        .collect()
 }
 
 /// Creates the protocol state for a pool that listens on `bound`. `overhead` is the number of bytes
@@ -449,8 +461,23 @@ fn make_protocol(
         allowed: config.allowed_networks.clone(),
         own: own.address,
     });
-    let (serf, seed) = (config.serf.clone(), rand::random());
-    Serf::new(serf, swim, own, allowlist, saved_state, seed, Time::ZERO)
+    let seed = rand::random();
+    Serf::new(config.serf.clone(), swim, own, allowlist, saved_state, seed, Time::ZERO)
+}
+
+/// Spawns the task that writes the records of `snapshot` to `file`, and returns `snapshot`. Returns
+/// `None` if the pool has no file.
+fn spawn_snapshot_writer(
+    shared: &Shared,
+    snapshot: Arc<Snapshot>,
+    file: Option<SnapshotFile>,
+) -> Option<Arc<Snapshot>> {
+    let file = file?;
+    let writer = Arc::clone(&snapshot).run_writer(file, shared.closing.clone());
+    // Shutdown waits for a task that was started with `spawn_draining`, so the last records reach
+    // the disk.
+    shared.tasks.spawn_draining(writer);
+    Some(snapshot)
 }
 
 /// Warns if keys are configured but encryption is not enforced, in which case they protect nothing.
@@ -461,28 +488,5 @@ fn warn_if_encryption_not_enforced(config: &GossipPoolConfig) {
     }
     if config.keyring.is_some() && !config.wire.verify_outgoing {
         tracing::warn!(pool, "packets are sent without encryption");
-    }
-}
-
-impl Driver {
-    /// Writes a change of a member of the WAN pool to the snapshot.
-    fn save_wan_member(&self, change: MemberChange, member: &Member) {
-        // Save nothing while this node is leaving: the snapshot's `leave` record clears the saved
-        // state, and a later record would add a member again.
-        let should_save = self.shared.scope == Scope::Wan
-            && self.leave_waiters.is_empty()
-            && *member.name != *self.shared.name;
-        let Some(snapshot) = self.snapshot.as_ref().filter(|_| should_save) else {
-            return;
-        };
-        // Members that left or were reaped must not be restored.
-        let is_gone = matches!(change, MemberChange::Left | MemberChange::Reaped);
-        let saved = (!is_gone).then(|| SavedMember {
-            address: SocketAddr::new(member.address, member.port),
-            tags: (*member.tags).clone(),
-            versions: member.versions,
-            failed_at: (change == MemberChange::Failed).then(|| clock::since_epoch().as_secs()),
-        });
-        snapshot.save_member(&member.name, saved);
     }
 }

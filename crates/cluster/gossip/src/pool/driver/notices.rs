@@ -2,7 +2,8 @@
 
 use herald_types::Member;
 
-use super::Driver;
+use super::{Driver, wan_snapshot};
+use crate::pool::config::Scope;
 use crate::pool::keys;
 use crate::serf::{Input, KeyOperation, MemberChange, Notice, QueryId, Serf};
 use crate::swim::Name;
@@ -23,7 +24,8 @@ impl Driver {
                 log_key_operation(pool, &sender, &operation);
                 // `keys` is the queue of the task that changes the keyring. The driver must not
                 // wait for that task, so the request fails if the queue is full.
-                if self.keys.try_send((query, operation)).is_err() {
+                let queued = self.keys.try_send(keys::QueuedOperation { query, operation });
+                if queued.is_err() {
                     let response = keys::failure_response(keys::BUSY);
                     let input = Input::RespondToKeyQuery { query, response };
                     let now = self.shared.now();
@@ -56,6 +58,22 @@ impl Driver {
         }
     }
 
+    /// Saves the change of another member, if this is the WAN pool and it has a snapshot.
+    fn save_wan_member(&self, change: MemberChange, member: &Member) {
+        let Some(snapshot) = &self.snapshot else {
+            return;
+        };
+        if self.shared.scope != Scope::Wan || *member.name == *self.shared.name {
+            return;
+        }
+        // Save nothing while this node is leaving: the snapshot's `leave` record clears the saved
+        // state, and a later record would add a member again.
+        if !self.leave_waiters.is_empty() {
+            return;
+        }
+        wan_snapshot::save(snapshot, change, member);
+    }
+
     fn on_query_response(&mut self, query: QueryId, from: Name, payload: Option<Vec<u8>>) {
         // The query is missing if it has already finished, or if its caller has given up.
         let Some(open) = self.queries.get_mut(&query) else {
@@ -78,7 +96,7 @@ impl Driver {
 }
 
 fn log_member_change(pool: &str, change: MemberChange, member: &Member) {
-    let (name, address, port) = (&member.name, member.address, member.port);
+    let Member { name, address, port, .. } = member;
     tracing::info!(pool, "member {change}: {name} {address}:{port}");
 }
 
