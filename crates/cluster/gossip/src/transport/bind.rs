@@ -84,26 +84,28 @@ impl PacketSocket {
 /// Binds TCP to `address`, then UDP to the same port.
 fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let endpoint = Endpoint::new(address);
-    let listener = socket(endpoint, Type::STREAM)?;
+    let tcp_socket = socket(endpoint, Type::STREAM)?;
     // `SO_REUSEADDR` lets a restarted agent bind while old streams linger in TIME_WAIT. It does not
     // let two listeners share the port. The UDP socket allows no reuse at all.
-    listener.set_reuse_address(true)?;
-    listener.bind(&endpoint.address().into())?;
-    listener.listen(BACKLOG)?;
-    let listener = TcpListener::from_std(listener.into())?;
+    tcp_socket.set_reuse_address(true)?;
+    tcp_socket.bind(&endpoint.address().into())?;
+    tcp_socket.listen(BACKLOG)?;
+    let listener = TcpListener::from_std(tcp_socket.into())?;
+
     // Read the address back, so that UDP binds the port that the kernel picked for TCP.
     let bound = listener.local_addr()?;
-    let datagrams = socket(endpoint, Type::DGRAM)?;
-    datagrams.bind(&bound.into())?;
+    let udp_socket = socket(endpoint, Type::DGRAM)?;
+    udp_socket.bind(&bound.into())?;
     // The result is ignored: an unprivileged process gets the largest buffer that the system
     // allows.
-    let _ = datagrams.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
-    let sender = std::net::UdpSocket::from(datagrams);
+    let _ = udp_socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
+    let sender = std::net::UdpSocket::from(udp_socket);
     let datagrams = PacketSocket {
         receiver: UdpSocket::from_std(sender.try_clone()?)?,
         sender,
         is_ipv6: bound.is_ipv6(),
     };
+
     Ok(Sockets { address: SocketAddr::new(address.ip(), bound.port()), datagrams, listener })
 }
 
@@ -148,15 +150,17 @@ mod tests {
         };
         let peer = UdpSocket::bind("127.0.21.203:0").await.unwrap();
         let peer_address = peer.local_addr().unwrap();
+
         sockets.datagrams.send(b"x", peer_address).unwrap();
         let mut buffer = [0; 8];
         let (bytes, from) = peer.recv_from(&mut buffer).await.unwrap();
         assert_eq!(bytes, 1);
+        assert_eq!(from.port(), sockets.address.port());
+
         let to = SocketAddr::new("127.0.0.1".parse().unwrap(), sockets.address.port());
         peer.send_to(b"yz", to).await.unwrap();
         sockets.datagrams.ready().await.unwrap();
         let received = sockets.datagrams.receive(&mut buffer).unwrap();
         assert_eq!(received, (2, peer_address));
-        assert_eq!(from.port(), sockets.address.port());
     }
 }

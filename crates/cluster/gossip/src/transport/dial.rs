@@ -20,19 +20,24 @@ const MAX_TARGET_BYTES: usize = 512;
 /// # Errors
 /// The connection failed. The message has Go's format.
 pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
-    let connected = timeout(limit, TcpStream::connect(address)).await;
-    let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let stream = connected.map_err(|error| {
-        let cause = match error.kind() {
-            io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
-            _ => format!("connect: {}", go_error_text(&error)),
-        };
-        // Preserve the kind: callers use it to distinguish a refused connection from a timeout.
-        io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
-    })?;
+    let stream = match timeout(limit, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return Err(dial_error(address, &error)),
+        Err(_) => return Err(dial_error(address, &io::ErrorKind::TimedOut.into())),
+    };
     // There is only one message each way, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     Ok(stream)
+}
+
+/// Rewords a failure to connect to `address` in Go's format.
+fn dial_error(address: SocketAddr, error: &io::Error) -> io::Error {
+    let cause = match error.kind() {
+        io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
+        _ => format!("connect: {}", go_error_text(error)),
+    };
+    // Preserve the kind: callers use it to distinguish a refused connection from a timeout.
+    io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
 }
 
 /// Resolves `target`, an IP address or host name with an optional port that defaults to `port`.
@@ -49,6 +54,7 @@ pub(crate) async fn resolve(
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
+
     let looked_up = match timeout(limit, lookup_host((host, port))).await {
         Ok(Ok(looked_up)) => looked_up,
         Ok(Err(error)) => return Err(format!("lookup {host}: {}", lookup_error_text(&error))),
@@ -63,17 +69,19 @@ pub(crate) async fn resolve(
 
 /// Splits a target into host and port: `10.0.0.1`, `10.0.0.1:8301`, `::1`, `[::1]`, `[::1]:8301`,
 /// `name` or `name:8301`.
-fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
+fn split_host_port(target: &str, default_port: u16) -> Result<(&str, u16), String> {
     if target.is_empty() || target.len() > MAX_TARGET_BYTES {
         return Err(format!("address {target:?}: missing host"));
     }
     // Check for a bare IP address first, or the colons of IPv6 would be taken for a port separator.
     if target.parse::<IpAddr>().is_ok() {
-        return Ok((target, port));
+        return Ok((target, default_port));
     }
+
     let (host, port_suffix) = if let Some(bracketed) = target.strip_prefix('[') {
-        let bracketed = bracketed.split_once(']');
-        bracketed.ok_or_else(|| format!("address {target}: missing ']' in address"))?
+        bracketed
+            .split_once(']')
+            .ok_or_else(|| format!("address {target}: missing ']' in address"))?
     } else {
         let end = target.find(':').unwrap_or(target.len());
         target.split_at(end)
@@ -81,18 +89,24 @@ fn split_host_port(target: &str, port: u16) -> Result<(&str, u16), String> {
     if host.is_empty() {
         return Err(format!("address {target}: missing host"));
     }
-    match port_suffix.strip_prefix(':').map(str::parse::<u16>) {
-        None if port_suffix.is_empty() => Ok((host, port)),
-        Some(Ok(port @ 1..)) => Ok((host, port)),
-        _ => Err(format!("address {target}: invalid port")),
+
+    if port_suffix.is_empty() {
+        return Ok((host, default_port));
     }
+    if let Some(digits) = port_suffix.strip_prefix(':')
+        && let Ok(port) = digits.parse::<u16>()
+        && port != 0
+    {
+        return Ok((host, port));
+    }
+    Err(format!("address {target}: invalid port"))
 }
 
 /// Formats an OS error as Go does: without its number, and starting in lower case.
 pub(super) fn go_error_text(error: &io::Error) -> String {
     let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    let mut chars = text.chars();
+    let description = text.split(" (os error").next().unwrap_or_default();
+    let mut chars = description.chars();
     match chars.next() {
         Some(first) => first.to_lowercase().chain(chars).collect(),
         None => "unknown error".to_owned(),
@@ -148,6 +162,7 @@ mod tests {
         let limit = Duration::from_secs(10);
         let found = resolve("localhost:7", 8301, limit).await.unwrap();
         assert!(found.iter().all(|address| address.port() == 7));
+
         let unknown = resolve("no-such-name.invalid", 8301, limit).await;
         assert!(unknown.unwrap_err().starts_with("lookup no-such-name.invalid: "));
     }

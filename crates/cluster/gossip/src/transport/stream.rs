@@ -66,6 +66,7 @@ impl StreamCodec {
         let mut assembler = Assembler::new(self.settings.clone(), keyring.as_ref());
         let mut share = BudgetShare { bytes: 0, pool_total: Arc::clone(&self.buffered_bytes) };
         let mut buffer = vec![0; READ_BUFFER_BYTES];
+
         loop {
             let read_bytes = stream.read(&mut buffer).await?;
             // The assembler detects the end of a message, so an EOF always comes too early.

@@ -36,14 +36,17 @@ pub fn seal_stream(
     settings: &WireSettings,
     keyring: Option<&Arc<Keyring>>,
 ) -> Vec<u8> {
-    let mut content = Vec::new();
-    if settings.compress {
-        append_stream(plain, &mut content);
-    }
-    let content = if settings.compress { &content } else { plain };
+    let mut compressed = Vec::new();
+    let content = if settings.compress {
+        append_stream(plain, &mut compressed);
+        compressed.as_slice()
+    } else {
+        plain
+    };
     // While encryption is being rolled out, `verify_outgoing` is off: a node has keys but still
     // sends plaintext.
-    let ciphers = Ciphers::new(keyring.filter(|_| settings.verify_outgoing));
+    let ciphers = if settings.verify_outgoing { Ciphers::new(keyring) } else { Ciphers::default() };
+
     let mut out =
         Vec::with_capacity(content.len() + 2 * ENCRYPTION_OVERHEAD + settings.label.len());
     append_label(&settings.label, &mut out);
@@ -51,6 +54,7 @@ pub fn seal_stream(
         out.extend_from_slice(content);
         return out;
     }
+
     let length = u32::try_from(content.len() + ENCRYPTION_OVERHEAD)
         .expect("the state of a pool is shorter than 4 GiB");
     // The type, the length and the label are authenticated but not encrypted.
@@ -148,7 +152,7 @@ impl Assembler {
                 Stage::Label => self.strip_label()?,
                 Stage::DetectEncryption => self.detect_encryption()?,
                 &mut Stage::Encrypted { bytes } => self.decrypt(bytes)?,
-                Stage::Content => stage_for_content(&self.buffer, true)?,
+                Stage::Content => stage_for_content(&self.buffer)?,
                 Stage::Compressed(scanner) => {
                     let body = self.buffer.get(1..).unwrap_or_default();
                     match scanner.advance(body).map_err(MessageError::from)? {
@@ -207,6 +211,7 @@ impl Assembler {
         if self.ciphers.is_empty() {
             return Err(super::NO_KEYS);
         }
+
         let Some(length) = rest.first_chunk() else {
             return Ok(None);
         };
@@ -228,6 +233,7 @@ impl Assembler {
         let Some(sealed) = rest.get(..bytes) else {
             return Ok(None);
         };
+
         let associated_data = [head, &self.settings.label].concat();
         let mut plain = Vec::new();
         self.ciphers.open(&associated_data, sealed, &mut plain)?;
@@ -247,21 +253,23 @@ impl Assembler {
         buffer.truncate(inflated_bytes);
         self.buffer = buffer;
         self.is_final = true;
-        stage_for_content(&self.buffer, false)?.ok_or(Self::truncated())
+
+        match stage_for_content(&self.buffer)? {
+            Some(Stage::Compressed(_)) => Err(DropReason::Malformed("nested compression")),
+            Some(stage) => Ok(stage),
+            None => Err(Self::truncated()),
+        }
     }
 }
 
 /// Chooses the next stage from the first byte of `content`, if it has arrived.
 /// `Scanner::new(count, limit)` finds the end of `count` msgpack values within `limit` bytes.
-fn stage_for_content(content: &[u8], allow_compression: bool) -> Result<Option<Stage>, DropReason> {
+fn stage_for_content(content: &[u8]) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);
     };
-    Ok(Some(match kind {
-        kind::COMPRESSED if allow_compression => {
-            Stage::Compressed(Scanner::new(1, MAX_STREAM_BYTES))
-        }
-        kind::COMPRESSED => return Err(DropReason::Malformed("nested compression")),
+    let stage = match kind {
+        kind::COMPRESSED => Stage::Compressed(Scanner::new(1, MAX_STREAM_BYTES)),
         kind::PING | kind::ACK | kind::ERROR => {
             Stage::Message(EndScanner::Map(Scanner::new(1, MAX_SMALL_MESSAGE_BYTES)))
         }
@@ -272,31 +280,41 @@ fn stage_for_content(content: &[u8], allow_compression: bool) -> Result<Option<S
         _ => {
             return Err(DropReason::Malformed("message type is not supported on streams"));
         }
-    }))
+    };
+    Ok(Some(stage))
 }
 
 impl EndScanner {
     /// Returns the next stage once `content` holds everything that this scanner needs.
     fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, MessageError> {
         let body = content.get(1..).unwrap_or_default();
-        Ok(match self {
+        match self {
             Self::Map(scanner) => {
-                scanner.advance(body)?.map(|bytes| Stage::Complete { bytes: 1 + bytes })
+                let Some(map_bytes) = scanner.advance(body)? else {
+                    return Ok(None);
+                };
+                Ok(Some(Stage::Complete { bytes: 1 + map_bytes }))
             }
-            Self::Head { kind, scanner } => match scanner.advance(body)? {
-                Some(bytes) => Some(Stage::Message(Self::after_header(*kind, bytes, body)?)),
-                None => None,
-            },
+            Self::Head { kind, scanner } => {
+                let Some(header_bytes) = scanner.advance(body)? else {
+                    return Ok(None);
+                };
+                let body_scanner = Self::after_header(*kind, header_bytes, body)?;
+                Ok(Some(Stage::Message(body_scanner)))
+            }
             Self::Body { head_bytes, nodes, user_bytes } => {
                 let after_header = content.get(*head_bytes..).unwrap_or_default();
-                let nodes_length = nodes.advance(after_header)?;
+                let Some(nodes_length) = nodes.advance(after_header)? else {
+                    return Ok(None);
+                };
                 // The user state is raw bytes, so its end is known only from the header.
-                nodes_length
-                    .map(|bytes| *head_bytes + bytes + *user_bytes)
-                    .filter(|bytes| *bytes <= content.len())
-                    .map(|bytes| Stage::Complete { bytes })
+                let bytes = *head_bytes + nodes_length + *user_bytes;
+                if content.len() < bytes {
+                    return Ok(None);
+                }
+                Ok(Some(Stage::Complete { bytes }))
             }
-        })
+        }
     }
 
     /// Decodes the header at the start of `body` and returns the scanner for the rest of the

@@ -27,6 +27,9 @@ pub(super) const MIN_COMPRESSED_PACKET_BYTES: usize = 100;
 /// map with the keys `Algo` and `Buf`. The length is always encoded in two bytes.
 const PACKET_HEADER: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
 
+/// Size of the length that follows [`PACKET_HEADER`].
+const LENGTH_BYTES: usize = 2;
+
 /// An LZW encoder that reuses its tables.
 #[derive(derive_more::Debug)]
 pub(super) struct Compressor(#[debug(skip)] encode::Encoder);
@@ -40,26 +43,34 @@ impl Compressor {
     /// compressed.
     pub(super) fn append_packet(&mut self, payload: &[u8], out: &mut Vec<u8>) -> bool {
         let start = out.len();
-        if payload.len() >= MIN_COMPRESSED_PACKET_BYTES && self.try_append(payload, out).is_some() {
-            return true;
+        if payload.len() >= MIN_COMPRESSED_PACKET_BYTES {
+            if self.try_append(payload, out).is_some() {
+                return true;
+            }
+            // Discard what the failed attempt has written.
+            out.truncate(start);
         }
-        out.truncate(start);
         out.extend_from_slice(payload);
         false
     }
 
     /// Appends the compressed payload, giving up as soon as it cannot be shorter than the original.
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        let header_len = 1 + PACKET_HEADER.len() + 2;
+        let header_len = 1 + PACKET_HEADER.len() + LENGTH_BYTES;
         // Leave only enough space for a result that is shorter than the payload, so that the
         // encoder stops early if the result would be longer.
         let space = payload.len().checked_sub(header_len + 1)?;
-        u16::try_from(space).ok()?;
+        // The length of the result must fit in its two bytes.
+        if space > usize::from(u16::MAX) {
+            return None;
+        }
+
         out.push(kind::COMPRESSED);
         out.extend_from_slice(PACKET_HEADER);
         let length_at = out.len();
         // A placeholder for the length, which is known only after compressing.
-        out.extend_from_slice(&[0; 2]);
+        out.extend_from_slice(&[0; LENGTH_BYTES]);
+
         let start = out.len();
         out.resize(start + space, 0);
         let compressed_bytes = self.compress(payload, out.get_mut(start..)?)?;
@@ -144,13 +155,14 @@ impl Decompressor {
             if filled > max_bytes {
                 return Err(MessageError("compressed data inflates beyond the limit"));
             }
+
             let is_full = filled == buffer.len();
             match status {
                 LzwStatus::Done => return Ok(filled),
                 // Growing to one byte past the limit is enough to detect that it is exceeded.
                 _ if is_full => {
-                    let new_length = buffer.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
-                    let new_length = new_length.min(max_bytes.saturating_add(1));
+                    let doubled = buffer.len().saturating_mul(2).max(MIN_BUFFER_BYTES);
+                    let new_length = doubled.min(max_bytes.saturating_add(1));
                     buffer.reserve_exact(new_length - buffer.len());
                     buffer.resize(new_length, 0);
                 }
@@ -218,9 +230,9 @@ mod tests {
         for space in [0, 5, 20_000] {
             let bytes = decompressor.decompress(compressed, &mut vec![0; space], 10_000);
             assert_eq!(bytes, Ok(10_000));
-            let mut space = vec![0; space];
+            let mut buffer = vec![0; space];
             let beyond = MessageError("compressed data inflates beyond the limit");
-            assert_eq!(decompressor.decompress(compressed, &mut space, 9_999), Err(beyond));
+            assert_eq!(decompressor.decompress(compressed, &mut buffer, 9_999), Err(beyond));
         }
     }
 

@@ -50,8 +50,9 @@ impl Cipher {
         text: &mut [u8],
         tag: &Tag,
     ) -> bool {
-        let (nonce, text) = (Nonce::from(nonce), InOutBuf::from(text));
-        match self {
+        let nonce = Nonce::from(nonce);
+        let text = InOutBuf::from(text);
+        let result = match self {
             Self::Aes128(cipher) => {
                 cipher.decrypt_inout_detached(&nonce, associated_data, text, tag)
             }
@@ -61,18 +62,20 @@ impl Cipher {
             Self::Aes256(cipher) => {
                 cipher.decrypt_inout_detached(&nonce, associated_data, text, tag)
             }
-        }
-        .is_ok()
+        };
+        result.is_ok()
     }
 
+    /// Encrypts `text` in place and returns the authentication tag.
     fn seal(&self, nonce: [u8; NONCE_BYTES], associated_data: &[u8], text: &mut [u8]) -> Tag<U16> {
-        let (nonce, text) = (Nonce::from(nonce), InOutBuf::from(text));
-        match self {
+        let nonce = Nonce::from(nonce);
+        let text = InOutBuf::from(text);
+        let result = match self {
             Self::Aes128(cipher) => cipher.encrypt_inout_detached(&nonce, associated_data, text),
             Self::Aes192(cipher) => cipher.encrypt_inout_detached(&nonce, associated_data, text),
             Self::Aes256(cipher) => cipher.encrypt_inout_detached(&nonce, associated_data, text),
-        }
-        .expect("the text is shorter than the 64 GiB that the mode allows")
+        };
+        result.expect("the text is shorter than the 64 GiB that the mode allows")
     }
 }
 
@@ -101,8 +104,9 @@ impl Ciphers {
             return;
         }
         self.ciphers.clear();
-        let keys = keyring.iter().flat_map(|keyring| keyring.keys());
-        self.ciphers.extend(keys.map(Cipher::new));
+        if let Some(keyring) = keyring {
+            self.ciphers.extend(keyring.keys().iter().map(Cipher::new));
+        }
         self.keyring = keyring.cloned();
     }
 
@@ -121,20 +125,23 @@ impl Ciphers {
         sealed: &[u8],
         text: &mut Vec<u8>,
     ) -> Result<(), DropReason> {
-        let (version, sealed) = sealed.split_first().ok_or(DropReason::Key)?;
-        let (nonce, sealed) = sealed.split_first_chunk().ok_or(DropReason::Key)?;
-        let (encrypted, tag) = sealed.split_last_chunk().ok_or(DropReason::Key)?;
+        let (version, after_version) = sealed.split_first().ok_or(DropReason::Key)?;
+        let (nonce, after_nonce) = after_version.split_first_chunk().ok_or(DropReason::Key)?;
+        let (encrypted, tag) = after_nonce.split_last_chunk().ok_or(DropReason::Key)?;
         if *version > VERSION {
             return Err(DropReason::Key);
         }
+
         text.clear();
         text.extend_from_slice(encrypted);
         let tag = Tag::<U16>::from(*tag);
-        let mut ciphers = self.ciphers.iter();
         // A message does not name its key. The primary key is tried first, and usually matches.
-        if !ciphers.any(|cipher| cipher.open(*nonce, associated_data, text, &tag)) {
+        let is_decrypted =
+            self.ciphers.iter().any(|cipher| cipher.open(*nonce, associated_data, text, &tag));
+        if !is_decrypted {
             return Err(DropReason::Key);
         }
+
         if *version == VERSION_PADDED {
             remove_padding(text)?;
         }
@@ -152,12 +159,14 @@ impl Ciphers {
         let Some(primary) = self.ciphers.first() else {
             return write(out);
         };
+
         let mut nonce = [0; NONCE_BYTES];
         // GCM must never reuse a nonce. All members share the key, so the nonce is random rather
         // than a counter.
         rand::rng().fill_bytes(&mut nonce);
         out.push(VERSION);
         out.extend_from_slice(&nonce);
+
         let start = out.len();
         write(out);
         let text = out.get_mut(start..).expect("`write` only appends");
@@ -173,7 +182,8 @@ fn remove_padding(text: &mut Vec<u8>) -> Result<(), DropReason> {
     if !(1..=BLOCK_BYTES).contains(&padding) {
         return Err(PADDING);
     }
-    text.truncate(text.len().checked_sub(padding).ok_or(PADDING)?);
+    let unpadded_length = text.len().checked_sub(padding).ok_or(PADDING)?;
+    text.truncate(unpadded_length);
     Ok(())
 }
 

@@ -37,9 +37,13 @@ pub(super) fn require_name(name: &str) -> Result<&str, MessageError> {
 /// Builds a socket address from 4 or 16 IP bytes and a port. Go writes IPv4 addresses in either
 /// form, so a mapped address is converted to IPv4.
 pub(crate) fn decode_address(bytes: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
-    let ip = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    let ip = ip.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-    let ip = ip.map_err(|_| MessageError("address must have 4 or 16 bytes"))?;
+    let ip = if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        IpAddr::from(v4)
+    } else if let Ok(v6) = <[u8; 16]>::try_from(bytes) {
+        IpAddr::from(v6)
+    } else {
+        return Err(MessageError("address must have 4 or 16 bytes"));
+    };
     Ok(SocketAddr::new(ip.to_canonical(), port))
 }
 
@@ -54,15 +58,19 @@ pub(super) fn validate_meta(bytes: &[u8]) -> Result<&[u8], MessageError> {
 /// Reads a node's protocol versions. They come as a six-byte string or as an array of six numbers,
 /// depending on the release of Go's msgpack encoder. Returns `None` if the field is empty.
 pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
-    const LENGTH: MessageError = MessageError("versions must have 6 bytes");
+    const WRONG_LENGTH: MessageError = MessageError("versions must have 6 bytes");
     let marker = reader.remaining().first().copied().unwrap_or_default();
     // These are the msgpack array markers.
-    if !matches!(marker, 0x90..=0x9f | 0xdc | 0xdd) {
-        return match reader.bytes()? {
-            [] => Ok(None),
-            bytes => Ok(Some(Versions(bytes.try_into().map_err(|_| LENGTH)?))),
-        };
+    let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
+    if !is_array {
+        let bytes = reader.bytes()?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        let versions = <[u8; 6]>::try_from(bytes).map_err(|_| WRONG_LENGTH)?;
+        return Ok(Some(Versions(versions)));
     }
+
     match reader.array()? {
         0 => Ok(None),
         6 => {
@@ -72,7 +80,7 @@ pub(super) fn read_versions(reader: &mut Reader<'_>) -> Result<Option<Versions>,
             }
             Ok(Some(Versions(versions)))
         }
-        _ => Err(LENGTH),
+        _ => Err(WRONG_LENGTH),
     }
 }
 
@@ -107,15 +115,21 @@ impl<'a> SourceFields<'a> {
             return Ok(None);
         }
         let address = decode_address(self.address, self.port)?;
-        let node = self.node;
-        Ok((self.port != 0).then_some(PingSource { address, node }))
+        if self.port == 0 {
+            return Ok(None);
+        }
+        Ok(Some(PingSource { address, node: self.node }))
     }
 }
 
 impl PingSource<'_> {
     /// Returns the number of map entries that [`PingSource::write`] writes.
     pub(super) fn field_count(source: Option<&PingSource<'_>>) -> usize {
-        source.map_or(0, |source| 2 + usize::from(!source.node.is_empty()))
+        match source {
+            None => 0,
+            Some(source) if source.node.is_empty() => 2,
+            Some(_) => 3,
+        }
     }
 
     /// Writes the source fields, which are adjacent when a map's keys are sorted. An empty name is

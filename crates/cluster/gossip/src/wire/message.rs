@@ -255,11 +255,11 @@ impl<'a> Accusation<'a> {
 impl<'a> Alive<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         read_map!(reader {
-        b"Incarnation" => incarnation = reader.unsigned()?,
-        b"Node" => node = name_or_empty(reader)?,
-        b"Addr" => ip = reader.bytes()?,
-        b"Port" => port = reader.unsigned()?,
-        b"Meta" => meta_bytes = reader.bytes()?,
+            b"Incarnation" => incarnation = reader.unsigned()?,
+            b"Node" => node = name_or_empty(reader)?,
+            b"Addr" => ip = reader.bytes()?,
+            b"Port" => port = reader.unsigned()?,
+            b"Meta" => meta_bytes = reader.bytes()?,
             b"Vsn" => versions = read_versions(reader)?,
         });
         let versions = versions.ok_or(MessageError("alive message without versions"))?;

@@ -38,6 +38,9 @@ pub const MAX_PARTS: usize = 255;
 /// Size of a checksum, including its type byte.
 const CHECKSUM_BYTES: usize = 5;
 
+/// Size of the type byte and the length byte that precede a label.
+const LABEL_HEADER_BYTES: usize = 2;
+
 /// Encodes and decodes the framing of packets, reusing its buffers.
 #[derive(Debug)]
 pub struct PacketCodec {
@@ -76,7 +79,7 @@ impl PacketCodec {
         datagram: &[u8],
         handle: &mut dyn FnMut(Message<'_>),
     ) -> Result<(), DropReason> {
-        let WireSettings { label, .. } = &self.settings;
+        let label = &self.settings.label;
         let mut content = strip_label(datagram, label)?;
         self.ciphers.refresh(self.keyring.load().as_ref());
         if !self.ciphers.is_empty() {
@@ -88,20 +91,21 @@ impl PacketCodec {
                 Err(dropped) => return Err(dropped),
             }
         }
+
         // All parts of a compound share one budget of decompressed bytes. Otherwise each part could
         // inflate to the limit.
         self.decompression.bytes_left = MAX_DECOMPRESSED_BYTES;
         let content = strip_checksum(content)?;
-        // `true` allows a compound at the top level.
-        open_layer(content, Some(&mut self.decompression), true, handle)
+        open_layer(content, Some(&mut self.decompression), Position::TopLevel, handle)
     }
 
     /// Frames `payload`, a message or compound, into `datagram`, which is cleared first. Set
     /// `checksum` if the receiver is known to support it.
     pub fn seal(&mut self, payload: &[u8], checksum: bool, datagram: &mut Vec<u8>) {
-        let WireSettings { label, .. } = &self.settings;
+        let label = &self.settings.label;
         datagram.clear();
         append_label(label, datagram);
+
         let compressor = self.settings.compress.then_some(&mut self.compressor);
         let write = |out: &mut Vec<u8>| append_content(payload, checksum, compressor, out);
         if !self.settings.verify_outgoing {
@@ -115,10 +119,9 @@ impl PacketCodec {
     pub fn overhead(&self) -> usize {
         let label = match self.settings.label.len() {
             0 => 0,
-            bytes => 2 + bytes,
+            bytes => LABEL_HEADER_BYTES + bytes,
         };
-        let keyring = self.keyring.load();
-        let encryption = keyring.as_ref().map_or(0, |_| ENCRYPTION_OVERHEAD);
+        let encryption = if self.keyring.load().is_some() { ENCRYPTION_OVERHEAD } else { 0 };
         label + encryption + CHECKSUM_BYTES
     }
 }
@@ -132,6 +135,13 @@ struct Decompression {
     bytes_left: usize,
 }
 
+/// Where in a packet a layer is found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Position {
+    TopLevel,
+    InCompound,
+}
+
 /// Appends the label header, which comes first. A pool without a label must send none.
 pub(super) fn append_label(label: &[u8], out: &mut Vec<u8>) {
     if !label.is_empty() {
@@ -143,14 +153,18 @@ pub(super) fn append_label(label: &[u8], out: &mut Vec<u8>) {
 
 /// Verifies and removes the label header. A packet has one if and only if the pool has a label.
 fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], DropReason> {
-    let content = match datagram {
-        [kind::LABEL, ..] if label.is_empty() => None,
+    if label.is_empty() {
+        return match datagram {
+            [kind::LABEL, ..] => Err(DropReason::Label),
+            _ => Ok(datagram),
+        };
+    }
+    match datagram {
         [kind::LABEL, length, rest @ ..] if usize::from(*length) == label.len() => {
-            rest.strip_prefix(label)
+            rest.strip_prefix(label).ok_or(DropReason::Label)
         }
-        _ => label.is_empty().then_some(datagram),
-    };
-    content.ok_or(DropReason::Label)
+        _ => Err(DropReason::Label),
+    }
 }
 
 /// Verifies and removes the checksum, if any. Peers accept one only at this position, not inside
@@ -168,26 +182,26 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
 }
 
 /// Decodes a message or an enclosing layer. No layer may be nested in itself, so the recursion
-/// passes `None` for `decompression` inside compressed data, and `false` for `allow_compound`
-/// inside a compound.
+/// passes `None` for `decompression` inside compressed data, and a compound is accepted only at
+/// the top level.
 fn open_layer(
     content: &[u8],
     decompression: Option<&mut Decompression>,
-    allow_compound: bool,
+    position: Position,
     handle: &mut dyn FnMut(Message<'_>),
 ) -> Result<(), DropReason> {
     match content.split_first() {
         Some((&kind::COMPRESSED, body)) => {
-            let decompression = decompression.ok_or(DropReason::Malformed("nested compression"))?;
+            let Some(Decompression { decompressor, buffer, bytes_left }) = decompression else {
+                return Err(DropReason::Malformed("nested compression"));
+            };
             let compressed = read_compressed(body)?;
-            let (decompressor, buffer) =
-                (&mut decompression.decompressor, &mut decompression.buffer);
-            let bytes = decompressor.decompress(compressed, buffer, decompression.bytes_left)?;
-            decompression.bytes_left -= bytes;
+            let bytes = decompressor.decompress(compressed, buffer, *bytes_left)?;
+            *bytes_left -= bytes;
             let content = buffer.get(..bytes).unwrap_or_default();
-            open_layer(content, None, allow_compound, handle)
+            open_layer(content, None, position, handle)
         }
-        Some((&kind::COMPOUND, body)) if allow_compound => {
+        Some((&kind::COMPOUND, body)) if position == Position::TopLevel => {
             open_compound(body, decompression, handle)
         }
         Some((&kind::COMPOUND, _)) => Err(DropReason::Malformed("nested compound")),
@@ -207,18 +221,20 @@ fn open_compound(
 ) -> Result<(), DropReason> {
     const SHORT_TABLE: DropReason = DropReason::Malformed("lengths of a compound are truncated");
     const SHORT_PART: DropReason = DropReason::Malformed("parts of a compound are truncated");
-    let (part_count, body) = body.split_first().ok_or(SHORT_TABLE)?;
+    let (part_count, after_count) = body.split_first().ok_or(SHORT_TABLE)?;
+    // The table has a two-byte length for each part.
     let table_bytes = 2 * usize::from(*part_count);
-    let (lengths, mut bodies) = body.split_at_checked(table_bytes).ok_or(SHORT_TABLE)?;
-    let (lengths, _) = lengths.as_chunks();
+    let (table, mut bodies) = after_count.split_at_checked(table_bytes).ok_or(SHORT_TABLE)?;
+    let (lengths, _) = table.as_chunks();
+
     let mut outcome = Ok(());
     for length in lengths {
-        let length = u16::from_be_bytes(*length).into();
+        let length = usize::from(u16::from_be_bytes(*length));
         let Some((part, rest)) = bodies.split_at_checked(length) else {
             return outcome.and(Err(SHORT_PART));
         };
         bodies = rest;
-        let opened = open_layer(part, decompression.as_deref_mut(), false, handle);
+        let opened = open_layer(part, decompression.as_deref_mut(), Position::InCompound, handle);
         // Keep the first error, but still decode the remaining parts.
         outcome = outcome.and(opened);
     }
@@ -238,6 +254,7 @@ fn append_content(
         // The checksum covers the compressed bytes, so reserve its space and fill it in afterwards.
         out.extend_from_slice(&[kind::CHECKSUM, 0, 0, 0, 0]);
     }
+
     let content_at = out.len();
     match compressor {
         Some(compressor) => {

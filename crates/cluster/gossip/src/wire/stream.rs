@@ -7,6 +7,7 @@ use herald_msgpack::{Reader, Writer, read_map};
 
 use super::fields::{decode_address, name_or_empty, read_versions, require_name, validate_meta};
 use super::{Ack, MessageError, Ping, Versions, kind};
+use crate::node::SwimState;
 
 /// Maximum size of the user state or a user message. Larger ones are rejected before they are read.
 pub const MAX_USER_BYTES: usize = 20 << 20;
@@ -24,8 +25,8 @@ pub(super) struct Limits {
 /// The limits of every stream that this node reads.
 pub(super) const LIMITS: Limits = Limits { nodes: 1 << 20, user_bytes: MAX_USER_BYTES };
 
-/// The highest valid value of a node's state. It means that the node has left.
-const MAX_STATE: u8 = 3;
+/// The highest valid value of a node's state.
+const MAX_STATE: u8 = SwimState::Left as u8;
 
 /// A node's entry in a push/pull, borrowing from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +62,7 @@ impl PushPull<'_> {
     pub fn mark_dead(&mut self, names: &[String]) {
         for node in &mut self.nodes {
             if names.iter().any(|name| name == node.name) {
-                // 2 is the wire value of the dead state.
-                node.state = 2;
+                node.state = SwimState::Dead as u8;
             }
         }
     }
@@ -176,11 +176,15 @@ impl<'a> PushPull<'a> {
         // Do not reserve from the announced count, which the peer controls.
         let mut nodes = Vec::new();
         for _ in 0..header.nodes {
+            let entry = reader.raw()?;
             // Skip a node that is invalid or exceeds a limit. Other implementations admit such
             // nodes, and one of them must not make the whole exchange fail.
-            nodes.extend(PushPullNode::decode(&mut Reader::new(reader.raw()?)).ok());
+            if let Ok(node) = PushPullNode::decode(&mut Reader::new(entry)) {
+                nodes.push(node);
+            }
         }
-        Ok(Self { join: header.join, nodes, user_state: reader.take(header.user_bytes)? })
+        let user_state = reader.take(header.user_bytes)?;
+        Ok(Self { join: header.join, nodes, user_state })
     }
 
     fn encode(&self, writer: &mut Writer<'_>) {

@@ -6,6 +6,16 @@ use herald_msgpack::{Reader, Writer};
 
 use super::*;
 
+// The type bytes are repeated here, so that a change of those in `kind` fails the tests.
+const PING: u8 = 0;
+const INDIRECT_PING: u8 = 1;
+const SUSPECT: u8 = 3;
+const ALIVE: u8 = 4;
+const DEAD: u8 = 5;
+const PUSH_PULL: u8 = 6;
+const USER: u8 = 8;
+const NACK: u8 = 11;
+
 #[test]
 fn captured_ping_round_trips() {
     let bytes = hex(concat!(
@@ -76,8 +86,7 @@ fn stream_messages_round_trip() {
 }
 
 /// Builds a message with the type byte `kind` and a msgpack map of `pairs` entries, which `write`
-/// writes. The types used here are 0 (ping), 1 (indirect ping), 3 (suspect), 4 (alive), 5 (dead), 6
-/// (push/pull) and 11 (nack).
+/// writes.
 fn message(kind: u8, pairs: usize, write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut out = vec![kind];
     let mut writer = Writer::old_dialect(&mut out);
@@ -88,7 +97,7 @@ fn message(kind: u8, pairs: usize, write: impl FnOnce(&mut Writer<'_>)) -> Vec<u
 
 /// Encodes an alive message without validating its fields. `versions` is raw msgpack.
 fn encode_alive(name: &[u8], address: &[u8], port: u32, meta: &[u8], versions: &[u8]) -> Vec<u8> {
-    message(4, 5, |writer| {
+    message(ALIVE, 5, |writer| {
         for (field, bytes) in [("Node", name), ("Addr", address), ("Meta", meta)] {
             writer.string(field);
             writer.bytes(bytes);
@@ -113,10 +122,12 @@ fn assert_rejected(bytes: &[u8], reason: &'static str) {
 fn alive_message_limits_are_enforced() {
     let good = encode_alive(&[b'n'; 255], LOCAL, 65_535, &[0; 512], VERSIONS);
     assert!(Message::decode(&good).is_ok());
+
     let name = encode_alive(&[b'n'; 256], LOCAL, 1, &[], VERSIONS);
     assert_rejected(&name, "node name is longer than 255 bytes");
     assert_rejected(&encode_alive(b"", LOCAL, 1, &[], VERSIONS), "node name is empty");
     assert_rejected(&encode_alive(b"\xff", LOCAL, 1, &[], VERSIONS), "text is not UTF-8");
+
     let meta = encode_alive(b"n", LOCAL, 1, &[0; 513], VERSIONS);
     assert_rejected(&meta, "meta is longer than 512 bytes");
     assert_rejected(&encode_alive(b"n", LOCAL, 65_536, &[], VERSIONS), "number out of range");
@@ -138,28 +149,34 @@ fn ipv4_mapped_address_decodes_as_ipv4() {
 
 #[test]
 fn versions_are_six_bytes_or_an_array_of_six() {
-    let read = |versions: &[u8]| match Message::decode(&encode_alive(b"n", LOCAL, 1, &[], versions))
-    {
-        Ok(Message::Alive(alive)) => Ok(alive.versions),
-        Ok(_) => panic!("no alive message"),
-        Err(MessageError(reason)) => Err(reason),
+    let read = |versions: &[u8]| {
+        let bytes = encode_alive(b"n", LOCAL, 1, &[], versions);
+        match Message::decode(&bytes) {
+            Ok(Message::Alive(alive)) => Ok(alive.versions),
+            Ok(_) => panic!("no alive message"),
+            Err(MessageError(reason)) => Err(reason),
+        }
     };
-    // An array of six numbers, the third of them encoded as a 64-bit integer.
-    let array = b"\x96\x01\x05\xd3\x00\x00\x00\x00\x00\x00\x00\x02\x02\x05\x04";
+
     assert_eq!(read(VERSIONS), Ok(Versions::OWN));
     // The six bytes as a MessagePack binary value.
     assert_eq!(read(b"\xc4\x06\x01\x05\x02\x02\x05\x04"), Ok(Versions::OWN));
+    // An array of six numbers, the third of them encoded as a 64-bit integer.
+    let array = b"\x96\x01\x05\xd3\x00\x00\x00\x00\x00\x00\x00\x02\x02\x05\x04";
     assert_eq!(read(array), Ok(Versions::OWN));
+
     // An empty string, nil and an empty array.
     for none in [&b"\xa0"[..], b"\xc0", b"\x90"] {
         assert_eq!(read(none), Err("alive message without versions"));
     }
+
     // Each triple is a minimum, maximum and current version of the memberlist protocol. Neither
     // bound may be zero, and the minimum may not exceed the maximum.
     for nonsense in [[0, 5, 2], [1, 0, 2], [3, 2, 2]] {
         let versions = [&[0xa6][..], &nonsense, &[2, 5, 4]].concat();
         assert_eq!(read(&versions), Err("bad protocol versions"));
     }
+
     // An array whose first number is 257.
     let large = b"\x96\xcd\x01\x01\x05\x02\x02\x05\x04";
     assert_eq!(read(large), Err("number out of range"));
@@ -172,10 +189,13 @@ fn versions_of_wrong_length_are_rejected() {
         Writer::old_dialect(&mut bytes).bytes(&vec![1; count]);
         let rejected = fields::read_versions(&mut Reader::new(&bytes)).unwrap_err();
         assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
+
         let mut array = Vec::new();
         let mut writer = Writer::old_dialect(&mut array);
         writer.array(count);
-        (0..count).for_each(|_| writer.unsigned(1_u8));
+        for _ in 0..count {
+            writer.unsigned(1_u8);
+        }
         let rejected = fields::read_versions(&mut Reader::new(&array)).unwrap_err();
         assert_eq!(rejected.0, "versions must have 6 bytes", "{count}");
     }
@@ -183,14 +203,14 @@ fn versions_of_wrong_length_are_rejected() {
 
 #[test]
 fn only_a_ping_may_have_an_empty_name() {
-    // Types 0, 1, 3 and 5 are ping, indirect ping, suspect and dead.
     let without_name = |kind| message(kind, 0, |_| {});
     let ping = Ping { sequence: 0, node: "", source: None };
-    assert_eq!(Message::decode(&without_name(0)), Ok(Message::Ping(ping)));
-    assert_rejected(&without_name(1), "address must have 4 or 16 bytes");
-    assert_rejected(&without_name(3), "node name is empty");
-    assert_rejected(&without_name(5), "node name is empty");
-    let without_accuser = message(3, 1, |writer| {
+    assert_eq!(Message::decode(&without_name(PING)), Ok(Message::Ping(ping)));
+    assert_rejected(&without_name(INDIRECT_PING), "address must have 4 or 16 bytes");
+    assert_rejected(&without_name(SUSPECT), "node name is empty");
+    assert_rejected(&without_name(DEAD), "node name is empty");
+
+    let without_accuser = message(SUSPECT, 1, |writer| {
         writer.string("Node");
         writer.string("s1");
     });
@@ -200,7 +220,7 @@ fn only_a_ping_may_have_an_empty_name() {
 #[test]
 fn ping_source_is_ignored_unless_it_has_an_address_and_a_port() {
     let source = |address: &[u8], port: u16| {
-        let bytes = message(0, 3, |writer| {
+        let bytes = message(PING, 3, |writer| {
             writer.string("SourceAddr");
             writer.bytes(address);
             writer.string("SourceNode");
@@ -214,6 +234,7 @@ fn ping_source_is_ignored_unless_it_has_an_address_and_a_port() {
             Err(MessageError(reason)) => Err(reason),
         }
     };
+
     assert_eq!(source(LOCAL, 8301), Ok(Some("127.0.0.9:8301".into())));
     assert_eq!(source(LOCAL, 0), Ok(None));
     assert_eq!(source(&[], 8301), Ok(None));
@@ -222,7 +243,7 @@ fn ping_source_is_ignored_unless_it_has_an_address_and_a_port() {
 
 #[test]
 fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
-    let bytes = message(5, 5, |writer| {
+    let bytes = message(DEAD, 5, |writer| {
         writer.string("Node");
         writer.string("s1");
         // An unknown field, whose value is a map with nested values of several types.
@@ -236,6 +257,7 @@ fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
         // 256 as a signed 16-bit integer.
         writer.raw(b"\xd1\x01\x00");
     });
+
     let accusation = Accusation { incarnation: 256, node: "s1", from: "s2" };
     assert_eq!(Message::decode(&bytes), Ok(Message::Dead(accusation)));
     let longer = [bytes.as_slice(), b"rest"].concat();
@@ -247,7 +269,7 @@ fn fields_are_read_in_any_order_and_unknown_ones_are_skipped() {
 
 #[test]
 fn negative_sequence_number_is_rejected() {
-    let bytes = message(11, 1, |writer| {
+    let bytes = message(NACK, 1, |writer| {
         writer.string("SeqNo");
         writer.signed(-1);
     });
@@ -257,8 +279,7 @@ fn negative_sequence_number_is_rejected() {
 #[test]
 fn non_packet_message_types_are_rejected() {
     assert_rejected(&[], "message without a type");
-    // Type 8 is a user message.
-    assert_rejected(&[8], "user message is empty");
+    assert_rejected(&[USER], "user message is empty");
     // Stream messages, framing layers and unknown types, each with an empty map.
     for kind in [6, 7, 9, 10, 12, 13, 14, 200, 244] {
         assert_rejected(&[kind, 0x80], "message type is not supported on packets");
@@ -267,7 +288,7 @@ fn non_packet_message_types_are_rejected() {
 
 /// Encodes a push/pull. Each function in `nodes` writes one node entry.
 fn push_pull(nodes: &[&dyn Fn(&mut Writer<'_>)]) -> Vec<u8> {
-    let mut bytes = message(6, 2, |writer| {
+    let mut bytes = message(PUSH_PULL, 2, |writer| {
         writer.string("Nodes");
         writer.unsigned(u32::try_from(nodes.len()).unwrap());
         writer.string("UserStateLen");
@@ -306,6 +327,7 @@ fn invalid_node_is_skipped_in_a_push_pull() {
         &|writer| writer.nil(),
         &node("s6", LOCAL, 3),
     ]);
+
     let Ok(StreamMessage::PushPull(state)) = StreamMessage::decode(&bytes) else {
         panic!("no push/pull");
     };
@@ -321,7 +343,7 @@ fn invalid_node_is_skipped_in_a_push_pull() {
 #[test]
 fn announced_stream_sizes_are_limited() {
     let limits = stream::Limits { nodes: 3, user_bytes: 10 };
-    let map = |field: &str, number: u32| {
+    let encode_header = |field: &str, number: u32| {
         let mut bytes = Vec::new();
         let mut writer = Writer::old_dialect(&mut bytes);
         writer.map(1);
@@ -330,19 +352,21 @@ fn announced_stream_sizes_are_limited() {
         bytes
     };
     let push_pull = |field, number| {
-        let header = map(field, number);
-        let header = stream::PushPullHeader::decode(&mut Reader::new(&header), limits);
+        let bytes = encode_header(field, number);
+        let header = stream::PushPullHeader::decode(&mut Reader::new(&bytes), limits);
         header.map(|header| (header.nodes, header.user_bytes))
     };
     let rejected = |reason| Err(MessageError(reason));
+
     assert_eq!(push_pull("Nodes", 3), Ok((3, 0)));
     let nodes = rejected("number of nodes exceeds the limit");
     assert_eq!(push_pull("Nodes", 4), nodes);
     assert_eq!(push_pull("UserStateLen", 10), Ok((0, 10)));
     let user = rejected("length of the user state exceeds the limit");
     assert_eq!(push_pull("UserStateLen", 11), user);
+
     let message = |number| {
-        let header = map("UserMsgLen", number);
+        let header = encode_header("UserMsgLen", number);
         stream::read_user_header(&mut Reader::new(&header), limits)
     };
     assert_eq!(message(10), Ok(10));
@@ -354,7 +378,7 @@ fn announced_stream_sizes_are_limited() {
 fn stream_shorter_than_announced_is_rejected() {
     let rejected = |bytes: &[u8]| StreamMessage::decode(bytes).unwrap_err().0;
     for field in ["Nodes", "UserStateLen"] {
-        let head = message(6, 1, |writer| {
+        let head = message(PUSH_PULL, 1, |writer| {
             writer.string(field);
             writer.unsigned(1_u8);
         });
@@ -369,14 +393,10 @@ fn name() -> impl Strategy<Value = String> {
 }
 
 fn source() -> impl Strategy<Value = Option<(SocketAddr, String)>> {
-    prop::option::of((
-        any::<std::net::IpAddr>(),
-        1..=u16::MAX,
-        prop_oneof![Just(String::new()), name()],
-    ))
-    .prop_map(|source| {
-        source.map(|(ip, port, node)| (SocketAddr::new(ip.to_canonical(), port), node))
-    })
+    let node = prop_oneof![Just(String::new()), name()];
+    let present = (any::<std::net::IpAddr>(), 1..=u16::MAX, node)
+        .prop_map(|(ip, port, node)| (SocketAddr::new(ip.to_canonical(), port), node));
+    prop::option::of(present)
 }
 
 proptest! {

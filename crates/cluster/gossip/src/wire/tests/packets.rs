@@ -15,9 +15,19 @@ fn open(codec: &mut PacketCodec, datagram: &[u8]) -> (Result<(), DropReason>, Ve
     (outcome, messages)
 }
 
-/// Encodes `payload` as a datagram. The output buffer starts with stale data, which `seal` must
+/// Encodes `payload` as a datagram without a checksum.
+fn seal(codec: &mut PacketCodec, payload: &[u8]) -> Vec<u8> {
+    seal_packet(codec, payload, false)
+}
+
+/// Encodes `payload` as a datagram with a checksum.
+fn seal_with_checksum(codec: &mut PacketCodec, payload: &[u8]) -> Vec<u8> {
+    seal_packet(codec, payload, true)
+}
+
+/// Encodes `payload` as a datagram. The output buffer starts with stale data, which the codec must
 /// replace.
-fn seal(codec: &mut PacketCodec, payload: &[u8], checksum: bool) -> Vec<u8> {
+fn seal_packet(codec: &mut PacketCodec, payload: &[u8], checksum: bool) -> Vec<u8> {
     let mut datagram = b"something old".to_vec();
     codec.seal(payload, checksum, &mut datagram);
     datagram
@@ -69,8 +79,10 @@ fn misplaced_layer_is_rejected() {
     let nested = malformed("nested compression");
     assert_eq!(open(&compressed(&once)), (nested, vec![]));
     assert_eq!(open(&compressed(&compound(&[&once]))), (nested, vec![]));
+
     let twice = compound(&[&compound(&[&ping(1)])]);
     assert_eq!(open(&twice), (malformed("nested compound"), vec![]));
+
     let unsupported = malformed("message type is not supported on packets");
     let checksummed = with_checksum(&ping(1));
     assert_eq!(open(&compound(&[&checksummed])), (unsupported, vec![]));
@@ -85,6 +97,7 @@ fn intact_parts_are_delivered_despite_a_malformed_one() {
     let whole = compound(&[&ping(1), &[], &[200], &ping(2)]);
     let expected = (malformed("message without a type"), vec![ping(1), ping(2)]);
     assert_eq!(open(&mut codec, &whole), expected);
+
     let body_cut = &whole[..whole.len() - 1];
     let expected = (malformed("message without a type"), vec![ping(1)]);
     assert_eq!(open(&mut codec, body_cut), expected);
@@ -110,7 +123,7 @@ fn a_compound_has_255_parts_at_most() {
     let mut codec = codec("", None);
     let ping = ping(1);
     let whole = compound(&vec![ping.as_slice(); MAX_PARTS]);
-    let datagram = seal(&mut codec, &whole, true);
+    let datagram = seal_with_checksum(&mut codec, &whole);
     assert_eq!(open(&mut codec, &datagram), (Ok(()), vec![ping; 255]));
 }
 
@@ -118,12 +131,14 @@ fn a_compound_has_255_parts_at_most() {
 fn decompression_is_limited_to_64_kib_per_packet() {
     // Builds a user message (type 8) of `bytes` bytes.
     let user = |bytes: usize| [&[8][..], &vec![7; bytes - 1]].concat();
-    let (half, over_half) = (user(32 << 10), user((32 << 10) + 1));
+    let half = user(32 << 10);
+    let over_half = user((32 << 10) + 1);
     let mut codec = codec("", None);
     let mut open = |parts: [&[u8]; 2]| {
         let parts = parts.map(compressed);
         open(&mut codec, &compound(&[&parts[0], &parts[1]]))
     };
+
     assert_eq!(open([&half, &half]).0, Ok(()));
     let over_limit = malformed("compressed data inflates beyond the limit");
     assert_eq!(open([&half, &over_half]), (over_limit, vec![half.clone()]));
@@ -134,10 +149,12 @@ fn decompression_is_limited_to_64_kib_per_packet() {
 #[test]
 fn a_wrong_checksum_drops_the_packet() {
     let mut codec = codec("", None);
-    let mut datagram = seal(&mut codec, &ping(1), true);
+    let mut datagram = seal_with_checksum(&mut codec, &ping(1));
     assert_eq!(datagram, with_checksum(&ping(1)));
+
     datagram[3] ^= 1;
     assert_eq!(open(&mut codec, &datagram).0, Err(DropReason::Checksum));
+
     let cut = malformed("checksum is truncated");
     assert_eq!(open(&mut codec, &[12, 0, 0, 0]), (cut, vec![]));
 }
@@ -146,10 +163,11 @@ fn a_wrong_checksum_drops_the_packet() {
 fn packet_label_must_match_the_pool() {
     let payload = ping(1);
     let mut blue = codec("blue", None);
-    let datagram = seal(&mut blue, &payload, false);
+    let datagram = seal(&mut blue, &payload);
     // The label header is the type byte 0xf4, the length and the label.
     assert_eq!(datagram, [b"\xf4\x04blue", payload.as_slice()].concat());
     assert_eq!(open(&mut blue, &datagram), (Ok(()), vec![payload.clone()]));
+
     let label_error = (Err(DropReason::Label), vec![]);
     assert_eq!(open(&mut codec("", None), &datagram), label_error);
     assert_eq!(open(&mut codec("blu", None), &datagram), label_error);
@@ -157,6 +175,7 @@ fn packet_label_must_match_the_pool() {
     for bytes in 0..6 {
         assert_eq!(open(&mut blue, &datagram[..bytes]), label_error, "{bytes}");
     }
+
     // A header with an empty label is not the same as no header.
     let empty = [&[0xf4, 0], payload.as_slice()].concat();
     assert_eq!(open(&mut codec("", None), &empty), label_error);
@@ -165,8 +184,9 @@ fn packet_label_must_match_the_pool() {
 #[test]
 fn label_is_authenticated() {
     let mut blue = codec("blue", Some(keyring(1)));
-    let mut datagram = seal(&mut blue, &ping(1), false);
+    let mut datagram = seal(&mut blue, &ping(1));
     assert_eq!(open(&mut blue, &datagram).0, Ok(()));
+
     // Replace the label, which follows its type byte and length.
     datagram[2..6].copy_from_slice(b"teal");
     let mut teal = codec("teal", Some(keyring(1)));
@@ -179,29 +199,36 @@ fn any_key_decrypts_and_the_primary_encrypts() {
     let mut ours = PacketCodec::new(settings(""), shared_keyring.clone());
     let mut first = codec("", Some(keyring(1)));
     let mut second = codec("", Some(keyring(2)));
-    let (one, two) = (seal(&mut first, &ping(1), true), seal(&mut second, &ping(2), true));
-    assert_ne!(one, seal(&mut first, &ping(1), true), "each packet has a fresh nonce");
+    let one = seal_with_checksum(&mut first, &ping(1));
+    let two = seal_with_checksum(&mut second, &ping(2));
+
+    assert_ne!(one, seal_with_checksum(&mut first, &ping(1)), "each packet has a fresh nonce");
     assert_eq!(open(&mut ours, &one).0, Ok(()));
     assert_eq!(open(&mut ours, &two), (Err(DropReason::Key), vec![]));
+
     // A change of the keyring takes effect with the next packet.
     shared_keyring.store(Some(Arc::new(Keyring::new(key(1)).install(key(2)).unwrap())));
     assert_eq!(open(&mut ours, &one).0, Ok(()));
     assert_eq!(open(&mut ours, &two), (Ok(()), vec![ping(2)]));
-    let sealed = seal(&mut ours, &ping(3), false);
+    let sealed = seal(&mut ours, &ping(3));
     assert_eq!(open(&mut first, &sealed).0, Ok(()));
+
+    // Key 2 becomes the primary.
     let keyring = Keyring::new(key(1)).install(key(2)).unwrap();
     shared_keyring.store(Some(Arc::new(keyring.use_key(&key(2)).unwrap())));
-    let sealed = seal(&mut ours, &ping(3), false);
+    let sealed = seal(&mut ours, &ping(3));
     assert_eq!(open(&mut second, &sealed).0, Ok(()));
     assert_eq!(open(&mut first, &sealed).0, Err(DropReason::Key));
+
+    // Without a keyring, packets are sent in plaintext.
     shared_keyring.store(None);
-    assert_eq!(seal(&mut ours, &ping(3), false), ping(3));
+    assert_eq!(seal(&mut ours, &ping(3)), ping(3));
 }
 
 #[test]
 fn tampered_or_truncated_ciphertext_is_rejected() {
     let mut codec = codec("", Some(keyring(1)));
-    let datagram = seal(&mut codec, &ping(1), true);
+    let datagram = seal_with_checksum(&mut codec, &ping(1));
     for index in 0..datagram.len() {
         let mut changed = datagram.clone();
         changed[index] ^= 0x80;
@@ -214,15 +241,18 @@ fn tampered_or_truncated_ciphertext_is_rejected() {
 
 #[test]
 fn plaintext_is_accepted_while_encryption_is_rolled_out() {
-    let lenient = WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
-    let pool = Arc::new(ArcSwapOption::new(Some(keyring(1))));
-    let mut lenient = PacketCodec::new(lenient, pool);
+    let unverified =
+        WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
+    let shared_keyring = Arc::new(ArcSwapOption::new(Some(keyring(1))));
+    let mut lenient = PacketCodec::new(unverified, shared_keyring);
     let mut strict = codec("", Some(keyring(1)));
-    let plain = seal(&mut lenient, &ping(1), false);
+
+    let plain = seal(&mut lenient, &ping(1));
     assert_eq!(plain, ping(1));
     assert_eq!(open(&mut lenient, &plain), (Ok(()), vec![ping(1)]));
     assert_eq!(open(&mut strict, &plain).0, Err(DropReason::Key));
-    let sealed = seal(&mut strict, &ping(2), false);
+
+    let sealed = seal(&mut strict, &ping(2));
     assert_eq!(open(&mut lenient, &sealed), (Ok(()), vec![ping(2)]));
 }
 
@@ -234,6 +264,7 @@ fn version_0_padding_is_removed() {
         out.extend_from_slice(b"text\x02\x02");
     });
     sealed[0] = 0; // the version is not authenticated
+
     let mut opened = Vec::new();
     assert_eq!(ciphers.open(b"", &sealed, &mut opened), Ok(()));
     assert_eq!(opened, b"text");
@@ -246,7 +277,7 @@ fn overhead_matches_the_added_bytes() {
             let mut codec = codec(label, keyring);
             // An incompressible payload.
             let payload: Vec<u8> = (0..=255).collect();
-            let sealed = seal(&mut codec, &payload, true).len();
+            let sealed = seal_with_checksum(&mut codec, &payload).len();
             assert_eq!(sealed, payload.len() + codec.overhead());
         }
     }
@@ -264,9 +295,9 @@ proptest! {
         let parts: Vec<_> = parts.into_iter().map(|part| [vec![8], part].concat()).collect();
         let slices: Vec<_> = parts.iter().map(Vec::as_slice).collect();
         let settings = WireSettings { compress, ..settings(&label) };
-        let pool = Arc::new(ArcSwapOption::new(keyed.then(|| keyring(1))));
-        let mut codec = PacketCodec::new(settings, pool);
-        let datagram = seal(&mut codec, &compound(&slices), checksum);
+        let shared_keyring = Arc::new(ArcSwapOption::new(keyed.then(|| keyring(1))));
+        let mut codec = PacketCodec::new(settings, shared_keyring);
+        let datagram = seal_packet(&mut codec, &compound(&slices), checksum);
         prop_assert_eq!(open(&mut codec, &datagram), (Ok(()), parts));
     }
 }

@@ -12,27 +12,22 @@ fn push_pull(nodes: usize, user_bytes: usize) -> Vec<u8> {
         state: 0,
         versions: Versions::OWN,
     };
-    let mut out = Vec::new();
-    StreamMessage::PushPull(PushPull {
-        join: true,
-        nodes: vec![node; nodes],
-        user_state: &vec![7; user_bytes],
-    })
-    .encode(&mut out);
-    out
+    let user_state = vec![7; user_bytes];
+    let state = PushPull { join: true, nodes: vec![node; nodes], user_state: &user_state };
+    StreamMessage::PushPull(state).to_bytes()
 }
 
-/// Feeds `bytes` to the assembler in chunks of `piece` bytes. Returns the assembled content and the
+/// Feeds `bytes` to the assembler in chunks of `chunk_bytes`. Returns the assembled content and the
 /// number of bytes fed until it was complete, or `None` if it is still incomplete.
 fn assemble(
     mut assembler: Assembler,
     bytes: &[u8],
-    piece: usize,
+    chunk_bytes: usize,
 ) -> Result<Option<(Vec<u8>, usize)>, DropReason> {
     let mut fed_bytes = 0;
-    for piece in bytes.chunks(piece) {
-        fed_bytes += piece.len();
-        if let Some(plain) = assembler.push(piece)? {
+    for chunk in bytes.chunks(chunk_bytes) {
+        fed_bytes += chunk.len();
+        if let Some(plain) = assembler.push(chunk)? {
             return Ok(Some((plain.to_vec(), fed_bytes)));
         }
     }
@@ -55,11 +50,8 @@ fn malformed<T>(reason: &'static str) -> Result<T, DropReason> {
 
 #[test]
 fn stream_end_is_detected_from_content() {
-    let mut ack = Vec::new();
-    let message = Ack { sequence: 1, payload: &[] };
-    StreamMessage::Ack(message).encode(&mut ack);
-    let mut user = Vec::new();
-    StreamMessage::User(&[3, 0x80]).encode(&mut user);
+    let ack = StreamMessage::Ack(Ack { sequence: 1, payload: &[] }).to_bytes();
+    let user = StreamMessage::User(&[3, 0x80]).to_bytes();
     for content in [push_pull(3, 50), push_pull(0, 0), push_pull(1, 0), ack, user] {
         for compress in [false, true] {
             for keyring in [None, Some(keyring(1))] {
@@ -81,6 +73,8 @@ fn input_after_the_end_is_ignored() {
     for _ in 0..2 {
         assert_eq!(assembler.push(&content), Ok(Some(content.as_slice())));
     }
+
+    // An error ends the stream too.
     let mut assembler = plain();
     let unknown = malformed("message type is not supported on streams");
     assert_eq!(assembler.push(&[99]), unknown);
@@ -100,11 +94,13 @@ fn streams_are_compressed_even_if_they_grow() {
 fn stream_encryption_must_match_configuration() {
     let content = push_pull(1, 1);
     let sealed = seal_stream(&content, &settings(""), Some(&keyring(1)));
+
     let no_local_key = "remote state is encrypted and encryption is not configured";
     assert_eq!(assemble(plain(), &sealed, 1), malformed(no_local_key));
     let not_encrypted = "encryption is configured but remote state is not encrypted";
     assert_eq!(assemble(keyed(1), &content, 1), malformed(not_encrypted));
     assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
+
     let lenient = WireSettings { verify_incoming: false, verify_outgoing: false, ..settings("") };
     let ours = seal_stream(&content, &lenient, Some(&keyring(1)));
     assert_eq!(ours, seal_stream(&content, &lenient, None));
@@ -121,12 +117,14 @@ fn the_length_and_the_label_of_a_stream_are_authenticated() {
     let sealed = seal_stream(&content, &settings("blue"), Some(&keyring(1)));
     let blue = || Assembler::new(settings("blue"), Some(&keyring(1)));
     assert!(assemble(blue(), &sealed, 1).unwrap().is_some());
+
     let mut longer = sealed.clone();
     // The label header takes six bytes and the type one, so byte 10 is the last of the four bytes
     // of the announced length.
     longer[10] += 1;
     longer.push(0);
     assert_eq!(assemble(blue(), &longer, 1), Err(DropReason::Key));
+
     let mut other = sealed.clone();
     other[2..6].copy_from_slice(b"teal");
     let teal = Assembler::new(settings("teal"), Some(&keyring(1)));
@@ -141,6 +139,7 @@ fn stream_label_must_match_the_pool() {
     let red = || Assembler::new(settings("red"), None);
     assert_eq!(assemble(red(), &sealed, 1), Err(DropReason::Label));
     assert_eq!(assemble(red(), &content, 1), Err(DropReason::Label));
+
     // A label is rejected at the first byte that differs.
     let mut assembler = Assembler::new(settings("blue"), None);
     assert_eq!(assembler.push(b"\xf4\x04bl"), Ok(None));
@@ -153,10 +152,12 @@ fn oversized_stream_is_rejected_before_it_is_read() {
     // An encrypted stream (type 10) that announces 20 MiB plus one byte, then exactly 20 MiB.
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x01"), too_long);
     assert_eq!(keyed(1).push(b"\x0a\x01\x40\x00\x00"), Ok(None));
+
     let limit = malformed("value is longer than the limit");
     // A compressed stream (type 9) with a 20 MiB buffer, and a ping (type 0) with a 64 KiB name.
     assert_eq!(plain().push(b"\x09\x81\xa3Buf\xdb\x01\x40\x00\x00"), limit);
     assert_eq!(plain().push(b"\x00\x81\xa4Node\xdb\x00\x01\x00\x00"), limit);
+
     // The start of a push/pull (type 6) with one node. It ends just before the four-byte length of
     // the node's meta.
     let head = b"\x06\x81\xa5Nodes\x01\x81\xa4Meta\xdb";
@@ -176,6 +177,7 @@ fn truncated_content_inside_a_layer_is_rejected() {
             assert_eq!(outcome, Err(Assembler::truncated()), "{bytes}");
         }
     }
+
     let twice = seal_stream(&seal_stream(&content, &settings(""), None), &settings(""), None);
     assert_eq!(assemble(plain(), &twice, 9), malformed("nested compression"));
 }
