@@ -25,8 +25,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let tasks = Tasks::new();
     let config = GossipPoolConfig::lan(name, bind.parse()?);
     let pool = Pool::start(config, Arc::new(AdmitAll), &Metrics::new(), &tasks)?;
-    // `true` skips the user events from before the join.
-    let outcome = pool.join(peers, true).await;
+    // Skip the user events from before the join.
+    let ignore_old = true;
+    let outcome = pool.join(peers, ignore_old).await;
     if outcome.reached == 0 && !peers.is_empty() {
         return Err(format_join_failures(&outcome.failed).into());
     }
@@ -34,8 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut changes = pool.members_changed();
     loop {
         for member in pool.members().iter() {
-            let (name, status) = (&member.name, member.status);
-            println!("{name} {}:{} {status:?}", member.address, member.port);
+            println!("{} {}:{} {:?}", member.name, member.address, member.port, member.status);
         }
         println!();
         tokio::select! {

@@ -84,7 +84,8 @@ pub fn read_payload(payload: &[u8]) -> Result<Coordinate, PayloadError> {
         b"Height" => height = reader.float()?,
         b"Vec" => vector = Some(read_vector(&mut reader)?),
     });
-    Ok(Coordinate { vector: vector.ok_or(PayloadError::Dimensions(0))?, error, adjustment, height })
+    let vector = vector.ok_or(PayloadError::Dimensions(0))?;
+    Ok(Coordinate { vector, error, adjustment, height })
 }
 
 fn read_vector(reader: &mut Reader<'_>) -> Result<[f64; DIMENSIONS], PayloadError> {
@@ -132,8 +133,9 @@ impl PeerSamples {
         }
         self.round_trips[self.count] = seconds;
         self.count += 1;
+
         let mut sorted = self.round_trips;
-        let (measured, _) = sorted.split_at_mut(self.count);
+        let measured = &mut sorted[..self.count];
         measured.sort_by(f64::total_cmp);
         measured.get(self.count / 2).copied().unwrap_or(seconds)
     }
@@ -204,17 +206,20 @@ impl Vivaldi {
         if round_trip > MAX_ROUND_TRIP {
             return Err(SampleError::RoundTrip(round_trip));
         }
+
         let peer = self.peers.entry(node.clone()).or_insert(PeerSamples {
             coordinate: other,
             round_trips: [0.0; FILTER_SAMPLES],
             count: 0,
         });
         peer.coordinate = other;
+
         // Use the median, so that one delayed ack does not move the coordinate.
         let seconds = peer.record_and_median(round_trip.as_secs_f64());
         self.update_position(&other, seconds);
         self.update_adjustment(&other, seconds);
         self.apply_gravity();
+
         // Finite but huge inputs can overflow to infinity or NaN.
         if !self.own.is_valid() {
             self.own = Coordinate::ORIGIN;
@@ -230,11 +235,15 @@ impl Vivaldi {
         // The round trip is a divisor below, so it must not be zero.
         let seconds = seconds.max(ZERO_THRESHOLD);
         let relative_error = (distance - seconds).abs() / seconds;
+
         // The less certain this node is compared with the peer, the further it moves.
         let weight = self.own.error / (self.own.error + other.error).max(ZERO_THRESHOLD);
         let share = ERROR_WEIGHT * weight;
-        self.own.error = (share * relative_error + self.own.error * (1.0 - share)).min(MAX_ERROR);
-        self.apply_force(FORCE_WEIGHT * weight * (seconds - distance), other);
+        let averaged_error = share * relative_error + self.own.error * (1.0 - share);
+        self.own.error = averaged_error.min(MAX_ERROR);
+
+        let force = FORCE_WEIGHT * weight * (seconds - distance);
+        self.apply_force(force, other);
     }
 
     /// Updates the adjustment, which corrects for latency that the Euclidean model cannot express.
@@ -277,6 +286,7 @@ impl Vivaldi {
         if magnitude > ZERO_THRESHOLD {
             return (direction.map(|component| component / magnitude), magnitude);
         }
+
         // All nodes start at the origin, and need some direction in which to move apart.
         let random_vector: [f64; DIMENSIONS] =
             std::array::from_fn(|_| self.random.random_range(-0.5..0.5));
@@ -285,6 +295,7 @@ impl Vivaldi {
             let direction = random_vector.map(|component| component / random_length);
             return (direction, 0.0);
         }
+
         // The random vector was nearly zero too. Fall back to the first axis.
         let mut first_axis = [0.0; DIMENSIONS];
         first_axis[0] = 1.0;
@@ -298,8 +309,8 @@ fn difference(one: &Coordinate, other: &Coordinate) -> [f64; DIMENSIONS] {
 }
 
 fn length(vector: &[f64; DIMENSIONS]) -> f64 {
-    let squares = vector.iter().map(|component| component * component);
-    squares.sum::<f64>().sqrt()
+    let sum_of_squares: f64 = vector.iter().map(|component| component * component).sum();
+    sum_of_squares.sqrt()
 }
 
 /// Distance in seconds, without adjustments.
@@ -369,6 +380,7 @@ mod tests {
             let result = vivaldi.measure(&node, other, Duration::from_millis(1));
             assert_eq!(result, Err(SampleError::Coordinate));
         }
+
         let too_long = MAX_ROUND_TRIP + Duration::from_nanos(1);
         let result = vivaldi.measure(&node, Coordinate::ORIGIN, too_long);
         assert_eq!(result, Err(SampleError::RoundTrip(too_long)));
@@ -382,6 +394,7 @@ mod tests {
         let mut other = Coordinate::ORIGIN;
         other.vector = [1e308; DIMENSIONS];
         vivaldi.measure(&name(1), other, Duration::from_millis(1)).unwrap();
+
         assert_eq!(vivaldi.resets(), 1);
         assert_eq!(vivaldi.own(), Coordinate::ORIGIN);
     }
@@ -407,6 +420,7 @@ mod tests {
         for _ in 0..200 {
             vivaldi.measure(&name(1), other, Duration::from_millis(100)).unwrap();
         }
+
         let estimated = vivaldi.own().distance(&other).as_secs_f64();
         assert!((estimated - 0.1).abs() < 0.005, "{estimated}");
         assert!(vivaldi.own().height >= MIN_HEIGHT);
@@ -456,7 +470,9 @@ mod tests {
                 nodes[one].measure(&name(other), remote, round_trip(one, other)).unwrap();
             }
         }
-        let (mut relative_error, mut pairs) = (0.0, 0.0);
+
+        let mut relative_error = 0.0;
+        let mut pairs = 0.0;
         for one in 0..NODES {
             for other in 0..one {
                 let truth = round_trip(one, other).as_secs_f64();

@@ -40,7 +40,9 @@ impl Membership {
     async fn change_tag(&self, name: &str, value: Option<&str>) -> Result<(), PoolError> {
         let mut result = Ok(());
         for pool in std::iter::once(&self.lan).chain(&self.wan) {
-            result = result.and(pool.set_tag(name, value).await);
+            let pool_result = pool.set_tag(name, value).await;
+            // Keep the first error, but still try the other pool.
+            result = result.and(pool_result);
         }
         result
     }

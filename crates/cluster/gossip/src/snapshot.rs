@@ -32,6 +32,9 @@ const MIN_COMPACT_BYTES: u64 = 128 * 1_024;
 /// number of members.
 const COMPACT_BYTES_PER_MEMBER: u64 = 256;
 
+/// A `member` line includes the tags, so it is about this many times as long as an `alive` line.
+const MEMBER_LINE_WEIGHT: usize = 4;
+
 /// Maximum size of a file that is loaded at startup. herald never writes a larger file.
 const MAX_FILE_BYTES: u64 = 256 * 1_024 * 1_024;
 
@@ -90,14 +93,17 @@ impl SnapshotFile {
             let text = format!("snapshot is longer than {MAX_FILE_BYTES} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+
         let mut content = Vec::new();
         (&file).take(MAX_FILE_BYTES).read_to_end(&mut content)?;
         // Drop a last line torn by a crash, so that the next record starts on a new line.
         let last_newline = content.iter().rposition(|byte| *byte == b'\n');
-        content.truncate(last_newline.map_or(0, |end| end + 1));
+        let complete_bytes = last_newline.map_or(0, |position| position + 1);
+        content.truncate(complete_bytes);
         let size_bytes = u64::try_from(content.len()).unwrap_or(MAX_FILE_BYTES);
         file.set_len(size_bytes)?;
         file.seek(SeekFrom::End(0))?;
+
         let mut state = SavedState::default();
         state.replay(&content, rejoin_after_leave);
         Ok(Self {
@@ -125,6 +131,7 @@ impl SnapshotFile {
         if self.needs_compaction {
             return self.compact();
         }
+
         // Set the flag until the write has succeeded, because a failed write loses these records
         // and can leave a partial line.
         self.needs_compaction = true;
@@ -132,14 +139,21 @@ impl SnapshotFile {
         self.file.sync_data()?;
         self.needs_compaction = false;
         self.size_bytes += u64::try_from(lines.len()).unwrap_or(MAX_FILE_BYTES);
-        // A `member` line includes the tags, so it is about four times as long as an `alive` line.
-        let members = self.state.alive.len() + 4 * self.state.members.len();
-        let members = u64::try_from(members).unwrap_or(u64::MAX);
-        if self.size_bytes > MIN_COMPACT_BYTES.max(members.saturating_mul(COMPACT_BYTES_PER_MEMBER))
-        {
+
+        if self.size_bytes > self.compaction_threshold_bytes() {
             self.compact()?;
         }
         Ok(())
+    }
+
+    /// Returns the size above which the file is compacted.
+    fn compaction_threshold_bytes(&self) -> u64 {
+        let weighted_members =
+            self.state.alive.len() + MEMBER_LINE_WEIGHT * self.state.members.len();
+        let allowed_bytes = u64::try_from(weighted_members)
+            .unwrap_or(u64::MAX)
+            .saturating_mul(COMPACT_BYTES_PER_MEMBER);
+        allowed_bytes.max(MIN_COMPACT_BYTES)
     }
 
     /// Rewrites the file from the current state. Writes a temporary file and renames it, so that a
@@ -147,12 +161,12 @@ impl SnapshotFile {
     fn compact(&mut self) -> io::Result<()> {
         let mut temp_path = self.path.clone().into_os_string();
         temp_path.push(".compact");
-        let temp_path = PathBuf::from(temp_path);
         let lines = self.state.lines();
         let mut file = File::create(&temp_path)?;
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, &self.path)?;
+
         // Set the flag in case the directory sync fails, because `self.file` would then still refer
         // to the replaced file.
         self.needs_compaction = true;
@@ -160,6 +174,7 @@ impl SnapshotFile {
         if let Some(directory) = self.path.parent() {
             File::open(directory)?.sync_all()?;
         }
+
         // The old handle refers to the replaced file.
         self.file = file;
         self.needs_compaction = false;
@@ -204,15 +219,10 @@ impl SavedState {
             };
             match kind {
                 "alive" => self.read_alive(value),
-                "not-alive" => drop(self.alive.remove(value)),
-                "member" => match serde_json::from_str::<(String, Option<SavedMember>)>(value) {
-                    Ok((name, Some(member))) => drop(self.members.insert(name, member)),
-                    Ok((name, None)) => {
-                        self.members.remove(&name);
-                        self.alive.remove(name.as_str());
-                    }
-                    Err(_) => {}
-                },
+                "not-alive" => {
+                    self.alive.remove(value);
+                }
+                "member" => self.read_member(value),
                 "clock" => self.clock = value.parse().unwrap_or(self.clock),
                 "event-clock" => self.event_clock = value.parse().unwrap_or(self.event_clock),
                 "query-clock" => self.query_clock = value.parse().unwrap_or(self.query_clock),
@@ -231,25 +241,52 @@ impl SavedState {
             self.alive.insert(name.into(), address);
         }
     }
+
+    /// Applies the `[NAME, MEMBER]` of a `member` line, unless it is malformed.
+    fn read_member(&mut self, value: &str) {
+        let Ok((name, saved)) = serde_json::from_str::<(String, Option<SavedMember>)>(value) else {
+            return;
+        };
+        if let Some(member) = saved {
+            self.members.insert(name, member);
+        } else {
+            self.members.remove(&name);
+            self.alive.remove(name.as_str());
+        }
+    }
 }
 
 impl PendingRecords {
     /// Serializes the records as snapshot lines.
     fn lines(&self) -> String {
-        let members = self.members.iter().filter_map(|member| {
-            let json = serde_json::to_string(&member).ok()?;
-            Some(format!("member: {json}\n"))
-        });
-        let addresses = self.addresses.iter().map(|(name, address)| match address {
-            Some(address) => format!("alive: {name} {address}\n"),
-            None => format!("not-alive: {name}\n"),
-        });
-        let times = [self.clock, self.event_clock, self.query_clock];
-        let clocks = std::iter::zip(["clock", "event-clock", "query-clock"], times);
-        let clocks = clocks.filter_map(|(clock, time)| Some(format!("{clock}: {}\n", time?)));
+        let mut lines = Vec::new();
+        for (name, member) in &self.members {
+            if let Ok(json) = serde_json::to_string(&(name, member)) {
+                lines.push(format!("member: {json}\n"));
+            }
+        }
+        for (name, address) in &self.addresses {
+            match address {
+                Some(address) => lines.push(format!("alive: {name} {address}\n")),
+                None => lines.push(format!("not-alive: {name}\n")),
+            }
+        }
+
+        if let Some(time) = self.clock {
+            lines.push(format!("clock: {time}\n"));
+        }
+        if let Some(time) = self.event_clock {
+            lines.push(format!("event-clock: {time}\n"));
+        }
+        if let Some(time) = self.query_clock {
+            lines.push(format!("query-clock: {time}\n"));
+        }
+
         // `leave` comes last, because on replay it clears everything before it.
-        let leave = self.leave.then(|| "leave\n".to_owned());
-        itertools::chain!(members, addresses, clocks, leave).collect()
+        if self.leave {
+            lines.push("leave\n".to_owned());
+        }
+        lines.concat()
     }
 }
 
@@ -274,7 +311,9 @@ impl Snapshot {
             SnapshotRecord::Alive(name, address) => {
                 pending.addresses.insert(name, Some(address));
             }
-            SnapshotRecord::NotAlive(name) => drop(pending.addresses.insert(name, None)),
+            SnapshotRecord::NotAlive(name) => {
+                pending.addresses.insert(name, None);
+            }
             SnapshotRecord::Clock(time) => pending.clock = Some(time),
             SnapshotRecord::EventClock(time) => pending.event_clock = Some(time),
             SnapshotRecord::QueryClock(time) => pending.query_clock = Some(time),
@@ -296,12 +335,17 @@ impl Snapshot {
                 () = stopping.cancelled() => true,
                 () = self.wakeup.notified() => false,
             };
+
             let pending = std::mem::take(&mut *self.pending.lock());
             // The write syncs to disk, so the file moves to a blocking thread and back.
-            let write = move || (snapshot_file.append(&pending), snapshot_file);
+            let write = move || {
+                let result = snapshot_file.append(&pending);
+                (result, snapshot_file)
+            };
             let Ok((result, returned_file)) = spawn_blocking(write).await else {
                 return; // The runtime is shutting down.
             };
+
             match result {
                 Ok(()) => is_failing = false,
                 // A full disk fails every write, so log only the first of consecutive failures.
@@ -312,6 +356,7 @@ impl Snapshot {
                 }
                 Err(_) => {}
             }
+
             if is_last_write {
                 return;
             }
@@ -338,15 +383,18 @@ mod tests {
             fs::create_dir_all(&path).unwrap();
             Self(path)
         }
+
         fn file(&self) -> PathBuf {
             self.0.join("local.snapshot")
         }
+
         /// Creates the directory with a snapshot file that contains `content`.
         fn with_content(name: &str, content: &str) -> Self {
             let directory = Self::new(name);
             fs::write(directory.file(), content).unwrap();
             directory
         }
+
         fn saved_state(&self, rejoin_after_leave: bool) -> SavedState {
             let snapshot_file = SnapshotFile::open(&self.file(), rejoin_after_leave);
             snapshot_file.unwrap().saved_state()
@@ -384,6 +432,7 @@ mod tests {
              query-clock: 5\nalive: e nowhere\nclock: x\n\nalive: torn 10.0.0.3:79",
         );
         let saved_state = directory.saved_state(false);
+
         let alive = [("b c", "10.0.0.2:7946"), ("d", "[::1]:7946")];
         assert_eq!(
             saved_state,
@@ -403,6 +452,7 @@ mod tests {
             TempDir::with_content("torn", "alive: z 10.0.0.9:1\nalive: torn 10.0.0.3:79");
         let mut snapshot_file = SnapshotFile::open(&directory.file(), false).unwrap();
         snapshot_file.append(&sample_records()).unwrap();
+
         let names = Vec::from_iter(directory.saved_state(false).alive);
         let expected = [("a", "10.0.0.1:8301"), ("z", "10.0.0.9:1")];
         assert_eq!(names, expected.map(|(name, text)| (name.into(), address(text))));
@@ -419,8 +469,10 @@ mod tests {
         snapshot_file.append(&sample_records()).unwrap_err();
         writable.write_all(b"alive: a 10.0").unwrap();
         snapshot_file.file = writable;
+
         let next = PendingRecords { clock: Some(9), ..PendingRecords::default() };
         snapshot_file.append(&next).unwrap();
+
         let saved_state = directory.saved_state(false);
         assert_eq!((saved_state.alive.len(), saved_state.clock), (1, 9));
     }
@@ -432,6 +484,7 @@ mod tests {
         let cleared = directory.saved_state(false);
         assert_eq!(cleared.alive, [].into());
         assert_eq!((cleared.clock, cleared.event_clock), (0, 4));
+
         let retained = directory.saved_state(true);
         assert_eq!(retained.alive.len(), 1);
         assert_eq!((retained.clock, retained.event_clock), (3, 4));
@@ -451,6 +504,7 @@ mod tests {
             snapshot_file.append(&pending).unwrap();
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }
+
         // The margin allows for one batch of records.
         assert!(longest <= MIN_COMPACT_BYTES + 2_000, "{longest}");
         let state = snapshot_file.state.clone();
@@ -468,9 +522,11 @@ mod tests {
         // This record is dropped, because its name would inject a `leave` line.
         snapshot.record(SnapshotRecord::Alive("evil\nleave".into(), address("10.0.0.2:8301")));
         snapshot.record(SnapshotRecord::Clock(9));
+
         let stopping = CancellationToken::new();
         stopping.cancel();
         snapshot.run_writer(snapshot_file, stopping).await;
+
         let saved_state = directory.saved_state(false);
         assert_eq!(saved_state.alive, [("a".into(), address("10.0.0.1:8301"))].into());
         assert_eq!(saved_state.clock, 9);

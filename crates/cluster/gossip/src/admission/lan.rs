@@ -76,7 +76,7 @@ impl LanAdmission {
 
 impl Admission for LanAdmission {
     fn check_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
-        let mut names_by_id = HashMap::new();
+        let mut names_by_id: HashMap<String, &str> = HashMap::new();
         for candidate in candidates {
             self.check_node(candidate)?;
             let id = tag_value(candidate.tags, "id");
@@ -84,11 +84,14 @@ impl Admission for LanAdmission {
             if id.is_empty() || !candidate.is_present() {
                 continue;
             }
-            let other = names_by_id.get(&id.to_ascii_lowercase());
-            if let Some(other) = other.filter(|other| **other != candidate.name) {
+
+            if let Some(other) = names_by_id.get(&id.to_ascii_lowercase())
+                && *other != candidate.name
+            {
                 let reason = format!("has conflicting node ID '{id}' with member '{other}'");
                 return reject(candidate.name, &reason);
             }
+
             let build = Build::find(tag_value(candidate.tags, "build"));
             // Record an ID as taken only if the agent's release is known to have unique IDs.
             if build.is_some_and(|build| build >= IDS_UNIQUE_SINCE) {
@@ -102,24 +105,28 @@ impl Admission for LanAdmission {
         if self.is_self(candidate) {
             return Ok(());
         }
-        let (name, tags) = (candidate.name, candidate.tags);
+
+        let Candidate { name, tags, .. } = *candidate;
         let id = tag_value(tags, "id");
         if self.has_own_id(candidate) {
             let reason = format!("has conflicting node ID '{id}' with this agent's ID");
             return reject(name, &reason);
         }
+
         let datacenter = tag_value(tags, "dc");
         // Plain serf agents have no Consul role, and their `dc` tag, if any, may mean something
         // else.
         if Role::from_tags(tags) != Role::Unknown && datacenter != self.datacenter {
             return reject(name, &format!("part of wrong datacenter '{datacenter}'"));
         }
+
         // Network segments are a Consul Enterprise feature, so only the default one exists here.
         let segment = tag_value(tags, "segment");
         if !segment.is_empty() {
             let reason = format!("part of wrong segment '{segment}' (expected '')");
             return reject(name, &reason);
         }
+
         self.check_implementation(candidate)
     }
 
@@ -138,6 +145,7 @@ impl Admission for LanAdmission {
                 indexes_by_id.entry(id).or_default().push(index);
             }
         }
+
         // Any of the members that share an ID may be the one that has stopped, so return all of
         // them. The caller pings them to find out.
         let duplicated = indexes_by_id.into_values().filter(|indexes| indexes.len() > 1);

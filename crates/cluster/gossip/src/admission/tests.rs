@@ -70,10 +70,9 @@ fn plain_serf_agent(name: &str) -> TestMember {
     TestMember::new(name, &[])
 }
 
-/// Returns the LAN admission rules of agent `n1` at 10.0.0.1, which is a server if `server` is true
-/// and a client otherwise.
-fn lan(server: bool) -> LanAdmission {
-    let as_server = ServerTags {
+/// Returns the LAN admission rules of the server `n1` at 10.0.0.1.
+fn server_rules() -> LanAdmission {
+    let server = ServerTags {
         port: 8300,
         wan_join_port: None,
         bootstrap: false,
@@ -81,15 +80,29 @@ fn lan(server: bool) -> LanAdmission {
         tls: false,
         max_command_kind: 2,
     };
+    lan_rules(Some(server))
+}
+
+/// Returns the LAN admission rules of the client agent `n1` at 10.0.0.1.
+fn client_rules() -> LanAdmission {
+    lan_rules(None)
+}
+
+fn lan_rules(server: Option<ServerTags>) -> LanAdmission {
     let own = AgentTags {
         node: "n1".parse().unwrap(),
         id: OWN_ID.parse().unwrap(),
         datacenter: "dc1".parse().unwrap(),
         version: "0.1.0".into(),
         consul_version: herald_types::CONSUL_VERSION,
-        server: server.then_some(as_server),
+        server,
     };
     LanAdmission::new(&own, [10, 0, 0, 1].into())
+}
+
+/// Returns the WAN admission rules of a server in `dc1`.
+fn wan_rules() -> WanAdmission {
+    WanAdmission::new("dc1".parse().unwrap())
 }
 
 /// Runs all three admission checks on a single member and asserts that they agree.
@@ -111,7 +124,7 @@ fn merge(rules: &LanAdmission, all: &[TestMember]) -> Result<(), String> {
 
 #[test]
 fn admits_agents_of_this_datacenter_and_plain_serf_agents() {
-    for rules in [lan(true), lan(false)] {
+    for rules in [server_rules(), client_rules()] {
         for member in [
             consul_client("c1"),
             herald_server("h1"),
@@ -138,7 +151,7 @@ fn rejects_other_datacenter_or_segment() {
             "Member 'p1' part of wrong segment 'alpha' (expected '')",
         ),
     ] {
-        for rules in [lan(true), lan(false)] {
+        for rules in [server_rules(), client_rules()] {
             assert_eq!(admit(&rules, &member), Err(expected.to_owned()));
         }
     }
@@ -148,20 +161,22 @@ fn rejects_other_datacenter_or_segment() {
 fn one_bad_member_rejects_the_whole_merge() {
     let all = [consul_client("c1"), consul_client("c2").with_tag("dc", "dc2")];
     let expected = "Member 'c2' part of wrong datacenter 'dc2'";
-    assert_eq!(merge(&lan(false), &all), Err(expected.to_owned()));
+    assert_eq!(merge(&client_rules(), &all), Err(expected.to_owned()));
 }
 
 #[test]
 fn rejects_member_with_this_agents_id() {
     let member = consul_client("c1").with_tag("id", OWN_ID);
     let expected = format!("Member 'c1' has conflicting node ID '{OWN_ID}' with this agent's ID");
-    assert_eq!(admit(&lan(false), &member), Err(expected));
+    assert_eq!(admit(&client_rules(), &member), Err(expected));
+
     let uppercase = OWN_ID.to_uppercase();
-    assert!(admit(&lan(false), &consul_client("c1").with_tag("id", &uppercase)).is_err());
+    assert!(admit(&client_rules(), &consul_client("c1").with_tag("id", &uppercase)).is_err());
+
     // A member with this agent's ID is no conflict if it is dead or has left: it is this agent
     // under a former name.
     for state in [SwimState::Dead, SwimState::Left] {
-        assert_eq!(admit(&lan(false), &member.clone().with_state(state)), Ok(()));
+        assert_eq!(admit(&client_rules(), &member.clone().with_state(state)), Ok(()));
     }
 }
 
@@ -170,7 +185,8 @@ fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     let first = consul_client("c1").with_tag("id", OTHER_ID);
     let second = consul_client("c2").with_tag("id", OTHER_ID);
     let conflict = format!("Member 'c2' has conflicting node ID '{OTHER_ID}' with member 'c1'");
-    let merged = |first: TestMember, second: TestMember| merge(&lan(false), &[first, second]);
+    let merged = |first: TestMember, second: TestMember| merge(&client_rules(), &[first, second]);
+
     assert_eq!(merged(first.clone(), second.clone()), Err(conflict.clone()));
     for state in [SwimState::Dead, SwimState::Left] {
         assert_eq!(merged(first.clone(), second.clone().with_state(state)), Ok(()));
@@ -178,11 +194,13 @@ fn rejects_duplicate_ids_unless_a_member_is_dead_left_or_predates_0_8_5() {
     }
     let suspect = second.clone().with_state(SwimState::Suspect);
     assert_eq!(merged(first.clone(), suspect), Err(conflict.clone()));
+
     // IDs are unique only since Consul 0.8.5. An older or unknown build does not claim its ID.
     assert_eq!(merged(first.clone().with_tag("build", "0.8.4"), second.clone()), Ok(()));
     assert_eq!(merged(first.clone().with_tag("build", "?"), second.clone()), Ok(()));
     let oldest_checked = first.clone().with_tag("build", "0.8.5");
     assert_eq!(merged(oldest_checked, second.clone()), Err(conflict));
+
     // Members without an ID do not conflict.
     assert_eq!(merged(first.with_tag("id", ""), second.with_tag("id", "")), Ok(()));
 }
@@ -193,15 +211,16 @@ fn server_rejects_live_consul_servers() {
         so it cannot share a gossip pool with herald servers";
     for state in [SwimState::Alive, SwimState::Suspect] {
         let member = consul_server("s1").with_state(state);
-        assert_eq!(admit(&lan(true), &member), Err(expected.to_owned()));
+        assert_eq!(admit(&server_rules(), &member), Err(expected.to_owned()));
         let all = [consul_client("c1"), herald_server("h1"), member];
-        assert_eq!(merge(&lan(true), &all), Err(expected.to_owned()));
+        assert_eq!(merge(&server_rules(), &all), Err(expected.to_owned()));
     }
+
     // Even with incomplete tags, a leader would treat this member as a server.
     let incomplete = TestMember::new("s2", &[("role", "consul"), ("dc", "dc1")]);
-    assert!(admit(&lan(true), &incomplete).is_err());
+    assert!(admit(&server_rules(), &incomplete).is_err());
     let third_party = consul_server("s3").with_tag("impl", "somebody/1");
-    assert!(admit(&lan(true), &third_party).is_err());
+    assert!(admit(&server_rules(), &third_party).is_err());
 }
 
 #[test]
@@ -214,9 +233,9 @@ fn server_accepts_member_list_with_stopped_consul_servers() {
         consul_server("s3").with_state(SwimState::Dead).with_ip([10, 0, 0, 3]),
         herald_server("h2"),
     ];
-    assert_eq!(merge(&lan(true), &survivors), Ok(()));
+    assert_eq!(merge(&server_rules(), &survivors), Ok(()));
     for member in &survivors {
-        assert_eq!(admit(&lan(true), member), Ok(()), "{}", member.name);
+        assert_eq!(admit(&server_rules(), member), Ok(()), "{}", member.name);
     }
 }
 
@@ -227,40 +246,35 @@ fn herald_server_replaces_consul_server_with_same_name_and_address() {
     let predecessor = consul_server("n1").with_tag("id", OWN_ID).with_ip([10, 0, 0, 1]);
     for state in [SwimState::Alive, SwimState::Suspect, SwimState::Dead, SwimState::Left] {
         let predecessor = predecessor.clone().with_state(state);
-        assert_eq!(admit(&lan(true), &predecessor), Ok(()));
+        assert_eq!(admit(&server_rules(), &predecessor), Ok(()));
         let moved = predecessor.clone().with_tag("dc", "dc2");
-        assert_eq!(admit(&lan(true), &moved), Ok(()));
+        assert_eq!(admit(&server_rules(), &moved), Ok(()));
     }
+
     // A live member with the same name at another address is a different node, so it is rejected as
     // a Consul server.
-    assert!(admit(&lan(true), &predecessor.with_ip([10, 0, 0, 2])).is_err());
+    assert!(admit(&server_rules(), &predecessor.with_ip([10, 0, 0, 2])).is_err());
 }
 
 #[test]
 fn client_joins_herald_or_consul_servers() {
     let all = [consul_server("s1"), consul_server("s2"), consul_client("c1")];
-    assert_eq!(merge(&lan(false), &all), Ok(()));
+    assert_eq!(merge(&client_rules(), &all), Ok(()));
     let all = [herald_server("h1"), consul_client("c1")];
-    assert_eq!(merge(&lan(false), &all), Ok(()));
+    assert_eq!(merge(&client_rules(), &all), Ok(()));
 }
 
 #[test]
 fn wan_pool_admits_only_servers() {
     for member in [consul_server("s1.dc1"), herald_server("h1.dc2").with_tag("dc", "dc2")] {
-        assert_eq!(admit(&WanAdmission::new("dc1".parse().unwrap()), &member), Ok(()));
+        assert_eq!(admit(&wan_rules(), &member), Ok(()));
     }
     for member in
         [consul_client("c1"), plain_serf_agent("c1"), consul_server("c1").with_tag("port", "x")]
     {
         let expected = "Member 'c1' is not a server";
-        assert_eq!(
-            admit(&WanAdmission::new("dc1".parse().unwrap()), &member),
-            Err(expected.to_owned())
-        );
-        assert_eq!(
-            admit(&WanAdmission::new("dc1".parse().unwrap()), &member.with_state(SwimState::Left)),
-            Ok(())
-        );
+        assert_eq!(admit(&wan_rules(), &member), Err(expected.to_owned()));
+        assert_eq!(admit(&wan_rules(), &member.with_state(SwimState::Left)), Ok(()));
     }
 }
 
@@ -271,23 +285,29 @@ fn admit_all_accepts_any_member() {
 
 #[test]
 fn rejects_other_cluster_with_same_datacenter_name() {
-    let rules = WanAdmission::new("dc1".parse().unwrap());
-    let (own, new, consul) =
-        (herald_server("own.dc1"), herald_server("new.dc1"), consul_server("c.dc1"));
+    let rules = wan_rules();
+    let own = herald_server("own.dc1");
+    let new = herald_server("new.dc1");
+    let consul = consul_server("c.dc1");
     let all = [&own, &new, &consul].map(TestMember::candidate);
+
     // Until `set_foreign_server_predicate` is called, no server counts as a member of another
     // cluster.
     assert_eq!(rules.check_join(&all), Ok(()));
+
     // From now on, every server except `own` is regarded as a member of another cluster.
     rules.set_foreign_server_predicate(|node| node != "own");
     let error = rules.check_join(&all).unwrap_err().0;
     let expected = "another cluster also uses the datacenter name 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
-    assert_eq!((&*error, rules.merge_blockers(&all)), (expected, vec![1, 2]));
+    assert_eq!(error, expected);
+    assert_eq!(rules.merge_blockers(&all), [1, 2]);
+
     // `check_join` above applies when this server joins others, and `check_merge` when others join
     // this server. The latter accepts the unknown herald server, which may be a new server of this
     // cluster that has not reached the LAN pool yet. It still rejects the Consul server.
     assert_eq!(rules.check_merge(&all[..2]), Ok(()));
     assert!(rules.check_merge(&all).is_err());
+
     // A dead server of another cluster does not block a join.
     assert_eq!(rules.check_join(&[consul.with_state(SwimState::Dead).candidate()]), Ok(()));
 }

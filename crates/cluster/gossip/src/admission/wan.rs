@@ -25,6 +25,13 @@ pub struct WanAdmission {
     is_outside: Arc<OnceLock<Box<IsOutside>>>,
 }
 
+/// The side that has started a join.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Initiator {
+    ThisServer,
+    Peer,
+}
+
 impl WanAdmission {
     /// Creates the rules for a server in `datacenter`.
     pub fn new(datacenter: Datacenter) -> Self {
@@ -40,32 +47,44 @@ impl WanAdmission {
     }
 
     /// Whether the candidate is a server of another cluster that also uses this datacenter's name.
-    /// `is_joining` is true if this server initiates the join. Otherwise herald servers are exempt,
-    /// because a herald server that contacts this one may be a new server of this cluster.
-    fn is_from_duplicate_datacenter(&self, candidate: &Candidate<'_>, is_joining: bool) -> bool {
-        let server = parse_server(candidate).filter(|it| it.datacenter == self.datacenter);
+    fn is_from_duplicate_datacenter(
+        &self,
+        candidate: &Candidate<'_>,
+        initiator: Initiator,
+    ) -> bool {
+        let Some(server) = parse_server(candidate) else {
+            return false;
+        };
+        if server.datacenter != self.datacenter || !candidate.is_present() {
+            return false;
+        }
+        // A herald server that contacts this one may be a new server of this cluster.
+        if initiator == Initiator::Peer && server.is_herald() {
+            return false;
+        }
         // Until the predicate is installed, no server counts as belonging to another cluster.
-        let is_outside = self.is_outside.get();
-        server.zip(is_outside).is_some_and(|(server, is_outside)| {
-            candidate.is_present()
-                && (is_joining || !server.is_herald())
-                && is_outside(server.node())
-        })
+        self.is_outside.get().is_some_and(|is_outside| is_outside(server.node()))
     }
 
     /// Checks each candidate, and rejects servers of another cluster with this datacenter's name.
-    fn admit(&self, candidates: &[Candidate<'_>], is_joining: bool) -> Result<(), AdmissionError> {
+    fn admit(
+        &self,
+        candidates: &[Candidate<'_>],
+        initiator: Initiator,
+    ) -> Result<(), AdmissionError> {
         let mut duplicates = Vec::new();
         for candidate in candidates {
             self.check_node(candidate)?;
-            if self.is_from_duplicate_datacenter(candidate, is_joining) {
+            if self.is_from_duplicate_datacenter(candidate, initiator) {
                 duplicates.push(format!("'{}' at {}", candidate.name, candidate.address));
             }
         }
         if duplicates.is_empty() {
             return Ok(());
         }
-        let (datacenter, names) = (&self.datacenter, duplicates.join(", "));
+
+        let datacenter = &self.datacenter;
+        let names = duplicates.join(", ");
         let text = format!("another cluster also uses the datacenter name '{datacenter}': {names}");
         Err(AdmissionError(text))
     }
@@ -73,11 +92,11 @@ impl WanAdmission {
 
 impl Admission for WanAdmission {
     fn check_join(&self, present: &[Candidate<'_>]) -> Result<(), AdmissionError> {
-        self.admit(present, true)
+        self.admit(present, Initiator::ThisServer)
     }
 
     fn check_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), AdmissionError> {
-        self.admit(candidates, false)
+        self.admit(candidates, Initiator::Peer)
     }
 
     fn check_node(&self, candidate: &Candidate<'_>) -> Result<(), AdmissionError> {
@@ -90,7 +109,9 @@ impl Admission for WanAdmission {
     fn merge_blockers(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
         candidates
             .iter()
-            .positions(|candidate| self.is_from_duplicate_datacenter(candidate, true))
+            .positions(|candidate| {
+                self.is_from_duplicate_datacenter(candidate, Initiator::ThisServer)
+            })
             .collect()
     }
 }

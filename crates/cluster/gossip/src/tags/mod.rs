@@ -41,14 +41,16 @@ pub const LEFT_OUT: &str = "left_out";
 /// The tag of a server that can import Consul's state. Its value is where that server's log ends.
 pub const IMPORT: &str = "import";
 
-/// Marks `tags` as those of an agent on which ACLs are enabled, if they are. Consul's agents
-/// resolve tokens only once the servers have this mark.
+/// Returns `tags` with the tag that says whether ACLs are enabled. Consul's agents resolve tokens
+/// only once the servers advertise that they are.
 pub fn with_acls(mut tags: Tags, are_enabled: bool) -> Tags {
-    tags.insert(ACLS.to_owned(), u8::from(are_enabled).to_string());
+    let value = if are_enabled { "1" } else { "0" };
+    tags.insert(ACLS.to_owned(), value.to_owned());
     tags
 }
 
-/// Returns whether ACLs are enabled on the member with `tags`. Consul has further values for that.
+/// Returns whether ACLs are enabled on the member with `tags`. Any value but `0` counts, because
+/// Consul also uses values other than `1`.
 pub fn has_acls(tags: &Tags) -> bool {
     !matches!(tag_value(tags, ACLS), "" | "0")
 }
@@ -138,28 +140,27 @@ impl AgentTags {
             ("segment", String::new()),
         ];
         let protocol = PROTOCOL.map(|(name, value)| (name, value.to_owned()));
-        let all = base.into_iter().chain(protocol);
-        all.map(|(name, value)| (name.to_owned(), value)).collect()
+        base.into_iter().chain(protocol).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     fn server_tags(&self, server: &ServerTags) -> Tags {
-        // Other agents only test whether a flag tag is present, so a false flag is omitted.
-        let flag = |set: bool| set.then(|| "1".to_owned());
-        let expect = (server.expect > 0).then(|| server.expect.to_string());
-        let extra = [
-            ("bootstrap", flag(server.bootstrap)),
-            ("cmd", Some(server.max_command_kind.to_string())),
-            ("expect", expect),
-            // Consul's feature flag for federation states.
-            ("ft_fs", flag(true)),
-            ("port", Some(server.port.to_string())),
-            ("raft_vsn", Some(RAFT_VERSION.to_owned())),
-            ("use_tls", flag(server.tls)),
-        ];
-        let extra = extra.into_iter();
-        let extra = extra.filter_map(|(name, value)| Some((name.to_owned(), value?)));
         let mut tags = self.common_tags(ROLE_SERVER);
-        tags.extend(extra);
+        tags.insert("cmd".to_owned(), server.max_command_kind.to_string());
+        tags.insert("port".to_owned(), server.port.to_string());
+        tags.insert("raft_vsn".to_owned(), RAFT_VERSION.to_owned());
+        // Consul's feature flag for federation states.
+        tags.insert("ft_fs".to_owned(), "1".to_owned());
+        if server.expect > 0 {
+            tags.insert("expect".to_owned(), server.expect.to_string());
+        }
+
+        // Other agents only test whether a flag tag is present, so a false flag is omitted.
+        if server.bootstrap {
+            tags.insert("bootstrap".to_owned(), "1".to_owned());
+        }
+        if server.tls {
+            tags.insert("use_tls".to_owned(), "1".to_owned());
+        }
         tags
     }
 }

@@ -91,9 +91,13 @@ impl Server {
 
     /// Returns the node name: the name in the pool without its datacenter suffix, if any.
     pub fn node(&self) -> &str {
-        let node = self.name.strip_suffix(self.datacenter.as_str());
-        let node = node.and_then(|node| node.strip_suffix('.'));
-        node.filter(|node| !node.is_empty()).unwrap_or(&self.name)
+        if let Some(prefix) = self.name.strip_suffix(self.datacenter.as_str())
+            && let Some(node) = prefix.strip_suffix('.')
+            && !node.is_empty()
+        {
+            return node;
+        }
+        &self.name
     }
 }
 
@@ -117,8 +121,7 @@ fn extra_tags_are_valid(tags: &Tags) -> bool {
         if name.starts_with("ft_") {
             value.parse::<i64>().is_ok()
         } else if name.starts_with("sl_") {
-            let parts = value.rsplit_once(':');
-            parts.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+            value.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
         } else {
             true
         }

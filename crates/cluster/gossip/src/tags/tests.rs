@@ -26,8 +26,7 @@ fn server() -> ServerTags {
 }
 
 fn pairs(tags: &Tags) -> Vec<String> {
-    let tags = tags.iter();
-    tags.map(|(name, value)| format!("{name}={value}")).collect()
+    tags.iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 fn member(name: &str, tags: Tags) -> Member {
@@ -62,9 +61,10 @@ fn consul_server_tags(changes: &[(&str, &str)]) -> Tags {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     let mut tags: Tags = tags.into_iter().map(owned).collect();
     for (name, value) in changes {
-        match *value {
-            "" => drop(tags.remove(*name)),
-            value => drop(tags.insert((*name).to_owned(), value.to_owned())),
+        if value.is_empty() {
+            tags.remove(*name);
+        } else {
+            tags.insert((*name).to_owned(), (*value).to_owned());
         }
     }
     tags
@@ -92,6 +92,7 @@ fn server_advertises_consul_tags_and_herald_tags() {
     ];
     let own = agent(Some(server()));
     assert_eq!(pairs(&own.lan_tags()), expected);
+
     let wan = own.wan_tags().unwrap();
     // The WAN tags lack the last entry, `wan_join_port`.
     assert_eq!(pairs(&wan), expected[..15]);
@@ -100,14 +101,16 @@ fn server_advertises_consul_tags_and_herald_tags() {
 
 #[test]
 fn server_advertises_expect_and_tls() {
-    let tags = agent(Some(ServerTags {
+    let own = agent(Some(ServerTags {
         bootstrap: false,
         expect: 3,
         tls: true,
         wan_join_port: None,
         ..server()
     }));
-    let tags = tags.lan_tags();
+
+    let tags = own.lan_tags();
+
     assert_eq!(tags.get("expect").unwrap(), "3");
     assert_eq!(tags.get("use_tls").unwrap(), "1");
     assert_eq!(tags.get("bootstrap"), None);
@@ -147,11 +150,13 @@ fn largest_tags_fit_the_meta_limit() {
             ..server()
         }))
     };
+
     // In msgpack, a string has a one-byte header up to length 31 and a three-byte header beyond. A
     // magic byte and the map header take another four bytes.
-    let bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
+    let encoded_bytes = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
-    let sum: usize = tags.iter().map(|(name, value)| bytes(name) + bytes(value)).sum();
+    let sum: usize =
+        tags.iter().map(|(name, value)| encoded_bytes(name) + encoded_bytes(value)).sum();
     assert!(sum + 4 <= 512, "{sum}");
 }
 
@@ -159,6 +164,7 @@ fn largest_tags_fit_the_meta_limit() {
 fn own_tags_parse_as_a_herald_server() {
     let own = agent(Some(server()));
     let parsed = Server::from_member(&member("n1", own.lan_tags())).unwrap();
+
     assert!(parsed.is_herald());
     assert_eq!(parsed.id, Some(own.id));
     assert_eq!(parsed.datacenter, own.datacenter);
@@ -171,6 +177,7 @@ fn own_tags_parse_as_a_herald_server() {
     assert_eq!(parsed.implementation, "herald/0.1.0");
     assert_eq!(parsed.max_command_kind, Some(2));
     assert_eq!(parsed.node(), "n1");
+
     let wan = Server::from_member(&member(&own.wan_name(), own.wan_tags().unwrap())).unwrap();
     assert_eq!((wan.node(), wan.name.as_str()), ("n1", "n1.dc1"));
 }
@@ -189,6 +196,7 @@ fn consul_servers_parse_as_non_herald_servers() {
         assert!(!parsed.is_herald(), "{changes:?}");
         assert!(is_non_herald_server(&consul_server_tags(changes)));
     }
+
     let changes = [("nonvoter", "1"), ("use_tls", "1"), ("expect", "5")];
     let parsed = Server::from_member(&member("s1", consul_server_tags(&changes))).unwrap();
     assert_eq!((parsed.read_replica, parsed.tls, parsed.expect), (true, true, 5));

@@ -42,13 +42,27 @@ pub struct TlsMode {
     pub incoming: Option<Incoming>,
 }
 
-/// An agent whose TLS settings keep it from calling a server. Displays the cause and the cure.
+/// An agent whose TLS settings keep it from calling a server. Displays the cause and the fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TlsMismatch<'a> {
     caller: &'a str,
     server: &'a str,
-    /// The settings that the caller lacks, or `None` if it is the server that lacks a certificate.
-    caller_lacks: Option<&'static str>,
+    cause: MismatchCause,
+}
+
+/// The side of a connection that lacks a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum MismatchCause {
+    /// The caller lacks the listed settings.
+    CallerLacks(&'static str),
+    /// The server has no certificate.
+    ServerLacksCertificate,
+}
+
+/// A member that advertises its TLS mode.
+struct MemberMode<'a> {
+    name: &'a str,
+    mode: TlsMode,
 }
 
 impl TlsMode {
@@ -67,7 +81,7 @@ impl TlsMode {
         let mut parts = tags.get(TAG)?.split('/');
         Some(Self {
             outgoing: parts.next()?.parse().ok()?,
-            incoming: parts.next().and_then(|it| it.parse().ok()),
+            incoming: parts.next().and_then(|incoming| incoming.parse().ok()),
         })
     }
 
@@ -79,15 +93,19 @@ impl TlsMode {
         server: &'a str,
         server_mode: Self,
     ) -> Option<TlsMismatch<'a>> {
-        let caller_lacks = match (self.outgoing, server_mode.incoming?) {
+        let cause = match (self.outgoing, server_mode.incoming?) {
             (Outgoing::Plain, Incoming::Mutual) => {
-                Some("verify_outgoing, ca_file, cert_file and key_file")
+                MismatchCause::CallerLacks("verify_outgoing, ca_file, cert_file and key_file")
             }
-            (Outgoing::Anonymous, Incoming::Mutual) => Some("cert_file and key_file"),
-            (Outgoing::Anonymous | Outgoing::Mutual, Incoming::Plain) => None,
+            (Outgoing::Anonymous, Incoming::Mutual) => {
+                MismatchCause::CallerLacks("cert_file and key_file")
+            }
+            (Outgoing::Anonymous | Outgoing::Mutual, Incoming::Plain) => {
+                MismatchCause::ServerLacksCertificate
+            }
             _ => return None,
         };
-        Some(TlsMismatch { caller, server, caller_lacks })
+        Some(TlsMismatch { caller, server, cause })
     }
 }
 
@@ -96,27 +114,38 @@ impl TlsMode {
 pub fn tls_mismatches<'a>(
     members: impl Iterator<Item = (&'a str, &'a Tags)>,
 ) -> Vec<TlsMismatch<'a>> {
-    let modes = members.filter_map(|(name, tags)| Some((name, TlsMode::from_tags(tags)?)));
-    let modes: Vec<_> = modes.collect();
-    let servers: Vec<_> = modes.iter().filter(|it| it.1.incoming.is_some()).collect();
-    let first_mismatch = |&(caller, mode): &(&'a str, TlsMode)| {
-        let mut others = servers.iter().filter(|it| it.0 != caller);
-        others.find_map(|(server, server_mode)| mode.mismatch(caller, server, *server_mode))
-    };
-    modes.iter().filter_map(first_mismatch).collect()
+    let mut agents = Vec::new();
+    for (name, tags) in members {
+        if let Some(mode) = TlsMode::from_tags(tags) {
+            agents.push(MemberMode { name, mode });
+        }
+    }
+    let servers: Vec<_> = agents.iter().filter(|agent| agent.mode.incoming.is_some()).collect();
+    agents.iter().filter_map(|caller| first_mismatch(caller, &servers)).collect()
+}
+
+/// Returns the mismatch between `caller` and the first other server that it cannot call.
+fn first_mismatch<'a>(
+    caller: &MemberMode<'a>,
+    servers: &[&MemberMode<'a>],
+) -> Option<TlsMismatch<'a>> {
+    servers
+        .iter()
+        .filter(|server| server.name != caller.name)
+        .find_map(|server| caller.mode.mismatch(caller.name, server.name, server.mode))
 }
 
 impl fmt::Display for TlsMismatch<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { caller, server, .. } = self;
         write!(out, "{caller} cannot call the server {server}: ")?;
-        match self.caller_lacks {
-            Some(settings) => write!(
+        match self.cause {
+            MismatchCause::CallerLacks(settings) => write!(
                 out,
                 "{server} requires TLS with a client certificate (verify_incoming), so {caller} \
                  needs {settings}"
             ),
-            None => write!(
+            MismatchCause::ServerLacksCertificate => write!(
                 out,
                 "{caller} requires TLS (verify_outgoing), so {server} needs cert_file and key_file"
             ),
@@ -144,6 +173,7 @@ mod tests {
 
     #[test]
     fn mismatch_names_the_agent_that_lacks_a_setting() {
+        // The caller's tag, the server's tag, and the end of the message if there is a mismatch.
         for (caller, server, expected) in [
             ("plain", "plain/plain", None),
             ("plain", "plain/optional", None),
@@ -159,11 +189,19 @@ mod tests {
             // A server never calls itself.
             ("mutual", "plain/mutual", None),
         ] {
-            let (caller, server) = (tags(caller), tags(server));
-            let found = tls_mismatches([("c", &caller), ("s", &server)].into_iter());
-            let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-            assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
-            assert!(found.iter().all(|it| it.ends_with(expected.unwrap())), "{found:?}");
+            let caller_tags = tags(caller);
+            let server_tags = tags(server);
+
+            let mismatches = tls_mismatches([("c", &caller_tags), ("s", &server_tags)].into_iter());
+
+            let messages: Vec<_> = mismatches.iter().map(ToString::to_string).collect();
+            match expected {
+                Some(ending) => {
+                    assert_eq!(messages.len(), 1, "{messages:?}");
+                    assert!(messages[0].ends_with(ending), "{messages:?}");
+                }
+                None => assert!(messages.is_empty(), "{messages:?}"),
+            }
         }
     }
 }
