@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use network::{META_BYTES, Network, Traffic};
 use properties::{Property, RunStats};
+use scenarios::{Detection, Storm};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 use herald_gossip::swim::SwimConfig;
@@ -33,6 +34,8 @@ use herald_runtime::clock;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+const MINUTE: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
     let smoke = std::env::args().any(|argument| argument == "--smoke");
@@ -42,8 +45,13 @@ fn main() -> ExitCode {
         Some("large") => large(if smoke { 100 } else { 10_000 }),
         _ => return properties_and_costs(smoke),
     };
-    let result = result.inspect_err(|error| println!("failed: {error}"));
-    ExitCode::from(u8::from(result.is_err()))
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            println!("failed: {error}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 /// Counts the live members that packet loss would wrongly remove from DNS answers, with and without
@@ -53,41 +61,51 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
     );
-    for (title, fast_probing) in [("gossip alone", false), ("with fast probing", true)] {
-        let run = |seed| scenarios::lossy(seed, count, time, fast_probing);
-        let mut pools: Vec<_> = (0..10).map(run).collect();
-        let per_run = |metric: fn(&Network) -> usize| pools.iter().map(metric).collect::<Vec<_>>();
-        println!("{title}");
-        println!(
-            "  members that the leader declared dead {:?}",
-            per_run(|it| it.false_deaths_at_leader)
-        );
-        println!(
-            "  members that any node declared dead {:?}",
-            per_run(|it| it.last_declared_dead.len())
-        );
-        println!(
-            "  unreachable marks {:?}",
-            per_run(|it| it.unreachable_marks.active.len() + it.unreachable_marks.cleared.len())
-        );
+    for detection in [Detection::GossipAlone, Detection::FastProbing] {
+        let mut pools: Vec<_> =
+            (0..10).map(|seed| scenarios::lossy(seed, count, time, detection)).collect();
+
+        match detection {
+            Detection::GossipAlone => println!("gossip alone"),
+            Detection::FastProbing => println!("with fast probing"),
+        }
+        print_per_run("members that the leader declared dead", &pools, |pool| {
+            pool.false_deaths_at_leader
+        });
+        print_per_run("members that any node declared dead", &pools, |pool| {
+            pool.last_declared_dead.len()
+        });
+        print_per_run("unreachable marks", &pools, |pool| {
+            pool.unreachable_marks.active.len() + pool.unreachable_marks.cleared.len()
+        });
         println!("  packets in the first run {}", pools[0].traffic.packets);
-        if fast_probing {
-            let times: Result<Vec<_>, _> =
-                pools.iter_mut().map(scenarios::false_unreachable_marks).collect();
-            print_times("wrongly marked unreachable: cleared after", times?.concat());
+
+        if detection == Detection::FastProbing {
+            let mut times = Vec::new();
+            for pool in &mut pools {
+                times.extend(scenarios::false_unreachable_marks(pool)?);
+            }
+            print_times("wrongly marked unreachable: cleared after", times);
         }
     }
     Ok(())
 }
 
+/// Prints the value of `metric` for each pool.
+fn print_per_run(title: &str, pools: &[Network], metric: fn(&Network) -> usize) {
+    let values: Vec<_> = pools.iter().map(metric).collect();
+    println!("  {title} {values:?}");
+}
+
 /// Measures the cost of a steady rate of failures in a large pool.
 fn large(count: usize) -> Result<(), String> {
-    let (start, minutes) = (clock::monotonic(), 2);
+    let minutes = 2;
+    let start = clock::monotonic();
     let attrition = scenarios::attrition(3, count, minutes)?;
     println!(
         "{count} members, 1 % fail in each of {minutes} minutes: no survivor dead or marked unreachable"
     );
-    print_cost(count, Duration::from_secs(60) * minutes, attrition.traffic, start.elapsed());
+    print_cost(count, MINUTE * minutes, attrition.traffic, start.elapsed());
     print_times("marked unreachable after", attrition.unreachable_after);
     print_times("declared dead by all after", attrition.declared_dead_after);
     Ok(())
@@ -96,42 +114,52 @@ fn large(count: usize) -> Result<(), String> {
 fn print_times(title: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
     let count = times.len();
-    let [median, p99, longest] = [count / 2, count * 99 / 100, count - 1].map(|at| times[at]);
+    let median = times[count / 2];
+    let p99 = times[count * 99 / 100];
+    let longest = times[count - 1];
     println!("  {title}: median {median:.2?}, p99 {p99:.2?}, longest {longest:.2?}, of {count}");
 }
 
 /// Checks every property. Unless a seed is given on the command line, also measures a join storm
 /// (all members joining at once) and the cost of an idle pool.
 fn properties_and_costs(smoke: bool) -> ExitCode {
-    let seed = std::env::args().find_map(|argument| argument.parse().ok());
+    let chosen_seed: Option<u64> = std::env::args().find_map(|argument| argument.parse().ok());
     let mut failed = false;
     println!(
         "{:50} {:>6} {:>9} {:>9} {:>9} {:>7} {:>7}",
         "property", "runs", "mean", "greatest", "bound", "deaths", "refuted"
     );
-    // Pair each property with its number of runs.
-    for (property, runs) in properties::ALL.into_iter().zip([2_000, 2_000, 500]) {
-        let runs = if smoke { 1 } else { runs };
-        let seeds = seed.map_or(0..runs, |seed| seed..seed + 1);
-        failed |= !check_property(property, seeds);
+    for property in &properties::ALL {
+        let seeds = match chosen_seed {
+            Some(seed) => seed..seed + 1,
+            None if smoke => 0..1,
+            None => 0..property.runs,
+        };
+        if !check_property(property, seeds) {
+            failed = true;
+        }
     }
-    if seed.is_none() {
-        let results = [storm(if smoke { 30 } else { 1_000 }), cost(if smoke { 20 } else { 200 })];
+
+    if chosen_seed.is_none() {
+        let storm_members = if smoke { 30 } else { 1_000 };
+        let idle_members = if smoke { 20 } else { 200 };
+        let results = [storm(storm_members), cost(idle_members)];
         for error in results.into_iter().filter_map(Result::err) {
             println!("failed: {error}");
             failed = true;
         }
     }
-    ExitCode::from(u8::from(failed))
+    if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 /// Runs a property with each seed and prints a summary line. Returns whether it held.
-fn check_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool {
+fn check_property(property: &Property, seeds: std::ops::Range<u64>) -> bool {
+    let name = property.name;
     let mut runs = 0_u32;
     let mut total = RunStats::default();
     let mut greatest = RunStats::default();
     for seed in seeds {
-        let run = match property(seed) {
+        let run = match (property.check)(seed) {
             Ok(run) => run,
             Err(error) => {
                 println!("failed: {name}: {error}");
@@ -146,6 +174,7 @@ fn check_property((name, property): Property, seeds: std::ops::Range<u64>) -> bo
         greatest.took = greatest.took.max(run.took);
         greatest.bound = greatest.bound.max(run.bound);
     }
+
     let mean = total.took.as_secs_f64() / f64::from(runs.max(1));
     println!(
         "{name:50} {runs:>6} {mean:>7.1} s {:>7.1} s {:>7.1} s {:>7} {:>7}",
@@ -160,10 +189,10 @@ fn check_property((name, property): Property, seeds: std::ops::Range<u64>) -> bo
 /// Runs a join storm, in which all members join through member 0 within two seconds.
 fn storm(count: usize) -> Result<(), String> {
     let start = clock::monotonic();
-    let (mut network, took) = scenarios::storm(1, count)?;
+    let Storm { mut network, took } = scenarios::storm(1, count)?;
     println!("\n{count} members join within 2 s: converged after {took:?}");
     print_cost(count, took, network.traffic, start.elapsed());
-    network.run_for(Duration::from_secs(60));
+    network.run_for(MINUTE);
     idle_minute(&mut network)?;
     if network.false_deaths != 0 {
         return Err(format!("{} false deaths in a storm", network.false_deaths));
@@ -173,13 +202,12 @@ fn storm(count: usize) -> Result<(), String> {
 
 /// Runs an idle pool for one minute and prints its traffic and CPU cost.
 fn idle_minute(network: &mut Network) -> Result<(), String> {
-    let minute = Duration::from_secs(60);
     network.traffic = Traffic::default();
     let start = clock::monotonic();
-    network.run_for(minute);
+    network.run_for(MINUTE);
     let elapsed = start.elapsed();
     println!("an idle minute of {} members", network.len());
-    print_cost(network.len(), minute, network.traffic, elapsed);
+    print_cost(network.len(), MINUTE, network.traffic, elapsed);
     network.check_converged()
 }
 
@@ -189,19 +217,18 @@ fn cost(count: usize) -> Result<(), String> {
     let region = Region::new(ALLOCATOR);
     let mut network = Network::new(2, SwimConfig::lan(), count, META_BYTES);
     for member_index in 1..count {
-        network.join(
-            member_index,
-            0,
-            Duration::from_millis(10) * u32::try_from(member_index).unwrap_or(0),
-        );
+        let after = Duration::from_millis(10) * u32::try_from(member_index).unwrap_or(0);
+        network.join(member_index, 0, after);
     }
     let step = Duration::from_secs(1);
     network.run_until(Duration::from_secs(300), step, Network::check_converged)?;
+
     // Let the broadcast queues drain, so that the steady state is measured.
-    network.run_for(Duration::from_secs(60));
+    network.run_for(MINUTE);
     let allocated = region.change();
     let bytes = allocated.bytes_allocated.saturating_sub(allocated.bytes_deallocated);
     idle_minute(&mut network)?;
+
     let per_member = bytes / count;
     println!("memory: {per_member} bytes per member, {} per known node", per_member / count);
     Ok(())

@@ -19,6 +19,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a condition is checked while waiting for it.
 const STEP: Duration = Duration::from_millis(500);
 
+/// The longest time for which a fault freezes a member.
+const LONGEST_PAUSE: Duration = Duration::from_secs(40);
+
+/// Size of each member's metadata.
+const SMALL_META_BYTES: usize = 60;
+
 /// The measurements of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RunStats {
@@ -38,15 +44,29 @@ impl RunStats {
     }
 }
 
-/// A property's name, and the function that checks it for one seed.
-pub(crate) type Property = (&'static str, fn(u64) -> Result<RunStats, String>);
+/// A property that is checked with many seeds.
+pub(crate) struct Property {
+    pub(crate) name: &'static str,
+    /// Checks the property for one seed.
+    pub(crate) check: fn(u64) -> Result<RunStats, String>,
+    /// Number of seeds in a full run of the simulator.
+    pub(crate) runs: u64,
+}
+
+pub(crate) const RECOVERY: Property =
+    Property { name: "live members converge after faults", check: recovery, runs: 2_000 };
+
+pub(crate) const DETECTION: Property =
+    Property { name: "a dead member is detected by all in time", check: detection, runs: 2_000 };
+
+pub(crate) const SURVIVAL: Property = Property {
+    name: "survivors stay alive when a third of a pool fails",
+    check: survival,
+    runs: 500,
+};
 
 /// All properties.
-pub(crate) const ALL: [Property; 3] = [
-    ("live members converge after faults", recovery),
-    ("a dead member is detected by all in time", detection),
-    ("survivors stay alive when a third of a pool fails", survival),
-];
+pub(crate) const ALL: [Property; 3] = [RECOVERY, DETECTION, SURVIVAL];
 
 /// Builds a converged pool of `count` members.
 pub(crate) fn converged_pool(
@@ -54,8 +74,7 @@ pub(crate) fn converged_pool(
     config: SwimConfig,
     count: usize,
 ) -> Result<Network, String> {
-    // Each member has 60 bytes of metadata.
-    let mut network = Network::new(seed, config, count, 60);
+    let mut network = Network::new(seed, config, count, SMALL_META_BYTES);
     for joiner in 1..count {
         // Join through an earlier member, so that the joins form one connected tree.
         let contact = network.random.random_range(0..joiner);
@@ -71,39 +90,51 @@ pub(crate) fn converged_pool(
 fn recovery(seed: u64) -> Result<RunStats, String> {
     let count = 3 + usize::try_from(seed % 12).expect("below 12");
     let mut network = converged_pool(seed, SwimConfig::lan(), count)?;
+
     let extra_delay = network.random_time(Duration::from_millis(200));
     network.conditions = Conditions {
         loss: network.random.random_range(0.0..0.3),
         duplication: network.random.random_range(0.0..0.2),
-        delay: (Duration::from_micros(100), Duration::from_millis(1) + extra_delay),
+        min_delay: Duration::from_micros(100),
+        max_delay: Duration::from_millis(1) + extra_delay,
     };
     for _ in 0..network.random.random_range(2..10) {
         inject_fault(&mut network);
         let time = network.random_time(Duration::from_secs(15));
         network.run_for(time);
     }
+
     network.conditions = CALM;
     network.heal();
     // A pause is a fault too, and one may have only just started. Wait until every pause has ended.
     network.run_for(LONGEST_PAUSE);
     let took = network.run_until(RECOVERY_TIMEOUT, STEP, Network::check_converged)?;
+
     // The pool must stay converged.
     network.run_for(Duration::from_secs(20));
     network.check_converged()?;
     Ok(RunStats::new(&network, took, RECOVERY_TIMEOUT))
 }
 
-const LONGEST_PAUSE: Duration = Duration::from_secs(40);
-
 /// Injects one random fault, or heals all partitions.
 fn inject_fault(network: &mut Network) {
-    let (first, second) = (network.any_running(), network.any_running());
+    let first = network.any_running();
+    let second = network.any_running();
     match network.random.random_range(0..6) {
         0 => network.heal(),
         1 => network.partition(first, second),
-        // Drop everything from one member, or everything to it.
-        2 => (0..network.len()).for_each(|index| network.partition(first, index)),
-        3 => (0..network.len()).for_each(|index| network.partition(index, first)),
+        // Drop everything from one member.
+        2 => {
+            for index in 0..network.len() {
+                network.partition(first, index);
+            }
+        }
+        // Drop everything to one member.
+        3 => {
+            for index in 0..network.len() {
+                network.partition(index, first);
+            }
+        }
         4 => {
             let time = network.random_time(LONGEST_PAUSE);
             network.pause(first, time);
@@ -111,7 +142,8 @@ fn inject_fault(network: &mut Network) {
         // Leave at least one member running to rejoin through.
         _ if first != second => {
             network.kill(first);
-            if network.random.random() {
+            let restarts: bool = network.random.random();
+            if restarts {
                 let time = network.random_time(Duration::from_secs(20));
                 network.run_for(time);
                 network.restart(first, second);
@@ -143,8 +175,10 @@ fn detection(seed: u64) -> Result<RunStats, String> {
     let mut network = converged_pool(seed, config, count)?;
     let time = network.random_time(Duration::from_secs(20));
     network.run_for(time);
+
     let victim = network.any_running();
     network.kill(victim);
+
     let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
     if network.false_deaths != 0 {
         return Err("a live member was declared dead".to_owned());
@@ -159,12 +193,14 @@ fn survival(seed: u64) -> Result<RunStats, String> {
     let config = SwimConfig::lan();
     let bound = detection_bound(&config, count) * 2;
     let mut network = converged_pool(seed, config, count)?;
+
     network.conditions.loss = 0.01;
     for _ in 0..count * 3 / 10 {
         let victim = network.any_running();
         network.kill(victim);
     }
     let took = network.run_until(bound, STEP, Network::check_deaths_detected)?;
+
     // Packet loss can make a survivor suspect, so turn the loss off before checking convergence.
     network.conditions.loss = 0.0;
     network.run_until(Duration::from_secs(60), STEP, Network::check_converged)?;

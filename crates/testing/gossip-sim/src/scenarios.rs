@@ -15,16 +15,25 @@ const SECOND: Duration = Duration::from_secs(1);
 const LOSSY: Conditions = Conditions {
     loss: 0.2,
     duplication: 0.0,
-    delay: (Duration::from_micros(100), Duration::from_millis(100)),
+    min_delay: Duration::from_micros(100),
+    max_delay: Duration::from_millis(100),
 };
 
-/// Runs a pool on the lossy network for `time`. With `fast_probing`, the servers also ping members
-/// that miss an ack, and mark those that do not answer as unreachable. Without it, members can only
-/// be declared dead by gossip.
-pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool) -> Network {
+/// How a pool detects failed members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Detection {
+    /// Members can only be declared dead by gossip.
+    GossipAlone,
+    /// The servers also ping members that miss an ack, and mark those that do not answer as
+    /// unreachable.
+    FastProbing,
+}
+
+/// Runs a pool on the lossy network for `time`.
+pub(crate) fn lossy(seed: u64, count: usize, time: Duration, detection: Detection) -> Network {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.conditions = LOSSY;
-    if fast_probing {
+    if detection == Detection::FastProbing {
         network.enable_fast_probing();
     }
     network.run_for(time);
@@ -35,8 +44,7 @@ pub(crate) fn lossy(seed: u64, count: usize, time: Duration, fast_probing: bool)
 /// lost. The leader clears a mark when the client acks. Returns how long each client stayed marked.
 pub(crate) fn false_unreachable_marks(network: &mut Network) -> Result<Vec<Duration>, String> {
     for client in SERVERS..network.len() {
-        let (node, reachable) = (name_of(client), false);
-        network.apply_reachability(Reachability { node, reachable });
+        network.apply_reachability(Reachability { node: name_of(client), reachable: false });
         network.run_for(SECOND * 2);
         if !network.unreachable_marks.active.is_empty() {
             return Err(format!(
@@ -66,6 +74,7 @@ pub(crate) struct Attrition {
 pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition, String> {
     let mut network = Network::converged(seed, SwimConfig::lan(), count, META_BYTES);
     network.enable_fast_probing();
+
     let per_minute = u32::try_from(count / 100).expect("the pool size fits in a u32");
     let mut deaths = Vec::new();
     while deaths.len() < (per_minute * minutes) as usize {
@@ -76,6 +85,7 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
             network.run_for(SECOND * 60 / per_minute);
         }
     }
+
     // Read the counters now, so that the wait for the last detections is not counted.
     let traffic = network.traffic;
     network.run_until(SECOND * 600, SECOND * 5, Network::check_deaths_detected)?;
@@ -83,25 +93,33 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     if network.false_deaths > 0 || !marks.cleared.is_empty() || marks.active.len() != deaths.len() {
         return Err(format!("{} false deaths, {marks:?}", network.false_deaths));
     }
-    let since_death = |time: &dyn Fn(usize) -> Duration| {
-        let times = deaths.iter();
-        times.map(|(victim, death)| time(*victim).saturating_sub(*death)).collect()
-    };
-    Ok(Attrition {
-        traffic,
-        unreachable_after: since_death(&|victim| marks.active[&name_of(victim)]),
-        declared_dead_after: since_death(&|victim| network.last_declared_dead[&victim]),
-    })
+
+    let mut unreachable_after = Vec::new();
+    let mut declared_dead_after = Vec::new();
+    for (victim, killed_at) in deaths {
+        let marked_at = marks.active[&name_of(victim)];
+        let declared_at = network.last_declared_dead[&victim];
+        unreachable_after.push(marked_at.saturating_sub(killed_at));
+        declared_dead_after.push(declared_at.saturating_sub(killed_at));
+    }
+    Ok(Attrition { traffic, unreachable_after, declared_dead_after })
 }
 
-/// Makes all members join through member 0 within two seconds. Returns the converged pool and the
-/// time it took to converge.
-pub(crate) fn storm(seed: u64, count: usize) -> Result<(Network, Duration), String> {
+/// The result of a join storm.
+pub(crate) struct Storm {
+    /// The converged pool.
+    pub(crate) network: Network,
+    /// The time that the pool took to converge.
+    pub(crate) took: Duration,
+}
+
+/// Makes all members join through member 0 within two seconds.
+pub(crate) fn storm(seed: u64, count: usize) -> Result<Storm, String> {
     let mut network = Network::new(seed, SwimConfig::lan(), count, META_BYTES);
     for joiner in 1..count {
         let after = network.random_time(SECOND * 2);
         network.join(joiner, 0, after);
     }
     let took = network.run_until(SECOND * 300, SECOND, Network::check_converged)?;
-    Ok((network, took))
+    Ok(Storm { network, took })
 }

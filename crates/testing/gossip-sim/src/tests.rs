@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use crate::{properties, scenarios};
+use crate::properties::{self, Property};
+use crate::scenarios::{self, Detection};
 
-/// Checks the property `properties::ALL[number]` with each seed in `0..seeds`.
-fn assert_property(number: usize, seeds: u64) {
-    let (name, property) = properties::ALL[number];
+/// Checks `property` with each seed in `0..seeds`.
+fn assert_property(property: &Property, seeds: u64) {
+    let name = property.name;
     for seed in 0..seeds {
-        if let Err(error) = property(seed) {
+        if let Err(error) = (property.check)(seed) {
             panic!("{name}: {error}\nrepeat with: cargo run -p herald-gossip-sim -- {seed}");
         }
     }
@@ -16,24 +17,24 @@ fn assert_property(number: usize, seeds: u64) {
 
 #[test]
 fn live_members_converge_after_faults() {
-    assert_property(0, 24);
+    assert_property(&properties::RECOVERY, 24);
 }
 
 #[test]
 fn a_dead_member_is_detected_by_all_in_time() {
-    assert_property(1, 38);
+    assert_property(&properties::DETECTION, 38);
 }
 
 #[test]
 fn survivors_stay_alive_when_a_third_of_the_pool_fails() {
-    assert_property(2, 4);
+    assert_property(&properties::SURVIVAL, 4);
 }
 
 #[test]
 fn nobody_is_marked_unreachable_under_heavy_loss_and_a_forced_mark_is_cleared_within_500_ms() {
-    // `true` enables fast probing, in which the servers mark silent members as unreachable.
-    let mut pool = scenarios::lossy(0, 20, Duration::from_secs(600), true);
+    let mut pool = scenarios::lossy(0, 20, Duration::from_secs(600), Detection::FastProbing);
     assert!(pool.unreachable_marks.active.is_empty() && pool.unreachable_marks.cleared.is_empty());
+
     let times = scenarios::false_unreachable_marks(&mut pool).unwrap();
     // One time for each of the 20 members except the three servers.
     assert_eq!(times.len(), 17);
@@ -50,6 +51,6 @@ fn failed_members_are_marked_unreachable_within_a_median_of_2500_ms() {
 
 #[test]
 fn join_storm_converges_within_ten_seconds() {
-    let (_, took) = scenarios::storm(0, 150).unwrap();
+    let took = scenarios::storm(0, 150).unwrap().took;
     assert!(took.as_secs() <= 10, "{took:?}");
 }

@@ -33,8 +33,8 @@ impl<T> EventQueue<T> {
 
     /// Removes and returns the next event, unless it is later than `until`.
     pub(super) fn pop_due(&mut self, until: Time) -> Option<(Time, T)> {
-        let next = self.entries.peek()?;
-        if next.0.at > until {
+        let Reverse(next) = self.entries.peek()?;
+        if next.at > until {
             return None;
         }
         let Reverse(entry) = self.entries.pop()?;

@@ -19,7 +19,7 @@ use delegate::SimDelegate;
 use event_queue::EventQueue;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use reachability::UnreachableMarks;
+use reachability::{LEADER, UnreachableMarks};
 
 use herald_gossip::actions::{Actions, StreamRequest, Time};
 use herald_gossip::swim::{Input, Name, Node, Swim, SwimConfig, SwimState};
@@ -36,6 +36,18 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of packets that the socket of a paused member buffers.
 const MAX_SOCKET_PACKETS: usize = 200;
 
+/// Interval between attempts to join.
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Size of the IP and UDP headers of a packet.
+const PACKET_HEADER_BYTES: u64 = 28;
+
+/// The traffic that a TCP ping counts as.
+const STREAM_PING_BYTES: usize = 40;
+
+/// The traffic that the ack of a TCP ping counts as.
+const STREAM_ACK_BYTES: usize = 20;
+
 /// The faults that the network applies to traffic.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Conditions {
@@ -43,15 +55,18 @@ pub(crate) struct Conditions {
     pub(crate) loss: f64,
     /// Fraction of packets that are duplicated.
     pub(crate) duplication: f64,
-    /// Minimum and maximum one-way delay. Packets may overtake each other.
-    pub(crate) delay: (Duration, Duration),
+    /// Minimum one-way delay.
+    pub(crate) min_delay: Duration,
+    /// Maximum one-way delay. Packets may overtake each other.
+    pub(crate) max_delay: Duration,
 }
 
 /// A fast network without loss.
 pub(crate) const CALM: Conditions = Conditions {
     loss: 0.0,
     duplication: 0.0,
-    delay: (Duration::from_micros(100), Duration::from_millis(1)),
+    min_delay: Duration::from_micros(100),
+    max_delay: Duration::from_millis(1),
 };
 
 /// Traffic counters since the last reset.
@@ -78,22 +93,27 @@ struct Member {
     next_tick: Option<Time>,
 }
 
-/// A scheduled event. Each `usize` is a member index; where there are two, the sender comes first.
+/// A scheduled event. Each `usize` is a member index.
 #[derive(Debug)]
 enum SimEvent {
+    /// A member's timers are due.
     Tick(usize),
+    /// A member's pause ends.
     Resume(usize),
+    /// A member may reconnect to a failed one.
     Reconnect(usize),
     /// A join attempt, repeated until it succeeds.
-    Join(usize, usize),
-    Packet(usize, usize, Vec<u8>),
-    /// The request of a push/pull. The flag is true if the push/pull is part of a join.
-    PushPullRequest(usize, usize, bool, Vec<u8>),
-    PushPullResponse(usize, usize, Vec<u8>),
-    /// A TCP ping, with its sequence number.
-    StreamPing(usize, usize, u32),
-    /// The ack of a TCP ping, with the member that receives it and the sequence number.
-    StreamAck(usize, u32),
+    Join { joiner: usize, contact: usize },
+    /// A packet arrives.
+    Packet { from: usize, to: usize, payload: Vec<u8> },
+    /// The request of a push/pull arrives. `join` is true if the push/pull is part of a join.
+    PushPullRequest { from: usize, to: usize, join: bool, bytes: Vec<u8> },
+    /// The response of a push/pull arrives.
+    PushPullResponse { from: usize, to: usize, bytes: Vec<u8> },
+    /// A TCP ping arrives.
+    StreamPing { from: usize, to: usize, sequence: u32 },
+    /// The ack of a TCP ping arrives.
+    StreamAck { to: usize, sequence: u32 },
     /// The leader (member 0) updates the set of members that it watches. It keeps pinging every
     /// member that the servers have marked unreachable, to detect that member's return.
     UpdateWatched,
@@ -179,7 +199,8 @@ impl Network {
         meta_bytes: usize,
     ) -> Self {
         let mut network = Self::new(seed, config, count, meta_bytes);
-        let nodes: Vec<_> = network.members.iter().map(|it| it.swim.own().clone()).collect();
+        let nodes: Vec<_> =
+            network.members.iter().map(|member| member.swim.own().clone()).collect();
         for member in &mut network.members {
             member.swim.assume_alive(&nodes, Time::ZERO);
         }
@@ -195,7 +216,7 @@ impl Network {
     /// and attempts are repeated until one succeeds.
     pub(crate) fn join(&mut self, joiner: usize, contact: usize, after: Duration) {
         self.members[joiner].joining = Some(contact);
-        self.events.schedule(self.now + after, SimEvent::Join(joiner, contact));
+        self.events.schedule(self.now + after, SimEvent::Join { joiner, contact });
     }
 
     /// Stops a member abruptly, without a graceful leave.
@@ -304,24 +325,26 @@ impl Network {
             SimEvent::UpdateWatched => self.update_watched(),
             SimEvent::Resume(index) => self.resume(index),
             SimEvent::Reconnect(index) => self.reconnect(index),
-            SimEvent::Join(joiner, contact) => self.try_join(joiner, contact),
-            SimEvent::Packet(from, to, payload) => self.receive(from, to, payload),
-            SimEvent::PushPullRequest(from, to, join, bytes) => {
+            SimEvent::Join { joiner, contact } => self.try_join(joiner, contact),
+            SimEvent::Packet { from, to, payload } => self.receive(from, to, payload),
+            SimEvent::PushPullRequest { from, to, join, bytes } => {
                 self.on_push_pull_request(from, to, join, &bytes);
             }
-            SimEvent::PushPullResponse(from, to, bytes) => {
-                let joining = &mut self.members[to].joining;
-                joining.take_if(|contact| *contact == from);
+            SimEvent::PushPullResponse { from, to, bytes } => {
+                // A response from the contact completes the join.
+                if self.members[to].joining == Some(from) {
+                    self.members[to].joining = None;
+                }
                 self.merge(from, to, &bytes);
             }
-            SimEvent::StreamPing(from, to, sequence) => {
+            SimEvent::StreamPing { from, to, sequence } => {
                 if self.is_awake(to) {
-                    // The ack counts as 20 bytes of traffic.
-                    self.stream(to, from, 20, SimEvent::StreamAck(from, sequence));
+                    let ack = SimEvent::StreamAck { to: from, sequence };
+                    self.stream(to, from, STREAM_ACK_BYTES, ack);
                 }
             }
-            SimEvent::StreamAck(index, sequence) => {
-                self.handle(index, Input::StreamAck { sequence });
+            SimEvent::StreamAck { to, sequence } => {
+                self.handle(to, Input::StreamAck { sequence });
             }
         }
     }
@@ -349,6 +372,7 @@ impl Network {
         member.paused_until = None;
         member.next_tick = None;
         let buffered = std::mem::take(&mut member.socket);
+
         // Use the worst order: run the overdue timers before reading the buffered packets.
         if member.swim.deadline() <= self.now {
             self.handle(index, Input::Tick);
@@ -368,13 +392,15 @@ impl Network {
         if failed_count == 0 || !self.is_awake(index) {
             return;
         }
+
         let known = self.members[index].swim.nodes();
         let alive = known.filter(|(_, state)| *state == SwimState::Alive).count();
         if self.random.random_range(0..alive.max(1)) < failed_count {
             let position = self.random.random_range(0..failed_count);
             let target = self.members[index].delegate.failed.values().nth(position);
-            if let Some(to) = target.map(|&address| index_of(address)) {
-                self.exchange(index, to, true);
+            if let Some(&address) = target {
+                let join = true;
+                self.exchange(index, index_of(address), join);
             }
         }
     }
@@ -382,9 +408,10 @@ impl Network {
     fn try_join(&mut self, joiner: usize, contact: usize) {
         if self.is_running(joiner) && self.members[joiner].joining == Some(contact) {
             // Schedule the retry first. It does nothing once the join has succeeded.
-            self.events
-                .schedule(self.now + Duration::from_secs(2), SimEvent::Join(joiner, contact));
-            self.exchange(joiner, contact, true);
+            let retry_at = self.now + JOIN_RETRY_INTERVAL;
+            self.events.schedule(retry_at, SimEvent::Join { joiner, contact });
+            let join = true;
+            self.exchange(joiner, contact, join);
         }
     }
 
@@ -404,8 +431,8 @@ impl Network {
             }
             return;
         }
-        let parts = parts(&payload);
-        for part in parts {
+
+        for part in parts(&payload) {
             let message = Message::decode(part).expect("a sent message decodes");
             let from = address_of(from);
             self.handle(to, Input::Packet { from, message });
@@ -418,15 +445,19 @@ impl Network {
         if !member.running {
             return;
         }
+
         let mut actions = std::mem::take(&mut self.actions);
-        (member.swim)
+        member
+            .swim
             .handle(self.now, input, &mut member.delegate, &mut actions)
             .expect("the simulated delegate admits every node");
+
         let new_deaths = std::mem::take(&mut member.delegate.new_deaths);
         for result in std::mem::take(&mut member.delegate.reachability) {
             self.apply_reachability(result);
         }
         self.count_deaths(index, &new_deaths);
+
         for (to, _, payload) in actions.packets() {
             self.send(index, index_of(to), payload);
         }
@@ -434,12 +465,13 @@ impl Network {
             match request {
                 StreamRequest::Ping { to, sequence, .. } => {
                     let to = index_of(to);
-                    // The ping counts as 40 bytes of traffic.
-                    self.stream(index, to, 40, SimEvent::StreamPing(index, to, sequence));
+                    let ping = SimEvent::StreamPing { from: index, to, sequence };
+                    self.stream(index, to, STREAM_PING_BYTES, ping);
                 }
                 StreamRequest::PushPull { to, join } => self.exchange(index, index_of(to), join),
             }
         }
+
         actions.clear();
         self.actions = actions;
         self.schedule_tick(index);
@@ -452,47 +484,61 @@ impl Network {
             self.last_declared_dead.insert(index, self.now);
             // A death does not count as false if the dead member or the observer is affected by a
             // partition.
-            let is_partitioned = (self.partitions.iter())
-                .any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&observer));
+            let is_partitioned = self.is_partitioned(index) || self.is_partitioned(observer);
             if self.is_awake(index) && !is_partitioned {
                 self.false_deaths += 1;
-                self.false_deaths_at_leader += usize::from(observer == 0);
+                if observer == LEADER {
+                    self.false_deaths_at_leader += 1;
+                }
             }
         }
     }
 
+    /// Whether a partition drops traffic from or to a member.
+    fn is_partitioned(&self, index: usize) -> bool {
+        self.partitions.iter().any(|&(from, to)| from == index || to == index)
+    }
+
+    /// Sends a packet, subject to duplication, loss and delay.
     fn send(&mut self, from: usize, to: usize, payload: &[u8]) {
         self.traffic.packets += 1;
         self.traffic.messages += parts(payload).len() as u64;
-        // Include the IP and UDP headers.
-        self.traffic.packet_bytes += payload.len() as u64 + 28;
-        let copies = 1 + u32::from(self.random.random_bool(self.conditions.duplication));
+        self.traffic.packet_bytes += payload.len() as u64 + PACKET_HEADER_BYTES;
+
+        let is_duplicated = self.random.random_bool(self.conditions.duplication);
+        let copies = if is_duplicated { 2 } else { 1 };
         for _ in 0..copies {
             if !self.is_lost(from, to) {
                 let at = self.now + self.delay();
-                self.events.schedule(at, SimEvent::Packet(from, to, payload.to_vec()));
+                self.events.schedule(at, SimEvent::Packet { from, to, payload: payload.to_vec() });
             }
         }
     }
 
     /// Starts a push/pull from one member to another.
     fn exchange(&mut self, from: usize, to: usize, join: bool) {
-        let member = &mut self.members[from];
-        let mut bytes = Vec::new();
-        (member.swim).write_push_pull(join, true, &mut member.delegate, &mut bytes);
+        let bytes = self.local_state(from, join);
         let length = bytes.len();
-        self.stream(from, to, length, SimEvent::PushPullRequest(from, to, join, bytes));
+        self.stream(from, to, length, SimEvent::PushPullRequest { from, to, join, bytes });
+    }
+
+    /// Encodes a member's side of a push/pull.
+    fn local_state(&mut self, index: usize, join: bool) -> Vec<u8> {
+        let member = &mut self.members[index];
+        let offer = true;
+        let mut bytes = Vec::new();
+        member.swim.write_push_pull(join, offer, &mut member.delegate, &mut bytes);
+        bytes
     }
 
     fn on_push_pull_request(&mut self, from: usize, to: usize, join: bool, bytes: &[u8]) {
         if !self.is_awake(to) {
             return;
         }
-        let member = &mut self.members[to];
-        let mut response = Vec::new();
-        (member.swim).write_push_pull(join, true, &mut member.delegate, &mut response);
-        let length = response.len();
-        self.stream(to, from, length, SimEvent::PushPullResponse(to, from, response));
+        let state = self.local_state(to, join);
+        let length = state.len();
+        let response = SimEvent::PushPullResponse { from: to, to: from, bytes: state };
+        self.stream(to, from, length, response);
         // Merge after writing the response, as a real agent does.
         self.merge(from, to, bytes);
     }
@@ -527,8 +573,8 @@ impl Network {
     }
 
     fn delay(&mut self) -> Duration {
-        let (min, max) = self.conditions.delay;
-        min + self.random_time(max.saturating_sub(min))
+        let Conditions { min_delay, max_delay, .. } = self.conditions;
+        min_delay + self.random_time(max_delay.saturating_sub(min_delay))
     }
 
     /// Returns a random duration below the given maximum.

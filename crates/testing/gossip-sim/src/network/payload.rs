@@ -9,13 +9,16 @@ pub(super) fn parts(payload: &[u8]) -> Vec<&[u8]> {
     if payload.first() != Some(&COMPOUND_MESSAGE_TYPE) {
         return vec![payload];
     }
+
+    // The type is followed by the number of parts, a two-byte length for each, and the parts.
     let count = usize::from(payload[1]);
-    let (lengths, mut bodies) = payload[2..].split_at(2 * count);
-    let length = |bytes: &[u8]| usize::from(u16::from_be_bytes([bytes[0], bytes[1]]));
-    let part = |bytes: &[u8]| {
-        let (part, rest) = bodies.split_at(length(bytes));
+    let (table, mut bodies) = payload[2..].split_at(2 * count);
+    let (lengths, _) = table.as_chunks();
+    let mut messages = Vec::with_capacity(count);
+    for length in lengths {
+        let (message, rest) = bodies.split_at(usize::from(u16::from_be_bytes(*length)));
+        messages.push(message);
         bodies = rest;
-        part
-    };
-    lengths.chunks(2).map(part).collect()
+    }
+    messages
 }

@@ -13,6 +13,8 @@ use super::{Network, SimEvent, name_of};
 
 /// The number of servers. They are members 0 to 2.
 pub(crate) const SERVERS: usize = 3;
+/// The index of the server that acts as the leader.
+pub(super) const LEADER: usize = 0;
 /// Maximum delay until the leader sees a new unreachable mark.
 const MAX_LEADER_DELAY: Duration = Duration::from_millis(100);
 
@@ -45,9 +47,9 @@ impl Network {
         }
     }
 
-    /// Makes the leader, member 0, watch exactly the members that are marked unreachable.
+    /// Makes the leader watch exactly the members that are marked unreachable.
     pub(super) fn update_watched(&mut self) {
         let unreachable = self.unreachable_marks.active.keys().cloned().collect();
-        self.handle(0, Input::FastProbe(FastProbeInput::Watch(unreachable)));
+        self.handle(LEADER, Input::FastProbe(FastProbeInput::Watch(unreachable)));
     }
 }
