@@ -42,7 +42,8 @@ fn catch_ignored_signals() -> io::Result<()> {
     let ignored = status(std::process::id())?.sigign;
     for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT] {
         // Bit N - 1 of the mask stands for signal N.
-        if ignored & (1 << (signal as i32 - 1)) != 0 {
+        let signal_bit = 1_u64 << (signal as i32 - 1);
+        if ignored & signal_bit != 0 {
             signal_hook::flag::register(signal as i32, Arc::default())?;
         }
     }
@@ -63,7 +64,8 @@ impl Process {
     pub fn start(mut command: Command, log: &Path) -> io::Result<Self> {
         let file = File::options().create(true).append(true).open(log)?;
         command.stdout(file.try_clone()?).stderr(file);
-        Ok(Self { child: spawn(&mut command)?, command, log: log.to_owned() })
+        let child = spawn(&mut command)?;
+        Ok(Self { child, command, log: log.to_owned() })
     }
 
     /// Kills the process if it still runs, and starts the same command again.
@@ -96,13 +98,17 @@ impl Process {
 
     /// Returns whether the process runs. Unlike [`Self::exit_status`], this does not reap it.
     pub fn is_running(&self) -> bool {
-        let stat = inspect(self.id()).and_then(|it| it.stat().map_err(io::Error::other));
-        stat.is_ok_and(|stat| stat.state != 'Z')
+        let Ok(process) = inspect(self.id()) else {
+            return false;
+        };
+        // `Z` is a zombie: a process that has exited but has not been reaped.
+        process.stat().is_ok_and(|stat| stat.state != 'Z')
     }
 
     /// Returns everything in the log file, including the output of earlier starts.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
+        let bytes = std::fs::read(&self.log).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
