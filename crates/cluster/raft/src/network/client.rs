@@ -22,6 +22,7 @@ use super::message::{Request, Response};
 use super::outcome::{AppendOutcome, AppendRange};
 use super::target::Target;
 use super::{send, split};
+use crate::lease::Lease;
 use crate::signals::Signals;
 use crate::snapshots::{SnapshotImage, SnapshotWithMeta};
 use crate::types::{
@@ -60,16 +61,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Requests a vote or a pre-vote.
+    /// Sends a [`Request::Vote`], and returns the response to it.
     async fn request_vote(
         &self,
-        request: VoteRequest,
-        pre_vote: bool,
+        request: Request,
         option: &RPCOption,
     ) -> Result<VoteResponse, RpcFailure> {
-        let request = Request::Vote { request, pre_vote };
-        let response = self.call_with_timeout(RPCTypes::Vote, request, option);
-        match response.await? {
+        match self.call_with_timeout(RPCTypes::Vote, request, option).await? {
             Response::Vote(response) => Ok(response),
             other => Err(unexpected_response(&other)),
         }
@@ -105,13 +103,14 @@ impl RaftNetworkV2<Types> for Client {
     async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> AppendOutcome {
         self.signals.lease.announce(request.leader_commit);
         let link = self.append.link().await.map_err(unreachable_error)?;
+
         let mut confirmed = None;
         // A request that is too large for one message is sent in several parts.
         for part in split::split(request) {
             let range = AppendRange::of(&part);
             let request = Request::Append(part);
-            let response = link.call(&request);
-            let response = await_response(response, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await?;
+            let call = link.call(&request);
+            let response = await_response(call, RESPONSE_TIMEOUT, RESPONSE_TIMED_OUT).await?;
             match append_outcome(range, &response, &self.append, &self.signals)? {
                 Ok(last) => confirmed = last,
                 // Each part builds on the previous one, so the rest would be rejected too.
@@ -139,12 +138,12 @@ impl RaftNetworkV2<Types> for Client {
                 link: None,
                 parts: VecDeque::new(),
                 in_flight: VecDeque::new(),
-                bytes: 0,
+                in_flight_bytes: 0,
                 finished: false,
             };
-            let appended: BoxStream<'s, AppendOutcome> =
+            let outcomes: BoxStream<'s, AppendOutcome> =
                 Box::pin(stream::unfold(pipeline, AppendPipeline::next));
-            Ok(appended)
+            Ok(outcomes)
         })
     }
 
@@ -153,7 +152,7 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest,
         option: RPCOption,
     ) -> Result<VoteResponse, RpcFailure> {
-        self.request_vote(request, false, &option).await
+        self.request_vote(Request::Vote { request, pre_vote: false }, &option).await
     }
 
     async fn pre_vote(
@@ -161,7 +160,7 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest,
         option: RPCOption,
     ) -> Result<VoteResponse, RpcFailure> {
-        self.request_vote(request, true, &option).await
+        self.request_vote(Request::Vote { request, pre_vote: true }, &option).await
     }
 
     async fn full_snapshot(
@@ -171,15 +170,18 @@ impl RaftNetworkV2<Types> for Client {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<Types>> {
-        let sent = async {
+        let transfer = async {
             let link = self.snapshot.link().await.map_err(unreachable_error)?;
             let sent = send::send_snapshot(&link, vote, snapshot).await;
-            sent.inspect_err(|_| self.signals.snapshot_failed.notify_one())
+            if sent.is_err() {
+                self.signals.snapshot_failed.notify_one();
+            }
+            sent
         };
         let result = tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = sent => sent,
+            sent = transfer => sent,
         };
         if result.is_err() {
             // Closing the connection makes the receiver discard the partial snapshot.
@@ -195,8 +197,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<TransferResponse, RpcFailure> {
         self.signals.lease.revoke();
         let request = Request::Transfer(request);
-        let response = self.call_with_timeout(RPCTypes::TransferLeader, request, &option);
-        match response.await? {
+        match self.call_with_timeout(RPCTypes::TransferLeader, request, &option).await? {
             Response::Transfer(response) => Ok(response),
             other => Err(unexpected_response(&other)),
         }
@@ -214,11 +215,9 @@ struct AppendPipeline<S> {
     input: Option<S>,
     target: Arc<Target>,
     signals: Signals,
-    /// The last entry and the commit index that have been sent.
-    sent: Option<(Option<LogId>, Index)>,
-    /// A request that carries only a new commit index, and when to send it. The next entries carry
-    /// that index too, which saves a message and its response if they come in time.
-    held: Option<(AppendRequest, Instant)>,
+    /// `None` until the first request is sent.
+    sent: Option<SentPosition>,
+    held: Option<HeldRequest>,
     /// The connection, which is opened only when the first request arrives. If the server was
     /// unreachable, openraft applies its backoff only before it yields that request, so connecting
     /// any earlier would bypass the backoff.
@@ -227,13 +226,28 @@ struct AppendPipeline<S> {
     parts: VecDeque<AppendRequest>,
     in_flight: VecDeque<SentAppend>,
     /// The total size of the requests in `in_flight`.
-    bytes: usize,
+    in_flight_bytes: usize,
     finished: bool,
 }
 
+/// The last entry and the commit index of a request that has been sent.
+#[derive(Clone, Copy)]
+struct SentPosition {
+    last_entry: Option<LogId>,
+    committed: Index,
+}
+
+/// A delayed request that carries only a new commit index. The next entries carry that index too,
+/// which saves a message and its response if they come in time.
+struct HeldRequest {
+    request: AppendRequest,
+    /// When to send the request at the latest.
+    due_at: Instant,
+}
+
+/// A request that awaits its response.
 struct SentAppend {
     range: AppendRange,
-    bytes: usize,
     response: PendingResponse,
 }
 
@@ -242,8 +256,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         if self.finished {
             return None;
         }
-        let appended = self.advance().await?;
-        Some((appended, self))
+        let outcome = self.advance().await?;
+        Some((outcome, self))
     }
 
     /// Sends requests while there is capacity, until the oldest one gets its response.
@@ -257,17 +271,13 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                     return Some(Err(error));
                 }
             }
+
             // Taking input only with free capacity passes backpressure on to openraft.
             let wants_input = self.has_capacity() && self.parts.is_empty() && self.input.is_some();
-            let input = self.input.as_mut().filter(|_| wants_input);
-            let lease = &self.signals.lease;
-            let due_at = self.held.as_ref().map(|(_, due_at)| *due_at);
-            let sent_commit = self.sent.map(|(_, committed)| committed);
-            let is_due = async move {
-                let mut awaited = lease.awaited.subscribe();
-                let is_awaited = awaited.wait_for(|index| Some(*index) > sent_commit);
-                drop(timeout_at(due_at.unwrap_or_else(clock::now), is_awaited).await);
-            };
+            let input = self.input.as_mut();
+            let due_at = self.held.as_ref().map(|held| held.due_at);
+            let sent_commit = self.sent.map(|sent| sent.committed);
+            let commit_due = wait_until_commit_is_due(&self.signals.lease, sent_commit, due_at);
             tokio::select! {
                 biased;
                 response = oldest_response(&mut self.in_flight), if !self.in_flight.is_empty() => {
@@ -277,8 +287,10 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
                     Some(request) => self.accept(request),
                     None => self.input = None,
                 },
-                () = is_due, if self.held.is_some() => {
-                    self.parts.extend(self.held.take().map(|(request, _)| request));
+                () = commit_due, if self.held.is_some() => {
+                    if let Some(held) = self.held.take() {
+                        self.parts.push_back(held.request);
+                    }
                 }
                 else => return None,
             }
@@ -288,18 +300,22 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
     /// Queues a request from openraft, or holds it back if it has nothing new but the commit index.
     fn accept(&mut self, request: AppendRequest) {
         // A held request is superseded. openraft matches responses by log ID, so it needs none.
-        let due_at = self.held.take().map(|(_, at)| at);
-        if request.entries.is_empty()
-            && self.sent.is_some_and(|(last, _)| last == request.prev_log_id)
-        {
-            self.held = Some((request, due_at.unwrap_or_else(|| clock::now() + COMMIT_DELAY)));
+        let superseded = self.held.take();
+        let has_only_commit_index = request.entries.is_empty()
+            && self.sent.is_some_and(|sent| sent.last_entry == request.prev_log_id);
+        if has_only_commit_index {
+            let due_at = match superseded {
+                Some(held) => held.due_at,
+                None => clock::now() + COMMIT_DELAY,
+            };
+            self.held = Some(HeldRequest { request, due_at });
         } else {
             self.parts.extend(split::split(request));
         }
     }
 
     fn has_capacity(&self) -> bool {
-        self.in_flight.len() < MAX_IN_FLIGHT_REQUESTS && self.bytes < MAX_IN_FLIGHT_BYTES
+        self.in_flight.len() < MAX_IN_FLIGHT_REQUESTS && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
     }
 
     async fn send(&mut self, request: AppendRequest) -> Result<(), RpcFailure> {
@@ -310,14 +326,15 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
             let link = self.target.link().await.map_err(unreachable_error)?;
             self.link.insert(link)
         };
+
         let range = AppendRange::of(&request);
         self.signals.lease.announce(request.leader_commit);
         let committed = Index(request.leader_commit.map_or(0, |id| id.index));
-        self.sent = Some((range.last, committed));
-        let sent = link.send(&Request::Append(request)).await;
-        let (bytes, response) = sent.map_err(network_error)?;
-        self.bytes += bytes;
-        self.in_flight.push_back(SentAppend { range, bytes, response });
+        self.sent = Some(SentPosition { last_entry: range.last, committed });
+
+        let response = link.send(&Request::Append(request)).await.map_err(network_error)?;
+        self.in_flight_bytes += response.request_bytes;
+        self.in_flight.push_back(SentAppend { range, response });
         Ok(())
     }
 
@@ -328,11 +345,23 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> AppendPipeline<S> {
         let Some(sent) = self.in_flight.pop_front() else {
             return Err(network_error("a response without a request"));
         };
-        self.bytes -= sent.bytes;
+        self.in_flight_bytes -= sent.response.request_bytes;
         let result = append_outcome(sent.range, &response?, &self.target, &self.signals)?;
         self.finished = result.is_err();
         Ok(result)
     }
+}
+
+/// Waits until a follower needs a later commit index than `sent_commit`, but no longer than until
+/// `due_at`.
+async fn wait_until_commit_is_due(
+    lease: &Lease,
+    sent_commit: Option<Index>,
+    due_at: Option<Instant>,
+) {
+    let mut awaited = lease.awaited.subscribe();
+    let commit_needed = awaited.wait_for(|index| Some(*index) > sent_commit);
+    drop(timeout_at(due_at.unwrap_or_else(clock::now), commit_needed).await);
 }
 
 fn append_outcome(
@@ -347,6 +376,7 @@ fn append_outcome(
     }
 }
 
+/// Waits for the response to the oldest request. Never completes if no request is in flight.
 async fn oldest_response(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, RpcFailure> {
     let Some(sent) = in_flight.front_mut() else {
         return std::future::pending().await;

@@ -19,9 +19,10 @@ pub(super) async fn await_response(
     limit: Duration,
     timeout_message: &str,
 ) -> Result<Response, RpcFailure> {
-    let response = tokio::time::timeout(limit, response).await;
-    let response = response.map_err(|_| network_error(timeout_message))?;
-    response.map_err(network_error)
+    match tokio::time::timeout(limit, response).await {
+        Ok(result) => result.map_err(network_error),
+        Err(_) => Err(network_error(timeout_message)),
+    }
 }
 
 pub(super) fn unreachable_error(error: impl std::fmt::Display) -> RpcFailure {

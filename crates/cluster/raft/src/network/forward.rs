@@ -38,7 +38,9 @@ impl Forwarder {
     /// Returns the connection to the leader for this purpose, replacing it if the leader has changed.
     fn leader_target(&self, id: ServerId, address: SocketAddr, purpose: Purpose) -> Arc<Target> {
         let mut cached = self.leader.lock();
-        if let Some(target) = cached.get(&purpose).filter(|target| target.id == id) {
+        if let Some(target) = cached.get(&purpose)
+            && target.id == id
+        {
             target.set_address(address);
             return Arc::clone(target);
         }
@@ -73,17 +75,19 @@ impl PeerClient for Forwarder {
     ) -> Result<Vec<Result<Outcome, ProposeError>>, PeerError> {
         let link = self.forwarding_link(leader, address).await?;
         let command_count = commands.len();
+
         let mut pending: Vec<PendingResponse> = Vec::new();
         // Send all batches before waiting for any response, so that together they take one round
         // trip.
         for batch in split_batches(commands) {
             match link.send(&Request::Propose(batch)).await {
-                Ok((_, response)) => pending.push(response),
+                Ok(response) => pending.push(response),
                 Err(error) if pending.is_empty() => return Err(error),
                 // Earlier batches were sent, so the outcome is unknown.
                 Err(error) => return Err(PeerError::Unknown(error.to_string())),
             }
         }
+
         let mut outcomes = Vec::with_capacity(command_count);
         for mut response in pending {
             match response.wait().await? {
@@ -91,6 +95,7 @@ impl PeerClient for Forwarder {
                 other => return Err(PeerError::Unknown(describe_unexpected(&other))),
             }
         }
+
         // Results are matched to commands by position, so a wrong count makes all of them useless.
         if outcomes.len() != command_count {
             let message = format!("{} results for {command_count} commands", outcomes.len());
@@ -132,19 +137,20 @@ impl PeerClient for Forwarder {
     }
 
     async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {
-        let handshake = self.dialler.connect(address, None, Purpose::Inquiry).await;
-        let (_, initialized) = handshake.map_err(std::io::Error::other)?;
-        Ok(initialized)
+        match self.dialler.connect(address, None, Purpose::Inquiry).await {
+            Ok(connection) => Ok(connection.initialized),
+            Err(error) => Err(std::io::Error::other(error)),
+        }
     }
 
     async fn identify(&self, id: ServerId, address: SocketAddr) -> std::io::Result<Identity> {
-        let identity = self.dialler.identify(id, address).await;
-        identity.map_err(std::io::Error::other)
+        self.dialler.identify(id, address).await.map_err(std::io::Error::other)
     }
 }
 
 async fn call_without_result(target: &Arc<Target>, request: &Request) -> Result<(), PeerError> {
-    match target.link().await?.call(request).await? {
+    let link = target.link().await?;
+    match link.call(request).await? {
         Response::Done => Ok(()),
         other => Err(PeerError::Unknown(describe_unexpected(&other))),
     }

@@ -44,8 +44,8 @@ impl Challenge {
     /// The message cannot be encoded.
     pub(super) fn sign(self, cluster: u128, id: ServerId, info: &ServerInfo) -> io::Result<Proof> {
         let tag = hmac::sign(&key(cluster), &self.message(id, info)?);
-        let tag = tag.as_ref().try_into().map_err(io::Error::other)?;
-        Ok(Proof(tag))
+        let bytes = tag.as_ref().try_into().map_err(io::Error::other)?;
+        Ok(Proof(bytes))
     }
 
     /// Returns whether `proof` shows that server `id` knows the cluster id `cluster` and describes
@@ -57,8 +57,10 @@ impl Challenge {
         id: ServerId,
         info: &ServerInfo,
     ) -> bool {
-        let message = self.message(id, info);
-        message.is_ok_and(|message| hmac::verify(&key(cluster), &message, &proof.0).is_ok())
+        let Ok(message) = self.message(id, info) else {
+            return false;
+        };
+        hmac::verify(&key(cluster), &message, &proof.0).is_ok()
     }
 }
 
@@ -71,23 +73,29 @@ mod tests {
     use super::*;
     use crate::Peer;
 
+    const CLUSTER: u128 = 77;
+
     #[test]
     fn proof_is_bound_to_challenge_cluster_server_and_info() {
-        let server_info = |name: &str, last, leaving| ServerInfo {
-            peer: Peer { name: name.to_owned(), address: ([10, 0, 0, last], 8300).into() },
-            leaving,
-        };
-        let (challenge, id, info) = (Challenge::random(), ServerId(3), server_info("s3", 3, false));
-        // 77 is the cluster id.
-        let proof = challenge.sign(77, id, &info).unwrap();
-        assert!(challenge.verify(&proof, 77, id, &info));
-        assert!(!Challenge::random().verify(&proof, 77, id, &info));
-        assert!(!challenge.verify(&proof, 78, id, &info));
-        assert!(!challenge.verify(&proof, 77, ServerId(4), &info));
-        for other in
-            [server_info("s4", 3, false), server_info("s3", 4, false), server_info("s3", 3, true)]
-        {
-            assert!(!challenge.verify(&proof, 77, id, &other), "{other:?}");
+        let challenge = Challenge::random();
+        let id = ServerId(3);
+        let peer = Peer { name: "s3".to_owned(), address: ([10, 0, 0, 3], 8300).into() };
+        let info = ServerInfo { peer: peer.clone(), leaving: false };
+
+        let proof = challenge.sign(CLUSTER, id, &info).unwrap();
+
+        assert!(challenge.verify(&proof, CLUSTER, id, &info));
+        assert!(!Challenge::random().verify(&proof, CLUSTER, id, &info));
+        assert!(!challenge.verify(&proof, CLUSTER + 1, id, &info));
+        assert!(!challenge.verify(&proof, CLUSTER, ServerId(4), &info));
+        let renamed = Peer { name: "s4".to_owned(), ..peer.clone() };
+        let moved = Peer { address: ([10, 0, 0, 4], 8300).into(), ..peer.clone() };
+        for other in [
+            ServerInfo { peer: renamed, leaving: false },
+            ServerInfo { peer: moved, leaving: false },
+            ServerInfo { peer, leaving: true },
+        ] {
+            assert!(!challenge.verify(&proof, CLUSTER, id, &other), "{other:?}");
         }
     }
 }

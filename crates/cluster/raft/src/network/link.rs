@@ -38,6 +38,11 @@ const WRITE_BATCH_BYTES: usize = 256 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check for a silent server.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a server may be silent while a response is pending, before it is disconnected.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Like `SILENCE_TIMEOUT`, but on the connection for heartbeats. They must resume quickly after a
+/// partition heals, so they do not wait for TCP to retransmit.
+const HEARTBEAT_SILENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The request number of pings, whose responses nobody awaits.
 const PING_NUMBER: u64 = 0;
 
@@ -54,6 +59,7 @@ pub(super) struct Link {
     _close_on_drop: DropGuard,
 }
 
+/// The state that a [`Link`] shares with its reader and writer tasks.
 #[derive(Debug)]
 struct Shared {
     /// The calls that await a response, by request number. `None` once the connection has closed.
@@ -73,7 +79,11 @@ struct PendingCall {
 
 /// A response that has not arrived yet.
 #[derive(Debug)]
-pub(super) struct PendingResponse(oneshot::Receiver<Response>);
+pub(super) struct PendingResponse {
+    receiver: oneshot::Receiver<Response>,
+    /// The encoded size of the request.
+    pub(super) request_bytes: usize,
+}
 
 impl PendingResponse {
     /// Waits for the response. Cancel-safe.
@@ -83,7 +93,7 @@ impl PendingResponse {
     pub(super) async fn wait(&mut self) -> Result<Response, PeerError> {
         let broken =
             |_| PeerError::Unknown("the connection broke before the response arrived".to_owned());
-        (&mut self.0).await.map_err(broken)
+        (&mut self.receiver).await.map_err(broken)
     }
 }
 
@@ -108,30 +118,34 @@ impl Link {
         // The sender for pings is weak, so that the reader task does not keep the writer's queue
         // open.
         let pings = outgoing.downgrade();
-        let writer = Arc::clone(&shared);
+
+        let writer_shared = Arc::clone(&shared);
         tasks.spawn(async move {
             tokio::select! {
-                () = writer.closed.cancelled() => {}
+                () = writer_shared.closed.cancelled() => {}
                 result = write_loop(write_half, frames) => drop(result),
             }
             // Whichever task ends first stops the other and fails the pending calls.
-            writer.close();
+            writer_shared.close();
         });
-        let (reader, violations) = (Arc::clone(&shared), metrics.violations.clone());
+
+        let reader_shared = Arc::clone(&shared);
+        let violations = metrics.violations.clone();
+        let max_silence = silence_timeout(purpose);
         tasks.spawn(async move {
-            tokio::select! {
-                () = reader.closed.cancelled() => {}
-                result = reader.read_loop(frame_reader, &pings, silence_timeout(purpose)) => {
-                    if let Err(error) = result {
-                        if error.kind() == io::ErrorKind::InvalidData {
-                            violations.inc();
-                        }
-                        tracing::debug!("a connection to a server ended: {error}");
-                    }
+            let result = tokio::select! {
+                () = reader_shared.closed.cancelled() => Ok(()),
+                result = reader_shared.read_loop(frame_reader, &pings, max_silence) => result,
+            };
+            if let Err(error) = result {
+                if error.kind() == io::ErrorKind::InvalidData {
+                    violations.inc();
                 }
+                tracing::debug!("a connection to a server ended: {error}");
             }
-            reader.close();
+            reader_shared.close();
         });
+
         Self {
             _open: metrics.track_open(purpose),
             _close_on_drop: shared.closed.clone().drop_guard(),
@@ -146,17 +160,19 @@ impl Link {
         !self.shared.closed.is_cancelled()
     }
 
-    /// Queues a request behind earlier ones. Returns its encoded size and its pending response.
+    /// Queues a request behind earlier ones.
     ///
     /// # Errors
     /// [`PeerError::NotSent`].
-    pub(super) async fn send(&self, body: &Request) -> Result<(usize, PendingResponse), PeerError> {
+    pub(super) async fn send(&self, body: &Request) -> Result<PendingResponse, PeerError> {
         let not_sent = |reason: &str| PeerError::NotSent(format!("nothing was sent: {reason}"));
         let closed = || not_sent("the connection is gone");
-        let permit = Arc::clone(&self.shared.permits).acquire_owned().await;
-        let permit = permit.map_err(|_| closed())?;
+
+        let permits = Arc::clone(&self.shared.permits);
+        let permit = permits.acquire_owned().await.map_err(|_| closed())?;
         let number = self.shared.next_number.fetch_add(1, Ordering::Relaxed);
         let frame = encode(number, body).map_err(|error| not_sent(&error.to_string()))?;
+
         // Reserve a slot first, so that no await separates registering the call from queuing it.
         let slot = self.outgoing.reserve().await.map_err(|_| closed())?;
         let (sender, receiver) = oneshot::channel();
@@ -167,10 +183,11 @@ impl Link {
             Some(calls) => calls.insert(number, pending),
             None => return Err(closed()),
         };
-        let bytes = frame.len();
-        self.metrics.record_sent(body.as_str(), bytes);
+
+        let request_bytes = frame.len();
+        self.metrics.record_sent(body.as_str(), request_bytes);
         slot.send(frame);
-        Ok((bytes, PendingResponse(receiver)))
+        Ok(PendingResponse { receiver, request_bytes })
     }
 
     /// Sends a request and waits for its response.
@@ -178,18 +195,15 @@ impl Link {
     /// # Errors
     /// [`PeerError`].
     pub(super) async fn call(&self, body: &Request) -> Result<Response, PeerError> {
-        let (_size, mut response) = self.send(body).await?;
+        let mut response = self.send(body).await?;
         response.wait().await
     }
 }
 
-/// Returns how long a server with a pending response may be silent before the connection is
-/// dropped. Heartbeats must resume quickly after a partition heals, so they do not wait for TCP to
-/// retransmit.
 fn silence_timeout(purpose: Purpose) -> Duration {
     match purpose {
-        Purpose::Heartbeats => Duration::from_millis(1_500),
-        _ => Duration::from_secs(5),
+        Purpose::Heartbeats => HEARTBEAT_SILENCE_TIMEOUT,
+        _ => SILENCE_TIMEOUT,
     }
 }
 
@@ -211,6 +225,7 @@ impl Shared {
         let mut tick = tokio::time::interval(LIVENESS_INTERVAL);
         // After a stall, one check is enough; a burst of ticks would send a burst of pings.
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         let mut last_heard = clock::now();
         loop {
             tokio::select! {
@@ -226,13 +241,13 @@ impl Shared {
                     if !self.has_pending() {
                         last_heard = now;
                     }
-                    match now.saturating_duration_since(last_heard) {
-                        silent if silent >= max_silence => {
-                            let text = format!("no response for {silent:?}");
-                            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
-                        }
-                        silent if silent >= max_silence / 3 => ping(pings),
-                        _ => {}
+                    let silence = now.saturating_duration_since(last_heard);
+                    if silence >= max_silence {
+                        let text = format!("no response for {silence:?}");
+                        return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+                    }
+                    if silence >= max_silence / 3 {
+                        ping(pings);
                     }
                 }
             }
@@ -245,17 +260,19 @@ impl Shared {
     /// `InvalidData`: the response has an implausibly high Raft term, which this server would
     /// otherwise adopt and persist.
     fn deliver(&self, message: Envelope<Response>) -> io::Result<()> {
-        let mut calls = self.pending.lock();
-        let pending = calls.as_mut().and_then(|it| it.remove(&message.number));
+        let mut pending = self.pending.lock();
+        let Some(calls) = pending.as_mut() else {
+            return Ok(());
+        };
         // Nothing is pending for a pong, whose arrival has already shown that the server is alive.
-        let Some(pending) = pending else {
+        let Some(call) = calls.remove(&message.number) else {
             return Ok(());
         };
         if let Some(term) = message.body.term() {
-            check_plausible("term", term, pending.term.unwrap_or(0), MAX_TERMS_AHEAD)?;
+            check_plausible("term", term, call.term.unwrap_or(0), MAX_TERMS_AHEAD)?;
         }
         // The caller may have been cancelled.
-        drop(pending.response.send(message.body));
+        drop(call.response.send(message.body));
         Ok(())
     }
 
@@ -276,8 +293,10 @@ impl Shared {
 /// Sends a ping, unless the queue is full. In that case the response to a queued request shows just
 /// as well that the server is alive.
 fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
-    if let (Some(outgoing), Ok(frame)) = (outgoing.upgrade(), encode(PING_NUMBER, &Request::Ping)) {
-        drop(outgoing.try_send(frame));
+    if let Some(queue) = outgoing.upgrade()
+        && let Ok(frame) = encode(PING_NUMBER, &Request::Ping)
+    {
+        drop(queue.try_send(frame));
     }
 }
 

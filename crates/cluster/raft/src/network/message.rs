@@ -30,6 +30,11 @@ pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum snapshot chunks in flight.
 pub(super) const MAX_CHUNKS_IN_FLIGHT: usize = 8;
 
+/// Approximate size of a request without its entries, commands or snapshot bytes.
+const REQUEST_OVERHEAD_BYTES: usize = 128;
+/// Approximate size of a forwarded command's length prefix.
+const COMMAND_OVERHEAD_BYTES: usize = 8;
+
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
@@ -157,14 +162,15 @@ impl Request {
 
     /// Returns the approximate encoded size.
     pub(super) fn approximate_size(&self) -> usize {
-        let overhead = 128;
-        overhead
-            + match self {
-                Self::Append(request) => request.entries.iter().map(split::entry_size).sum(),
-                Self::Propose(commands) => commands.iter().map(|it| it.0.len() + 8).sum(),
-                Self::SnapshotChunk(bytes) => bytes.0.len(),
-                _ => 0,
+        let payload_bytes: usize = match self {
+            Self::Append(request) => request.entries.iter().map(split::entry_size).sum(),
+            Self::Propose(commands) => {
+                commands.iter().map(|command| command.0.len() + COMMAND_OVERHEAD_BYTES).sum()
             }
+            Self::SnapshotChunk(bytes) => bytes.0.len(),
+            _ => 0,
+        };
+        REQUEST_OVERHEAD_BYTES + payload_bytes
     }
 
     /// Returns the sender's term, if the request carries one.

@@ -31,25 +31,28 @@ pub(super) async fn send_snapshot(
     vote: Vote,
     snapshot: SnapshotWithMeta,
 ) -> Result<SnapshotResponse, SendError> {
-    let sent = link.send(&Request::SnapshotBegin).await;
-    let (_size, pending_ack) = sent.map_err(network_error)?;
-    let mut in_flight = VecDeque::from([pending_ack]);
+    let begin_ack = link.send(&Request::SnapshotBegin).await.map_err(network_error)?;
+    let mut in_flight = VecDeque::from([begin_ack]);
+
     // The snapshot file may be gone because a newer snapshot has replaced it. openraft retries
     // after this error.
     let read_error = |error| unreachable_error(format!("cannot read the snapshot: {error}"));
     let open = async { spawn_blocking(move || snapshot.snapshot.open()).await? };
     let mut reader = open.await.map_err(read_error)?;
-    let (mut bytes, mut checksum) = (0, 0);
+
+    let mut bytes = 0;
+    let mut checksum = 0;
     loop {
-        let chunk;
-        (reader, checksum, chunk) = read_chunk(reader, checksum).await.map_err(read_error)?;
-        bytes += chunk.len() as u64;
-        if chunk.is_empty() {
+        let read = read_chunk(reader, checksum).await.map_err(read_error)?;
+        reader = read.reader;
+        if read.chunk.is_empty() {
             break;
         }
-        let sent = link.send(&Request::SnapshotChunk(ByteString(chunk))).await;
-        let (_size, pending_ack) = sent.map_err(network_error)?;
-        in_flight.push_back(pending_ack);
+        bytes += read.chunk.len() as u64;
+        checksum = read.checksum;
+
+        let sent = link.send(&Request::SnapshotChunk(ByteString(read.chunk))).await;
+        in_flight.push_back(sent.map_err(network_error)?);
         // The receiver's queue is bounded, and it closes a connection that overruns it.
         if in_flight.len() >= MAX_CHUNKS_IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
@@ -57,6 +60,7 @@ pub(super) async fn send_snapshot(
             wait_for_ack(oldest).await?;
         }
     }
+
     // Wait for all chunks first, so that a failed one is reported with its own error.
     for pending_ack in in_flight {
         wait_for_ack(pending_ack).await?;
@@ -77,15 +81,24 @@ async fn wait_for_ack(mut pending_ack: PendingResponse) -> Result<(), SendError>
     }
 }
 
-/// Reads the next chunk on a blocking thread. Returns the reader, `checksum` updated with the
-/// chunk, and the chunk. An empty chunk marks the end.
-async fn read_chunk(mut reader: Reader, checksum: u32) -> io::Result<(Reader, u32, Bytes)> {
+/// The result of [`read_chunk`].
+struct ChunkRead {
+    /// The reader, returned from the blocking thread.
+    reader: Reader,
+    /// Empty at the end of the snapshot.
+    chunk: Bytes,
+    /// The checksum of the snapshot up to the end of the chunk.
+    checksum: u32,
+}
+
+/// Reads the next chunk on a blocking thread. `checksum` covers the chunks before it.
+async fn read_chunk(mut reader: Reader, checksum: u32) -> io::Result<ChunkRead> {
     let read = move || {
         let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);
         let limit = SNAPSHOT_CHUNK_BYTES as u64;
         reader.by_ref().take(limit).read_to_end(&mut chunk)?;
         let checksum = crc32c::crc32c_append(checksum, &chunk);
-        Ok((reader, checksum, chunk.into()))
+        Ok(ChunkRead { reader, chunk: chunk.into(), checksum })
     };
     spawn_blocking(read).await?
 }

@@ -18,6 +18,7 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     if within_count && request.entries.iter().map(entry_size).sum::<usize>() <= MAX_REQUEST_BYTES {
         return vec![request];
     }
+
     // Creates an empty part that follows the entry `previous`.
     let empty_part = |previous: Option<LogId>| AppendRequest {
         vote: request.vote,
@@ -26,13 +27,14 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
         leader_commit: request.leader_commit,
     };
     let mut parts = Vec::new();
-    let (mut current, mut current_bytes) = (empty_part(request.prev_log_id), 0);
+    let mut current = empty_part(request.prev_log_id);
+    let mut current_bytes = 0;
     for entry in request.entries {
         let bytes = entry_size(&entry);
+        let is_full =
+            current_bytes + bytes > MAX_REQUEST_BYTES || current.entries.len() == MAX_ENTRIES;
         // A part always takes its first entry, however large.
-        if let Some(last) = current.entries.last()
-            && (current_bytes + bytes > MAX_REQUEST_BYTES || current.entries.len() == MAX_ENTRIES)
-        {
+        if is_full && let Some(last) = current.entries.last() {
             // Each part names the last entry of the part before it as its previous entry, which the
             // follower's consistency check requires.
             let next_part = empty_part(Some(last.log_id));
@@ -48,22 +50,28 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
 
 /// Returns the approximate encoded size of an entry.
 pub(super) fn entry_size(entry: &Entry) -> usize {
-    ENTRY_OVERHEAD_BYTES
-        + match &entry.payload {
-            EntryPayload::Blank => 0,
-            EntryPayload::Normal(command) => command.0.len(),
-            EntryPayload::Membership(servers) => servers.nodes().count() * MEMBER_BYTES,
-        }
+    let payload_bytes = match &entry.payload {
+        EntryPayload::Blank => 0,
+        EntryPayload::Normal(command) => command.0.len(),
+        EntryPayload::Membership(servers) => servers.nodes().count() * MEMBER_BYTES,
+    };
+    ENTRY_OVERHEAD_BYTES + payload_bytes
 }
 
 /// Returns whether the entries have consecutive indexes, starting right after `prev_log_id`.
 pub(super) fn is_contiguous(request: &AppendRequest) -> bool {
-    let mut previous = request.prev_log_id.map(|id| id.index);
-    request.entries.iter().all(|entry| {
-        let index = entry.log_id.index;
+    // This is `None` after `u64::MAX`, which no index can follow.
+    let mut expected_index = match request.prev_log_id {
+        Some(previous) => previous.index.checked_add(1),
         // Without a previous entry, the log must start at index 0.
-        let is_next = previous.map_or(index == 0, |it| it.checked_add(1) == Some(index));
-        previous = Some(index);
-        is_next
-    })
+        None => Some(0),
+    };
+    for entry in &request.entries {
+        let index = entry.log_id.index;
+        if expected_index != Some(index) {
+            return false;
+        }
+        expected_index = index.checked_add(1);
+    }
+    true
 }

@@ -47,8 +47,16 @@ pub(super) struct Dialler {
     pub(super) tasks: Tasks,
 }
 
-/// A connection that has completed the handshake.
-pub(super) struct HandshakenConnection {
+/// A connection that the other server has accepted.
+pub(super) struct AcceptedConnection {
+    reader: LinkReader,
+    writer: LinkWriter,
+    /// Whether the server has a Raft log, and so belongs to a cluster.
+    pub(super) initialized: bool,
+}
+
+/// A connection on which both handshake messages have been sent. The response is not checked yet.
+struct HandshakenConnection {
     reader: LinkReader,
     writer: LinkWriter,
     hello: Hello,
@@ -56,8 +64,7 @@ pub(super) struct HandshakenConnection {
 }
 
 impl Dialler {
-    /// Connects and performs the handshake. Also returns whether the server is initialized, which
-    /// means that it has a Raft log and so belongs to a cluster.
+    /// Connects and performs the handshake.
     ///
     /// # Errors
     /// [`PeerError::NotSent`].
@@ -66,12 +73,12 @@ impl Dialler {
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<(HandshakenConnection, bool), PeerError> {
+    ) -> Result<AcceptedConnection, PeerError> {
         let handshaken = self.handshake(address, to, purpose).await;
-        let connected = handshaken.and_then(|handshaken| {
-            let checked = check_welcome(&handshaken.welcome, &handshaken.hello);
-            let initialized = checked.map_err(|text| dial_error(address, text))?;
-            Ok((handshaken, initialized))
+        let connected = handshaken.and_then(|connection| {
+            let HandshakenConnection { reader, writer, hello, welcome } = connection;
+            let initialized = check_welcome(address, &hello, &welcome)?;
+            Ok(AcceptedConnection { reader, writer, initialized })
         });
         if connected.is_err() {
             self.metrics.dials_failed.inc();
@@ -93,30 +100,23 @@ impl Dialler {
         let challenge = Challenge::random();
         let purpose = Purpose::Identity(challenge);
         let handshaken = self.handshake(address, Some(id), purpose).await?;
-        let (info, initialized, proof) = match handshaken.welcome {
-            Handshake::Supported(Welcome::Identity { info, initialized, proof }) => {
-                (info, initialized, proof)
-            }
-            other => {
-                let rejected = check_welcome(&other, &handshaken.hello).err();
-                let text = rejected.unwrap_or_else(|| "the response has no identity".to_owned());
-                return Err(dial_error(address, text));
-            }
+        let HandshakenConnection { hello, welcome, .. } = handshaken;
+        let Handshake::Supported(Welcome::Identity { info, initialized, proof }) = welcome else {
+            // Report the more specific error, if there is one.
+            check_welcome(address, &hello, &welcome)?;
+            return Err(dial_error(address, "the response has no identity"));
         };
+
         let our_cluster = *self.cluster.borrow();
-        let is_proven = our_cluster
-            .zip(proof.as_ref())
-            .is_some_and(|(our_cluster, proof)| challenge.verify(proof, our_cluster, id, &info));
-        Ok(Identity {
-            relation: match (is_proven, proof, initialized) {
-                (true, ..) => ClusterRelation::SameCluster,
-                // A server is in no cluster only if it has neither a cluster id nor a log.
-                (false, None, false) => ClusterRelation::NoCluster,
-                _ => ClusterRelation::OtherCluster,
-            },
-            leaving: info.leaving,
-            peer: info.peer,
-        })
+        let relation = match (our_cluster, proof) {
+            (Some(cluster), Some(proof)) if challenge.verify(&proof, cluster, id, &info) => {
+                ClusterRelation::SameCluster
+            }
+            // A server is in no cluster only if it has neither a cluster id nor a log.
+            (_, None) if !initialized => ClusterRelation::NoCluster,
+            _ => ClusterRelation::OtherCluster,
+        };
+        Ok(Identity { peer: info.peer, relation, leaving: info.leaving })
     }
 
     async fn handshake(
@@ -125,27 +125,26 @@ impl Dialler {
         to: Option<ServerId>,
         purpose: Purpose,
     ) -> Result<HandshakenConnection, PeerError> {
-        let dialled = dial_from(self.source, address, protocol::RAFT, self.tls.as_ref());
-        let dialled = timeout(DIAL_TIMEOUT, dialled).await;
-        let connection = dialled
-            .map_err(|_| dial_error(address, format!("no connection within {DIAL_TIMEOUT:?}")))?
-            .map_err(|error| dial_error(address, error))?;
+        let dial = dial_from(self.source, address, protocol::RAFT, self.tls.as_ref());
+        let Ok(dialled) = timeout(DIAL_TIMEOUT, dial).await else {
+            return Err(dial_error(address, format!("no connection within {DIAL_TIMEOUT:?}")));
+        };
+        let connection = dialled.map_err(|error| dial_error(address, error))?;
         let (reader, mut writer) = tokio::io::split(connection);
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
-        let our_cluster = *self.cluster.borrow();
-        let hello = Hello {
-            // An inquiry or identity request, which consists of only the handshake, goes to an
-            // unverified peer. That peer must not learn the cluster id, which is a secret.
-            cluster: our_cluster.filter(|_| !purpose.is_handshake_only()),
-            from: self.id,
-            to,
-            purpose,
-        };
+
+        // An inquiry or identity request, which consists of only the handshake, goes to an
+        // unverified peer. That peer must not learn the cluster id, which is a secret.
+        let cluster = if purpose.is_handshake_only() { None } else { *self.cluster.borrow() };
+        let hello = Hello { cluster, from: self.id, to, purpose };
+
         let exchange = async {
-            write_and_flush(&mut writer, &message::encode_handshake(VERSION, &hello)?).await?;
-            let closed = "the server closed the connection during the handshake";
-            let frame = reader.next_frame().await?;
-            let frame = frame.ok_or_else(|| message::invalid_data(closed))?;
+            let encoded_hello = message::encode_handshake(VERSION, &hello)?;
+            write_and_flush(&mut writer, &encoded_hello).await?;
+            let Some(frame) = reader.next_frame().await? else {
+                let reason = "the server closed the connection during the handshake";
+                return Err(message::invalid_data(reason));
+            };
             message::decode_handshake::<Welcome>(&frame)
         };
         let Ok(response) = timeout(WELCOME_TIMEOUT, exchange).await else {
@@ -157,27 +156,36 @@ impl Dialler {
     }
 }
 
-/// Checks the handshake response. Returns whether the server has a log, or why the handshake
-/// failed.
-fn check_welcome(handshake_response: &Handshake<Welcome>, hello: &Hello) -> Result<bool, String> {
-    match handshake_response {
+/// Checks how the server at `address` has responded to `hello`. Returns whether it has a log.
+fn check_welcome(
+    address: SocketAddr,
+    hello: &Hello,
+    welcome: &Handshake<Welcome>,
+) -> Result<bool, PeerError> {
+    let reason = match welcome {
         Handshake::OtherVersion(version) => {
-            Err(format!("that server uses Raft protocol version {version}, this one {VERSION}"))
+            format!("that server uses Raft protocol version {version}, this one {VERSION}")
         }
-        Handshake::Supported(Welcome::Rejected(reason)) => Err(format!("rejected: {reason}")),
+        Handshake::Supported(Welcome::Rejected(reason)) => format!("rejected: {reason}"),
+        Handshake::Supported(Welcome::Identity { .. }) => {
+            "the server sent an identity that was not requested".to_owned()
+        }
         Handshake::Supported(Welcome::Accepted { id, cluster, initialized }) => {
-            match (hello.to, hello.cluster, cluster) {
-                (Some(to), _, _) if to != *id => Err(format!("that is server {id}, not {to}")),
-                (_, Some(ours), Some(theirs)) if ours != *theirs => {
-                    Err(format!("that server is in cluster {theirs:032x}, this one in {ours:032x}"))
-                }
-                _ => Ok(*initialized),
+            if let Some(to) = hello.to
+                && to != *id
+            {
+                format!("that is server {id}, not {to}")
+            } else if let Some(ours) = hello.cluster
+                && let Some(theirs) = *cluster
+                && ours != theirs
+            {
+                format!("that server is in cluster {theirs:032x}, this one in {ours:032x}")
+            } else {
+                return Ok(*initialized);
             }
         }
-        Handshake::Supported(Welcome::Identity { .. }) => {
-            Err("the server sent an identity that was not requested".to_owned())
-        }
-    }
+    };
+    Err(dial_error(address, reason))
 }
 
 type DialOutcome = Result<Arc<Link>, PeerError>;
@@ -243,10 +251,10 @@ impl Target {
                 }
             }
         };
+
         let stopped = || PeerError::NotSent("this server is shutting down".to_owned());
-        let dialled = dialling.wait_for(Option::is_some).await;
-        let dialled = dialled.map_err(|_| stopped())?.clone();
-        dialled.ok_or_else(stopped)?
+        let outcome = dialling.wait_for(Option::is_some).await.map_err(|_| stopped())?.clone();
+        outcome.ok_or_else(stopped)?
     }
 
     /// Closes the connection, if there is one, along with its requests in flight.
@@ -260,9 +268,9 @@ impl Target {
 
     /// Connects, stores the new state, and publishes the outcome on `done`.
     async fn dial(&self, done: &watch::Sender<Option<DialOutcome>>) {
-        let (metrics, tasks) = (&self.dialler.metrics, &self.dialler.tasks);
-        let outcome = self.connect().await.map(|(connection, _)| {
-            let HandshakenConnection { reader, writer, .. } = connection;
+        let Dialler { metrics, tasks, .. } = &*self.dialler;
+        let outcome = self.connect().await.map(|connection| {
+            let AcceptedConnection { reader, writer, .. } = connection;
             Arc::new(Link::start(reader, writer, self.purpose, metrics, tasks))
         });
         // Update the state before waking the callers, so that a retry sees it.
@@ -274,18 +282,19 @@ impl Target {
     }
 
     /// Connects to the server at the address that the log records. If gossip has a different
-    /// address, checks that address concurrently. Also returns whether the server has a log.
+    /// address, checks that address concurrently.
     ///
     /// **Invariant**: gossip is only a hint. The peer at the address from gossip must prove that it
     /// is the expected server before it is sent the cluster id.
-    async fn connect(&self) -> Result<(HandshakenConnection, bool), PeerError> {
+    async fn connect(&self) -> Result<AcceptedConnection, PeerError> {
         let dialler = &self.dialler;
         let address_in_log = *self.address_in_log.lock();
         let connect_to = |address| dialler.connect(address, Some(self.id), self.purpose);
-        let hinted = dialler.hints.address(self.id);
-        let Some(hinted) = hinted.filter(|hinted| *hinted != address_in_log) else {
-            return connect_to(address_in_log).await;
+        let hinted = match dialler.hints.address(self.id) {
+            Some(address) if address != address_in_log => address,
+            _ => return connect_to(address_in_log).await,
         };
+
         let proven_address = async {
             let identity = dialler.identify(self.id, hinted).await.ok()?;
             // The proof covers the server's address, so an attacker cannot relay the real server's
