@@ -35,13 +35,13 @@ pub(super) fn commands<'de, D: Deserializer<'de>>(
 pub(super) fn append<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<AppendRequest, D::Error> {
-    let append = WireAppendRequest::deserialize(deserializer)?;
-    let entries = append.entries.0.into_iter().map(WireEntry::validate);
+    let request = WireAppendRequest::deserialize(deserializer)?;
+    let entries = request.entries.0.into_iter().map(WireEntry::into_entry::<D::Error>);
     Ok(AppendRequest {
-        vote: append.vote,
-        prev_log_id: append.prev_log_id,
-        entries: entries.collect::<Result<_, _>>().map_err(Error::custom)?,
-        leader_commit: append.leader_commit,
+        vote: request.vote,
+        prev_log_id: request.prev_log_id,
+        entries: entries.collect::<Result<_, _>>()?,
+        leader_commit: request.leader_commit,
     })
 }
 
@@ -76,22 +76,21 @@ struct WireMembership {
 }
 
 impl WireEntry {
-    fn validate(self) -> Result<Entry, String> {
+    fn into_entry<E: Error>(self) -> Result<Entry, E> {
         let payload = match self.payload {
             WirePayload::Blank => EntryPayload::Blank,
             WirePayload::Normal(command) => EntryPayload::Normal(command),
             WirePayload::Membership(WireMembership { sets, peers }) => {
-                let sets = sets.0.into_iter().map(|set| set.0.into_iter().collect());
-                let sets: Vec<BTreeSet<ServerId>> = sets.collect();
+                let voter_sets: Vec<BTreeSet<ServerId>> =
+                    sets.0.into_iter().map(|set| set.0.into_iter().collect()).collect();
                 let peers: BTreeMap<ServerId, Peer> = peers.0.into_iter().collect();
                 // Build it through the constructor, which rejects voters that are not listed
                 // servers.
-                let servers = Membership::new(sets, peers).map_err(|error| error.to_string())?;
-                EntryPayload::Membership(servers)
+                let membership = Membership::new(voter_sets, peers).map_err(E::custom)?;
+                EntryPayload::Membership(membership)
             }
         };
-        let log_id = self.log_id;
-        Ok(Entry { log_id, payload })
+        Ok(Entry { log_id: self.log_id, payload })
     }
 }
 
@@ -113,10 +112,10 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
         write!(formatter, "at most {MAX} items")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut deserializer: A) -> Result<Self::Value, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Self::Value, A::Error> {
         // The size hint comes from the peer, so it is not used to preallocate.
         let mut items = Vec::new();
-        while let Some(item) = deserializer.next_element()? {
+        while let Some(item) = sequence.next_element()? {
             if items.len() == MAX {
                 return Err(A::Error::invalid_length(items.len() + 1, &self));
             }

@@ -26,7 +26,7 @@ use super::message::{
 };
 use super::metrics::NetworkMetrics;
 use super::receive::SnapshotReceiver;
-use super::validate::{validate_commands, validate_request};
+use super::validate::{Verdict, validate_commands, validate_request};
 use crate::peer::{NodeFailure, PeerService};
 use crate::types::{AppendResponse, ServerId};
 
@@ -45,8 +45,15 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// because closing one just as the member sends a forwarded command could lose that command.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A request in flight. Resolves to the request's size and its numbered response.
-type InFlightRequest = Pin<Box<dyn Future<Output = (usize, Envelope<Response>)> + Send>>;
+/// A request that the local Raft node is executing.
+type InFlightRequest = Pin<Box<dyn Future<Output = FinishedRequest> + Send>>;
+
+/// The result of an [`InFlightRequest`].
+struct FinishedRequest {
+    /// The encoded size of the request.
+    request_bytes: usize,
+    response: Envelope<Response>,
+}
 
 /// An inbound connection from another server.
 pub(super) struct Connection {
@@ -115,9 +122,7 @@ impl Connection {
                 self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES;
             // A partly received message has its own deadline, so the idle timeout does not apply to
             // it.
-            let is_idle = self.in_flight.is_empty()
-                && self.pending_chunks == 0
-                && !reader.has_partial_frame();
+            let is_idle = self.has_answered_all() && !reader.has_partial_frame();
             let wait_started = clock::now();
             tokio::select! {
                 frame = reader.next_frame(), if has_capacity => {
@@ -138,10 +143,12 @@ impl Connection {
                 }
                 () = sleep_until(self.idle_deadline), if is_idle => self.on_idle()?,
             }
+
             // Collect everything that is ready, so that the responses share one write.
             while let Some(Some(done)) = self.in_flight.next().now_or_never() {
                 self.finish_request(done)?;
             }
+
             // Time in which we were not reading must not count against the peer's deadline for
             // finishing a message.
             if !has_capacity {
@@ -153,36 +160,40 @@ impl Connection {
         }
     }
 
+    /// Returns whether every request so far has its response.
+    fn has_answered_all(&self) -> bool {
+        self.in_flight.is_empty() && self.pending_chunks == 0
+    }
+
     /// Answers a ping, or validates any other request and starts it. `bytes` is its encoded size.
     fn start_request(&mut self, number: u64, request: Request, bytes: usize) -> io::Result<()> {
         if let Request::Ping = request {
             // Pings do not count as activity, so a peer that only pings is still idle.
-            if clock::now() >= self.idle_deadline
-                && self.in_flight.is_empty()
-                && self.pending_chunks == 0
-            {
+            if clock::now() >= self.idle_deadline && self.has_answered_all() {
                 self.on_idle()?;
             }
             // The ping is answered here rather than by the Raft node, so that a slow disk does not
             // look like a dead peer.
-            let body = Response::Pong;
-            return message::encode_into(&mut self.out, &Envelope { number, body });
+            return self.buffer_response(number, Response::Pong);
         }
-        (self.has_requested, self.idle_deadline) = (true, clock::now() + IDLE_TIMEOUT);
+        self.has_requested = true;
+        self.idle_deadline = clock::now() + IDLE_TIMEOUT;
+
         let InboundPeer { purpose, from, .. } = self.peer;
         validate_request(purpose, from, &*self.service, &request)?;
-        if let Err(reason) = self.check_permitted(&request)? {
-            let body = Response::Failed(reason);
-            return message::encode_into(&mut self.out, &Envelope { number, body });
+        if let Verdict::Refuse(reason) = self.check_permitted(&request)? {
+            return self.buffer_response(number, Response::Failed(reason));
         }
-        if self.peer.purpose == Purpose::Snapshot {
-            let body = request;
+
+        if purpose == Purpose::Snapshot {
             self.pending_chunks += 1;
             // A correct sender waits for acknowledgements, so a full queue is a protocol violation.
-            let queued = self.snapshot_requests.try_send(Envelope { number, body });
+            let queued = self.snapshot_requests.try_send(Envelope { number, body: request });
             return queued.map_err(|_| invalid_data("too many snapshot chunks in flight"));
         }
-        let (service, joining) = (Arc::clone(&self.service), self.peer.joining);
+
+        let service = Arc::clone(&self.service);
+        let joining = self.peer.joining;
         let mut in_flight: InFlightRequest = Box::pin(async move {
             let mut body = dispatch(&*service, from, request)
                 .await
@@ -192,13 +203,16 @@ impl Connection {
             if let Some(cluster) = joining
                 && body == Response::Append(AppendResponse::Success)
                 && service.is_initialized()
-                && let Err(NodeFailure(reason)) = service.join_cluster(cluster).await
             {
-                body = Response::Failed(reason);
+                let joined = service.join_cluster(cluster).await;
+                if let Err(NodeFailure(reason)) = joined {
+                    body = Response::Failed(reason);
+                }
             }
-            (bytes, Envelope { number, body })
+            FinishedRequest { request_bytes: bytes, response: Envelope { number, body } }
         });
         self.in_flight_bytes += bytes;
+
         // Poll the request once now, which passes it to the node. `FuturesUnordered` would not poll
         // the requests in order.
         match (&mut in_flight).now_or_never() {
@@ -208,18 +222,18 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks whether a valid request may be executed. The inner error is the reason for rejecting
-    /// it.
+    /// Checks whether a valid request may be executed.
     ///
     /// # Errors
     /// `InvalidData`: the sender is now in a different cluster, or sent an undecodable command.
-    fn check_permitted(&mut self, request: &Request) -> io::Result<Result<(), String>> {
+    fn check_permitted(&mut self, request: &Request) -> io::Result<Verdict> {
         if let Request::Propose(commands) = request {
             return validate_commands(commands);
         }
+
         // `joining` is the sender's cluster id, if this server was in no cluster at the handshake.
         let Some(sender_cluster) = self.peer.joining else {
-            return Ok(Ok(()));
+            return Ok(Verdict::Execute);
         };
         // This server may have joined a cluster since the handshake.
         match self.service.cluster_id() {
@@ -227,18 +241,19 @@ impl Connection {
             Some(_) => return Err(invalid_data("this server has joined another cluster")),
             None => {}
         }
+
         // A vote temporarily binds a server without a cluster to the candidate's cluster, so that
         // it cannot help to bootstrap two clusters. A pre-vote promises nothing, so it does not
         // bind the server.
         let is_real_vote = matches!(request, Request::Vote { pre_vote, .. } if !pre_vote);
-        if is_real_vote
-            && self.peer.joining.is_some()
-            && !self.peer.voted_cluster.try_bind(sender_cluster)
-        {
-            let reason = "this server has just voted in another cluster";
-            return Ok(Err(reason.to_owned()));
+        if is_real_vote && self.peer.joining.is_some() {
+            let may_vote = self.peer.voted_cluster.try_bind(sender_cluster);
+            if !may_vote {
+                let reason = "this server has just voted in another cluster";
+                return Ok(Verdict::Refuse(reason.to_owned()));
+            }
         }
-        Ok(Ok(()))
+        Ok(Verdict::Execute)
     }
 
     /// Handles the idle deadline: extends it for a cluster member, and fails for any other peer.
@@ -256,9 +271,14 @@ impl Connection {
     }
 
     /// Releases the request's bytes from the in-flight total, and buffers its response.
-    fn finish_request(&mut self, (bytes, response): (usize, Envelope<Response>)) -> io::Result<()> {
-        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
+    fn finish_request(&mut self, finished: FinishedRequest) -> io::Result<()> {
+        let FinishedRequest { request_bytes, response } = finished;
+        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(request_bytes);
         message::encode_into(&mut self.out, &response)
+    }
+
+    fn buffer_response(&mut self, number: u64, body: Response) -> io::Result<()> {
+        message::encode_into(&mut self.out, &Envelope { number, body })
     }
 
     async fn flush_responses(&mut self, writer: &mut LinkWriter) -> io::Result<()> {
@@ -271,6 +291,7 @@ impl Connection {
     }
 }
 
+/// Passes a request to the local Raft node.
 async fn dispatch(
     service: &dyn PeerService,
     from: ServerId,

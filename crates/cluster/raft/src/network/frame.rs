@@ -73,7 +73,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Extends the deadline for the current message by `paused`, the time for which this side did
     /// not read.
     pub(super) fn extend_deadline(&mut self, paused: Duration) {
-        self.started = self.started.map(|started| started + paused);
+        if let Some(started) = &mut self.started {
+            *started += paused;
+        }
     }
 
     /// Returns whether part of a message is buffered.
@@ -91,23 +93,27 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(super) async fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             if let Some(frame) = self.take_frame()? {
-                (self.started, self.reservation) = (None, None);
+                self.started = None;
+                self.reservation = None;
                 return Ok(Some(frame));
             }
             self.charge_quota()?;
+
             // The deadline is `None` between messages, so an idle connection does not time out
             // here.
             let deadline = self.deadline();
             self.buffer.reserve(READ_RESERVE_BYTES);
             let read = self.inner.read_buf(&mut self.buffer);
-            let read = match deadline {
-                Some(deadline) => timeout_at(deadline, read).await?,
-                None => read.await,
+            let bytes_read = match deadline {
+                Some(deadline) => timeout_at(deadline, read).await??,
+                None => read.await?,
             };
-            if read? == 0 {
+            if bytes_read == 0 {
                 // EOF is clean only between messages.
-                let clean_end = self.buffer.is_empty().then_some(None);
-                return clean_end.ok_or_else(|| io::ErrorKind::UnexpectedEof.into());
+                if self.has_partial_frame() {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                return Ok(None);
             }
         }
     }
@@ -119,10 +125,15 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return None;
         }
         let started = *self.started.get_or_insert_with(clock::now);
-        let announced = self.buffer.first_chunk::<PREFIX_BYTES>();
-        let announced = announced.map_or(0, |prefix| u32::from_be_bytes(*prefix));
+        let announced = self.announced_bytes().unwrap_or(0);
         let transfer_time = Duration::from_secs(u64::from(announced) / MIN_BYTES_PER_SECOND);
         Some(started + MESSAGE_TIMEOUT + transfer_time)
+    }
+
+    /// Returns the length of the current message, once its prefix has arrived.
+    fn announced_bytes(&self) -> Option<u32> {
+        let prefix = self.buffer.first_chunk::<PREFIX_BYTES>()?;
+        Some(u32::from_be_bytes(*prefix))
     }
 
     /// Charges the buffered bytes to the quota.
@@ -135,10 +146,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if missing_units == 0 {
             return Ok(());
         }
-        let message = "too many buffered bytes from peers outside the cluster";
-        let quota_exceeded = || io::Error::new(io::ErrorKind::QuotaExceeded, message);
+
         // Fail rather than wait, so that non-members cannot block each other while holding memory.
-        let extra = quota.try_reserve(missing_units).ok_or_else(quota_exceeded)?;
+        let Some(extra) = quota.try_reserve(missing_units) else {
+            let message = "too many buffered bytes from peers outside the cluster";
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
+        };
         match &mut self.reservation {
             Some(reserved) => reserved.merge(extra),
             None => self.reservation = Some(extra),
@@ -148,10 +161,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Removes a complete message from the buffer, if there is one.
     fn take_frame(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(prefix) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
+        let Some(announced) = self.announced_bytes() else {
             return Ok(None);
         };
-        let announced = u32::from_be_bytes(*prefix);
         let bytes = usize::try_from(announced).unwrap_or(usize::MAX);
         // Reject on the prefix alone, before any of the body is buffered.
         if bytes > self.max_bytes {
@@ -178,16 +190,20 @@ pub(super) fn append_frame(
     // A placeholder for the length, which is known only after encoding.
     buffer.extend_from_slice(&[0; PREFIX_BYTES]);
     let mut written = write(buffer)?;
+
     let bytes = written.len() - start - PREFIX_BYTES;
-    let length = u32::try_from(bytes).ok();
-    let Some(length) = length.filter(|_| bytes <= MAX_FRAME_BYTES) else {
-        written.truncate(start);
-        *out = written;
-        return Err(too_long(bytes, MAX_FRAME_BYTES));
+    let result = match u32::try_from(bytes) {
+        Ok(length) if bytes <= MAX_FRAME_BYTES => {
+            written[start..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+            Ok(())
+        }
+        _ => {
+            written.truncate(start);
+            Err(too_long(bytes, MAX_FRAME_BYTES))
+        }
     };
-    written[start..start + PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     *out = written;
-    Ok(())
+    result
 }
 
 fn too_long(bytes: usize, limit: usize) -> io::Error {
@@ -197,7 +213,7 @@ fn too_long(bytes: usize, limit: usize) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncWriteExt as _, DuplexStream};
 
     use super::*;
 
@@ -216,6 +232,7 @@ mod tests {
             };
             append_frame(&mut out, write).unwrap();
         }
+
         let mut reader = reader(&out);
         assert_eq!(reader.next_frame().await.unwrap().unwrap(), "one");
         assert_eq!(reader.next_frame().await.unwrap().unwrap(), "");
@@ -231,6 +248,7 @@ mod tests {
         let mut huge = FrameReader::new(&[0xff, 0xff, 0xff, 0xff][..], MAX_FRAME_BYTES);
         let error = huge.next_frame().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+
         let announced = u32::try_from(MAX_FRAME_BYTES).unwrap().to_be_bytes();
         let mut at_limit = FrameReader::new(&announced[..], MAX_FRAME_BYTES);
         let error = at_limit.next_frame().await.unwrap_err();
@@ -262,39 +280,52 @@ mod tests {
         let (elapsed, error) = read_trickled(1_000, 1).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(elapsed < Duration::from_secs(12), "{elapsed:?}");
+
         // A large message gets more time.
         let (elapsed, error) = read_trickled(8 << 20, 1_000).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!((60..80).contains(&elapsed.as_secs()), "{elapsed:?}");
     }
 
+    /// A connection with a partly received message, which holds its share of a quota until dropped.
+    struct PartialMessage {
+        _reader: FrameReader<DuplexStream>,
+        _sender: DuplexStream,
+        /// The error, if the reader rejected the message.
+        rejection: Option<io::ErrorKind>,
+    }
+
+    /// Starts a 1 MiB message, and sends `units` quota units of it.
+    async fn begin_message(quota: Quota, units: usize) -> PartialMessage {
+        let (ours, mut theirs) = tokio::io::duplex(1 << 20);
+        let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);
+        reader.quota = Some(quota);
+        theirs.write_all(&(1_u32 << 20).to_be_bytes()).await.unwrap();
+        theirs.write_all(&vec![0; units * QUOTA_UNIT]).await.unwrap();
+
+        let pause = tokio::time::sleep(Duration::from_millis(1));
+        let rejection = tokio::select! {
+            biased;
+            read = reader.next_frame() => Some(read.unwrap_err().kind()),
+            () = pause => None,
+        };
+        PartialMessage { _reader: reader, _sender: theirs, rejection }
+    }
+
     #[tokio::test]
     async fn non_members_share_a_memory_quota() {
         // Four quota units in total, and two per address.
         let quotas = QuotaPool::new(4, 2);
-        let address = |last: u8| std::net::IpAddr::from([127, 0, 0, last]);
-        // Starts a 1 MiB message from 127.0.0.`last`, and sends `chunks` quota units of it. Returns
-        // the reader, the sending end, and the error if the reader rejected the message.
-        let begin = async |last: u8, chunks: usize| {
-            let (ours, mut theirs) = tokio::io::duplex(1 << 20);
-            let mut reader = FrameReader::new(ours, MAX_FRAME_BYTES);
-            reader.quota = Some(quotas.for_address(address(last)));
-            theirs.write_all(&(1_u32 << 20).to_be_bytes()).await.unwrap();
-            theirs.write_all(&vec![0; chunks * QUOTA_UNIT]).await.unwrap();
-            let pause = tokio::time::sleep(Duration::from_millis(1));
-            let rejected = tokio::select! {
-                biased;
-                read = reader.next_frame() => Some(read.unwrap_err().kind()),
-                () = pause => None,
-            };
-            (reader, theirs, rejected)
-        };
-        let first = begin(1, 2).await;
-        assert_eq!(first.2, None);
-        assert_eq!(begin(1, 1).await.2, Some(io::ErrorKind::QuotaExceeded));
-        assert_eq!(begin(2, 2).await.2, None);
+        let quota_of = |host: u8| quotas.for_address(std::net::IpAddr::from([127, 0, 0, host]));
+
+        let first = begin_message(quota_of(1), 2).await;
+        assert_eq!(first.rejection, None);
+        let exceeded = Some(io::ErrorKind::QuotaExceeded);
+        assert_eq!(begin_message(quota_of(1), 1).await.rejection, exceeded);
+        assert_eq!(begin_message(quota_of(2), 2).await.rejection, None);
+
         drop(first);
-        assert_eq!(begin(1, 2).await.2, None);
+        assert_eq!(begin_message(quota_of(1), 2).await.rejection, None);
     }
 
     #[test]

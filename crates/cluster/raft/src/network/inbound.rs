@@ -38,25 +38,29 @@ pub(super) struct InboundPeer {
 /// and expires, so that a vote request from an unrelated server cannot keep this server out of its
 /// own cluster.
 #[derive(Debug, Default)]
-pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
+pub(super) struct VotedCluster(Mutex<Option<Binding>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Binding {
+    cluster: u128,
+    expires_at: Instant,
+}
 
 impl VotedCluster {
     /// Binds this server to `cluster`, unless it is bound to another. Returns whether it may vote.
     pub(super) fn try_bind(&self, cluster: u128) -> bool {
-        let mut bound = self.0.lock();
+        let mut current = self.0.lock();
         let now = clock::now();
-        if bound
-            .is_some_and(|(bound_to, since)| bound_to != cluster && now < since + VOTE_BINDING_TIME)
-        {
+        if current.is_some_and(|binding| binding.cluster != cluster && now < binding.expires_at) {
             return false;
         }
-        *bound = Some((cluster, now));
+        *current = Some(Binding { cluster, expires_at: now + VOTE_BINDING_TIME });
         true
     }
 
     /// Returns whether this server is bound to a cluster.
     pub(super) fn is_bound(&self) -> bool {
-        let bound = self.0.lock();
-        bound.is_some_and(|(_, since)| clock::now() < since + VOTE_BINDING_TIME)
+        let current = self.0.lock();
+        current.is_some_and(|binding| clock::now() < binding.expires_at)
     }
 }

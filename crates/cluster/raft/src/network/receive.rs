@@ -43,26 +43,30 @@ impl SnapshotReceiver {
         while let Some(Envelope { number, body }) =
             self.next_request(&mut requests, &mut partial).await
         {
-            // After a failure, the chunks that are still in flight fail too, and say nothing new.
+            // After a failure, the chunks that are still in flight fail too. Only the first failure
+            // is reported.
             let is_in_transfer = partial.is_some() || matches!(body, Request::SnapshotBegin);
             let result = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
                 Request::SnapshotChunk(bytes) => append_chunk(&mut partial, bytes).await,
                 Request::SnapshotEnd { vote, meta, bytes, checksum } => {
-                    let expected = (bytes, checksum);
+                    let expected = Digest { bytes, checksum };
                     self.finish(partial.take(), vote, meta, expected).await
                 }
                 _ => Err("not a snapshot message".into()),
             };
-            let body = result.unwrap_or_else(|error| {
-                // After any failure the sender starts over, so the partial snapshot is useless.
-                partial = None;
-                if is_in_transfer {
-                    self.service.report_rejection(&*error);
+            let response = match result {
+                Ok(response) => response,
+                Err(error) => {
+                    // After any failure the sender starts over, so the partial snapshot is useless.
+                    partial = None;
+                    if is_in_transfer {
+                        self.service.report_rejection(&*error);
+                    }
+                    Response::Failed(error.to_string())
                 }
-                Response::Failed(error.to_string())
-            });
-            if responses.send(Envelope { number, body }).await.is_err() {
+            };
+            if responses.send(Envelope { number, body: response }).await.is_err() {
                 return;
             }
         }
@@ -88,36 +92,35 @@ impl SnapshotReceiver {
     fn begin(&self, partial: &mut Option<Transfer>) -> Result<Response, ReceiveError> {
         // Drop any abandoned transfer first, since only one snapshot can be received at a time.
         *partial = None;
-        *partial = Some(Transfer {
-            incoming: self.service.begin_snapshot(self.from)?,
-            bytes: 0,
-            checksum: 0,
-        });
+        let incoming = self.service.begin_snapshot(self.from)?;
+        *partial = Some(Transfer { incoming, digest: Digest::default() });
         Ok(Response::SnapshotAck)
     }
 
-    /// Verifies and installs a received snapshot. `expected` is its size in bytes and its checksum,
-    /// according to the sender.
+    /// Verifies and installs a received snapshot. `expected` comes from the sender.
     async fn finish(
         &self,
         partial: Option<Transfer>,
         vote: Vote,
         meta: SnapshotMeta,
-        expected: (u64, u32),
+        expected: Digest,
     ) -> Result<Response, ReceiveError> {
         let partial = partial.ok_or("snapshot end without a transfer in progress")?;
-        let actual = (partial.bytes, partial.checksum);
+        let actual = partial.digest;
         if actual != expected {
             let error = format!(
                 "received {} bytes with checksum {:08x}, expected {} with {:08x}",
-                actual.0, actual.1, expected.0, expected.1
+                actual.bytes, actual.checksum, expected.bytes, expected.checksum
             );
             return Err(error.into());
         }
+
         let image: SnapshotImage = spawn_blocking(move || partial.incoming.finish()).await??;
         let installed = self.service.install_snapshot(vote, meta, image).await?;
         // Join the sender's cluster only if this server has accepted the sender as its leader.
-        if let Some(cluster) = self.joining.filter(|_| installed.vote == vote) {
+        if let Some(cluster) = self.joining
+            && installed.vote == vote
+        {
             self.service.join_cluster(cluster).await?;
         }
         Ok(Response::SnapshotEnd(installed))
@@ -127,6 +130,13 @@ impl SnapshotReceiver {
 /// A snapshot transfer in progress.
 struct Transfer {
     incoming: PartialSnapshot,
+    /// Covers the chunks that have been stored so far.
+    digest: Digest,
+}
+
+/// The size and the CRC-32C of a snapshot.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Digest {
     bytes: u64,
     checksum: u32,
 }
@@ -136,13 +146,12 @@ async fn append_chunk(
     bytes: ByteString,
 ) -> Result<Response, ReceiveError> {
     // The transfer is moved to the blocking thread, and put back only if the write succeeds.
-    let transfer = partial.take();
-    let mut transfer = transfer.ok_or("snapshot chunk without a transfer in progress")?;
+    let mut transfer = partial.take().ok_or("snapshot chunk without a transfer in progress")?;
     let write = move || {
         let ByteString(bytes) = bytes;
         transfer.incoming.write_all(&bytes)?;
-        transfer.bytes += bytes.len() as u64;
-        transfer.checksum = crc32c::crc32c_append(transfer.checksum, &bytes);
+        transfer.digest.bytes += bytes.len() as u64;
+        transfer.digest.checksum = crc32c::crc32c_append(transfer.digest.checksum, &bytes);
         io::Result::Ok(transfer)
     };
     *partial = Some(spawn_blocking(write).await??);

@@ -50,6 +50,8 @@ const MAX_MEMBER_CONNS: usize = 512;
 const MAX_MEMBER_CONNS_PER_ADDRESS: usize = 128;
 /// Maximum message size on connections that carry no large messages.
 const MAX_SHORT_MESSAGE_BYTES: usize = 1 << 20;
+/// Maximum message size on forwarding connections: the largest command plus its envelope.
+const MAX_FORWARDED_MESSAGE_BYTES: usize = MAX_COMMAND_BYTES + (64 << 10);
 /// Maximum size of the set of addresses whose rejection has been logged as a warning. When the set
 /// is full, it is cleared.
 const MAX_LOGGED_ADDRESSES: usize = 1_024;
@@ -106,26 +108,28 @@ impl Server {
     async fn run(&self, connection: Box<dyn IoStream>, peer: SocketAddr) -> Result<(), Rejection> {
         // The permit is taken before reading, so that silent peers cannot hold an unbounded number
         // of tasks.
-        let handshake_permit = self.handshakes.try_acquire(peer.ip());
-        let too_many = |_| Rejection(RejectReason::Crowded, "too many connections".to_owned());
-        let handshake_permit = handshake_permit.map_err(too_many)?;
+        let Ok(handshake_permit) = self.handshakes.try_acquire(peer.ip()) else {
+            return Err(Rejection(RejectReason::Crowded, "too many connections".to_owned()));
+        };
+
         let (reader, mut writer) = tokio::io::split(connection);
         let mut reader = FrameReader::new(reader, MAX_HELLO_BYTES);
         let hello = read_hello(&mut reader).await?;
         let admitted = match hello {
             Handshake::Supported(hello) => self.admit(&hello, peer.ip()),
-            Handshake::OtherVersion(version) => Err(Rejection(
-                RejectReason::Version,
-                format!(
+            Handshake::OtherVersion(version) => {
+                let text = format!(
                     "unsupported Raft protocol version {version}; this server supports {VERSION}"
-                ),
-            )),
+                );
+                Err(Rejection(RejectReason::Version, text))
+            }
         };
         // Send the reason, so that the caller can log why it was rejected.
         if let Err(Rejection(_, text)) = &admitted {
             send_welcome(&mut writer, &Welcome::Rejected(text.clone())).await?;
         }
         let inbound = admitted?;
+
         let welcome = self.build_welcome(inbound.purpose).map_err(disconnected)?;
         send_welcome(&mut writer, &welcome).await?;
         // The peer now holds a member or non-member permit instead.
@@ -133,6 +137,7 @@ impl Server {
         if inbound.purpose.is_handshake_only() {
             return Ok(());
         }
+
         // Only an admitted peer may send large messages.
         reader.max_bytes = max_message_bytes(inbound.purpose);
         if !inbound.is_member {
@@ -148,18 +153,19 @@ impl Server {
         // A server that has just voted in a bootstrap election has no log yet. It still reports
         // that it is initialized (belongs to a cluster), so that no other cluster tries to add it.
         let initialized = self.service.is_initialized() || self.voted_cluster.is_bound();
-        let Purpose::Identity(challenge) = purpose else {
-            return Ok(Welcome::Accepted {
-                id: self.id,
-                // A handshake-only caller (an inquiry or an identity request) has not shown that it
-                // knows the cluster id.
-                cluster: cluster.filter(|_| !purpose.is_handshake_only()),
-                initialized,
-            });
-        };
-        let info = self.service.server_info();
-        let sign = |cluster| challenge.sign(cluster, self.id, &info);
-        Ok(Welcome::Identity { proof: cluster.map(sign).transpose()?, info, initialized })
+
+        if let Purpose::Identity(challenge) = purpose {
+            let info = self.service.server_info();
+            let proof = match cluster {
+                Some(cluster) => Some(challenge.sign(cluster, self.id, &info)?),
+                None => None,
+            };
+            return Ok(Welcome::Identity { info, initialized, proof });
+        }
+
+        // A handshake-only caller has not shown that it knows the cluster id.
+        let revealed_cluster = if purpose.is_handshake_only() { None } else { cluster };
+        Ok(Welcome::Accepted { id: self.id, cluster: revealed_cluster, initialized })
     }
 
     async fn serve_requests(
@@ -189,7 +195,9 @@ impl Server {
     fn admit(&self, hello: &Hello, address: IpAddr) -> Result<InboundPeer, Rejection> {
         let Hello { from, purpose, .. } = *hello;
         // An address may have been reused by another server since the caller learned it.
-        if let Some(to) = hello.to.filter(|to| *to != self.id) {
+        if let Some(to) = hello.to
+            && to != self.id
+        {
             let text = format!("this is server {}, not {to}", self.id);
             return Err(Rejection(RejectReason::Target, text));
         }
@@ -197,15 +205,16 @@ impl Server {
             let text = format!("{from} is this server's own id");
             return Err(Rejection(RejectReason::Target, text));
         }
+
         // Membership is checked by address, not by the claimed id, so that a peer outside the
         // cluster cannot use up the members' permits.
         let is_member = self.service.is_member(address);
         let limiter = if is_member { &self.members } else { &self.non_members };
-        let too_many = |_| {
+        let Ok(permit) = limiter.try_acquire(address) else {
             let text = format!("too many connections from {address}");
-            Rejection(RejectReason::Crowded, text)
+            return Err(Rejection(RejectReason::Crowded, text));
         };
-        let permit = limiter.try_acquire(address).map_err(too_many)?;
+
         Ok(InboundPeer {
             purpose,
             from,
@@ -223,20 +232,21 @@ impl Server {
     /// with the handshake. This does not hinder bootstrap, since a bootstrapping server creates its
     /// cluster id before it requests votes.
     fn cluster_to_join(&self, hello: &Hello) -> Result<Option<u128>, Rejection> {
-        let (from, purpose) = (hello.from, hello.purpose);
-        match (hello.cluster, self.service.cluster_id()) {
-            _ if purpose.is_handshake_only() => Ok(None),
-            (Some(theirs), Some(ours)) if theirs != ours => {
+        if hello.purpose.is_handshake_only() {
+            return Ok(None);
+        }
+        let Some(theirs) = hello.cluster else {
+            let text = format!("{} {NO_CLUSTER_YET}", hello.from);
+            return Err(Rejection(RejectReason::Cluster, text));
+        };
+        match self.service.cluster_id() {
+            None => Ok(Some(theirs)),
+            Some(ours) if ours == theirs => Ok(None),
+            Some(_) => {
                 // The message repeats the caller's cluster id, and never reveals this server's.
                 let text = format!("this server is in another cluster than {theirs:032x}");
                 Err(Rejection(RejectReason::Cluster, text))
             }
-            (Some(theirs), None) => Ok(Some(theirs)),
-            (None, _) => {
-                let text = format!("{from} {NO_CLUSTER_YET}");
-                Err(Rejection(RejectReason::Cluster, text))
-            }
-            (Some(_), Some(_)) => Ok(None),
         }
     }
 
@@ -276,8 +286,7 @@ impl ConnectionHandler for Server {
 fn max_message_bytes(purpose: Purpose) -> usize {
     match purpose {
         Purpose::Log => MAX_FRAME_BYTES,
-        // The largest command, plus space for its envelope.
-        Purpose::Forwarding => MAX_COMMAND_BYTES + (64 << 10),
+        Purpose::Forwarding => MAX_FORWARDED_MESSAGE_BYTES,
         Purpose::Heartbeats | Purpose::Snapshot | Purpose::Inquiry | Purpose::Identity(_) => {
             MAX_SHORT_MESSAGE_BYTES
         }
@@ -297,8 +306,8 @@ async fn read_hello(reader: &mut LinkReader) -> Result<Handshake<Hello>, Rejecti
             return Err(Rejection(RejectReason::Silent, text));
         }
     };
-    let handshake = message::decode_handshake(&frame);
-    handshake.map_err(|error| Rejection(RejectReason::Garbage, error.to_string()))
+    message::decode_handshake(&frame)
+        .map_err(|error| Rejection(RejectReason::Garbage, error.to_string()))
 }
 
 async fn send_welcome(writer: &mut LinkWriter, welcome: &Welcome) -> Result<(), Rejection> {

@@ -38,6 +38,13 @@ const MAX_INDEXES_AHEAD: u64 = 1 << 48;
 /// Absolute limit on terms and indexes, however often they are advanced.
 const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 
+/// Whether to execute a request that does not violate the protocol.
+pub(super) enum Verdict {
+    Execute,
+    /// Respond with this reason instead, and keep the connection open.
+    Refuse(String),
+}
+
 /// Validates a request from server `from` on a connection with the given purpose.
 ///
 /// # Errors
@@ -51,7 +58,7 @@ pub(super) fn validate_request(
 ) -> io::Result<()> {
     // The validator is built lazily, since reading the log position takes a lock that not every
     // request needs.
-    let validator = || Validator { id: from, local: service.log_position() };
+    let validator = || Validator { sender: from, local: service.log_position() };
     match (purpose, request) {
         (Purpose::Log | Purpose::Heartbeats, Request::Append(request)) => {
             validator().check_append(request)
@@ -75,44 +82,47 @@ pub(super) fn validate_request(
         | (Purpose::Heartbeats, Request::CheckIn)
         | (Purpose::Forwarding, Request::Propose(_) | Request::ReadIndex(_)) => Ok(()),
         _ => {
-            let (kind, purpose) = (request.as_str(), purpose.as_str());
-            let reason = format!("{kind} request is not allowed on a {purpose} connection");
+            let kind = request.as_str();
+            let connection = purpose.as_str();
+            let reason = format!("{kind} request is not allowed on a {connection} connection");
             Err(invalid_data(&reason))
         }
     }
 }
 
 /// Checks that this server can decode all of `commands`, since a command that it cannot apply would
-/// stop Raft. The inner error means that a command is from a newer release.
+/// stop Raft. A command from a newer release is refused.
 ///
 /// # Errors
 /// `InvalidData`: a command is malformed, so that no release could decode it.
-pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
+pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Verdict> {
     for Proposal(command) in commands {
         match stored::decode(command) {
             Ok(_) => {}
-            Err(newer @ StoredError::Newer { .. }) => return Ok(Err(newer.to_string())),
+            Err(newer @ StoredError::Newer { .. }) => {
+                return Ok(Verdict::Refuse(newer.to_string()));
+            }
             Err(error) => return Err(invalid_data(&format!("invalid command: {error}"))),
         }
     }
-    Ok(Ok(()))
+    Ok(Verdict::Execute)
 }
 
 /// Validates the messages of one sender against the local term and last index.
 struct Validator {
-    /// The id of the sender.
-    id: ServerId,
+    sender: ServerId,
     local: LogPosition,
 }
 
 impl Validator {
     fn check_append(&self, request: &AppendRequest) -> io::Result<()> {
         self.check_is_leader(&request.vote)?;
-        let reason = "entries are not contiguous";
-        reject_if(!split::is_contiguous(request), reason)?;
+        reject_if(!split::is_contiguous(request), "entries are not contiguous")?;
+
         let previous = request.prev_log_id.iter();
         let ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
         self.check_log_ids(&request.vote, ids, request.leader_commit.as_ref())?;
+
         let invalid = |error| invalid_data(&format!("invalid command in an entry: {error}"));
         for entry in &request.entries {
             match &entry.payload {
@@ -128,7 +138,7 @@ impl Validator {
     }
 
     /// Checks that the leader ids (term and server) in `ids` never decrease, and that none is
-    /// greater than the sender's.
+    /// greater than the sender's. The same goes for `commit`, at its place in the log.
     fn check_log_ids<'a>(
         &self,
         vote: &Vote,
@@ -137,21 +147,23 @@ impl Validator {
     ) -> io::Result<()> {
         let mut last: Option<&LogId> = None;
         for id in ids {
-            let reason = "an entry has an earlier leader than the previous entry";
             let decreases = last.is_some_and(|last| id.leader_id < last.leader_id);
-            reject_if(decreases, reason)?;
+            reject_if(decreases, "an entry has an earlier leader than the previous entry")?;
             last = Some(id);
         }
+
         // Terms never decrease along a log, so index order and leader order must agree.
-        if let (Some(last), Some(commit)) = (last, commit) {
+        if let Some(last) = last
+            && let Some(commit) = commit
+        {
             let is_ordered = if commit.index > last.index {
                 commit.leader_id >= last.leader_id
             } else {
                 commit.leader_id <= last.leader_id
             };
-            let reason = "the commit index is inconsistent with the entries";
-            reject_if(!is_ordered, reason)?;
+            reject_if(!is_ordered, "the commit index is inconsistent with the entries")?;
         }
+
         // The ids are ordered, so checking the last one covers the others.
         for id in last.into_iter().chain(commit) {
             let reason = "an entry has a later leader than its sender";
@@ -166,14 +178,18 @@ impl Validator {
         reject_if(request.vote.committed, "a vote request claims leadership")?;
         let term = request.vote.leader_id.term;
         check_plausible("term", term, self.local.term, MAX_CANDIDATE_TERMS_AHEAD)?;
-        let last = request.last_log_id;
-        last.map_or(Ok(()), |id| self.check_log_id(&id))
+        if let Some(last) = &request.last_log_id {
+            self.check_log_id(last)?;
+        }
+        Ok(())
     }
 
     fn check_transfer(&self, request: &TransferRequest) -> io::Result<()> {
         self.check_is_leader(request.from_leader())?;
-        let last = request.last_log_id();
-        last.map_or(Ok(()), |id| self.check_log_id(id))
+        if let Some(last) = request.last_log_id() {
+            self.check_log_id(last)?;
+        }
+        Ok(())
     }
 
     fn check_snapshot(&self, vote: &Vote, meta: &SnapshotMeta) -> io::Result<()> {
@@ -185,15 +201,15 @@ impl Validator {
 
     fn check_is_leader(&self, vote: &Vote) -> io::Result<()> {
         self.check_own_vote(vote)?;
-        let reason = "a candidate sent a request that only a leader may send";
         // A vote is `committed` once a majority has granted it.
-        reject_if(!vote.committed, reason)
+        reject_if(!vote.committed, "a candidate sent a request that only a leader may send")
     }
 
     fn check_own_vote(&self, vote: &Vote) -> io::Result<()> {
-        let (id, leader) = (self.id, vote.leader_id.node_id);
-        if leader != id {
-            let reason = format!("server {id} sent the vote of server {leader}");
+        let sender = self.sender;
+        let leader = vote.leader_id.node_id;
+        if leader != sender {
+            let reason = format!("server {sender} sent the vote of server {leader}");
             return Err(invalid_data(&reason));
         }
         self.check_term(vote.leader_id.term)
@@ -223,7 +239,8 @@ pub(super) fn check_plausible(
     local: u64,
     max_ahead: u64,
 ) -> io::Result<()> {
-    if number > local.saturating_add(max_ahead).min(MAX_TERM_OR_INDEX) {
+    let limit = local.saturating_add(max_ahead).min(MAX_TERM_OR_INDEX);
+    if number > limit {
         let reason = format!("{what} {number} is implausibly far ahead of {local}");
         return Err(invalid_data(&reason));
     }
@@ -231,13 +248,14 @@ pub(super) fn check_plausible(
 }
 
 fn validate_membership(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
-    let reason = "a membership has too many servers";
-    reject_if(servers.nodes().count() > MAX_SERVERS, reason)?;
-    let sets = servers.get_joint_config();
-    let is_valid =
-        |set: &BTreeSet<_>| !set.is_empty() && set.iter().all(|id| servers.get_node(id).is_some());
-    let reason = "a membership has no voters, or unknown ones";
-    reject_if(sets.is_empty() || !sets.iter().all(is_valid), reason)
+    reject_if(servers.nodes().count() > MAX_SERVERS, "a membership has too many servers")?;
+
+    let voter_sets = servers.get_joint_config();
+    let is_valid_set = |voters: &BTreeSet<ServerId>| {
+        !voters.is_empty() && voters.iter().all(|id| servers.get_node(id).is_some())
+    };
+    let has_valid_voters = !voter_sets.is_empty() && voter_sets.iter().all(is_valid_set);
+    reject_if(!has_valid_voters, "a membership has no voters, or unknown ones")
 }
 
 fn reject_if(condition: bool, reason: &str) -> io::Result<()> {
