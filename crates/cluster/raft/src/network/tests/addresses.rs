@@ -19,7 +19,8 @@ impl AddressHints for Gossip {
 
 /// Returns a leader's network whose gossip reports the given address.
 fn network_with_hint(fixture: &Fixture, hinted: SocketAddr) -> Network {
-    let (cluster, metrics) = (watch::channel(Some(SECRET)).1, Metrics::new());
+    let cluster = watch::channel(Some(SECRET)).1;
+    let metrics = Metrics::new();
     Network::new(LEADER, cluster, Arc::new(Gossip(hinted)), None, None, &metrics, &fixture.tasks)
 }
 
@@ -41,9 +42,11 @@ async fn gets_vote(network: &mut Network, logged: SocketAddr) -> bool {
 async fn gossip_address_is_used_after_proof_of_identity() {
     let fixture = Fixture::new(Some(SECRET), Some(SECRET)).await;
     let mut network = network_with_hint(&fixture, fixture.address);
+
     // The follower reports an address other than the one that was dialed. An impostor could be
     // relaying the real server's proof of identity, so the address is not trusted.
     assert!(!gets_vote(&mut network, unused_address().await).await);
+
     *fixture.node.peer.lock() = follower(fixture.address);
     assert!(gets_vote(&mut network, unused_address().await).await);
 }
@@ -57,26 +60,28 @@ async fn cluster_id_is_not_sent_to_an_unverified_gossip_address() {
     fixture.tasks.spawn(async move {
         while let Ok((mut connection, _)) = socket.accept().await {
             // One byte for the protocol, four for the length, then the handshake.
-            let mut bytes = vec![0; 5];
-            connection.read_exact(&mut bytes).await.unwrap();
-            let length = u32::from_be_bytes(bytes[1..].try_into().unwrap());
+            let _protocol = connection.read_u8().await.unwrap();
+            let length = connection.read_u32().await.unwrap();
             let mut hello = vec![0; length as usize];
             connection.read_exact(&mut hello).await.unwrap();
             hello_sender.try_send(hello).ok();
         }
     });
+
     let mut network = network_with_hint(&fixture, stranger);
     assert!(!gets_vote(&mut network, unused_address().await).await);
+
     let secret = postcard::to_stdvec(&SECRET).unwrap();
     let hello = hello_receiver.recv().await.unwrap();
     assert!(!hello.windows(secret.len()).any(|part| part == secret));
+
     // The server is still reachable at its address in the log.
     assert!(gets_vote(&mut network, fixture.address).await);
 }
 
 #[tokio::test]
 async fn identity_reports_the_cluster_relation() {
-    for (follower_cluster, expected) in [
+    for (follower_cluster, relation) in [
         (Some(SECRET), ClusterRelation::SameCluster),
         (Some(SECRET + 1), ClusterRelation::OtherCluster),
         (None, ClusterRelation::NoCluster),
@@ -84,9 +89,8 @@ async fn identity_reports_the_cluster_relation() {
         let fixture = Fixture::new(Some(SECRET), follower_cluster).await;
         let identity = fixture.network.peer_client().identify(FOLLOWER, fixture.address).await;
         let peer = fixture.node.server_info().peer;
-        let leaving = false;
-        let expected = Identity { peer, relation: expected, leaving };
-        assert_eq!(identity.unwrap(), expected);
+        assert_eq!(identity.unwrap(), Identity { peer, relation, leaving: false });
+
         let other = fixture.network.peer_client().identify(LEADER, fixture.address).await;
         assert!(other.is_err(), "the server at this address has a different ID");
     }
@@ -128,10 +132,12 @@ async fn connection_comes_from_the_source_address_if_that_has_the_peers_family()
         let metrics = Metrics::new();
         let mut network =
             Network::new(LEADER, cluster, hints, None, Some(source), &metrics, &fixture.tasks);
+
         let (_, peer) = tokio::select! {
             accepted = socket.accept() => accepted.unwrap(),
             _ = gets_vote(&mut network, address) => panic!("no connection from {source}"),
         };
+
         assert_eq!(peer.ip(), expected);
     }
 }

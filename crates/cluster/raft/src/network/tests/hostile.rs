@@ -21,13 +21,18 @@ pub(super) fn hello(purpose: Purpose) -> Hello {
     Hello { cluster: Some(CLUSTER), from: LEADER, to: Some(FOLLOWER), purpose }
 }
 
+/// Reads one frame, and returns it without its length prefix.
+async fn read_frame(connection: &mut (impl tokio::io::AsyncRead + Unpin)) -> Vec<u8> {
+    let length = connection.read_u32().await.unwrap();
+    let mut frame = vec![0; length as usize];
+    connection.read_exact(&mut frame).await.unwrap();
+    frame
+}
+
 /// Sends a handshake and returns the follower's response.
 pub(super) async fn send_handshake(connection: &mut TcpStream, bytes: &[u8]) -> Welcome {
     connection.write_all(bytes).await.unwrap();
-    let mut prefix = [0; 4];
-    connection.read_exact(&mut prefix).await.unwrap();
-    let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
-    connection.read_exact(&mut frame).await.unwrap();
+    let frame = read_frame(connection).await;
     match message::decode_handshake(&frame).unwrap() {
         Handshake::Supported(welcome) => welcome,
         Handshake::OtherVersion(version) => panic!("version {version}"),
@@ -45,7 +50,9 @@ pub(super) async fn wait_for_close(connection: &mut TcpStream) {
 async fn server_of_another_cluster_is_rejected() {
     let mut fixture = Fixture::new(Some(CLUSTER + 1), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+
     let voted = client.vote(VoteRequest::new(candidate(1), None), option()).await;
+
     let text = voted.unwrap_err().to_string();
     assert!(text.contains("in another cluster"), "{text}");
     let ours = format!("{CLUSTER:032x}");
@@ -59,7 +66,9 @@ async fn wrong_server_at_an_address_is_detected() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let peer = fixture.peer();
     let mut client = fixture.network.new_client(ServerId(3), &peer).await;
+
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
+
     assert!(appended.unwrap_err().to_string().contains("this is server"));
     fixture.wait_for_rejection(RejectReason::Target).await;
     assert!(fixture.node.appended.lock().is_empty());
@@ -70,9 +79,11 @@ async fn other_version_is_rejected_with_a_reason() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
     let bytes = message::encode_handshake(VERSION + 1, &hello(Purpose::Log)).unwrap();
+
     let Welcome::Rejected(text) = send_handshake(&mut connection, &bytes).await else {
         panic!("the connection was accepted");
     };
+
     assert!(text.contains("version 3"), "{text}");
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Version).await;
@@ -82,7 +93,9 @@ async fn other_version_is_rejected_with_a_reason() {
 async fn huge_length_is_rejected_immediately() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
+
     connection.write_all(&[0xff; 4]).await.unwrap();
+
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Garbage).await;
 }
@@ -91,9 +104,11 @@ async fn huge_length_is_rejected_immediately() {
 async fn garbage_is_rejected_immediately() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
+
     // A frame of six bytes: version 2, then four bytes that are not a `Hello`.
     let bytes = [0, 0, 0, 6, 0, 2, 9, 9, 9, 9];
     connection.write_all(&bytes).await.unwrap();
+
     wait_for_close(&mut connection).await;
     fixture.wait_for_rejection(RejectReason::Garbage).await;
 }
@@ -103,8 +118,10 @@ async fn silent_peer_is_disconnected() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut sent_nothing = raw_connection(&fixture).await;
     let mut sent_partial_handshake = raw_connection(&fixture).await;
+
     // Announce a frame of nine bytes, but send only one.
     sent_partial_handshake.write_all(&[0, 0, 0, 9, 0]).await.unwrap();
+
     wait_for_close(&mut sent_nothing).await;
     wait_for_close(&mut sent_partial_handshake).await;
     fixture.wait_for_rejection(RejectReason::Silent).await;
@@ -117,8 +134,10 @@ async fn partial_message_after_the_handshake_times_out() {
     let bytes = message::encode_handshake(VERSION, &hello(Purpose::Log)).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { id: FOLLOWER, .. }));
+
     // Announce a frame of 7 MiB, but send only three bytes.
     connection.write_all(&[0, 0x70, 0, 0, 1, 2, 3]).await.unwrap();
+
     wait_for_close(&mut connection).await;
 }
 
@@ -127,17 +146,16 @@ async fn disconnect_during_a_snapshot_leaves_nothing_behind() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
     let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Snapshot)).unwrap();
-    let part = message::Request::SnapshotChunk(message::ByteString(Bytes::from(vec![1; 1_000])));
-    for (number, body) in [(1, message::Request::SnapshotBegin), (2, part)] {
-        message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
-    }
+    encode_request(&mut bytes, 1, Request::SnapshotBegin);
+    encode_request(&mut bytes, 2, Request::SnapshotChunk(ByteString(Bytes::from(vec![1; 1_000]))));
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { .. }));
+
     drop(connection);
+
     // The next snapshot arrives intact.
     let mut client = fixture.client().await;
-    let snapshot =
-        Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")) };
+    let snapshot = snapshot_of("whole");
     let never = std::future::pending();
     client.full_snapshot(vote(1), snapshot, never, option()).await.unwrap();
     assert_eq!(fixture.node.installed.lock().take().unwrap(), b"whole");
@@ -148,10 +166,11 @@ async fn request_must_match_the_connection_purpose() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut connection = raw_connection(&fixture).await;
     let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Forwarding)).unwrap();
-    let (number, body) = (1, message::Request::Append(entries(1..=1, 1)));
-    message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+    encode_request(&mut bytes, 1, Request::Append(entries(1..=1, 1)));
+
     send_handshake(&mut connection, &bytes).await;
     wait_for_close(&mut connection).await;
+
     assert_eq!(fixture.metrics.violations.get(), 1);
     assert!(fixture.node.appended.lock().is_empty());
 }
@@ -163,25 +182,26 @@ async fn non_contiguous_entries_are_rejected() {
     let mut bytes = message::encode_handshake(VERSION, &hello(Purpose::Log)).unwrap();
     let mut request = entries(5..=7, 1);
     request.entries.remove(1);
-    let (number, body) = (1, message::Request::Append(request));
-    message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+    encode_request(&mut bytes, 1, Request::Append(request));
+
     send_handshake(&mut connection, &bytes).await;
     wait_for_close(&mut connection).await;
+
     assert_eq!(fixture.metrics.violations.get(), 1);
     assert!(fixture.node.appended.lock().is_empty());
 }
 
 #[tokio::test]
 async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
-    let fixture = Fixture::new(Some(CLUSTER), None).await;
+    let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut connection = raw_connection(&fixture).await;
     let request = Hello { cluster: Some(CLUSTER + 1), ..hello(Purpose::Log) };
     let bytes = message::encode_handshake(VERSION, &request).unwrap();
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { cluster: None, .. }));
     assert_eq!(fixture.node.cluster_id(), None);
+
     // The follower joins a cluster only when a leader sends it log entries.
-    let mut fixture = fixture;
     let mut client = fixture.client().await;
     let heartbeat_response = client.append_entries(heartbeat(), option()).await;
     heartbeat_response.unwrap().unwrap();
@@ -189,10 +209,10 @@ async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     appended.unwrap().unwrap();
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
+
     // The first connection named a different cluster, so its next request closes it.
     let mut bytes = Vec::new();
-    let (number, body) = (1, message::Request::Append(entries(2..=2, 1)));
-    message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+    encode_request(&mut bytes, 1, Request::Append(entries(2..=2, 1)));
     connection.write_all(&bytes).await.unwrap();
     wait_for_close(&mut connection).await;
     assert_eq!(*fixture.node.appended.lock(), [1]);
@@ -202,10 +222,11 @@ async fn handshake_alone_does_not_make_a_server_join_a_cluster() {
 async fn server_joins_the_cluster_by_installing_a_snapshot() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     let mut client = fixture.client().await;
-    let snapshot =
-        Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(Bytes::from_static(b"whole")) };
+    let snapshot = snapshot_of("whole");
+
     let never = std::future::pending();
     let sent = client.full_snapshot(vote(1), snapshot, never, option()).await;
+
     assert_eq!(sent.unwrap().vote, vote(1));
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
@@ -216,7 +237,9 @@ async fn inquiry_does_not_reveal_the_cluster_id() {
     let mut connection = raw_connection(&fixture).await;
     let request = Hello { cluster: None, ..hello(Purpose::Inquiry) };
     let bytes = message::encode_handshake(VERSION, &request).unwrap();
+
     let welcome = send_handshake(&mut connection, &bytes).await;
+
     let expected = Welcome::Accepted { id: FOLLOWER, cluster: None, initialized: true };
     assert_eq!(welcome, expected);
 }
@@ -227,7 +250,9 @@ async fn caller_that_claims_the_receivers_id_is_rejected() {
     let mut connection = raw_connection(&fixture).await;
     let request = Hello { from: FOLLOWER, ..hello(Purpose::Log) };
     let bytes = message::encode_handshake(VERSION, &request).unwrap();
+
     let welcome = send_handshake(&mut connection, &bytes).await;
+
     assert!(matches!(welcome, Welcome::Rejected(_)), "{welcome:?}");
     fixture.wait_for_rejection(RejectReason::Target).await;
 }
@@ -256,6 +281,7 @@ async fn connections_with_made_up_ids_do_not_lock_out_members() {
     // 32 is the limit for one address outside the cluster.
     assert!(connections.len() <= 32, "{}", connections.len());
     fixture.wait_for_rejection(RejectReason::Crowded).await;
+
     // From now on the follower treats the callers' IP address as that of a cluster member. Members
     // have a separate connection limit.
     *fixture.node.is_member.lock() = true;
@@ -279,10 +305,7 @@ pub(super) async fn connect_in_memory(
     });
     let bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
     ours.write_all(&bytes).await.unwrap();
-    let mut prefix = [0; 4];
-    ours.read_exact(&mut prefix).await.unwrap();
-    let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
-    ours.read_exact(&mut frame).await.unwrap();
+    read_frame(&mut ours).await;
     ours
 }
 
@@ -295,10 +318,10 @@ async fn silence_after_the_handshake_times_out() {
             let start = herald_runtime::clock::now();
             let mut bytes = Vec::new();
             for number in 1..=pings {
-                let body = message::Request::Ping;
-                message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+                encode_request(&mut bytes, number, Request::Ping);
             }
             connection.write_all(&bytes).await.unwrap();
+
             let mut rest = Vec::new();
             connection.read_to_end(&mut rest).await.unwrap();
             let took = start.elapsed().as_secs();
@@ -315,12 +338,12 @@ async fn idle_non_member_is_disconnected_but_a_member_is_not() {
         *fixture.node.is_member.lock() = is_member;
         let mut connection = connect_in_memory(&fixture, Purpose::Log).await;
         let mut bytes = Vec::new();
-        let (number, body) = (1, message::Request::Append(heartbeat()));
-        message::encode_into(&mut bytes, &message::Envelope { number, body }).unwrap();
+        encode_request(&mut bytes, 1, Request::Append(heartbeat()));
         connection.write_all(&bytes).await.unwrap();
+
         let mut rest = Vec::new();
-        let ended = connection.read_to_end(&mut rest);
-        let ended = tokio::time::timeout(Duration::from_secs(3_600), ended).await;
+        let read_to_end = connection.read_to_end(&mut rest);
+        let ended = tokio::time::timeout(Duration::from_secs(3_600), read_to_end).await;
         // A timeout means that the connection was still open after an hour.
         assert_eq!(ended.is_err(), is_member);
     }
@@ -351,9 +374,11 @@ proptest! {
                 bytes.extend(body);
             }
             bytes.extend(rest);
+
             drop(connection.write_all(&bytes).await);
             drop(connection.shutdown().await);
             wait_for_close(&mut connection).await;
+
             // The server still serves other connections.
             let forwarder = fixture.network.peer_client();
             prop_assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());

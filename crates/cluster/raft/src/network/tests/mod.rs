@@ -29,12 +29,14 @@ use herald_store::catalog::{Deregistration, Operation};
 use herald_store::{Command, Outcome, stored};
 use herald_types::{Consistency, Index};
 
-use super::message::{Handshake, Hello, Purpose, VERSION, Welcome};
+use super::message::{
+    ByteString, Envelope, Handshake, Hello, Purpose, Request, Response, VERSION, Welcome,
+};
 use super::metrics::RejectReason;
 use super::*;
 use crate::peer::PeerClient as _;
 use crate::peer::{NodeFailure, PeerError, ServerInfo};
-use crate::snapshots::{PartialSnapshot, SnapshotImage};
+use crate::snapshots::{PartialSnapshot, SnapshotImage, SnapshotWithMeta};
 use crate::types::{Admission, AppendResponse, LogPosition, Proposal};
 use crate::{FreshnessError, ProposeError};
 
@@ -48,6 +50,10 @@ mod validation;
 const LEADER: ServerId = ServerId(1);
 const FOLLOWER: ServerId = ServerId(2);
 const CLUSTER: u128 = 77;
+/// `MockNode` responds with a conflict to entries that follow this index.
+const CONFLICT_INDEX: u64 = 666;
+/// `MockNode` responds with a higher vote to entries that follow this index.
+const HIGHER_VOTE_INDEX: u64 = 777;
 
 /// Returns a peer named "follower" at `address`.
 fn follower(address: SocketAddr) -> Peer {
@@ -59,8 +65,7 @@ fn conflict_at(index: u64) -> AppendError<Types> {
     AppendError::Conflict { log_id: log_id::<Types>(1, LEADER, index), hint: None }
 }
 
-/// A node that records what it receives. It answers an append request with a conflict if the
-/// previous log index is 666, and with a higher vote if that index is 777.
+/// A node that records what it receives.
 struct MockNode {
     cluster: Mutex<Option<u128>>,
     /// The first index of each append request, in the order received.
@@ -107,12 +112,12 @@ impl PeerService for MockNode {
         if let Some(first) = request.entries.first() {
             self.appended.lock().push(first.log_id.index);
             self.appends_started.send_modify(|count| *count += 1);
-            let mut open = self.unblocked.subscribe();
-            drop(open.wait_for(|open| *open).await);
+            let mut unblocked = self.unblocked.subscribe();
+            drop(unblocked.wait_for(|is_unblocked| *is_unblocked).await);
         }
         Ok(match request.prev_log_id.map(|id| id.index) {
-            Some(666) => AppendResponse::Conflict,
-            Some(777) => AppendResponse::HigherVote(vote(*self.higher_term.lock())),
+            Some(CONFLICT_INDEX) => AppendResponse::Conflict,
+            Some(HIGHER_VOTE_INDEX) => AppendResponse::HigherVote(vote(*self.higher_term.lock())),
             _ => AppendResponse::Success,
         })
     }
@@ -208,6 +213,13 @@ impl PeerService for MockNode {
     }
 }
 
+/// The TLS settings of both servers. `None` means plaintext.
+#[derive(Default)]
+struct TlsSettings {
+    leader: Option<Tls>,
+    follower: Option<Tls>,
+}
+
 /// A listening follower, and a leader's network that knows its address.
 struct Fixture {
     node: Arc<MockNode>,
@@ -221,26 +233,28 @@ impl Fixture {
     /// Creates a fixture with the given cluster IDs. `None` means that the server is in no cluster
     /// yet.
     async fn new(leader_cluster: Option<u128>, follower_cluster: Option<u128>) -> Self {
-        Self::with_tls(leader_cluster, follower_cluster, [None, None]).await
+        Self::with_tls(leader_cluster, follower_cluster, TlsSettings::default()).await
     }
 
-    /// Like `new`, with the TLS settings of the leader and of the follower, in that order.
+    /// Like `new`, with the given TLS settings.
     async fn with_tls(
         leader_cluster: Option<u128>,
         follower_cluster: Option<u128>,
-        tls: [Option<Tls>; 2],
+        settings: TlsSettings,
     ) -> Self {
-        let (tasks, metrics) = (Tasks::new(), Metrics::new());
+        let tasks = Tasks::new();
+        let metrics = Metrics::new();
+
         let node = MockNode::new(follower_cluster);
-        let [leader_tls, follower_tls] = tls;
         let handler = handler(FOLLOWER, Arc::clone(&node) as _, &metrics, &tasks);
-        let address = match follower_tls {
+        let address = match settings.follower {
             None => listen(handler, &tasks).await,
             Some(tls) => tls::listen(handler, tls, &tasks),
         };
+
         let cluster = watch::channel(leader_cluster).1;
         let network =
-            Network::new(LEADER, cluster, Arc::new(()), leader_tls, None, &metrics, &tasks);
+            Network::new(LEADER, cluster, Arc::new(()), settings.leader, None, &metrics, &tasks);
         Self { node, address, network, metrics: NetworkMetrics::from_registry(&metrics), tasks }
     }
 
@@ -304,6 +318,11 @@ fn meta() -> SnapshotMetaOf<Types> {
     }
 }
 
+/// Returns an in-memory snapshot with this content.
+fn snapshot_of(content: impl Into<Bytes>) -> SnapshotWithMeta {
+    Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(content.into()) }
+}
+
 /// Returns an encoded command that consists of `nodes` node deregistrations.
 fn command(nodes: usize) -> Bytes {
     deregister_command(&"n".repeat(60), nodes)
@@ -356,31 +375,45 @@ fn entries(indexes: std::ops::RangeInclusive<u64>, bytes: usize) -> AppendEntrie
     }
 }
 
+/// Returns an append request with one blank entry, which follows the index `previous`.
+fn entry_after(previous: u64) -> AppendEntriesRequest<Types> {
+    let index = previous + 1;
+    entries(index..=index, 0)
+}
+
 fn heartbeat() -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { entries: Vec::new(), ..entries(1..=1, 0) }
+}
+
+/// Appends the frame of a numbered request to `bytes`.
+fn encode_request(bytes: &mut Vec<u8>, number: u64, body: Request) {
+    message::encode_into(bytes, &Envelope { number, body }).unwrap();
 }
 
 #[tokio::test]
 async fn every_request_gets_its_response() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+
     let request = VoteRequest::new(candidate(3), Some(log_id::<Types>(1, LEADER, 8)));
     let granted = client.vote(request.clone(), option()).await.unwrap();
     assert!(granted.vote_granted);
-    assert_eq!((granted.vote, granted.last_log_id), (candidate(3), request.last_log_id));
+    assert_eq!(granted.vote, candidate(3));
+    assert_eq!(granted.last_log_id, request.last_log_id);
     let pre_vote = client.pre_vote(request, option()).await.unwrap();
     assert!(!pre_vote.vote_granted);
+
     let transfer = |to| TransferLeaderRequest::new(vote(3), to, None);
     let done = client.transfer_leader(transfer(FOLLOWER), option()).await;
     assert_eq!(done.unwrap(), Ok(()));
     let failed = client.transfer_leader(transfer(LEADER), option()).await;
     assert!(failed.unwrap_err().to_string().contains("not me"));
+
     let appended = client.append_entries(entries(4..=6, 100), option()).await;
     assert_eq!(appended.unwrap(), Ok(Some(log_id::<Types>(1, LEADER, 6))));
-    // These entries follow indexes 666 and 777, which trigger `MockNode`'s special responses.
-    let conflict = client.append_entries(entries(667..=667, 0), option()).await;
-    assert_eq!(conflict.unwrap(), Err(conflict_at(666)));
-    let higher = client.append_entries(entries(778..=778, 0), option()).await;
+    let conflict = client.append_entries(entry_after(CONFLICT_INDEX), option()).await;
+    assert_eq!(conflict.unwrap(), Err(conflict_at(CONFLICT_INDEX)));
+    let higher = client.append_entries(entry_after(HIGHER_VOTE_INDEX), option()).await;
     assert_eq!(higher.unwrap(), Err(AppendError::HigherVote(vote(9))));
 }
 
@@ -389,6 +422,7 @@ async fn followers_forward_writes_and_reads() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     // The mock node plays the leader here, although its id is `FOLLOWER`.
     let forwarder = fixture.network.peer_client();
+
     // Together, the two large commands do not fit in one message.
     let large = command(14_000);
     let length = large.len() as u64;
@@ -401,12 +435,14 @@ async fn followers_forward_writes_and_reads() {
         outcomes,
         [applied(command(1).len() as u64), busy, applied(length), applied(length)]
     );
+
     // `MockNode` returns index 42 for a default read, and an error for a consistent one.
     let read = |consistency| forwarder.read_index(FOLLOWER, fixture.address, consistency);
     assert_eq!(read(Consistency::Default).await, Ok(Ok(Index(42))));
     let consistent = read(Consistency::Consistent).await;
     assert_eq!(consistent, Ok(Err(FreshnessError::NotReady)));
     assert!(forwarder.is_in_cluster(fixture.address).await.unwrap());
+
     fixture.tasks.stop(Duration::from_secs(5)).await;
     let gone = forwarder.propose(FOLLOWER, fixture.address, vec![command(1)]).await;
     assert!(matches!(gone, Err(PeerError::NotSent(_) | PeerError::Unknown(_))), "{gone:?}");
@@ -417,6 +453,7 @@ async fn appends_are_pipelined_in_order() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
     fixture.node.unblocked.send_replace(false);
+
     let input = futures_util::stream::iter((1..=100).map(|index| entries(index..=index, 10)));
     let mut appended = client.stream_append(input, option()).await.unwrap();
     let mut started = fixture.node.appends_started.subscribe();
@@ -437,6 +474,7 @@ async fn appends_are_pipelined_in_order() {
         acked_indexes = read => acked_indexes,
         () = unblock => unreachable!("this future never completes"),
     };
+
     assert_eq!(acked_indexes, (1..=100).collect::<Vec<_>>());
     assert_eq!(*fixture.node.appended.lock(), acked_indexes);
 }
@@ -445,29 +483,28 @@ async fn appends_are_pipelined_in_order() {
 async fn a_conflict_ends_the_stream() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
-    let requests = [
-        entries(665..=665, 0),
-        // This entry follows index 666, so `MockNode` answers with a conflict.
-        entries(667..=667, 0),
-        entries(668..=668, 0),
-    ];
+    let requests = [entries(665..=665, 0), entry_after(CONFLICT_INDEX), entries(668..=668, 0)];
+
     let input = futures_util::stream::iter(requests);
-    let results = client.stream_append(input, option()).await.unwrap();
-    let results: Vec<_> = results.map(Result::unwrap).collect().await;
+    let outcomes = client.stream_append(input, option()).await.unwrap();
+    let results: Vec<_> = outcomes.map(Result::unwrap).collect().await;
+
     let at = |index| log_id::<Types>(1, LEADER, index);
-    assert_eq!(results, [Ok(Some(at(665))), Err(conflict_at(666))]);
+    assert_eq!(results, [Ok(Some(at(665))), Err(conflict_at(CONFLICT_INDEX))]);
 }
 
 #[tokio::test]
 async fn large_appends_are_split() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+
     let input = futures_util::stream::iter([entries(1..=40, 500_000)]);
     let results = client.stream_append(input, option()).await.unwrap();
-    let last = results.map(|result| result.unwrap().unwrap().unwrap().index);
-    let last: Vec<u64> = last.collect().await;
+    let acked_indexes: Vec<u64> =
+        results.map(|result| result.unwrap().unwrap().unwrap().index).collect().await;
+
     // Two entries fit in the 1 MiB of a part, and each part is acknowledged with its last index.
-    assert_eq!(last, (1..=20).map(|part| part * 2).collect::<Vec<_>>());
+    assert_eq!(acked_indexes, (1..=20).map(|part| part * 2).collect::<Vec<_>>());
 }
 
 #[tokio::test]
@@ -477,8 +514,9 @@ async fn blocked_appends_do_not_block_heartbeats() {
     let mut client = fixture.client().await;
     let mut heartbeat_client = fixture.network.new_heartbeat_client(FOLLOWER, &peer).await;
     fixture.node.unblocked.send_replace(false);
+
     let stuck = client.append_entries(entries(1..=1, 1_000_000), option());
-    let beats = async {
+    let heartbeats = async {
         let mut started = fixture.node.appends_started.subscribe();
         drop(started.wait_for(|count| *count == 1).await);
         for _ in 0..20 {
@@ -490,7 +528,7 @@ async fn blocked_appends_do_not_block_heartbeats() {
     };
     tokio::select! {
         _ = stuck => unreachable!("the append is blocked"),
-        () = beats => {}
+        () = heartbeats => {}
     }
 }
 
@@ -498,10 +536,12 @@ async fn blocked_appends_do_not_block_heartbeats() {
 async fn snapshot_arrives_intact() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
-    let bytes: Vec<u8> = (0..50_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
-    let snapshot = Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(bytes.clone().into()) };
+    let bytes: Vec<u8> = (0..50_000_000_u32).map(|offset| offset.to_le_bytes()[1]).collect();
+    let snapshot = snapshot_of(bytes.clone());
+
     let never = std::future::pending();
     let sent = client.full_snapshot(vote(1), snapshot, never, option()).await;
+
     assert_eq!(sent.unwrap().vote, vote(1));
     assert!(fixture.node.installed.lock().take() == Some(bytes));
 }
@@ -510,13 +550,14 @@ async fn snapshot_arrives_intact() {
 async fn snapshot_transfer_can_be_cancelled() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
-    let snapshot =
-        || Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(vec![1; 5_000_000].into()) };
+    let snapshot = || snapshot_of(vec![1_u8; 5_000_000]);
+
     let closed = openraft::errors::ReplicationClosed::new("enough");
     let now = std::future::ready(closed);
     let cancelled = client.full_snapshot(vote(1), snapshot(), now, option()).await;
     assert!(cancelled.unwrap_err().to_string().contains("enough"));
     assert!(fixture.node.installed.lock().is_none());
+
     // The next transfer starts from the beginning.
     let never = std::future::pending();
     client.full_snapshot(vote(1), snapshot(), never, option()).await.unwrap();
@@ -528,8 +569,10 @@ async fn server_joins_the_cluster_by_accepting_entries() {
     let mut fixture = Fixture::new(Some(CLUSTER), None).await;
     assert!(!fixture.network.peer_client().is_in_cluster(fixture.address).await.unwrap());
     assert_eq!(fixture.node.cluster_id(), None);
+
     let mut client = fixture.client().await;
     client.append_entries(entries(1..=1, 1), option()).await.unwrap().unwrap();
+
     assert_eq!(fixture.node.cluster_id(), Some(CLUSTER));
 }
 
@@ -540,8 +583,8 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
     let request = VoteRequest::new(candidate(1), None);
     client.vote(request, option()).await.unwrap();
     assert_eq!(fixture.node.cluster_id(), None);
-    // Having voted, the follower rejects vote requests from other clusters for a while.
-    let other = Network::new(
+
+    let other_network = Network::new(
         LEADER,
         watch::channel(Some(CLUSTER + 1)).1,
         Arc::new(()),
@@ -550,10 +593,12 @@ async fn bootstrap_vote_reserves_the_server_without_joining_the_cluster() {
         &Metrics::new(),
         &fixture.tasks,
     );
-    let mut other = Fixture { network: other, ..fixture };
-    // It also reports that it is in a cluster, so that no other cluster tries to add it.
+    let mut other = Fixture { network: other_network, ..fixture };
+    // The follower reports that it is in a cluster, so that no other cluster tries to add it.
     let forwarder = other.network.peer_client();
     assert!(forwarder.is_in_cluster(other.address).await.unwrap());
+
+    // Having voted, it rejects vote requests from other clusters for a while.
     let mut client = other.client().await;
     let request = VoteRequest::new(candidate(2), None);
     let rejected = client.vote(request, option()).await.unwrap_err();
@@ -565,9 +610,11 @@ async fn caller_without_a_cluster_is_rejected() {
     for follower_cluster in [None, Some(CLUSTER)] {
         let mut fixture = Fixture::new(None, follower_cluster).await;
         let mut client = fixture.client().await;
+
         let request = VoteRequest::new(candidate(1), None);
         let voted = client.vote(request, option()).await.unwrap_err();
         let appended = client.append_entries(entries(1..=1, 1), option()).await;
+
         for error in [voted.to_string(), appended.unwrap_err().to_string()] {
             assert!(error.contains("in no cluster yet"), "{error}");
         }
@@ -581,12 +628,14 @@ async fn server_is_reached_at_its_new_address() {
     let mut client = fixture.client().await;
     let request = || VoteRequest::new(candidate(1), None);
     client.vote(request(), option()).await.unwrap();
+
     // The follower restarts at a new address. In this test the leader learns the address from the
     // Raft log, not from gossip.
     let tasks = Tasks::new();
     let handler = handler(FOLLOWER, Arc::clone(&fixture.node) as _, &Metrics::new(), &tasks);
     fixture.address = listen(handler, &tasks).await;
     client.heartbeats.disconnect();
+
     let mut client = fixture.client().await;
     client.vote(request(), option()).await.unwrap();
     assert_eq!(fixture.network.heartbeat_targets.len(), 1);
@@ -594,8 +643,6 @@ async fn server_is_reached_at_its_new_address() {
 
 #[tokio::test]
 async fn rejected_snapshot_is_reported_once() {
-    use super::message::{ByteString, Request, Response};
-
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let link = fixture.client().await.snapshot.link().await.unwrap();
     let chunk = Request::SnapshotChunk(ByteString("ab".into()));
@@ -610,12 +657,14 @@ async fn rejected_snapshot_is_reported_once() {
         bytes: 2,
         checksum: 0,
     };
+
     link.call(&Request::SnapshotBegin).await.unwrap();
     link.call(&chunk).await.unwrap();
     for request in [end, chunk] {
         let response = link.call(&request).await.unwrap();
         assert!(matches!(response, Response::Failed(_)), "{response:?}");
     }
+
     let rejections = fixture.node.rejections.lock();
     assert!(matches!(&rejections[..], [reason] if reason.contains("checksum")), "{rejections:?}");
 }
@@ -625,17 +674,15 @@ fn outcomes_keep_their_wire_format() {
     use herald_store::Reply;
     use herald_store::catalog::CatalogError;
 
-    let (node, name, owner) = ("n".into(), "n".into(), "o".into());
+    let missing_service = CatalogError::MissingService { node: "n".into() };
+    let name_taken = CatalogError::NodeNameTaken { name: "n".into(), owner: "o".into() };
     let replies = vec![Reply::Condition(true)];
     // The first byte is the variant of `Outcome`. Its fields follow, each string with a length
     // prefix.
     for (outcome, bytes) in [
         (Outcome::applied(Index(7)), &b"\0\x07\0"[..]),
-        (Outcome::Refused(CatalogError::MissingService { node }.into()), b"\x01\0\0\x01n"),
-        (
-            Outcome::Refused(CatalogError::NodeNameTaken { name, owner }.into()),
-            b"\x01\0\x01\x01n\x01o",
-        ),
+        (Outcome::Refused(missing_service.into()), b"\x01\0\0\x01n"),
+        (Outcome::Refused(name_taken.into()), b"\x01\0\x01\x01n\x01o"),
         (Outcome::Applied { index: Index(7), replies }, b"\0\x07\x01\0\x01"),
     ] {
         let read = |bytes| postcard::from_bytes::<Outcome>(bytes);
@@ -647,11 +694,10 @@ fn outcomes_keep_their_wire_format() {
 
 #[test]
 fn errors_and_consistency_modes_keep_their_wire_format() {
-    use super::message::{ByteString, Request};
-
     fn encoded(value: &impl serde::Serialize) -> Vec<u8> {
         postcard::to_stdvec(value).unwrap()
     }
+
     let limit = Duration::from_secs(5);
     // In postcard, the variant's index comes first, then its fields. Integers are varints.
     assert_eq!(encoded(&ProposeError::Busy { limit: 300 }), [0, 0xac, 2]);
@@ -665,6 +711,7 @@ fn errors_and_consistency_modes_keep_their_wire_format() {
     assert_eq!(postcard::from_bytes(&[4, 9]), Ok(backlog));
     assert!(postcard::from_bytes::<ProposeError>(&[5]).is_err());
     assert_eq!(encoded(&[FreshnessError::NoLeader, FreshnessError::NotReady]), [0, 1]);
+
     let all = [Consistency::Default, Consistency::Consistent, Consistency::Stale];
     // 8, 5 and 7 below are the indexes of the variants of `Request`.
     assert_eq!(encoded(&all.map(Request::ReadIndex)), [8, 0, 8, 1, 8, 2]);

@@ -19,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Sends a request and waits for its response.
 async fn call(connection: &mut DuplexStream, number: u64, body: Request) -> Response {
     let mut bytes = Vec::new();
-    message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+    encode_request(&mut bytes, number, body);
     connection.write_all(&bytes).await.unwrap();
     let frame = FrameReader::new(connection, MAX_FRAME_BYTES).next_frame().await;
     let response: Envelope<Response> = message::decode(&frame.unwrap().unwrap()).unwrap();
@@ -38,12 +38,14 @@ async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
     let mut connection = connect_in_memory(&fixture, Purpose::Snapshot).await;
     let begun = call(&mut connection, 1, Request::SnapshotBegin).await;
     assert!(matches!(begun, Response::SnapshotAck), "{begun:?}");
+
     // Each chunk arrives just in time, and restarts the timeout.
     for number in 2..5 {
         tokio::time::sleep(CHUNK_TIMEOUT.saturating_sub(SECOND)).await;
         let ack = call(&mut connection, number, chunk()).await;
         assert!(matches!(ack, Response::SnapshotAck), "{ack:?}");
     }
+
     // Pings from the sender do not extend the timeout.
     for number in 5..15 {
         tokio::time::sleep(CHUNK_TIMEOUT / 10).await;
@@ -56,6 +58,7 @@ async fn stalled_snapshot_is_discarded_and_the_next_is_accepted() {
         panic!("{rejected:?}");
     };
     assert_eq!(text, "snapshot chunk without a transfer in progress");
+
     let begun = call(&mut connection, 16, Request::SnapshotBegin).await;
     assert!(matches!(begun, Response::SnapshotAck), "{begun:?}");
 }
@@ -83,16 +86,17 @@ async fn unacknowledged_chunk_times_out() {
     let (ours, theirs) = tokio::io::duplex(4 << 20);
     tasks.spawn(stalling_server(theirs));
     let (reading, writing) = tokio::io::split(Box::new(ours) as Box<dyn herald_rpc::IoStream>);
-    let reading = FrameReader::new(reading, MAX_FRAME_BYTES);
+    let frames = FrameReader::new(reading, MAX_FRAME_BYTES);
     let metrics = NetworkMetrics::from_registry(&Metrics::new());
-    let link = Link::start(reading, writing, Purpose::Snapshot, &metrics, &tasks);
+    let link = Link::start(frames, writing, Purpose::Snapshot, &metrics, &tasks);
+
     // One snapshot fits in a single chunk. The other has more chunks than may be in flight.
     for bytes in [1_000, 5_000_000] {
-        let snapshot =
-            Snapshot { meta: meta(), snapshot: SnapshotImage::Memory(vec![1; bytes].into()) };
+        let snapshot = snapshot_of(vec![1_u8; bytes]);
         let start = clock::now();
-        let sent = send::send_snapshot(&link, vote(1), snapshot);
-        let sent = tokio::time::timeout(10 * CHUNK_TIMEOUT, sent).await;
+        let transfer = send::send_snapshot(&link, vote(1), snapshot);
+        let sent = tokio::time::timeout(10 * CHUNK_TIMEOUT, transfer).await;
+
         let error = sent.expect("the send times out").unwrap_err().to_string();
         assert!(error.contains("timed out waiting for a snapshot chunk"), "{error}");
         let elapsed = start.elapsed();
@@ -107,10 +111,10 @@ async fn pings_alone_do_not_keep_a_connection_open() {
     let mut connection = connect_in_memory(&fixture, Purpose::Heartbeats).await;
     let ping = |number| {
         let mut bytes = Vec::new();
-        let body = Request::Ping;
-        message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+        encode_request(&mut bytes, number, Request::Ping);
         bytes
     };
+
     let start = clock::now();
     // Always send the start of the next ping too, so that the server always holds a partial
     // message. It must close the connection anyway.
@@ -126,6 +130,7 @@ async fn pings_alone_do_not_keep_a_connection_open() {
         rest = end.to_vec();
         tokio::time::sleep(SECOND).await;
     }
+
     let elapsed = start.elapsed();
     // Pings do not count as the first request, so the 10 s timeout for that request has expired.
     assert!((10 * SECOND..13 * SECOND).contains(&elapsed), "{elapsed:?}");

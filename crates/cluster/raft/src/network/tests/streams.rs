@@ -17,8 +17,10 @@ async fn without_follower() -> Fixture {
 async fn unreachable_server_is_reported_on_the_first_request() {
     let mut fixture = without_follower().await;
     let mut client = fixture.client().await;
+
     let requests = futures_util::stream::iter([heartbeat()]);
     let mut results = client.stream_append(requests, option()).await.unwrap();
+
     let result = results.next().await.unwrap();
     assert!(matches!(result, Err(RPCError::Unreachable(_))), "{result:?}");
     assert!(results.next().await.is_none());
@@ -28,8 +30,10 @@ async fn unreachable_server_is_reported_on_the_first_request() {
 async fn empty_stream_does_not_dial() {
     let mut fixture = without_follower().await;
     let mut client = fixture.client().await;
+
     let nothing = futures_util::stream::empty();
     let mut results = client.stream_append(nothing, option()).await.unwrap();
+
     assert!(results.next().await.is_none());
 }
 
@@ -46,7 +50,9 @@ async fn request_with_only_a_commit_index_gets_its_own_response() {
     };
     let requests = futures_util::stream::iter([entries(1..=1, 0)])
         .chain(futures_util::stream::once(Box::pin(commit_only)));
+
     let results = client.stream_append(requests, option()).await.unwrap();
+
     let acked = results.map(|result| result.unwrap().unwrap().unwrap().index);
     assert_eq!(acked.collect::<Vec<_>>().await, [1, 1]);
 }

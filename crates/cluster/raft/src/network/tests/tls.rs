@@ -98,20 +98,30 @@ impl Drop for Authority {
 #[tokio::test]
 async fn servers_communicate_over_tls() {
     let authority = Authority::new("servers");
-    let tls = [Some(authority.tls(SERVERS)), Some(authority.tls(SERVERS))];
+    let tls = TlsSettings {
+        leader: Some(authority.tls(SERVERS)),
+        follower: Some(authority.tls(SERVERS)),
+    };
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
+
     let appended = client.append_entries(entries(1..=3, 100_000), option()).await;
+
     appended.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn client_certificate_cannot_use_raft() {
     let authority = Authority::new("client");
-    let tls = [Some(authority.tls("client.dc1.consul")), Some(authority.tls(SERVERS))];
+    let tls = TlsSettings {
+        leader: Some(authority.tls("client.dc1.consul")),
+        follower: Some(authority.tls(SERVERS)),
+    };
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
+
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
+
     assert!(appended.is_err());
     assert!(fixture.node.appended.lock().is_empty());
     assert!(fixture.network.peer_client().is_in_cluster(fixture.address).await.is_err());
@@ -120,9 +130,11 @@ async fn client_certificate_cannot_use_raft() {
 #[tokio::test]
 async fn plaintext_cannot_use_raft_when_tls_is_required() {
     let authority = Authority::new("plain");
-    let tls = [None, Some(authority.tls(SERVERS))];
+    let tls = TlsSettings { leader: None, follower: Some(authority.tls(SERVERS)) };
     let mut fixture = Fixture::with_tls(Some(CLUSTER), Some(CLUSTER), tls).await;
     let mut client = fixture.client().await;
+
     let voted = client.vote(VoteRequest::new(candidate(1), None), option()).await;
+
     assert!(voted.is_err());
 }

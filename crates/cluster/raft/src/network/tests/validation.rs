@@ -18,15 +18,12 @@ type Entries = AppendEntriesRequest<Types>;
 async fn send_request(fixture: &Fixture, purpose: Purpose, body: Request) -> Option<Response> {
     let mut connection = raw_connection(fixture).await;
     let mut bytes = message::encode_handshake(VERSION, &hello(purpose)).unwrap();
-    let number = 1;
-    message::encode_into(&mut bytes, &Envelope { number, body }).unwrap();
+    encode_request(&mut bytes, 1, body);
     let welcome = send_handshake(&mut connection, &bytes).await;
     assert!(matches!(welcome, Welcome::Accepted { .. }), "{welcome:?}");
-    let mut prefix = [0; 4];
-    if connection.read_exact(&mut prefix).await.is_err() {
-        return None;
-    }
-    let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
+
+    let length = connection.read_u32().await.ok()?;
+    let mut frame = vec![0; length as usize];
     connection.read_exact(&mut frame).await.unwrap();
     Some(message::decode::<Envelope<Response>>(&frame).unwrap().body)
 }
@@ -34,18 +31,18 @@ async fn send_request(fixture: &Fixture, purpose: Purpose, body: Request) -> Opt
 /// Asserts that each request is counted as a protocol violation and does not reach the node.
 async fn assert_rejected(purpose: Purpose, requests: Vec<Request>) {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
-    for (number, request) in (1..).zip(requests) {
-        let text = format!("{request:?}");
-        let text: String = text.chars().take(300).collect();
+    for (violations, request) in (1..).zip(requests) {
+        let text: String = format!("{request:?}").chars().take(300).collect();
         let response = send_request(&fixture, purpose, request).await;
         assert_eq!(response, None, "{text}");
+
         let counted = async {
-            while fixture.metrics.violations.get() < number {
+            while fixture.metrics.violations.get() < violations {
                 tokio::task::yield_now().await;
             }
         };
-        let counted = tokio::time::timeout(Duration::from_secs(20), counted).await;
-        assert!(counted.is_ok(), "{text}");
+        let waited = tokio::time::timeout(Duration::from_secs(20), counted).await;
+        assert!(waited.is_ok(), "{text}");
     }
     assert!(fixture.node.appended.lock().is_empty());
     assert!(fixture.node.installed.lock().is_none());
@@ -91,7 +88,9 @@ async fn invalid_commands_are_not_proposed() {
 async fn commands_from_a_newer_release_are_not_proposed() {
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let proposal = Request::Propose(vec![Proposal(newer_release_command(1))]);
+
     let response = send_request(&fixture, Purpose::Forwarding, proposal).await;
+
     let Some(Response::Failed(text)) = response else {
         panic!("{response:?}");
     };
@@ -111,33 +110,29 @@ async fn entries_with_invalid_commands_are_rejected() {
 
 #[tokio::test]
 async fn implausible_terms_and_indexes_are_rejected() {
-    let candidate_vote = |term| VoteOf::<Types>::new(term, LEADER);
-    let leader_vote = |term| VoteOf::<Types>::new_committed(term, LEADER);
     let at = |term, index| Some(log_id::<Types>(term, LEADER, index));
-    // No term or index may exceed 2^62.
-    let terms = [u64::MAX, (1 << 62) + 1];
     let mut requests = Vec::new();
     for pre_vote in [false, true] {
         // Voters adopt a candidate's term, so the limit on that term is lower than on other terms.
-        let request = VoteRequest::new(candidate_vote((1 << 16) + 1), None);
+        let request = VoteRequest::new(candidate((1 << 16) + 1), None);
         requests.push(Request::Vote { request, pre_vote });
     }
-    for term in terms {
+    // No term or index may exceed 2^62.
+    for term in [u64::MAX, (1 << 62) + 1] {
         for pre_vote in [false, true] {
-            let request = VoteRequest::new(candidate_vote(term), None);
+            let request = VoteRequest::new(candidate(term), None);
             requests.push(Request::Vote { request, pre_vote });
-            let request = VoteRequest::new(candidate_vote(1), at(term, 1));
+            let request = VoteRequest::new(candidate(1), at(term, 1));
             requests.push(Request::Vote { request, pre_vote });
         }
-        let transfer = TransferLeaderRequest::new(leader_vote(term), FOLLOWER, None);
+        let transfer = TransferLeaderRequest::new(vote(term), FOLLOWER, None);
         requests.push(Request::Transfer(transfer));
-        requests.push(append_with(|request| request.vote = leader_vote(term)));
+        requests.push(append_with(|request| request.vote = vote(term)));
     }
     // An index may be at most 2^48 ahead of the local one.
     for index in [u64::MAX, (1 << 62) + 1, (1 << 48) + 1] {
-        let request = VoteRequest::new(candidate_vote(1), at(1, index));
-        let pre_vote = false;
-        requests.push(Request::Vote { request, pre_vote });
+        let request = VoteRequest::new(candidate(1), at(1, index));
+        requests.push(Request::Vote { request, pre_vote: false });
         requests.push(append_with(|request| request.leader_commit = at(1, index)));
         requests.push(append_with(|request| {
             request.entries.clear();
@@ -145,6 +140,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
         }));
     }
     assert_rejected(Purpose::Heartbeats, requests).await;
+
     let end = |vote, meta| Request::SnapshotEnd { vote, meta, bytes: 0, checksum: 0 };
     let mut ends = Vec::new();
     for last in [at(1, u64::MAX), at(1, (1 << 48) + 1)] {
@@ -152,7 +148,7 @@ async fn implausible_terms_and_indexes_are_rejected() {
         meta.last_log_id = last;
         ends.push(end(vote(1), meta));
     }
-    ends.push(end(leader_vote(u64::MAX), meta()));
+    ends.push(end(vote(u64::MAX), meta()));
     assert_rejected(Purpose::Snapshot, ends).await;
 }
 
@@ -162,9 +158,8 @@ async fn server_with_a_log_rejects_a_leader_that_is_too_many_terms_ahead() {
     *fixture.node.position.lock() = LogPosition { term: 1, index: 1 };
     // A leader may be at most 2^32 terms ahead. This term exceeds that limit by one.
     let term = 2 + (1 << 32);
-    let request = append_with(|request| {
-        request.vote = VoteOf::<Types>::new_committed(term, LEADER);
-    });
+    let request = append_with(|request| request.vote = vote(term));
+
     assert_eq!(send_request(&fixture, Purpose::Heartbeats, request).await, None);
     assert_eq!(fixture.metrics.violations.get(), 1);
 }
@@ -173,13 +168,14 @@ async fn server_with_a_log_rejects_a_leader_that_is_too_many_terms_ahead() {
 async fn response_with_an_implausible_term_is_rejected() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+
     // The request has term 1, so this is the highest plausible term.
     *fixture.node.higher_term.lock() = (1 << 32) + 1;
-    // `MockNode` answers entries that follow index 777 with a vote in `higher_term`.
-    let higher = entries(778..=778, 0);
+    let higher = entry_after(HIGHER_VOTE_INDEX);
     let response = client.append_entries(higher.clone(), option()).await;
     let accepted = Err(AppendError::HigherVote(vote((1 << 32) + 1)));
     assert_eq!(response.unwrap(), accepted);
+
     *fixture.node.higher_term.lock() = u64::MAX;
     assert!(client.append_entries(higher, option()).await.is_err());
     assert_eq!(fixture.metrics.violations.get(), 1);
@@ -187,21 +183,24 @@ async fn response_with_an_implausible_term_is_rejected() {
 
 #[tokio::test]
 async fn server_far_behind_can_catch_up() {
-    let (term, index) = (1 << 40, 1 << 50);
+    let advanced = LogPosition { term: 1 << 40, index: 1 << 50 };
+    // Columns: this server's position, the leader's term, the leader's last index.
     for (local, term, index) in [
-        (LogPosition { term, index }, term + (1 << 32), index + (1 << 40)),
+        (advanced, advanced.term + (1 << 32), advanced.index + (1 << 40)),
         // This leader is more than 2^32 terms ahead, which is normally rejected. But a server with
         // an empty log has no state to protect.
-        (LogPosition::default(), term, 1 << 40),
+        (LogPosition::default(), advanced.term, 1 << 40),
     ] {
         let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
         *fixture.node.position.lock() = local;
         let request = append_with(|request| {
-            request.vote = VoteOf::<Types>::new_committed(term, LEADER);
+            request.vote = vote(term);
             request.prev_log_id = Some(log_id::<Types>(term, LEADER, index));
             request.entries.clear();
         });
+
         let response = send_request(&fixture, Purpose::Heartbeats, request).await;
+
         let accepted = Response::Append(AppendResponse::Success);
         assert_eq!(response, Some(accepted));
     }
@@ -212,16 +211,17 @@ async fn oversized_membership_is_rejected() {
     let append_with_members = |count: u128| {
         let ids: BTreeSet<_> = (1..=count).map(ServerId).collect();
         let peer = Peer { name: "s".to_owned(), address: ([127, 0, 0, 1], 8300).into() };
-        let peers = ids.iter().map(|id| (*id, peer.clone()));
-        let peers: BTreeMap<_, _> = peers.collect();
+        let peers: BTreeMap<_, _> = ids.iter().map(|id| (*id, peer.clone())).collect();
         let servers = Membership::new(vec![ids], peers).unwrap();
         append_with(|request| request.entries[1].payload = EntryPayload::Membership(servers))
     };
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
+
     // A cluster has at most 64 servers.
     let response = send_request(&fixture, Purpose::Log, append_with_members(64)).await;
     let accepted = Response::Append(AppendResponse::Success);
     assert_eq!(response, Some(accepted));
+
     assert_rejected(Purpose::Log, vec![append_with_members(65), append_with_members(100_000)])
         .await;
 }
@@ -246,6 +246,7 @@ async fn server_may_only_send_its_own_vote() {
         transfer(candidate(1)),
     ];
     assert_rejected(Purpose::Heartbeats, requests).await;
+
     let ends = [other_leaders_vote, candidate(1)].map(|vote| Request::SnapshotEnd {
         vote,
         meta: meta(),
@@ -293,10 +294,10 @@ async fn membership_without_voters_is_rejected() {
     let entry =
         append_with(|request| request.entries[1].payload = EntryPayload::Membership(empty()));
     assert_rejected(Purpose::Log, vec![entry]).await;
+
     let mut meta = meta();
     meta.last_membership = openraft::StoredMembership::new(*meta.last_membership.log_id(), empty());
-    let (bytes, checksum) = (0, 0);
-    let end = Request::SnapshotEnd { vote: vote(1), meta, bytes, checksum };
+    let end = Request::SnapshotEnd { vote: vote(1), meta, bytes: 0, checksum: 0 };
     assert_rejected(Purpose::Snapshot, vec![end]).await;
 }
 
@@ -307,6 +308,7 @@ async fn messages_with_too_many_items_are_rejected() {
     assert_rejected(Purpose::Forwarding, vec![propose]).await;
     let many = Request::Append(entries(1..=4_097, 0));
     assert_rejected(Purpose::Log, vec![many]).await;
+
     let fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let propose = Request::Propose(vec![Proposal(command(1)); 512]);
     let response = send_request(&fixture, Purpose::Forwarding, propose).await;
@@ -317,10 +319,12 @@ async fn messages_with_too_many_items_are_rejected() {
 async fn sender_respects_the_item_limits() {
     let mut fixture = Fixture::new(Some(CLUSTER), Some(CLUSTER)).await;
     let mut client = fixture.client().await;
+
     let appended = client.append_entries(entries(1..=9_000, 0), option()).await;
     appended.unwrap().unwrap();
     // The node records the first index of each request, so the entries were sent in parts of 4,096.
     assert_eq!(*fixture.node.appended.lock(), [1, 4_097, 8_193]);
+
     let forwarder = fixture.network.peer_client();
     let commands = vec![command(1); 1_300];
     let outcomes = forwarder.propose(FOLLOWER, fixture.address, commands).await;
