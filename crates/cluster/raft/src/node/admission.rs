@@ -6,7 +6,7 @@
 //! would show that too. But an entry also defeats a candidate that still counts on a vote which an
 //! applicant has forgotten, because that candidate lacks the entry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -24,10 +24,11 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Applicants = BTreeMap<ServerId, Incarnation>;
 
-/// What shows that this server is the leader, whatever the applicants have forgotten.
+/// Evidence that this server is the leader, which does not rely on the applicants.
 #[derive(Clone, Copy)]
 struct Confirmation {
     leader: Vote,
+    /// See [`Admission::entry`].
     entry: u64,
 }
 
@@ -48,6 +49,7 @@ async fn run(core: Core, log: LogStore, waiting: watch::Sender<Applicants>) {
         let Some(confirmation) = confirm(&core, &applicants).await else {
             continue;
         };
+
         let admissions = applicants.iter().map(|(id, incarnation)| {
             let admission = Admission {
                 incarnation: *incarnation,
@@ -58,8 +60,11 @@ async fn run(core: Core, log: LogStore, waiting: watch::Sender<Applicants>) {
             admit(&core, *id, admission)
         });
         join_all(admissions).await;
-        // Forget the refusals that were on their way, so that they do not cost another entry.
-        waiting.send_modify(|late| late.retain(|id, new| applicants.get(id) != Some(new)));
+
+        // Drop the applications that were still in flight, so that they do not cost another entry.
+        waiting.send_modify(|late_applicants| {
+            late_applicants.retain(|id, incarnation| applicants.get(id) != Some(incarnation));
+        });
     }
 }
 
@@ -68,8 +73,10 @@ async fn confirm(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
     if let Some(confirmation) = confirm_alone(core, applicants) {
         return Some(confirmation);
     }
-    let written = timeout(STEP_TIMEOUT, core.openraft.write_blank()).await;
-    let id = written.ok()?.ok()?.log_id;
+    let Ok(Ok(written)) = timeout(STEP_TIMEOUT, core.openraft.write_blank()).await else {
+        return None;
+    };
+    let id = written.log_id;
     Some(Confirmation {
         leader: Vote::new_committed(id.leader_id.term, id.leader_id.node_id),
         entry: id.index,
@@ -80,18 +87,20 @@ async fn confirm(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
 /// without that voter, but nothing needs to be: every majority includes the leader, so the leader
 /// knows of every election and has every committed entry.
 fn confirm_alone(core: &Core, applicants: &Applicants) -> Option<Confirmation> {
-    let metrics = core.openraft.metrics();
-    let metrics = metrics.borrow_watched();
+    let metrics_watch = core.openraft.metrics();
+    let metrics = metrics_watch.borrow_watched();
     let membership = &metrics.membership_config;
     let others: Vec<_> = membership.voter_ids().filter(|id| *id != core.id).collect();
     let [other] = others[..] else {
         return None;
     };
+
+    let pair = [BTreeSet::from([core.id, other])];
     // Until a change is committed, the voters of the previous membership could elect a leader.
-    let is_pair = [membership, &metrics.committed_membership_config]
-        .iter()
-        .all(|membership| *membership.get_joint_config() == [[core.id, other].into()]);
-    if !(metrics.state.is_leader() && is_pair && applicants.contains_key(&other)) {
+    let is_pair = *membership.get_joint_config() == pair
+        && *metrics.committed_membership_config.get_joint_config() == pair;
+    let is_confirmed = metrics.state.is_leader() && is_pair && applicants.contains_key(&other);
+    if !is_confirmed {
         return None;
     }
     Some(Confirmation { leader: metrics.vote, entry: metrics.last_log_index? })
@@ -103,9 +112,10 @@ async fn admit(core: &Core, id: ServerId, admission: Admission) {
     let Some(peer) = membership.get_node(&id) else {
         return;
     };
-    let sent = core.peer_client.admit(id, peer.address, admission);
+
+    let request = core.peer_client.admit(id, peer.address, admission);
     let name = &peer.name;
-    match timeout(STEP_TIMEOUT, sent).await {
+    match timeout(STEP_TIMEOUT, request).await {
         Ok(Ok(())) => {
             if core.is_voter(id) {
                 tracing::info!("{name} has started without a log, and votes once it has caught up");

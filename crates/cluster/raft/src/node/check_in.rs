@@ -6,6 +6,7 @@
 //! majority cannot call hands over.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -46,21 +47,25 @@ async fn run(core: Core) {
 fn expected_callers(core: &Core) -> BTreeSet<ServerId> {
     let membership_id = *core.openraft.metrics().borrow_watched().membership_config.log_id();
     let membership_index = membership_id.map(|id| Index(id.index));
-    let contacts = core.contacts().into_iter();
-    contacts
+    core.contacts()
+        .into_iter()
         .filter(|(_, contact)| contact.responsive && contact.matched >= membership_index)
         .map(|(id, _)| id)
         .collect()
 }
 
+/// Reports the servers that cannot call this one, and hands over if they are a majority.
 async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>) {
     let servers = core.status.borrow().servers.clone();
-    let blocked = || servers.iter().filter(|server| blocked.contains(&server.id));
-    let names = blocked().map(|server| &server.peer.name).join(", ");
+    let blocked_servers: Vec<_> =
+        servers.iter().filter(|server| blocked.contains(&server.id)).collect();
+    let names = blocked_servers.iter().map(|server| &server.peer.name).join(", ");
     core.problems.report(Problem::CannotBeCalled(names));
-    // Fewer could not elect a successor, since their requests for votes do not arrive here either.
+
     let voters = servers.iter().filter(|server| server.voter).count();
-    if blocked().filter(|server| server.voter).count() > voters / 2 {
+    let blocked_voters = blocked_servers.iter().filter(|server| server.voter).count();
+    // A minority could not elect a successor, since its vote requests do not arrive here either.
+    if blocked_voters > voters / 2 {
         tracing::warn!(
             "a majority of the servers cannot call this one: handing over the leadership"
         );
@@ -70,17 +75,21 @@ async fn handle_blocked(core: &Core, blocked: &BTreeSet<ServerId>) {
 
 /// Calls the leader, if this server follows one.
 async fn check_in(core: &Core) {
-    let (leader, address) = {
-        let metrics = core.openraft.metrics();
-        let metrics = metrics.borrow_watched();
-        let Some(leader) = metrics.current_leader.filter(|leader| *leader != core.id) else {
-            return;
-        };
-        let Some(peer) = metrics.membership_config.get_node(&leader) else {
-            return;
-        };
-        (leader, peer.address)
+    let Some((leader, address)) = remote_leader(core) else {
+        return;
     };
     // It is the leader that notices a failure, and reports it.
     drop(timeout(INTERVAL, core.peer_client.check_in(leader, address)).await);
+}
+
+/// Returns the id and address of the leader, unless that is unknown or is this server.
+fn remote_leader(core: &Core) -> Option<(ServerId, SocketAddr)> {
+    let metrics_watch = core.openraft.metrics();
+    let metrics = metrics_watch.borrow_watched();
+    let leader = metrics.current_leader?;
+    if leader == core.id {
+        return None;
+    }
+    let peer = metrics.membership_config.get_node(&leader)?;
+    Some((leader, peer.address))
 }

@@ -46,10 +46,12 @@ impl PeerService for Node {
             return Ok(AppendResponse::NotAdmitted(incarnation));
         }
         self.validate_entries(&request).inspect_err(|error| self.report_rejection(error))?;
+
         let has_entries = !request.entries.is_empty();
-        let response = self.core.openraft.append_entries(request).await;
-        let response = AppendResponse::from(response.map_err(node_failure)?);
-        // A heartbeat succeeds even while entries or snapshots fail, so it shows nothing.
+        let result = self.core.openraft.append_entries(request).await.map_err(node_failure)?;
+        let response = AppendResponse::from(result);
+
+        // A heartbeat succeeds even while entries or snapshots fail, so it resolves nothing.
         if has_entries && response == AppendResponse::Success {
             self.core.problems.resolve(ProblemKind::CannotFollow);
         }
@@ -81,6 +83,7 @@ impl PeerService for Node {
             let reason = "a leadership transfer was claimed by a server that is not a voter";
             return Err(node_failure(reason));
         }
+
         if pre_vote {
             return raft.pre_vote(request).await.map_err(node_failure);
         }
@@ -98,8 +101,7 @@ impl PeerService for Node {
             return Ok(());
         }
         // Every server that joins a recovered cluster passes through here.
-        let stored = self.log.set_recovery_proofs(admission.recovery_proofs);
-        stored.await.map_err(node_failure)
+        self.log.set_recovery_proofs(admission.recovery_proofs).await.map_err(node_failure)
     }
 
     fn check_in(&self, from: ServerId) {
@@ -108,8 +110,7 @@ impl PeerService for Node {
 
     fn begin_snapshot(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         let from_leader = self.log.leader() == Some(from);
-        let partial = self.snapshots.begin_receive(from_leader);
-        partial.map_err(node_failure)
+        self.snapshots.begin_receive(from_leader).map_err(node_failure)
     }
 
     async fn install_snapshot(
@@ -118,16 +119,19 @@ impl PeerService for Node {
         meta: SnapshotMeta,
         image: SnapshotImage,
     ) -> Result<SnapshotResponse, NodeFailure> {
-        let valid = self.validate_snapshot(&vote, &meta, &image).await;
-        valid.inspect_err(|_| SnapshotStore::discard(&image))?;
+        if let Err(failure) = self.validate_snapshot(&vote, &meta, &image).await {
+            SnapshotStore::discard(&image);
+            return Err(failure);
+        }
+
         let snapshot = SnapshotWithMeta { meta, snapshot: image.clone() };
-        let raft = &self.core.openraft;
-        let installed = raft.install_full_snapshot(vote, snapshot).await;
+        let result = self.core.openraft.install_full_snapshot(vote, snapshot).await;
         // `validate_snapshot` cached the decoded state, and the image may be a temporary file. Free
         // both, in case openraft has ignored the snapshot.
         self.snapshots.clear_verified();
         SnapshotStore::discard(&image);
-        let installed = installed.map_err(node_failure)?;
+
+        let installed = result.map_err(node_failure)?;
         // A sender with an older vote is not the leader.
         if installed.vote == vote {
             self.core.problems.resolve(ProblemKind::CannotFollow);
@@ -148,8 +152,7 @@ impl PeerService for Node {
         if !self.core.vote_guard.is_complete() {
             return Err(node_failure(NOT_CAUGHT_UP));
         }
-        let response = self.core.openraft.handle_transfer_leader(request).await;
-        response.map_err(node_failure)
+        self.core.openraft.handle_transfer_leader(request).await.map_err(node_failure)
     }
 
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
@@ -162,12 +165,14 @@ impl PeerService for Node {
             SubmitError::Backlog => proposer::BACKLOG_FULL,
             SubmitError::Unknown => ProposeError::Deadline { limit },
         };
+
         // An oversized entry could never be replicated, so check the size here, although the
         // follower should already have checked it.
         let size_check = commands.iter().try_for_each(proposer::validate_size);
         if let Err(too_large) = size_check {
             return vec![Err(too_large); commands.len()];
         }
+
         let results = self.inbox.submit(commands).await;
         // The follower responds to its callers only once it has applied their commands.
         self.core.lease.await_commit(*self.core.applied.borrow());
@@ -208,8 +213,8 @@ impl PeerService for Node {
         // An IPv4 peer of a dual-stack socket appears as an IPv4-mapped address.
         let is_same_ip = |ip: IpAddr| ip.to_canonical() == address.to_canonical();
         let status = self.core.status.borrow();
-        let mut others = status.servers.iter();
-        others.any(|server| server.id != self.core.id && is_same_ip(server.peer.address.ip()))
+        let mut others = status.servers.iter().filter(|server| server.id != self.core.id);
+        others.any(|server| is_same_ip(server.peer.address.ip()))
     }
 }
 
@@ -222,8 +227,8 @@ impl Node {
         Ok(())
     }
 
-    /// Marks the log as complete if it has caught up. It is durable and equal to the log of `leader`
-    /// up to `matched`.
+    /// Marks the log as complete if it has caught up. The caller has verified that the log is
+    /// durable and equal to that of `leader` up to `matched`.
     async fn check_caught_up(&self, leader: &Vote, matched: Option<LogId>) -> io::Result<()> {
         let index_of = |id: Option<LogId>| Index(id.map_or(0, |id| id.index));
         let reached = index_of(matched).min(index_of(self.core.local_committed()));
@@ -255,13 +260,17 @@ impl Node {
     /// Rejects entries that contradict the committed log, since openraft would truncate committed
     /// entries for them.
     fn validate_entries(&self, request: &AppendRequest) -> Result<(), NodeFailure> {
-        let metrics = self.core.openraft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics_watch = self.core.openraft.metrics();
+        let metrics = metrics_watch.borrow_watched();
         // Validate only the entries of a current leader; openraft itself rejects an older vote.
         let is_current = request.vote >= metrics.vote;
-        let Some(committed) = metrics.local_committed.filter(|_| is_current) else {
+        if !is_current {
+            return Ok(());
+        }
+        let Some(committed) = metrics.local_committed else {
             return Ok(());
         };
+
         let previous = request.prev_log_id.iter();
         let mut ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
         if ids.all(|id| is_consistent(id, &committed)) {
@@ -278,8 +287,10 @@ impl Node {
         meta: &SnapshotMeta,
         image: &SnapshotImage,
     ) -> Result<(), NodeFailure> {
-        // The response would count as an acknowledgement. Heartbeats tell the leader what to do.
-        if self.core.vote_guard.check_leader(vote, true).is_err() {
+        // The response would count as an acknowledgement. The leader learns from the responses to
+        // its heartbeats that it must admit this server.
+        let has_committed = true;
+        if self.core.vote_guard.check_leader(vote, has_committed).is_err() {
             return Err(node_failure("this server has not been admitted yet"));
         }
         let Some(last) = meta.last_log_id else {
@@ -292,10 +303,12 @@ impl Node {
         if committed.is_some_and(|committed| !is_consistent(&last, &committed)) {
             return Err(node_failure("the snapshot contradicts the committed log"));
         }
-        let (snapshots, meta, image) = (self.snapshots.clone(), meta.clone(), image.clone());
-        let verified = spawn_blocking(move || snapshots.verify(&meta, &image));
-        let verified = verified.await.map_err(node_failure)?;
-        verified.map_err(node_failure)
+
+        let snapshots = self.snapshots.clone();
+        let meta = meta.clone();
+        let image = image.clone();
+        let verification = spawn_blocking(move || snapshots.verify(&meta, &image));
+        verification.await.map_err(node_failure)?.map_err(node_failure)
     }
 }
 

@@ -22,9 +22,10 @@ pub(super) struct LossDetector {
     grace: Duration,
     /// Whether this server has had a leader since it started.
     had_leader: bool,
-    leaderless_since: Option<Instant>,
+    /// The applied index at the previous update.
     applied: Index,
-    stalled_since: Option<Instant>,
+    leaderless: ConditionTimer,
+    stalled: ConditionTimer,
 }
 
 impl LossDetector {
@@ -35,9 +36,9 @@ impl LossDetector {
             // more election rounds.
             grace: timers.max_silence + timers.heartbeat,
             had_leader: false,
-            leaderless_since: None,
             applied: Index::ZERO,
-            stalled_since: None,
+            leaderless: ConditionTimer::default(),
+            stalled: ConditionTimer::default(),
         }
     }
 
@@ -46,21 +47,38 @@ impl LossDetector {
         // A server that has not had a leader yet cannot have lost one. Its reads wait for the first
         // leader.
         self.had_leader |= status.leader.is_some();
-        let is_leaderless = self.had_leader && status.leader.is_none();
+        self.leaderless.record(self.had_leader && status.leader.is_none(), now);
+
         // Heartbeats may arrive while entries do not, or cannot be applied.
-        let has_advanced = std::mem::replace(&mut self.applied, status.applied) != status.applied;
-        let is_stalled = !status.is_leader() && status.applied < status.committed && !has_advanced;
-        // Returns whether `condition` has held continuously for `limit`. `since` tracks when it
-        // began.
-        let persists = |since: &mut Option<Instant>, condition: bool, limit| {
-            *since = condition.then(|| since.unwrap_or(now));
-            since.is_some_and(|since| now >= since + limit)
-        };
-        // Evaluate both conditions on every update, so that each timer resets when its condition
-        // ends.
-        let is_cut_off = persists(&mut self.leaderless_since, is_leaderless, self.grace);
-        let is_stuck = persists(&mut self.stalled_since, is_stalled, STALL_TIMEOUT);
-        is_cut_off || is_stuck || status.role == Role::Stopped
+        let has_advanced = status.applied != self.applied;
+        self.applied = status.applied;
+        let is_behind = !status.is_leader() && status.applied < status.committed;
+        self.stalled.record(is_behind && !has_advanced, now);
+
+        self.leaderless.has_lasted(self.grace, now)
+            || self.stalled.has_lasted(STALL_TIMEOUT, now)
+            || status.role == Role::Stopped
+    }
+}
+
+/// Measures how long a condition has held without interruption.
+#[derive(Debug, Default)]
+struct ConditionTimer {
+    /// `None` while the condition does not hold.
+    since: Option<Instant>,
+}
+
+impl ConditionTimer {
+    fn record(&mut self, holds: bool, now: Instant) {
+        if !holds {
+            self.since = None;
+        } else if self.since.is_none() {
+            self.since = Some(now);
+        }
+    }
+
+    fn has_lasted(&self, duration: Duration, now: Instant) -> bool {
+        self.since.is_some_and(|since| now >= since + duration)
     }
 }
 
@@ -73,7 +91,8 @@ mod tests {
     /// Feeds a detector `(milliseconds, has a leader, applied, committed)` steps, and returns for
     /// each step whether the leader counts as lost.
     fn verdicts<const N: usize>(steps: [(u64, bool, u64, u64); N]) -> [bool; N] {
-        let (mut detector, start) = (LossDetector::new(Timers::new(1)), clock::now());
+        let mut detector = LossDetector::new(Timers::new(1));
+        let start = clock::now();
         steps.map(|(millis, has_leader, applied, committed)| {
             let status = Status {
                 leader: has_leader.then_some(ServerId(1)),
@@ -87,6 +106,7 @@ mod tests {
 
     #[test]
     fn leader_is_not_lost_during_startup_or_an_election() {
+        // Columns: milliseconds, has a leader, applied, committed.
         let steps = [
             (0, false, 0, 0),
             (9_000, false, 0, 0),
@@ -103,6 +123,7 @@ mod tests {
 
     #[test]
     fn leader_is_lost_after_900_ms_without_one_and_until_a_new_one_is_known() {
+        // Columns: milliseconds, has a leader, applied, committed.
         let steps = [
             (0, true, 1, 1),
             (100, false, 1, 1),
@@ -115,6 +136,7 @@ mod tests {
 
     #[test]
     fn stalled_follower_loses_the_leader_despite_heartbeats() {
+        // Columns: milliseconds, has a leader, applied, committed.
         let steps = [
             (0, true, 1, 9),
             (6_000, true, 2, 9),

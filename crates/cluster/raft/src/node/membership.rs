@@ -26,8 +26,8 @@ impl Node {
     /// See [`Raft::step_down`](crate::Raft::step_down). Must run on openraft's thread.
     pub(crate) async fn step_down(&self) -> bool {
         let core = &self.core;
-        // The published status is no guide. It shows a follower whenever the lease has lapsed, for
-        // example after a slow sync, but the others go on sending their writes here.
+        // Ask openraft, because the published status shows a follower whenever the lease has lapsed,
+        // for example after a slow sync, although the others go on sending their writes here.
         if !core.openraft.metrics().borrow_watched().state.is_leader() {
             return true;
         }
@@ -35,10 +35,12 @@ impl Node {
         if !core.status.borrow().servers.iter().any(is_other_voter) {
             return false;
         }
+
         let handover = timeout(STEP_DOWN_TIMEOUT, core.retry_handover());
         if handover.await.is_err() {
             return false;
         }
+
         // A follower that has not heard of the successor yet retries its writes here, until it gives
         // up on its silent leader. If the connection closed under one, its outcome would be unknown.
         sleep(core.timers.max_silence + core.timers.heartbeat).await;
@@ -52,8 +54,7 @@ impl Node {
         &self,
         servers: BTreeMap<ServerId, Peer>,
     ) -> Result<(), ChangeError> {
-        let guard = self.membership_lock.try_lock();
-        let _guard = guard.map_err(|_| ChangeError::InProgress)?;
+        let _guard = self.membership_lock.try_lock().map_err(|_| ChangeError::InProgress)?;
         let raft = &self.core.openraft;
         if raft.is_initialized().await.map_err(change_failed)? {
             let message = "this server already has a log, so it belongs to a cluster";
@@ -66,24 +67,25 @@ impl Node {
         if servers.len() > MAX_SERVERS {
             return Err(too_many_servers());
         }
+
         let is_single = servers.len() == 1;
         // The cluster id must exist before any vote is requested, or other servers reject the
         // connection.
         if self.log.cluster_id().is_none() {
-            let persisted = self.set_cluster_id(rand::random()).await;
-            persisted.map_err(change_failed)?;
+            self.set_cluster_id(rand::random()).await.map_err(change_failed)?;
         }
         // A server that starts without a log does not stand for election, in case it has lost
         // entries. A bootstrapping server has lost nothing, so lift that restriction.
         self.mark_log_complete().await.map_err(change_failed)?;
         raft.initialize(servers).await.map_err(change_failed)?;
+
         // A single server elects itself. Wait for that, so that the caller can rely on a leader.
         // With more servers, the election needs the votes of the others.
         if is_single {
             let mut status = self.core.status.subscribe();
             let elected = status.wait_for(|status| status.is_leader());
-            let elected = timeout(CHANGE_TIMEOUT, elected).await;
-            elected
+            timeout(CHANGE_TIMEOUT, elected)
+                .await
                 .map_err(|_| change_failed("this server is not the leader yet"))?
                 .map_err(change_failed)?;
         }
@@ -96,8 +98,8 @@ impl Node {
         &self,
         change: MembershipChange,
     ) -> Result<(), ChangeError> {
-        let guard = Arc::clone(&self.membership_lock).try_lock_owned();
-        let guard = guard.map_err(|_| ChangeError::InProgress)?;
+        let lock = Arc::clone(&self.membership_lock);
+        let guard = lock.try_lock_owned().map_err(|_| ChangeError::InProgress)?;
         let core = self.core.clone();
         self.run_change(async move {
             // The guard moves into the task, so that the lock is held until the change ends, even
@@ -124,43 +126,48 @@ impl Node {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> impl Future<Output = Option<T>> {
-        // Nothing may pile up on a stuck thread. Spawning before the first poll keeps `work`, which
-        // can be large, out of the caller's future.
+        // Tasks must not accumulate on a stuck thread. Spawning before the first poll keeps `work`,
+        // which can be large, out of the caller's future.
         let is_stuck = self.core.stuck_since.borrow().is_some();
-        let task = (!is_stuck).then(|| self.runtime.spawn(work));
-        async { self.core.unless_stuck(task?).await?.ok() }
+        let task = if is_stuck { None } else { Some(self.runtime.spawn(work)) };
+        async {
+            let joined = self.core.unless_stuck(task?).await?;
+            joined.ok()
+        }
     }
 }
 
 impl Core {
     /// Returns how responsive and up to date each other server is, as seen by the leader.
     pub(crate) fn contacts(&self) -> BTreeMap<ServerId, Contact> {
-        let metrics = self.openraft.metrics();
-        let metrics = metrics.borrow_watched();
-        let others = metrics.replication.iter().flatten();
-        let others = others.filter(|(id, _)| **id != self.id);
+        let metrics_watch = self.openraft.metrics();
+        let metrics = metrics_watch.borrow_watched();
         let heartbeats = metrics.heartbeat.as_ref();
-        let contact = |(id, matched): (&ServerId, &Option<LogId>)| {
-            let last_response = heartbeats.and_then(|all| all.get(id)?.as_ref());
+
+        let mut contacts = BTreeMap::new();
+        for (id, matched) in metrics.replication.iter().flatten() {
+            if *id == self.id {
+                continue;
+            }
+            let last_response = heartbeats.and_then(|by_server| by_server.get(id)?.as_ref());
             let since_response = last_response.map(|last_response| last_response.elapsed());
-            let responsive = since_response.is_some_and(|since| since < self.timers.max_silence);
             let contact = Contact {
-                responsive,
+                responsive: since_response.is_some_and(|since| since < self.timers.max_silence),
                 since_response,
                 // A server that was never reached has no match index, rather than index 0.
                 matched: matched.as_ref().map(|matched| Index(matched.index)),
                 cannot_call: self.callers.is_blocked(*id),
             };
-            (*id, contact)
-        };
-        others.map(contact).collect()
+            contacts.insert(*id, contact);
+        }
+        contacts
     }
 
     /// Returns whether `id` is already a member, or the cluster has fewer than `MAX_SERVERS`
     /// servers.
     fn can_add(&self, id: ServerId) -> bool {
-        let metrics = self.openraft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics_watch = self.openraft.metrics();
+        let metrics = metrics_watch.borrow_watched();
         let servers = metrics.membership_config.membership();
         servers.get_node(&id).is_some() || servers.nodes().count() < MAX_SERVERS
     }
@@ -173,11 +180,14 @@ impl Core {
             let Some(replication) = &metrics.replication else {
                 return true;
             };
-            ids.iter().all(|id| replication.get(id) != Some(&None))
+            let has_acknowledged_nothing = |id: &ServerId| replication.get(id) == Some(&None);
+            !ids.iter().any(has_acknowledged_nothing)
         };
         let wait = self.openraft.wait(Some(CHANGE_TIMEOUT));
-        let admitted = wait.metrics(are_admitted, "the learners are admitted").await;
-        admitted.map(drop).map_err(|_| change_failed("a learner has not acknowledged any entry"))
+        if wait.metrics(are_admitted, "the learners are admitted").await.is_err() {
+            return Err(change_failed("a learner has not acknowledged any entry"));
+        }
+        Ok(())
     }
 
     async fn change_membership(&self, change: MembershipChange) -> Result<(), ChangeError> {
@@ -200,18 +210,20 @@ impl Core {
             // This is an empty change, which only makes openraft leave joint consensus.
             MembershipChange::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
         };
-        self.commit_change(members).await.map(drop)
+        self.commit_change(members).await?;
+        Ok(())
     }
 
     /// Turns voters into learners, and gives those that respond a moment to learn of it. A server
     /// never receives the entry that removes it, and one that is leaving waits to lose its vote.
     async fn demote(&self, ids: &BTreeSet<ServerId>) -> Result<(), ChangeError> {
         let entry = self.commit_change(ChangeMembers::RemoveVoters(ids.clone())).await?;
+
         let mut responding = self.contacts();
         responding.retain(|id, contact| ids.contains(id) && contact.responsive);
         let have_entry = |metrics: &RaftMetrics<Types>| {
-            let mut matched = metrics.replication.iter().flatten();
-            matched.all(|(id, last)| !responding.contains_key(id) || *last >= Some(entry))
+            let mut servers = metrics.replication.iter().flatten();
+            servers.all(|(id, matched)| !responding.contains_key(id) || *matched >= Some(entry))
         };
         let wait = self.openraft.wait(Some(self.timers.max_silence));
         drop(wait.metrics(have_entry, "the former voters have the entry").await);
@@ -223,12 +235,14 @@ impl Core {
         &self,
         members: ChangeMembers<ServerId, Peer>,
     ) -> Result<LogId, ChangeError> {
-        // With `true`, a server that loses its vote stays a learner.
-        let changing = self.openraft.change_membership(members, true);
-        let changed = timeout(CHANGE_TIMEOUT, changing).await;
-        let timed_out = |_| change_failed(format!("not committed within {CHANGE_TIMEOUT:?}"));
-        let response = changed.map_err(timed_out)?.map_err(to_change_error)?;
-        Ok(response.log_id)
+        // A server that loses its vote stays a learner.
+        let retain_as_learner = true;
+        let change = self.openraft.change_membership(members, retain_as_learner);
+        match timeout(CHANGE_TIMEOUT, change).await {
+            Ok(Ok(response)) => Ok(response.log_id),
+            Ok(Err(error)) => Err(to_change_error(error)),
+            Err(_) => Err(change_failed(format!("not committed within {CHANGE_TIMEOUT:?}"))),
+        }
     }
 
     /// Transfers leadership to another voter if this server is the leader. Returns whether this
@@ -266,16 +280,7 @@ impl Core {
 
     /// Like [`Core::transfer_leadership`], whatever the published status says.
     pub(super) async fn hand_over(&self, target: Option<ServerId>) -> bool {
-        let contacts = self.contacts();
-        let status = Arc::clone(&self.status.borrow());
-        let voters = status.servers.iter().filter(|server| server.voter);
-        let voters = voters.filter(|server| target.is_none_or(|it| it == server.id));
-        // Choose the most up-to-date voter that is responding.
-        let candidates = voters.filter_map(|server| {
-            let contact = contacts.get(&server.id).filter(|it| it.responsive)?;
-            Some((contact.matched?, server.id))
-        });
-        let Some((_, successor)) = candidates.max() else {
+        let Some(successor) = self.choose_successor(target) else {
             return false;
         };
         let requested = self.openraft.trigger().transfer_leader(successor).await;
@@ -283,12 +288,34 @@ impl Core {
         if requested.is_err() {
             return true;
         }
+
         let mut status = self.status.subscribe();
         // Wait until another server is known to be the leader. Having no leader may only mean that
         // an election is in progress.
         let transferred =
             status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.id));
         matches!(timeout(STEP_DOWN_TIMEOUT, transferred).await, Ok(Ok(_)))
+    }
+
+    /// Returns the most up-to-date voter that is responding. If `target` is given, only that server
+    /// is considered.
+    fn choose_successor(&self, target: Option<ServerId>) -> Option<ServerId> {
+        let contacts = self.contacts();
+        let status = Arc::clone(&self.status.borrow());
+
+        let mut candidates = Vec::new();
+        for server in &status.servers {
+            let is_eligible = server.voter && target.is_none_or(|target| target == server.id);
+            if is_eligible
+                && let Some(contact) = contacts.get(&server.id)
+                && contact.responsive
+                && let Some(matched) = contact.matched
+            {
+                candidates.push((matched, server.id));
+            }
+        }
+        let (_, successor) = candidates.into_iter().max()?;
+        Some(successor)
     }
 }
 

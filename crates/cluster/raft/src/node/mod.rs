@@ -71,11 +71,15 @@ impl Node {
         if let Some(index) = self.core.leased_read_index() {
             return Some(index);
         }
+
         let (sender, response) = oneshot::channel();
         // Any failure falls back to `wait_until_fresh`, which retries and picks the error.
         self.reads.leased.try_send(sender).ok()?;
-        let index = self.core.unless_stuck(response).await?.ok()?.ok()?;
-        (index <= *self.core.applied.borrow()).then_some(index)
+        let Some(Ok(Ok(index))) = self.core.unless_stuck(response).await else {
+            return None;
+        };
+        let applied = *self.core.applied.borrow();
+        (index <= applied).then_some(index)
     }
 
     /// Waits until the local state is as fresh as `consistency` requires, and returns a Raft index
@@ -96,20 +100,21 @@ impl Node {
                 mpsc::error::TrySendError::Full(_) => FreshnessError::NotReady,
                 mpsc::error::TrySendError::Closed(_) => FreshnessError::NoLeader,
             })?;
+
             let round = async {
                 let index = response.await.unwrap_or(Err(FreshnessError::NoLeader))?;
                 self.core.wait_applied(index).await;
                 Ok(index)
             };
-            let round = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 // Waiting until `deadline` is meant for elections. If this server is partitioned,
                 // the other servers keep writing. The caller must find that out in time to query
                 // another server or to give up a lock that it holds.
                 () = self.core.leader_lost() => return Err(FreshnessError::NoLeader),
-                round = tokio::time::timeout_at(deadline, round) => round,
+                result = tokio::time::timeout_at(deadline, round) => result,
             };
-            let error = match round {
+            let error = match result {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(error)) => error,
                 Err(_) if matches!(self.core.destination(), Destination::NoLeader) => {
@@ -117,6 +122,7 @@ impl Node {
                 }
                 Err(_) => FreshnessError::NotReady,
             };
+
             // With a full disk this server cannot follow any leader, so retrying is pointless.
             if self.core.is_disk_full() || clock::now() >= deadline {
                 return Err(error);

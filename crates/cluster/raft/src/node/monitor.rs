@@ -1,10 +1,11 @@
 //! Looks for the problems that show only over time, on a thread of its own.
 //!
-//! It counts its own checks instead of measuring time, so a pause of the whole process is no problem.
+//! It counts its own checks instead of measuring time, so that a pause of the whole process is not
+//! reported as a problem.
 //!
-//! The most serious one is a `Writer` or a Raft thread that is stuck, since the server would go on
-//! answering from a state that no longer changes. The monitor then marks the status as stale, and
-//! has a leader hand over.
+//! The most serious problem is a `Writer` or a Raft thread that is stuck, since the server would go
+//! on answering from a state that no longer changes. The monitor then marks the status as stale, and
+//! makes a leader hand over.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,8 +28,9 @@ use crate::status::Role;
 
 /// The number of consecutive checks after which a condition counts as lasting.
 const LASTING_CHECKS: u32 = 10;
-/// The number of consecutive checks without a sign of the Raft thread after which answers are stale.
-/// That is harmless and ends with the stall, so it comes earlier than what restarts the process.
+/// The number of consecutive checks without a pulse from the Raft thread after which answers are
+/// stale. Marking them so is harmless and ends with the stall, so this limit is lower than
+/// `LASTING_CHECKS`, which leads to a restart of the process.
 const STALE_CHECKS: u32 = 5;
 
 /// Stops the thread when dropped.
@@ -49,6 +51,7 @@ pub(super) fn start(
     let runtime = Handle::current();
     let has_pulsed = Arc::<AtomicBool>::default();
     drop(runtime.spawn(pulse(core.clone(), Arc::clone(&has_pulsed), interval / 2)));
+
     let mut monitor = Monitor {
         core: core.clone(),
         log: log.clone(),
@@ -64,6 +67,7 @@ pub(super) fn start(
         restoring: Streak::default(),
         not_admitted: Streak::default(),
     };
+
     let (stop, stopped) = mpsc::sync_channel(0);
     tasks.spawn_thread("herald-monitor", move || {
         while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
@@ -93,6 +97,7 @@ struct Monitor {
     runtime: Handle,
     /// The directory of the Raft thread in `/proc`.
     raft_thread: Option<PathBuf>,
+    /// Set by [`pulse`] on the Raft thread, and cleared by each check.
     has_pulsed: Arc<AtomicBool>,
     /// What the `Writer` was doing at the previous check.
     last_work: Work,
@@ -100,10 +105,13 @@ struct Monitor {
     handover: Option<JoinHandle<bool>>,
     /// The Raft thread does not run, perhaps because it is blocked on a disk.
     raft_silent: Streak,
-    /// It does not run, and has no reason.
+    /// The Raft thread does not run, although it waits for neither the disk nor a restore.
     raft_stalled: Streak,
+    /// The `Writer` is still applying the same batch.
     writer_stalled: Streak,
+    /// The `Writer` is restoring the state.
     restoring: Streak,
+    /// This server is waiting for the leader to admit it.
     not_admitted: Streak,
 }
 
@@ -111,15 +119,18 @@ impl Monitor {
     fn check(&mut self) {
         let work = self.core.activity.current();
         let stuck = self.find_stuck(work);
-        let is_restoring = self.restoring.lasts(work == Work::Restoring);
-        let is_refusing = self.not_admitted.lasts(self.core.vote_guard.awaits_admission());
+        self.restoring.record(work == Work::Restoring);
+        self.not_admitted.record(self.core.vote_guard.awaits_admission());
+
         // This comes before anything is logged, since writing the log may be what is stuck.
-        let is_silent = self.raft_silent.0 >= STALE_CHECKS;
+        let is_silent = self.raft_silent.checks >= STALE_CHECKS;
         self.set_stale(is_silent || stuck.is_some());
         if stuck.is_some() {
             self.hand_over();
         }
 
+        let is_restoring = self.restoring.is_lasting();
+        let awaits_admission = self.not_admitted.is_lasting();
         let problems = &self.core.problems;
         let update = |kind, problem: Option<Problem>| match problem {
             Some(problem) => problems.report(problem),
@@ -127,47 +138,50 @@ impl Monitor {
         };
         update(ProblemKind::Stuck, stuck.map(Problem::Stuck));
         // If the thread is silent but not about to count as stuck, it is blocked on the disk.
-        let is_blocked = is_silent && self.raft_stalled.0 == 0;
-        let blocked_for = is_blocked.then(|| self.interval * self.raft_silent.0);
+        let is_blocked = is_silent && self.raft_stalled.checks == 0;
+        let blocked_for = is_blocked.then(|| self.interval * self.raft_silent.checks);
         let slow_write = self.log.slow_write().max(blocked_for);
         update(ProblemKind::SlowDisk, slow_write.map(Problem::SlowDisk));
         update(ProblemKind::Restoring, is_restoring.then_some(Problem::Restoring));
-        update(ProblemKind::NotAdmitted, is_refusing.then_some(Problem::NotAdmitted));
+        update(ProblemKind::NotAdmitted, awaits_admission.then_some(Problem::NotAdmitted));
     }
 
-    /// Returns what is stuck, if anything is.
+    /// Records one check of the Raft thread and the `Writer`. Returns which is stuck, if either is.
     fn find_stuck(&mut self, work: Work) -> Option<&'static str> {
         let has_pulsed = self.has_pulsed.swap(false, Ordering::Relaxed);
         let is_same_batch = matches!(work, Work::Applying(_)) && work == self.last_work;
         self.last_work = work;
+
         // The Raft thread hands each batch to the `Writer`, so both wait when it does.
-        let is_in_disk_wait =
+        let is_blocked_on_disk =
             !has_pulsed && self.raft_thread.as_deref().is_some_and(is_in_disk_wait);
         // openraft waits for the log when it stores a vote, and when either of its queues is full.
-        let is_waiting = work == Work::Restoring || self.log.is_waiting_for_disk();
-        let has_reason = is_in_disk_wait || is_waiting;
+        let is_openraft_waiting = work == Work::Restoring || self.log.is_waiting_for_disk();
+        let is_stalled = !has_pulsed && !is_blocked_on_disk && !is_openraft_waiting;
         // While only openraft waits, the thread still publishes how old the last contact is.
-        self.raft_silent.record(!has_pulsed && (is_in_disk_wait || !is_waiting));
+        self.raft_silent.record(is_blocked_on_disk || is_stalled);
+        self.raft_stalled.record(is_stalled);
+        self.writer_stalled.record(is_same_batch && !is_blocked_on_disk);
 
-        let is_writer_stuck = self.writer_stalled.lasts(is_same_batch && !is_in_disk_wait);
-        let is_raft_stuck = self.raft_stalled.lasts(!has_pulsed && !has_reason);
-        if is_raft_stuck {
+        if self.raft_stalled.is_lasting() {
             Some("the Raft thread")
-        } else if is_writer_stuck {
+        } else if self.writer_stalled.is_lasting() {
             Some("the thread that applies writes")
         } else {
             None
         }
     }
 
+    /// Publishes whether this server's answers are stale, if that has changed.
     fn set_stale(&self, is_stale: bool) {
         let core = &self.core;
         let was_stale = core.stuck_since.borrow().is_some();
         if is_stale == was_stale {
             return;
         }
+
         let now = clock::now();
-        let checks = self.raft_silent.0.max(self.writer_stalled.0);
+        let checks = self.raft_silent.checks.max(self.writer_stalled.checks);
         let since = now.checked_sub(self.interval * checks).unwrap_or(now);
         core.stuck_since.send_replace(is_stale.then_some(since));
         // A stuck Raft thread publishes no status. It does again as soon as it recovers.
@@ -176,7 +190,8 @@ impl Monitor {
         }
     }
 
-    /// With a stuck `Writer`, a leader still sends heartbeats, but completes no write.
+    /// Starts to transfer the leadership, if this server has it. With a stuck `Writer`, a leader
+    /// still sends heartbeats, but completes no write.
     fn hand_over(&mut self) {
         let core = &self.core;
         let is_handing_over = self.handover.as_ref().is_some_and(|task| !task.is_finished());
@@ -196,17 +211,18 @@ fn is_in_disk_wait(thread: &Path) -> bool {
 
 /// The number of consecutive checks in which a condition has held.
 #[derive(Debug, Default)]
-struct Streak(u32);
+struct Streak {
+    checks: u32,
+}
 
 impl Streak {
     /// Records one check.
     fn record(&mut self, holds: bool) {
-        self.0 = if holds { self.0.saturating_add(1) } else { 0 };
+        self.checks = if holds { self.checks.saturating_add(1) } else { 0 };
     }
 
-    /// Records one check, and returns whether the condition has become lasting.
-    fn lasts(&mut self, holds: bool) -> bool {
-        self.record(holds);
-        self.0 >= LASTING_CHECKS
+    /// Returns whether the condition has held for at least `LASTING_CHECKS`.
+    fn is_lasting(&self) -> bool {
+        self.checks >= LASTING_CHECKS
     }
 }

@@ -10,6 +10,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber as _;
 
@@ -27,7 +28,7 @@ use crate::types::Types;
 
 /// How long a large log must be nearly idle before it is emptied.
 const IDLE_TIME: Duration = Duration::from_secs(5);
-/// How long the snapshot for that may take.
+/// Maximum wait for the snapshot that is taken before an idle log is emptied.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
 
 /// Spawns the tasks that publish the status, compact the log, and step down on a full disk. They
@@ -40,23 +41,27 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
         "1 while the Raft log cannot be written because the disk is full, else 0",
         move || f64::from(u8::from(*log_status.borrow() == LogStatus::DiskFull)),
     );
-    let help = "Times that this server has learned of a new leader";
-    let leader_changes = metrics.register("raft_leader_changes", help, Counter::default());
+
     let mut observer = Observer {
         core: core.clone(),
         loss: LossDetector::new(core.timers),
-        leader_changes,
-        started: metrics.register(
+        leader_changes: metrics.register(
+            "raft_leader_changes",
+            "Times that this server has learned of a new leader",
+            Counter::default(),
+        ),
+        elections_started: metrics.register(
             "raft_elections_started",
             "Times that this server has become a candidate",
             Counter::default(),
         ),
-        won: metrics.register(
+        elections_won: metrics.register(
             "raft_elections_won",
             "Times that this server has become the leader",
             Counter::default(),
         ),
-        role: (ServerState::Learner, 0),
+        last_state: ServerState::Learner,
+        last_term: 0,
         quorum_contact: metrics.register(
             "raft_quorum_contact_seconds",
             "Time since a majority last responded to this server, sampled while it is the leader",
@@ -65,6 +70,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
     };
     // Publish once now, so that the status is valid as soon as this function returns.
     observer.refresh();
+
     let handle = tokio::runtime::Handle::current();
     drop(handle.spawn(observer.run()));
     let end_segment = log.end_segment_fn();
@@ -76,7 +82,7 @@ pub(super) fn start(core: &Core, progress: ApplyProgress, log: &LogStore, metric
 async fn step_down_while_disk_full(core: Core) {
     let mut log_status = core.log_status.clone();
     // The loop ends when the log drops its sender.
-    while { log_status.wait_for(|status| *status == LogStatus::DiskFull).await }.is_ok() {
+    while log_status.wait_for(|status| *status == LogStatus::DiskFull).await.is_ok() {
         core.try_handover().await;
         // The transfer may have failed, or this server may be elected again, so keep checking.
         tokio::time::sleep(core.timers.max_silence).await;
@@ -88,24 +94,18 @@ async fn step_down_while_disk_full(core: Core) {
 async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl Fn()) {
     let raft = &core.openraft;
     loop {
-        let (total, checked) =
-            (progress.applied_bytes().total_if_large(), progress.compaction_check.notified());
-        if let Some(total) = total {
-            let has_waited = tokio::time::timeout(IDLE_TIME, checked).await.is_err();
-            let idle_index =
-                has_waited.then(|| progress.applied_bytes().take_idle_index(total)).flatten();
-            if let Some(index) = idle_index {
-                // Otherwise one small write after the snapshot would keep the whole last segment.
-                end_segment();
-                purge_all(&core, index).await;
-            }
-        } else {
-            checked.await;
+        if let Some(index) = wait_for_check_or_idle_log(&progress).await {
+            // Otherwise one small write after the snapshot would keep the whole last segment.
+            end_segment();
+            purge_all(&core, index).await;
         }
+
+        let is_snapshot_due = progress.applied_bytes().is_snapshot_due();
         // A trigger fails only once openraft has stopped.
-        if progress.applied_bytes().is_snapshot_due() && raft.trigger().snapshot().await.is_err() {
+        if is_snapshot_due && raft.trigger().snapshot().await.is_err() {
             return;
         }
+
         // openraft does not purge entries that no snapshot covers, even if asked to.
         let purge_to = progress.applied_bytes().purge_index();
         if let Some(index) = purge_to
@@ -116,16 +116,36 @@ async fn compact_by_size(core: Core, progress: ApplyProgress, end_segment: impl 
     }
 }
 
+/// Waits for the next compaction check. If the log is large, waits for at most `IDLE_TIME`, and
+/// returns the last applied index if hardly anything was applied in that time.
+async fn wait_for_check_or_idle_log(progress: &ApplyProgress) -> Option<Index> {
+    let next_check = progress.compaction_check.notified();
+    let total_if_large = progress.applied_bytes().total_if_large();
+    let Some(total_bytes) = total_if_large else {
+        next_check.await;
+        return None;
+    };
+    if tokio::time::timeout(IDLE_TIME, next_check).await.is_ok() {
+        return None;
+    }
+    progress.applied_bytes().take_idle_index(total_bytes)
+}
+
 /// Takes a snapshot, and then purges the log up to it, which is at least up to `index`. Otherwise the
 /// entries that the log retains would occupy the disk for as long as the cluster is quiet.
 async fn purge_all(core: &Core, index: Index) {
     let raft = &core.openraft;
     // After any failure, the usual compaction purges these entries later.
     drop(raft.trigger().snapshot().await);
+
+    let covers_index = |metrics: &RaftMetrics<Types>| {
+        metrics.snapshot.is_some_and(|snapshot| snapshot.index() >= index.0)
+    };
     let wait = raft.wait(Some(SNAPSHOT_WAIT));
-    let metrics =
-        wait.metrics(|it| it.snapshot.as_ref().is_some_and(|it| it.index() >= index.0), "snapshot");
-    if let Some(snapshot) = metrics.await.ok().and_then(|it| it.snapshot) {
+    let Ok(metrics) = wait.metrics(covers_index, "snapshot").await else {
+        return;
+    };
+    if let Some(snapshot) = metrics.snapshot {
         drop(raft.trigger().purge_log(snapshot.index()).await);
     }
 }
@@ -150,14 +170,17 @@ fn register_gauges(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
     register_gauge("raft_stopped", help, |status| u64::from(status.role == Role::Stopped));
 }
 
+/// Derives the status and the election metrics from openraft's metrics.
 struct Observer {
     core: Core,
     loss: LossDetector,
     leader_changes: Counter,
-    started: Counter,
-    won: Counter,
-    /// The last state and term.
-    role: (ServerState, u64),
+    elections_started: Counter,
+    elections_won: Counter,
+    /// openraft's state at the previous refresh.
+    last_state: ServerState,
+    /// The term at the previous refresh.
+    last_term: u64,
     quorum_contact: Histogram,
 }
 
@@ -185,11 +208,13 @@ impl Observer {
                 break;
             }
         }
+
         self.report_stop_reason().await;
         // openraft publishes nothing more, so notify subscribers explicitly that it has stopped.
         let mut status = Status::clone(&self.core.status.borrow());
         status.role = Role::Stopped;
-        (status.leader, status.leader_address) = (None, None);
+        status.leader = None;
+        status.leader_address = None;
         self.publish(status);
     }
 
@@ -211,73 +236,92 @@ impl Observer {
     fn refresh(&mut self) -> bool {
         let metrics = self.core.openraft.metrics().borrow_watched().clone();
         let status = self.build_status(&metrics);
-        if let (ServerState::Leader, Some(heard)) = (metrics.state, status.last_heard) {
-            self.quorum_contact
-                .observe(clock::now().saturating_duration_since(heard).as_secs_f64());
+        let is_elected = metrics.state == ServerState::Leader;
+        if is_elected && let Some(heard) = status.last_heard {
+            let since_heard = clock::now().saturating_duration_since(heard);
+            self.quorum_contact.observe(since_heard.as_secs_f64());
         }
-        let role = (metrics.state, status.term);
-        match (std::mem::replace(&mut self.role, role) != role, metrics.state) {
-            (true, ServerState::Candidate) => drop(self.started.inc()),
-            (true, ServerState::Leader) => drop(self.won.inc()),
-            _ => {}
-        }
-        let unconfirmed = metrics.state == ServerState::Leader && !status.is_leader();
+        self.count_elections(metrics.state, status.term);
+
+        let is_unconfirmed = is_elected && !status.is_leader();
         self.publish(status);
-        unconfirmed
+        is_unconfirmed
+    }
+
+    /// Counts an election as started or won, if the state or the term is new.
+    fn count_elections(&mut self, state: ServerState, term: u64) {
+        if state == self.last_state && term == self.last_term {
+            return;
+        }
+        self.last_state = state;
+        self.last_term = term;
+        if state == ServerState::Candidate {
+            self.elections_started.inc();
+        } else if state == ServerState::Leader {
+            self.elections_won.inc();
+        }
+    }
+
+    /// Returns the value for [`Status::last_heard`].
+    fn last_heard(&self, metrics: &RaftMetrics<Types>, now: Instant) -> Option<Instant> {
+        if metrics.state != ServerState::Leader {
+            return *self.core.last_heard.lock();
+        }
+        // A single voter is its own majority, and gets no acknowledgements.
+        if metrics.membership_config.voter_ids().eq([self.core.id]) {
+            return Some(now);
+        }
+        // openraft has its own instant type, so convert through the elapsed time.
+        now.checked_sub(metrics.last_quorum_acked?.elapsed())
     }
 
     fn build_status(&self, metrics: &RaftMetrics<Types>) -> Status {
         let membership = metrics.membership_config.membership();
         let servers = Server::from_membership(membership);
         let now = clock::now();
-        // openraft has its own instant type, so convert through the elapsed time.
-        let since_quorum_ack = metrics.last_quorum_acked.map(|acked| acked.elapsed());
-        let quorum_acked_at = since_quorum_ack.and_then(|ago| now.checked_sub(ago));
-        let is_single = membership.voter_ids().eq([self.core.id]);
-        let last_heard = match metrics.state {
-            // A single voter is its own majority, and gets no acknowledgements.
-            ServerState::Leader if is_single => Some(now),
-            ServerState::Leader => quorum_acked_at,
-            _ => *self.core.last_heard.lock(),
-        };
+        let last_heard = self.last_heard(metrics, now);
         let heard_within = |limit: Duration| last_heard.is_some_and(|then| now < then + limit);
-        let (role, leader) = match metrics.state {
-            _ if metrics.running_state.is_err() => (Role::Stopped, None),
-            ServerState::Leader if heard_within(self.core.timers.lease) => {
-                (Role::Leader, Some(self.core.id))
-            }
-            // The lease has expired, so another leader may have been elected.
-            ServerState::Leader => (Role::Follower, None),
-            state => {
-                let leader = metrics.current_leader;
-                // openraft remembers a leader until the next term, however long it has been silent.
-                let leader = leader.filter(|_| heard_within(self.core.timers.max_silence));
-                // Before bootstrap, openraft calls every server a learner.
-                let is_learner = state == ServerState::Learner && !servers.is_empty();
-                let role = if is_learner { Role::Learner } else { Role::Follower };
-                (role, leader.filter(|leader| *leader != self.core.id))
-            }
+
+        let role = match metrics.state {
+            _ if metrics.running_state.is_err() => Role::Stopped,
+            // Once the lease has expired, another leader may have been elected.
+            ServerState::Leader if heard_within(self.core.timers.lease) => Role::Leader,
+            // Before bootstrap, openraft calls every server a learner.
+            ServerState::Learner if !servers.is_empty() => Role::Learner,
+            _ => Role::Follower,
+        };
+
+        // openraft remembers a leader until the next term, however long it has been silent.
+        let is_following = role != Role::Stopped
+            && metrics.state != ServerState::Leader
+            && heard_within(self.core.timers.max_silence);
+        let leader = if role == Role::Leader {
+            Some(self.core.id)
+        } else if is_following {
+            metrics.current_leader.filter(|leader| *leader != self.core.id)
+        } else {
+            None
         };
         // Use the leader's address from the Raft log, not the unverified one from gossip, since
         // writes and the secret cluster id are sent there.
         let leader_peer = leader.and_then(|leader| membership.get_node(&leader));
-        let address = leader_peer.map(|peer| peer.address);
-        let index = |id: Option<u64>| Index(id.unwrap_or(0));
+        let leader_address = leader_peer.map(|peer| peer.address);
+
         let local_commit = metrics.local_committed.map(|id| id.index);
         let cluster_commit = metrics.cluster_committed.map(|id| id.index);
         Status {
             role,
             term: metrics.current_term,
             leader,
-            leader_address: address,
+            leader_address,
             // `publish` sets this field.
             leader_lost: false,
             last_heard,
             servers,
             log_incomplete: !self.core.vote_guard.is_complete(),
             joint_consensus: membership.get_joint_config().len() > 1,
-            last_log: index(metrics.last_log_index),
-            committed: index(local_commit.max(cluster_commit)),
+            last_log: Index(metrics.last_log_index.unwrap_or(0)),
+            committed: Index(local_commit.max(cluster_commit).unwrap_or(0)),
             applied: *self.core.applied.borrow(),
         }
     }
@@ -296,6 +340,7 @@ impl Observer {
             if status.leader != published.leader {
                 self.log_leader(&status);
             }
+
             let is_unchanged = status.role == published.role
                 && status.term == published.term
                 && status.leader == published.leader
@@ -324,11 +369,13 @@ impl Observer {
             }
             return;
         };
+
         self.leader_changes.inc();
-        let leader_entry = status.servers.iter().find(|server| server.id == leader);
-        // A new server hears from the leader before it learns the servers' names.
-        let name =
-            leader_entry.map_or_else(|| leader.to_string(), |server| server.peer.name.clone());
+        let name = match status.servers.iter().find(|server| server.id == leader) {
+            Some(server) => server.peer.name.clone(),
+            // A new server hears from the leader before it learns the servers' names.
+            None => leader.to_string(),
+        };
         tracing::info!("server {name} is the leader, term {term}");
     }
 }

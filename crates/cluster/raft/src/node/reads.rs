@@ -23,6 +23,9 @@ use crate::lease::Clocks;
 
 /// Maximum reads waiting for a round.
 const MAX_PENDING_READS: usize = 8_192;
+/// How much longer a follower waits for a read index than the leader does, so that the leader's
+/// error arrives first.
+const REMOTE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 type PendingRead = oneshot::Sender<Result<Index, FreshnessError>>;
 
@@ -68,9 +71,7 @@ impl Core {
             Destination::Local => self.read_index(consistency).await,
             Destination::Remote(leader, address) => {
                 let request = self.peer_client.read_index(leader, address, consistency);
-                // This timeout is longer than the leader's own, so that the leader's error arrives
-                // first.
-                let limit = self.timers.max_silence + Duration::from_secs(1);
+                let limit = self.timers.max_silence + REMOTE_TIMEOUT_MARGIN;
                 match timeout(limit, request).await {
                     Ok(Ok(response)) => response,
                     Ok(Err(error)) => {
@@ -86,19 +87,20 @@ impl Core {
 
     /// See [`Raft::leased_read_index`](crate::Raft::leased_read_index).
     pub(crate) fn leased_read_index(&self) -> Option<Index> {
+        let needed = self.lease.read_index(clock::since_boot())?;
         // The lease may outlast Raft itself, but a blocking query that ends for that reason must fail.
-        let needed = self
-            .lease
-            .read_index(clock::since_boot())
-            .filter(|_| !self.status.borrow().leader_lost)?;
+        if self.status.borrow().leader_lost {
+            return None;
+        }
         // The applied index also covers the writes that no follower has been told about yet.
-        Some(*self.applied.borrow()).filter(|applied| *applied >= needed)
+        let applied = *self.applied.borrow();
+        (applied >= needed).then_some(applied)
     }
 
     /// Returns when the last request that a majority has acknowledged was sent.
     fn quorum_acked_at(&self, now: Instant) -> Option<Instant> {
-        let metrics = self.openraft.metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics_watch = self.openraft.metrics();
+        let metrics = metrics_watch.borrow_watched();
         // A single voter is its own majority, and gets no acknowledgements.
         if metrics.membership_config.voter_ids().eq([self.id]) {
             return Some(now);
@@ -121,6 +123,7 @@ impl Core {
         {
             return Ok(index);
         }
+
         let now = Clocks::now();
         let renewal = self.lease.begin_renewal(now, self.quorum_acked_at(now.monotonic));
         // openraft's own lease can last too long, so it is only asked within ours.
@@ -129,6 +132,7 @@ impl Core {
         } else {
             ReadPolicy::LeaseRead
         };
+
         let request = self.openraft.get_read_linearizer(policy);
         match timeout(self.timers.max_silence, request).await {
             Ok(Ok(linearizer)) => {

@@ -47,7 +47,6 @@ async fn run(core: Core, snapshots: SnapshotStore, transfer_failed: Arc<Notify>)
 /// Returns why the latest snapshot cannot be read, if it cannot.
 async fn find_damage(snapshots: &SnapshotStore) -> Option<String> {
     let (_, image) = snapshots.latest()?;
-    let checked = spawn_blocking(move || image.verify()).await;
-    let damage = checked.ok()?.err()?;
-    Some(damage.to_string())
+    let verified = spawn_blocking(move || image.verify()).await.ok()?;
+    verified.err().map(|damage| damage.to_string())
 }

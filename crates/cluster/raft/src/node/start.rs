@@ -34,9 +34,18 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for openraft to report the log that it has read.
 const STARTUP_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum threads for the blocking work of Raft's runtime.
+const MAX_BLOCKING_THREADS: usize = 4;
+
 /// The transport for openraft, the client for other requests, and the channel that tells both which
 /// cluster id to send in handshakes.
 type NetworkParts<N> = (N, Arc<dyn PeerClient>, watch::Sender<Option<u128>>);
+
+/// A server that has started, with the thread that monitors it.
+struct RunningServer {
+    handle: Raft,
+    monitor: MonitorGuard,
+}
 
 /// Starts the server on its own thread. On return, the log has been applied up to the last known
 /// commit index.
@@ -54,23 +63,29 @@ pub(crate) async fn start(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .thread_name("herald-raft-io")
-        .max_blocking_threads(4)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
         .build()
         .map_err(StartError::Thread)?;
+
     let (ready, started) = oneshot::channel();
-    let (metrics, thread_tasks) = (metrics.clone(), tasks.clone());
+    let thread_metrics = metrics.clone();
+    let thread_tasks = tasks.clone();
     let main = async move {
+        let interval = storage.config.monitor_interval;
         // `open` runs on the new thread, so that openraft spawns its tasks on that thread's
         // runtime.
-        let interval = storage.config.monitor_interval;
-        let opened = open(storage, writer, network_parts, &metrics, &thread_tasks).await;
-        let opened = opened.and_then(|raft| {
-            let monitor = monitor::start(&raft.node.core, &raft.node.log, interval, &thread_tasks);
-            Ok((raft, monitor.map_err(StartError::Thread)?))
+        let opened = open(storage, writer, network_parts, &thread_metrics, &thread_tasks).await;
+        let server = opened.and_then(|handle| {
+            let node = &handle.node;
+            let monitor = monitor::start(&node.core, &node.log, interval, &thread_tasks)
+                .map_err(StartError::Thread)?;
+            Ok(RunningServer { handle, monitor })
         });
+
         let stopping = thread_tasks.stopping();
-        drop((metrics, thread_tasks));
-        run(opened, ready, stopping).await;
+        drop(thread_metrics);
+        drop(thread_tasks);
+        run(server, ready, stopping).await;
     };
     tasks
         .spawn_thread("herald-raft", move || {
@@ -78,6 +93,7 @@ pub(crate) async fn start(
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         })
         .map_err(StartError::Thread)?;
+
     let gone = |_| StartError::Log("the log was not opened: the agent is shutting down".to_owned());
     started.await.map_err(gone)?
 }
@@ -85,25 +101,32 @@ pub(crate) async fn start(
 /// Reports the result of the start, then shuts openraft down once the agent stops or the node is
 /// dropped.
 async fn run(
-    opened: Result<(Raft, MonitorGuard), StartError>,
+    server: Result<RunningServer, StartError>,
     ready: oneshot::Sender<Result<Raft, StartError>>,
     stopping: CancellationToken,
 ) {
-    let (handle, monitor) = match opened {
-        Ok(opened) => opened,
-        Err(error) => return drop(ready.send(Err(error))),
+    let RunningServer { handle, monitor } = match server {
+        Ok(server) => server,
+        Err(error) => {
+            drop(ready.send(Err(error)));
+            return;
+        }
     };
+
     let node = &handle.node;
     // Keep only these parts of the node. Holding the node itself would prevent it from ever being
     // dropped.
-    let (raft, log) = (node.core.openraft.clone(), node.log.clone());
+    let raft = node.core.openraft.clone();
+    let log = node.log.clone();
     let node_dropped = node.shutdown_guard.token().clone();
+
     // If the caller is gone, the node is dropped here, which ends the wait below.
     drop(ready.send(Ok(handle)));
     tokio::select! {
         () = stopping.cancelled() => {}
         () = node_dropped.cancelled() => {}
     }
+
     drop(monitor);
     let shutdown = tokio::time::timeout(SHUTDOWN_TIMEOUT, raft.shutdown());
     if shutdown.await.is_err() {
@@ -125,18 +148,20 @@ async fn open(
     // Publish the stored cluster id before openraft dials any server, or its handshakes would be
     // rejected.
     cluster.send_replace(log.cluster_id());
-    let recovered = recover(writer, loaded, &mut log).await;
-    let (writer, position) = recovered.map_err(log_error)?;
+
+    let (writer, position) = recover(writer, loaded, &mut log).await.map_err(log_error)?;
     let problems = Problems::default();
     let progress = ApplyProgress::new(metrics, problems.clone());
-    let machine = StateMachine::start(writer, position, snapshots.clone(), progress.clone(), tasks);
-    let machine = machine.map_err(StartError::Thread)?;
+    let machine = StateMachine::start(writer, position, snapshots.clone(), progress.clone(), tasks)
+        .map_err(StartError::Thread)?;
+
     let signals = Signals { lease: log.lease(), ..Signals::default() };
     let raft_config = timers::config(config.multiplier, config.compaction);
     let network = network.with_signals(signals.clone());
     let raft = start_openraft(config.id, raft_config, network, &log, machine).await?;
     // A server that may be missing entries must not stand for election.
     raft.runtime_config().elect(log.is_complete() && !log.is_left_out());
+
     let core = Core {
         id: config.id,
         openraft: raft,
@@ -158,6 +183,7 @@ async fn open(
         last_heard: Arc::default(),
     };
     observe::start(&core, progress, &log, metrics);
+
     let (proposer, inbox) = proposer::start(&config.queue_limits, core.clone(), metrics);
     let node = Node {
         reads: reads::ReadQueues::start(&core),
@@ -172,6 +198,7 @@ async fn open(
         shutdown_guard: CancellationToken::new().drop_guard(),
     };
     start_background_tasks(&node, &signals).await;
+
     let node = Arc::new(node);
     Ok(Raft {
         status: node.core.status.subscribe(),
@@ -182,10 +209,12 @@ async fn open(
     })
 }
 
-/// Spawns the tasks that look after a running server, unless a recovery has left this one out.
+/// Spawns the tasks for admissions, check-ins and snapshot repair. If a recovery has left this
+/// server out, stops openraft instead.
 async fn start_background_tasks(node: &Node, signals: &Signals) {
     if node.log.is_left_out() {
-        return node.core.stand_down().await;
+        node.core.stand_down().await;
+        return;
     }
     admission::start(&node.core, &node.log, signals);
     check_in::start(&node.core);
@@ -203,11 +232,10 @@ async fn start_openraft(
 ) -> Result<OpenRaft, StartError> {
     let last_index = log.last_log_id().map(|last| last.index);
     let config = Arc::new(config.validate().map_err(log_error)?);
-    let raft = OpenRaft::new(id, config, network, log.clone(), machine);
-    let raft = raft.await.map_err(log_error)?;
+    let raft = OpenRaft::new(id, config, network, log.clone(), machine).await.map_err(log_error)?;
+
     let wait = raft.wait(Some(STARTUP_REPORT_TIMEOUT));
     let reports_log = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= last_index;
-    let reported = wait.metrics(reports_log, "the stored log is reported");
-    reported.await.map_err(log_error)?;
+    wait.metrics(reports_log, "the stored log is reported").await.map_err(log_error)?;
     Ok(raft)
 }

@@ -33,10 +33,10 @@ impl Storage {
     /// # Errors
     /// [`StartError`]: the directory is locked by another process, belongs to another server, or is corrupt.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
-        let (mut log, snapshots, loaded) = open_log_and_snapshots(&config, tasks).await?;
+        let Opened { mut log, snapshots, loaded } = open_log_and_snapshots(&config, tasks).await?;
         claim_ownership(&log, &config).await?;
-        let restored = restore_first_entry(&mut log, config.id).await;
-        restored.map_err(log_error)?;
+        restore_first_entry(&mut log, config.id).await.map_err(log_error)?;
+
         let snapshot_end = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
         let state = log.get_log_state().await.map_err(log_error)?;
         // If the log starts after the snapshot ends, the entries in between would be missing from
@@ -48,26 +48,34 @@ impl Storage {
     }
 }
 
+/// The log and the snapshots, before they are checked against the configuration and each other.
+struct Opened {
+    log: LogStore,
+    snapshots: SnapshotStore,
+    /// The latest snapshot, if there is one.
+    loaded: Option<LoadedSnapshot>,
+}
+
 /// Opens the log and reads the latest snapshot concurrently, since both are slow and neither needs
 /// the other.
-async fn open_log_and_snapshots(
-    config: &Config,
-    tasks: &Tasks,
-) -> Result<(LogStore, SnapshotStore, Option<LoadedSnapshot>), StartError> {
+async fn open_log_and_snapshots(config: &Config, tasks: &Tasks) -> Result<Opened, StartError> {
     let start = clock::monotonic();
     let directory = config.directory.clone();
     // Lock first: opening the snapshots deletes files that a running server may be writing.
-    let dir_lock = directory.as_deref().map(DirLock::acquire).transpose();
-    let dir_lock = dir_lock.map_err(log_error)?;
+    let dir_lock = match directory.as_deref() {
+        Some(path) => Some(DirLock::acquire(path).map_err(log_error)?),
+        None => None,
+    };
+
     let reading_snapshots = spawn_blocking(move || SnapshotStore::open(directory.as_deref()));
     let tasks = tasks.clone();
     let opening_log = spawn_blocking(move || LogStore::open_locked(dir_lock, &tasks));
+
     let log = opening_log.await.map_err(log_error)?.map_err(log_error)?;
     tracing::debug!("the log was read in {:?}", start.elapsed());
-    let read = reading_snapshots.await.map_err(log_error)?;
-    let (snapshots, loaded) = read.map_err(log_error)?;
+    let (snapshots, loaded) = reading_snapshots.await.map_err(log_error)?.map_err(log_error)?;
     tracing::debug!("the snapshot was read in {:?}", start.elapsed());
-    Ok((log, snapshots, loaded))
+    Ok(Opened { log, snapshots, loaded })
 }
 
 /// Records this server as the log's owner, or fails if the log is another server's.
@@ -97,6 +105,7 @@ async fn restore_first_entry(log: &mut LogStore, id: ServerId) -> io::Result<()>
     if !(has_led && has_one_entry) {
         return Ok(());
     }
+
     let blank = Entry { log_id: LogId::new(leader, 1), payload: EntryPayload::Blank };
     log.append_durably(blank).await
 }
@@ -135,6 +144,7 @@ mod tests {
         };
         log.append_durably(bootstrap).await.unwrap();
         log.save_vote(&vote).await.unwrap();
+
         restore_first_entry(&mut log, ServerId(1)).await.unwrap();
         log.last_log_id().unwrap().index
     }
