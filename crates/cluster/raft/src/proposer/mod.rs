@@ -41,9 +41,9 @@ pub(super) const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// their callers are still waiting.
 const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
-/// Further bytes of backlog for this server's own commands. See [`RequestContext::is_own`].
+/// Additional bytes of backlog for this server's own commands. See [`RequestContext::is_own`].
 const RESERVED_BACKLOG_BYTES: usize = 4 * MAX_COMMAND_BYTES;
-/// Further places in the queue for them.
+/// Additional queue capacity for this server's own commands.
 const RESERVED_QUEUE_LENGTH: usize = 256;
 
 /// The error for a command that does not fit in the backlog.
@@ -85,18 +85,18 @@ impl ForwardInbox {
     pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let _in_flight = self.in_flight.token();
         let count = commands.len();
-        let (responder, outcomes) = oneshot::channel();
         let bytes: usize = commands.iter().map(Bytes::len).sum();
         let Some(reservation) = self.backlog.try_reserve(bytes).map(Arc::new) else {
             return vec![Err(SubmitError::Backlog); count];
         };
+
+        let (responder, outcomes) = oneshot::channel();
         let forwarded = ForwardedBatch { commands, reservation, responder };
         if self.queue.send(forwarded).await.is_err() {
             return vec![Err(SubmitError::Stopped); count];
         }
-        let outcomes = outcomes.await;
         // An error means that the batch was dropped after it was queued, so it may be in the log.
-        outcomes.unwrap_or_else(|_| vec![Err(SubmitError::Unknown); count])
+        outcomes.await.unwrap_or_else(|_| vec![Err(SubmitError::Unknown); count])
     }
 
     /// Waits until all submitted commands have their outcomes.
@@ -118,6 +118,7 @@ pub(super) fn start(
     register_queue_gauge(&queue, metrics);
     let batcher = Batcher::new(core.clone(), limits.max_batch_length);
     drop(tokio::runtime::Handle::current().spawn(batcher.run(queued, forwarded)));
+
     let backlog = Quota::new(MAX_BACKLOG_BYTES);
     let proposer = Proposer {
         queue,
@@ -134,11 +135,11 @@ pub(super) fn start(
 /// Registers the queue length gauge. It holds only a weak sender, so that the queue can close.
 #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
 fn register_queue_gauge(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
-    let queue = queue.downgrade();
+    let weak_queue = queue.downgrade();
     let help = "Commands waiting to be passed to the leader";
-    metrics.register_gauge_fn("raft_queue_length", help, move || {
-        let queue = queue.upgrade();
-        queue.map_or(0, |queue| queue.max_capacity() - queue.capacity()) as f64
+    metrics.register_gauge_fn("raft_queue_length", help, move || match weak_queue.upgrade() {
+        Some(queue) => (queue.max_capacity() - queue.capacity()) as f64,
+        None => 0.0,
     });
 }
 
@@ -156,7 +157,9 @@ impl Proposer {
     ) -> Result<Outcome, ProposeError> {
         let limit = context.deadline.unwrap_or(self.core.write_timeout);
         let start = clock::now();
+        let deadline = start + limit;
         let hold_until = start + limit.min(self.core.hold_timeout);
+
         let encoded = stored::encode(&command);
         // Only the encoded form counts towards the backlog, so free the original before waiting.
         drop(command);
@@ -164,9 +167,10 @@ impl Proposer {
         let Some(reservation) = self.reserve(context, encoded.len()).map(Arc::new) else {
             return Err(self.backlog_full());
         };
+
         loop {
-            let (command, reservation) = (encoded.clone(), Arc::clone(&reservation));
-            let attempt = self.try_once(context, command, reservation, start + limit);
+            let attempt =
+                self.try_once(context, encoded.clone(), Arc::clone(&reservation), deadline);
             match attempt.await? {
                 Ok(outcome) => return Ok(outcome),
                 // The command may be in the log, so a retry could apply it twice.
@@ -216,9 +220,11 @@ impl Proposer {
         reservation: Arc<Reservation>,
         deadline: Instant,
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
-        if !context.is_own && self.queue.capacity() <= RESERVED_QUEUE_LENGTH {
+        let is_only_reserve_left = self.queue.capacity() <= RESERVED_QUEUE_LENGTH;
+        if is_only_reserve_left && !context.is_own {
             return Err(self.queue_full());
         }
+
         let (responder, outcome) = oneshot::channel();
         let caller =
             Caller { responder: Some(responder), sent: false, leader_only: context.leader_only };
@@ -228,10 +234,12 @@ impl Proposer {
             mpsc::error::TrySendError::Full(_) => self.queue_full(),
             mpsc::error::TrySendError::Closed(_) => ProposeError::NoLeader,
         })?;
-        let result = timeout_at(deadline, outcome).await;
-        // After a timeout the command may already be on its way to the log.
-        let result = result.ok().and_then(Result::ok);
-        Ok(result.unwrap_or(Err(SubmitError::Unknown)))
+
+        match timeout_at(deadline, outcome).await {
+            Ok(Ok(result)) => Ok(result),
+            // After a timeout the command may already be on its way to the log.
+            Ok(Err(_)) | Err(_) => Ok(Err(SubmitError::Unknown)),
+        }
     }
 
     fn queue_full(&self) -> ProposeError {
@@ -255,10 +263,11 @@ impl Proposer {
 /// # Errors
 /// [`ProposeError::TooLarge`].
 pub(super) fn validate_size(command: &Bytes) -> Result<(), ProposeError> {
-    match command.len() {
-        ..=MAX_COMMAND_BYTES => Ok(()),
-        bytes => Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES }),
+    let bytes = command.len();
+    if bytes > MAX_COMMAND_BYTES {
+        return Err(ProposeError::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -41,11 +41,11 @@ fn stalled_proposer(
 async fn commands_get_consecutive_indexes() {
     let tasks = Tasks::new();
     let (raft, reader) = start_raft(&tasks).await;
+
     // Index 0 is the bootstrap entry and index 1 is the leader's blank entry, so commands start at
     // 2.
-    for index in 2..=4 {
+    for index in (2..=4).map(Index) {
         let outcome = raft.propose(&RequestContext::default(), command()).await;
-        let index = Index(index);
         assert_eq!(outcome, Ok(Outcome::applied(index)));
         assert_eq!(reader.applied(), index);
     }
@@ -57,8 +57,10 @@ async fn concurrent_commands_are_all_applied() {
     let tasks = Tasks::new();
     let (raft, reader) = start_raft(&tasks).await;
     let context = RequestContext::default();
+
     let proposed = (0..1_000).map(|_| raft.propose(&context, command()));
     let outcomes = futures_util::future::join_all(proposed).await;
+
     assert!(outcomes.iter().all(Result::is_ok));
     assert_eq!(reader.applied(), Index(1_001));
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -69,7 +71,9 @@ async fn propose_fails_after_shutdown() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
     assert!(tasks.stop(Duration::from_secs(10)).await);
+
     let outcome = raft.propose(&RequestContext::default(), command()).await;
+
     assert_eq!(outcome, Err(ProposeError::NoLeader));
 }
 
@@ -78,7 +82,9 @@ async fn threads_exit_when_the_last_handle_is_dropped() {
     let tasks = Tasks::new();
     let (raft, reader) = start_raft(&tasks).await;
     let mut status = raft.subscribe_status();
+
     drop(raft);
+
     let ended = async { while status.changed().await.is_ok() {} };
     assert!(timeout(Duration::from_secs(10), ended).await.is_ok());
     assert_eq!(reader.applied(), Index(0));
@@ -89,15 +95,16 @@ async fn full_queue_rejects_and_slow_queue_times_out() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
     let (proposer, _queued) = stalled_proposer(&raft, 1);
-    let context =
-        RequestContext { deadline: Some(Duration::from_secs(3)), ..RequestContext::default() };
+    let limit = Duration::from_secs(3);
+    let context = RequestContext { deadline: Some(limit), ..RequestContext::default() };
+
     let (waiting, rejected) =
         tokio::join!(proposer.propose(&context, command()), proposer.propose(&context, command()));
-    let limit = Duration::from_secs(3);
+
     assert_eq!(waiting, Err(ProposeError::Deadline { limit }));
     assert_eq!(rejected, Err(ProposeError::Busy { limit: 1 }));
-    let metrics = &proposer.metrics;
-    assert_eq!((metrics.rejected.get(), metrics.timeouts.get()), (1, 1));
+    assert_eq!(proposer.metrics.rejected.get(), 1);
+    assert_eq!(proposer.metrics.timeouts.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,14 +112,18 @@ async fn backlog_counts_bytes_even_after_callers_time_out() {
     let tasks = Tasks::new();
     let (raft, _reader) = start_raft(&tasks).await;
     let (mut proposer, mut queued) = stalled_proposer(&raft, 100);
-    // The backlog has room for exactly two commands.
+    // The backlog holds exactly two commands.
     proposer.backlog = Quota::new(2 * stored::encode(&command()).len());
     let context = RequestContext::default();
     let is_queued = async || {
         let outcome = proposer.propose(&context, command()).await;
         !matches!(outcome, Err(ProposeError::Backlog { .. }))
     };
-    assert_eq!([is_queued().await, is_queued().await, is_queued().await], [true, true, false]);
+
+    assert!(is_queued().await);
+    assert!(is_queued().await);
+    assert!(!is_queued().await);
+
     // Taking a command off the queue frees its share of the backlog.
     drop(queued.recv().await);
     assert!(is_queued().await);
@@ -146,13 +157,16 @@ async fn command_that_cannot_be_applied_stops_writes_but_not_reads() {
     writer.apply(vec![(Index(7), command())]).unwrap();
     let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let context = RequestContext::default();
+
     // The outcome is reported as unknown: the command is in the log, and another release might be
     // able to apply it.
     let outcome = raft.propose(&context, command()).await;
     assert!(matches!(outcome, Err(ProposeError::Deadline { .. })));
+
     let mut status = raft.subscribe_status();
     let stopped = status.wait_for(|status| status.role == Role::Stopped).await;
     assert_eq!(stopped.unwrap().leader, None);
+
     let outcome = raft.propose(&context, command()).await;
     assert_eq!(outcome, Err(ProposeError::NoLeader));
     assert_eq!(reader.state().applied(), Index(7));
@@ -168,14 +182,15 @@ async fn command_waits_for_a_leader_up_to_the_hold_timeout() {
     let servers = [(config.id, config.peer.clone())].into();
     let metrics = Metrics::new();
     let storage = raft::Storage::open(config, &tasks).await.unwrap();
-    let raft = raft::start(storage, writer, std::sync::Arc::new(()), &metrics, &tasks);
-    let raft = raft.await.unwrap();
+    let raft = raft::start(storage, writer, Arc::new(()), &metrics, &tasks).await.unwrap();
     let context = RequestContext::default();
+
     // The cluster is not bootstrapped yet, so there is no leader.
     let start = clock::monotonic();
     let outcome = raft.propose(&context, command()).await;
     assert_eq!(outcome, Err(ProposeError::NoLeader));
     assert!(start.elapsed() >= Duration::from_millis(300));
+
     // A command that is waiting succeeds once a leader is elected.
     let (outcome, bootstrapped) =
         tokio::join!(raft.propose(&context, command()), raft.bootstrap(servers));
@@ -193,7 +208,9 @@ async fn oversized_command_is_rejected_without_effect() {
     large.operations = vec![operation; MAX_COMMAND_BYTES / "gone".len()];
     let bytes = stored::encode(&large).len();
     let before = reader.applied();
+
     let outcome = raft.propose(&RequestContext::default(), large).await;
+
     let limit = MAX_COMMAND_BYTES;
     assert_eq!(outcome, Err(ProposeError::TooLarge { bytes, limit }));
     assert_eq!(reader.applied(), before);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use herald_runtime::conn_limit::quota::Reservation;
@@ -62,7 +62,19 @@ struct Batch {
 struct LocalOutcomes {
     /// The value of `Batcher::epoch` when the batch was sent.
     epoch: u64,
-    local: Vec<(Caller, Result<Outcome, SubmitError>)>,
+    local: Vec<FinishedCommand>,
+}
+
+/// The result of a command, with the caller that has yet to receive it.
+struct FinishedCommand {
+    caller: Caller,
+    result: Result<Outcome, SubmitError>,
+}
+
+/// A follower that waits for the outcomes of the commands that it has forwarded.
+struct WaitingFollower {
+    command_count: usize,
+    responder: oneshot::Sender<Outcomes>,
 }
 
 impl Batch {
@@ -76,6 +88,20 @@ impl Batch {
     fn drop_cancelled(&mut self) {
         self.local.retain(|queued| !queued.caller.is_cancelled());
         self.forwarded.retain(|forwarded| !forwarded.responder.is_closed());
+    }
+
+    /// Rejects and removes the commands that must not be forwarded to another server.
+    fn reject_unforwardable(&mut self) {
+        // Leader-only commands, such as those of the leader's background tasks, are valid only
+        // while this server leads.
+        for queued in self.local.extract_if(.., |queued| queued.caller.leader_only) {
+            queued.caller.respond(Err(SubmitError::NotLeader));
+        }
+        // A forwarded command is never forwarded a second time.
+        for forwarded in self.forwarded.drain(..) {
+            let rejected = vec![Err(SubmitError::NotLeader); forwarded.commands.len()];
+            drop(forwarded.responder.send(rejected));
+        }
     }
 }
 
@@ -91,11 +117,13 @@ impl Batcher {
         mut forwarded: mpsc::Receiver<ForwardedBatch>,
     ) {
         let core = self.core.clone();
-        let (mut batches, mut responding) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut batches = FuturesUnordered::new();
+        let mut responding = FuturesUnordered::new();
         let mut status = core.status.subscribe();
         let mut batch = Batch::default();
         loop {
-            let can_send = self.has_capacity() && batches.len() < MAX_BATCHES;
+            let limit = self.track_leader();
+            let can_send = self.in_flight < limit && batches.len() < MAX_BATCHES;
             tokio::select! {
                 Some(finished) = batches.next() => {
                     let finished: LocalOutcomes = finished;
@@ -114,8 +142,11 @@ impl Batcher {
                         break;
                     }
                 }
-                Some(forwarded_batch) = forwarded.recv(), if can_send => batch.forwarded.push(forwarded_batch),
+                Some(forwarded_batch) = forwarded.recv(), if can_send => {
+                    batch.forwarded.push(forwarded_batch);
+                }
             }
+
             // Callers that were answered together tend to send their next commands together. Yield,
             // so that they can all join this batch.
             tokio::task::yield_now().await;
@@ -125,13 +156,13 @@ impl Batcher {
                 continue;
             }
             self.in_flight += 1;
-            let batch = std::mem::take(&mut batch);
-            batches.push(send_batch(&core, self.epoch, batch));
+            batches.push(send_batch(&core, self.epoch, std::mem::take(&mut batch)));
         }
     }
 
-    /// Returns whether another batch may be sent, resetting the count if the leader has changed.
-    fn has_capacity(&mut self) -> bool {
+    /// Starts a new epoch if the leader has changed. Returns how many batches may be in flight to
+    /// the current leader.
+    fn track_leader(&mut self) -> usize {
         let (leader, limit) = match self.core.destination() {
             Destination::Local => (Some(self.core.id), MAX_LOCAL_BATCHES),
             Destination::Remote(leader, _) => (Some(leader), MAX_REMOTE_BATCHES),
@@ -142,7 +173,7 @@ impl Batcher {
             self.epoch += 1;
             self.in_flight = 0;
         }
-        self.in_flight < limit
+        limit
     }
 
     /// Fills the batch with whatever else is queued.
@@ -167,8 +198,8 @@ impl Batcher {
 
 /// Returns outcomes to their callers, after waiting briefly for their writes to be readable
 /// locally.
-async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome, SubmitError>)>) {
-    let applied_index = |(_, result): &(_, Result<Outcome, SubmitError>)| match result {
+async fn respond_after_apply(core: &Core, finished: Vec<FinishedCommand>) {
+    let applied_index = |command: &FinishedCommand| match &command.result {
         Ok(Outcome::Applied { index, .. }) => Some(*index),
         _ => None,
     };
@@ -177,7 +208,7 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
         // guarantee that it can read its own write on this server.
         drop(timeout(LOCAL_APPLY_TIMEOUT, core.wait_applied(last)).await);
     }
-    for (caller, result) in finished {
+    for FinishedCommand { caller, result } in finished {
         caller.respond(result);
     }
 }
@@ -186,51 +217,49 @@ async fn respond_after_apply(core: &Core, finished: Vec<(Caller, Result<Outcome,
 /// outcomes for this server's own callers.
 async fn send_batch(core: &Core, epoch: u64, mut batch: Batch) -> LocalOutcomes {
     let destination = core.destination();
-    // Leader-only commands, such as those of the leader's background tasks, are valid only while
-    // this server leads. They are never forwarded.
-    let must_be_local = |it: &mut QueuedCommand| {
-        it.caller.leader_only && !matches!(destination, Destination::Local)
-    };
-    for queued in batch.local.extract_if(.., must_be_local) {
-        queued.caller.respond(Err(SubmitError::NotLeader));
+    if !matches!(destination, Destination::Local) {
+        batch.reject_unforwardable();
     }
-    // `sent` is recorded before sending, so that a dropped batch reports an unknown outcome.
-    let sent = !matches!(destination, Destination::NoLeader);
+
+    let count = batch.len();
+    let mut commands = Vec::with_capacity(count);
     let mut reservations = Vec::with_capacity(batch.local.len() + batch.forwarded.len());
-    let split = |queued: QueuedCommand| {
-        reservations.push(queued.reservation);
-        let mut caller = queued.caller;
-        caller.sent = sent;
-        (queued.command, caller)
-    };
-    let (mut commands, callers): (Vec<_>, Vec<_>) = batch.local.into_iter().map(split).unzip();
+    let mut callers = Vec::with_capacity(batch.local.len());
+    for QueuedCommand { command, reservation, mut caller } in batch.local {
+        // `sent` is recorded before sending, so that a dropped batch reports an unknown outcome.
+        caller.sent = !matches!(destination, Destination::NoLeader);
+        callers.push(caller);
+        commands.push(command);
+        reservations.push(reservation);
+    }
     let mut followers = Vec::with_capacity(batch.forwarded.len());
     for forwarded in batch.forwarded {
-        if matches!(destination, Destination::Local) {
-            followers.push((forwarded.commands.len(), forwarded.responder));
-            commands.extend(forwarded.commands);
-            reservations.push(forwarded.reservation);
-        } else {
-            // This server is no longer the leader, and a forwarded command is never forwarded a
-            // second time.
-            let rejected = vec![Err(SubmitError::NotLeader); forwarded.commands.len()];
-            drop(forwarded.responder.send(rejected));
-        }
+        let command_count = forwarded.commands.len();
+        followers.push(WaitingFollower { command_count, responder: forwarded.responder });
+        commands.extend(forwarded.commands);
+        reservations.push(forwarded.reservation);
     }
-    let count = commands.len();
+
     let mut results = submit_to(core, destination, commands, reservations).await;
     // Any command without a result has an unknown outcome.
     results.resize(count, Err(SubmitError::Unknown));
-    let mut results = results.into_iter();
+
     // Results are in command order: local commands first, then each forwarded batch.
-    let local = callers.into_iter().zip(results.by_ref()).collect();
-    for (count, responder) in followers {
+    let mut remaining = results.into_iter();
+    let local = callers
+        .into_iter()
+        .zip(remaining.by_ref())
+        .map(|(caller, result)| FinishedCommand { caller, result })
+        .collect();
+    for WaitingFollower { command_count, responder } in followers {
+        let outcomes: Outcomes = remaining.by_ref().take(command_count).collect();
         // The follower may have timed out.
-        drop(responder.send(results.by_ref().take(count).collect()));
+        drop(responder.send(outcomes));
     }
     LocalOutcomes { epoch, local }
 }
 
+/// Appends the commands to the local log, or forwards them. May return fewer results than commands.
 async fn submit_to(
     core: &Core,
     destination: Destination,

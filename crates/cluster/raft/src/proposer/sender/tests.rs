@@ -82,14 +82,21 @@ fn command() -> Bytes {
     stored::encode(&Command::new(0, vec![Operation::Deregister(Deregistration::Node(gone))]))
 }
 
-/// Returns a command for the queue, and the receiver of its outcome.
-fn queued_command() -> (QueuedCommand, oneshot::Receiver<Result<Outcome, SubmitError>>) {
+type PendingOutcome = oneshot::Receiver<Result<Outcome, SubmitError>>;
+
+/// Adds a command to `queue`, and returns the receiver of its outcome.
+async fn enqueue(queue: &mpsc::Sender<QueuedCommand>) -> PendingOutcome {
     let (responder, outcome) = oneshot::channel();
     let caller = Caller { leader_only: false, responder: Some(responder), sent: false };
     let command = command();
     // The reservation is empty, because these tests do not limit the memory of queued commands.
     let reservation = Quota::new(0).try_reserve(0).unwrap().into();
-    (QueuedCommand { command, reservation, caller }, outcome)
+    assert!(queue.send(QueuedCommand { command, reservation, caller }).await.is_ok());
+    outcome
+}
+
+fn forward_inbox(queue: mpsc::Sender<ForwardedBatch>) -> ForwardInbox {
+    ForwardInbox { queue, backlog: Quota::new(1 << 20), in_flight: TaskTracker::new() }
 }
 
 #[tokio::test]
@@ -104,26 +111,25 @@ async fn waiting_commands_are_batched_and_sent_to_the_next_leader() {
     let status = core.status.clone();
     let (queue, waiting) = mpsc::channel(64);
     let (_inbox, forwarded) = mpsc::channel(1);
+
     let scenario = async {
+        // The batcher drops a command whose receiver is gone, so keep the receivers.
         let mut outcomes = Vec::new();
-        let mut push = async || {
-            let (queued, outcome) = queued_command();
-            outcomes.push(outcome);
-            assert!(queue.send(queued).await.is_ok());
-        };
         // Send commands until the maximum number of batches is in flight to the leader.
         for _ in 0..MAX_REMOTE_BATCHES {
-            push().await;
+            outcomes.push(enqueue(&queue).await);
             assert_eq!(batches.recv().await, Some((ServerId(2), 1)));
         }
+
         // Further commands wait.
         for _ in 0..3 {
-            push().await;
+            outcomes.push(enqueue(&queue).await);
         }
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
         assert!(batches.try_recv().is_err());
+
         // A new leader gets the waiting commands, although the old leader has not responded.
         status.send_replace(follower_status(3));
         assert_eq!(batches.recv().await, Some((ServerId(3), 3)));
@@ -144,13 +150,14 @@ async fn forwarded_commands_are_not_forwarded_again() {
     core.peer_client = Arc::new(SilentClient(recorder));
     core.status = watch::channel(follower_status(2)).0;
     let (_queue, waiting) = mpsc::channel(1);
-    let (inbox, forwarded) = mpsc::channel(1);
-    let inbox =
-        ForwardInbox { in_flight: TaskTracker::new(), queue: inbox, backlog: Quota::new(1 << 20) };
+    let (inbox_queue, forwarded) = mpsc::channel(1);
+    let inbox = forward_inbox(inbox_queue);
+
     let results = tokio::select! {
         () = Batcher::new(core, 512).run(waiting, forwarded) => panic!("the batcher exited"),
         results = inbox.submit(vec![command(); 2]) => results,
     };
+
     assert_eq!(results, [Err(SubmitError::NotLeader), Err(SubmitError::NotLeader)]);
     assert!(batches.try_recv().is_err());
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -162,19 +169,18 @@ async fn each_caller_gets_its_own_outcomes() {
     let raft = start_raft(&tasks).await;
     let core = raft.node.core.clone();
     let (queue, waiting) = mpsc::channel(4);
-    let (inbox, forwarded) = mpsc::channel(1);
-    let inbox =
-        ForwardInbox { in_flight: TaskTracker::new(), queue: inbox, backlog: Quota::new(1 << 20) };
-    let ((first, first_outcome), (second, second_outcome)) = (queued_command(), queued_command());
-    assert!(queue.send(first).await.is_ok());
-    assert!(queue.send(second).await.is_ok());
-    let mut sender = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
-    let scenario =
-        async { tokio::join!(inbox.submit(vec![command(); 3]), first_outcome, second_outcome) };
+    let (inbox_queue, forwarded) = mpsc::channel(1);
+    let inbox = forward_inbox(inbox_queue);
+    let first = enqueue(&queue).await;
+    let second = enqueue(&queue).await;
+
+    let mut batcher = std::pin::pin!(Batcher::new(core, 512).run(waiting, forwarded));
+    let scenario = async { tokio::join!(inbox.submit(vec![command(); 3]), first, second) };
     let (forwarded_outcomes, first_outcome, second_outcome) = tokio::select! {
-        () = &mut sender => panic!("the batcher exited"),
-        scenario = scenario => scenario,
+        () = &mut batcher => panic!("the batcher exited"),
+        outcomes = scenario => outcomes,
     };
+
     let local_outcomes = [first_outcome.unwrap(), second_outcome.unwrap()];
     let mut all: Vec<_> = local_outcomes.iter().chain(&forwarded_outcomes).cloned().collect();
     let index = |outcome: &Result<Outcome, SubmitError>| match outcome {
