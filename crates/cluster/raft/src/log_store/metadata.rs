@@ -52,6 +52,23 @@ pub(super) enum MetadataUpdate {
     LeftOut(bool),
 }
 
+impl LogChange {
+    /// Returns whether this change stores a vote.
+    pub(super) fn is_vote(&self) -> bool {
+        matches!(self, Self::Metadata(MetadataUpdate::Vote(_)))
+    }
+
+    /// Returns whether this change stores the commit index.
+    pub(super) fn is_commit(&self) -> bool {
+        matches!(self, Self::Metadata(MetadataUpdate::Committed(_)))
+    }
+
+    /// Returns whether this change removes entries from the start of the log.
+    pub(super) fn is_purge(&self) -> bool {
+        matches!(self, Self::Metadata(MetadataUpdate::Purged(_)))
+    }
+}
+
 impl LogMetadata {
     /// Replaces one value.
     pub(super) fn set(&mut self, update: MetadataUpdate) {
@@ -83,7 +100,7 @@ impl LogMetadata {
     }
 }
 
-/// The number of the variant, then its value.
+/// An update is stored as the number of its variant, followed by its value.
 impl Stored for MetadataUpdate {
     fn encode(&self, out: &mut Encoder) {
         match self {

@@ -16,6 +16,8 @@ use crate::types::Entry;
 
 /// The bytes that an entry takes in memory beyond its stored size; see `approximate_size`.
 const ENTRY_OVERHEAD_BYTES: usize = 74;
+/// Entries with a gap of less than this between them are read with one system call.
+const MAX_GAP_BYTES: u64 = 4_096;
 
 /// The result of replaying all records so far.
 #[derive(Debug, Default)]
@@ -33,6 +35,7 @@ pub(super) struct SegmentFile {
     pub(super) file: File,
 }
 
+/// The location of one entry in a segment.
 #[derive(Clone, Debug)]
 struct Extent {
     segment: Arc<SegmentFile>,
@@ -55,7 +58,7 @@ impl Contents {
 
     /// Returns the number of the oldest segment that has an entry.
     pub(super) fn oldest_segment(&self) -> Option<u64> {
-        self.extents.front().map(|it| it.segment.number)
+        self.extents.front().map(|extent| extent.segment.number)
     }
 
     /// Replays `batch`, which is at `offset` of `segment`.
@@ -77,17 +80,19 @@ impl Contents {
                             at: usize::try_from(offset).unwrap_or(usize::MAX),
                         });
                     }
-                    let (segment, length) = (Arc::clone(segment), value.len());
-                    self.extents.push_back(Extent { segment, offset, length });
+                    let extent =
+                        Extent { segment: Arc::clone(segment), offset, length: value.len() };
+                    self.extents.push_back(extent);
                 }
                 Record::Truncation(from) => {
                     self.extents.truncate(self.position(from));
-                    // The earlier entries were in a segment that is gone, so a later record purges them.
+                    // The truncation may start in a segment that has been removed. A later record
+                    // then purges the entries before it.
                     self.first = self.first.min(from);
                 }
                 Record::Metadata(update) => {
                     self.metadata.set(update);
-                    let keep_from = self.metadata.purged.map_or(0, |it| it.index + 1);
+                    let keep_from = self.metadata.purged.map_or(0, |purged| purged.index + 1);
                     self.extents.drain(..self.position(keep_from));
                     self.first = self.first.max(keep_from);
                 }
@@ -106,8 +111,11 @@ impl Contents {
             let text = format!("the entries {range:?} are not all stored");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        let (mut extents, mut bytes) = (Vec::new(), 0);
-        for extent in self.extents.range(self.position(range.start)..self.position(range.end)) {
+
+        let positions = self.position(range.start)..self.position(range.end);
+        let mut extents = Vec::new();
+        let mut bytes = 0;
+        for extent in self.extents.range(positions) {
             bytes += extent.length + ENTRY_OVERHEAD_BYTES;
             if bytes > max_bytes && !extents.is_empty() {
                 break;
@@ -124,6 +132,21 @@ impl Contents {
     }
 }
 
+impl Extent {
+    /// Returns whether `next` follows closely enough for both to be read with one system call. Only
+    /// truncated entries leave a gap that is worth skipping.
+    fn is_close_to(&self, next: &Self) -> bool {
+        Arc::ptr_eq(&self.segment, &next.segment)
+            && next.offset - self.offset < self.length as u64 + MAX_GAP_BYTES
+    }
+
+    /// Returns where this entry is in a buffer that was read from `buffer_offset` of its segment.
+    fn range_in_buffer(&self, buffer_offset: u64) -> Range<usize> {
+        let start = usize::try_from(self.offset - buffer_offset).unwrap_or(usize::MAX);
+        start..start + self.length
+    }
+}
+
 impl EntryRange {
     /// Reads and verifies the entries.
     ///
@@ -131,29 +154,25 @@ impl EntryRange {
     /// The disk failed, or an entry is corrupt.
     pub(in crate::log_store) fn entries(self) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::with_capacity(self.extents.len());
-        // Read neighbours with one call. Only truncated entries leave a gap that is worth skipping.
-        let are_close = |one: &Extent, next: &Extent| {
-            Arc::ptr_eq(&one.segment, &next.segment)
-                && next.offset - one.offset < one.length as u64 + 4_096
-        };
-        for run in self.extents.chunk_by(are_close) {
-            let (first, last) = (&run[0], &run[run.len() - 1]);
-            let start_of =
-                |it: &Extent| usize::try_from(it.offset - first.offset).unwrap_or(usize::MAX);
-            let mut bytes = vec![0; start_of(last) + last.length];
-            first.segment.file.read_exact_at(&mut bytes, first.offset)?;
+        for run in self.extents.chunk_by(Extent::is_close_to) {
+            let first = &run[0];
+            let last = &run[run.len() - 1];
+            let mut buffer = vec![0; last.range_in_buffer(first.offset).end];
+            first.segment.file.read_exact_at(&mut buffer, first.offset)?;
+
             for extent in run {
                 let index = self.first + entries.len() as u64;
-                let entry = decode_entry(index, &bytes[start_of(extent)..][..extent.length]);
-                entries.push(entry.map_err(|error| {
-                    let text = format!(
-                        "entry {index} in segment {} is damaged: {error}",
-                        first.segment.number
-                    );
-                    io::Error::new(io::ErrorKind::InvalidData, text)
-                })?);
+                let bytes = &buffer[extent.range_in_buffer(first.offset)];
+                let entry = decode_entry(index, bytes)
+                    .map_err(|error| damaged_entry(index, extent.segment.number, &error))?;
+                entries.push(entry);
             }
         }
         Ok(entries)
     }
+}
+
+fn damaged_entry(index: u64, segment: u64, error: &StoredError) -> io::Error {
+    let text = format!("entry {index} in segment {segment} is damaged: {error}");
+    io::Error::new(io::ErrorKind::InvalidData, text)
 }

@@ -30,10 +30,14 @@ pub(super) const PROGRESS_OFFSET: usize = 4_096;
 pub(super) const FIRST_BATCH_OFFSET: usize = 8_192;
 
 const MAGIC: &[u8; 8] = b"heraldlg";
+/// The size of the magic number, the format, the four fields of [`Header`] and the checksum.
 const HEADER_BYTES: usize = 8 + 2 + 4 * 8 + 4;
+/// The size of the two fields of [`Progress`] and the checksum.
 const PROGRESS_BYTES: usize = 8 + 1 + 4;
 const BATCH_MAGIC: &[u8; 4] = b"btch";
 const BATCH_HEAD_BYTES: usize = 16;
+
+// The kinds of records.
 const ENTRY: u16 = 0;
 const TRUNCATION: u16 = 1;
 const METADATA: u16 = 2;
@@ -49,8 +53,8 @@ pub(super) struct Header {
     pub(super) next_index: u64,
 }
 
-/// How much of a segment is known to be durable. It is updated now and then, to tell the loss of a
-/// file's end from a write that never completed.
+/// How much of a segment is known to be durable. It is updated occasionally, so that the loss of a
+/// file's end can be distinguished from a write that never completed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
     pub(super) synced_end: u64,
@@ -85,6 +89,7 @@ impl Header {
         let bytes = Decoder::new(content, 0).bytes(HEADER_BYTES)?;
         let mut fields = Decoder::new(verify_checksum(b"header", bytes)?, 0);
         fields.bytes(MAGIC.len())?;
+
         let format = u16::from_be_bytes(fields.array()?);
         if format > SEGMENTS_FORMAT {
             return Err(StoredError::Newer {
@@ -95,6 +100,7 @@ impl Header {
         if format < SEGMENTS_FORMAT {
             return Err(fields.malformed("the format is that of herald 0.2.0"));
         }
+
         Ok(Self {
             number: u64::from_be_bytes(fields.array()?),
             salt: u64::from_be_bytes(fields.array()?),
@@ -111,26 +117,10 @@ impl Header {
         let mut out = Encoder::default();
         out.raw(&[0; BATCH_HEAD_BYTES]);
         for change in changes {
-            match change {
-                LogChange::Append(entries) => {
-                    for entry in entries {
-                        let value = encode_entry(entry);
-                        ENTRY.encode(&mut out);
-                        entry.log_id.index.encode(&mut out);
-                        out.length(value.len());
-                        out.raw(&value);
-                    }
-                }
-                LogChange::Truncate(from) => {
-                    TRUNCATION.encode(&mut out);
-                    from.encode(&mut out);
-                }
-                LogChange::Metadata(update) => {
-                    METADATA.encode(&mut out);
-                    update.encode(&mut out);
-                }
-            }
+            encode_change(change, &mut out);
         }
+
+        // The head describes the records, so it is filled in last.
         let mut batch = out.into_bytes();
         let (head, records) = batch.split_at_mut(BATCH_HEAD_BYTES);
         let length = u32::try_from(records.len()).map_err(io::Error::other)?;
@@ -142,26 +132,32 @@ impl Header {
     /// Returns the batch at `offset` of the file `content`, or `None` if no intact one is there.
     pub(super) fn batch_at(self, content: &[u8], offset: usize) -> Option<&[u8]> {
         let mut head = self.batch_head(content, offset)?;
-        let length = usize::try_from(u32::from_be_bytes(head.array().ok()?)).ok()?;
+        let length = u32::from_be_bytes(head.array().ok()?);
         let checksum = u32::from_be_bytes(head.array().ok()?);
-        let batch = content.get(offset..)?.get(..BATCH_HEAD_BYTES + length)?;
-        (checksum == crc32c(&batch[BATCH_HEAD_BYTES..])).then_some(batch)
+
+        let batch_bytes = BATCH_HEAD_BYTES + usize::try_from(length).ok()?;
+        let batch = content.get(offset..)?.get(..batch_bytes)?;
+        let is_intact = checksum == crc32c(&batch[BATCH_HEAD_BYTES..]);
+        is_intact.then_some(batch)
     }
 
     /// Returns whether the file `content` has the head of a batch after `offset`. A batch is written
     /// only once all earlier ones are durable.
     pub(super) fn has_batch_after(self, content: &[u8], offset: usize) -> bool {
-        (offset + 1..content.len()).any(|at| self.batch_head(content, at).is_some())
+        (offset + 1..content.len()).any(|start| self.batch_head(content, start).is_some())
     }
 
+    /// Returns the fields after the magic number, if an intact head of a batch is at `offset`.
     fn batch_head(self, content: &[u8], offset: usize) -> Option<Decoder<'_>> {
-        let head = content
-            .get(offset..offset + BATCH_HEAD_BYTES)
-            .filter(|it| it.starts_with(BATCH_MAGIC))?;
+        let head = content.get(offset..offset + BATCH_HEAD_BYTES)?;
+        if !head.starts_with(BATCH_MAGIC) {
+            return None;
+        }
         let fields = verify_checksum(&self.batch_key(offset as u64), head).ok()?;
         Some(Decoder::new(&fields[BATCH_MAGIC.len()..], 0))
     }
 
+    /// Returns the salt followed by `offset`. The checksum of the head of a batch covers both.
     fn batch_key(self, offset: u64) -> [u8; 16] {
         (u128::from(self.salt) << 64 | u128::from(offset)).to_be_bytes()
     }
@@ -185,6 +181,29 @@ impl Progress {
     }
 }
 
+/// Encodes `change` as one record, or as one record per entry.
+fn encode_change(change: &LogChange, out: &mut Encoder) {
+    match change {
+        LogChange::Append(entries) => {
+            for entry in entries {
+                let value = encode_entry(entry);
+                ENTRY.encode(out);
+                entry.log_id.index.encode(out);
+                out.length(value.len());
+                out.raw(&value);
+            }
+        }
+        LogChange::Truncate(from) => {
+            TRUNCATION.encode(out);
+            from.encode(out);
+        }
+        LogChange::Metadata(update) => {
+            METADATA.encode(out);
+            update.encode(out);
+        }
+    }
+}
+
 /// Iterates over the records of `batch`, which is at `offset` of its file. Stop at the first error.
 pub(super) fn records(
     batch: &[u8],
@@ -192,7 +211,12 @@ pub(super) fn records(
 ) -> impl Iterator<Item = Result<Record<'_>, StoredError>> {
     let mut fields = Decoder::new(&batch[BATCH_HEAD_BYTES..], BATCH_HEAD_BYTES);
     let end = offset + batch.len() as u64;
-    std::iter::from_fn(move || (!fields.is_empty()).then(|| next_record(&mut fields, end)))
+    std::iter::from_fn(move || {
+        if fields.is_empty() {
+            return None;
+        }
+        Some(next_record(&mut fields, end))
+    })
 }
 
 fn next_record<'a>(fields: &mut Decoder<'a>, batch_end: u64) -> Result<Record<'a>, StoredError> {

@@ -33,7 +33,7 @@ use herald_store::stored::StoredError;
 use self::contents::{Contents, SegmentFile};
 use self::format::{FIRST_BATCH_OFFSET, Header, PROGRESS_OFFSET, Progress};
 use super::error::{OpenError, corrupt_error, open_io_error, with_path};
-use super::metadata::{LogChange, MetadataUpdate};
+use super::metadata::LogChange;
 use super::window::Window;
 use crate::types::LogId;
 
@@ -45,6 +45,10 @@ const SEGMENT_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 16 << 20 };
 const EXTENT_BYTES: u64 = SEGMENT_BYTES / 64;
 /// Maximum bytes of entries that are read at a time when the log is opened.
 const READ_BYTES: usize = 1 << 20;
+/// A segment with more bytes of batches than this is worth replacing to free its space.
+const LARGE_SEGMENT_BYTES: u64 = 4 * EXTENT_BYTES;
+/// The number of the first segment of a new log.
+const FIRST_SEGMENT: u64 = 1;
 
 /// The open segments.
 #[derive(Debug)]
@@ -73,11 +77,27 @@ struct Tail {
     has_failed_batch: bool,
 }
 
+/// Whether another segment follows the one whose progress is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Successor {
+    Absent,
+    Present,
+}
+
+/// A segment that has been replayed, and the progress that it has recorded.
+struct Replayed {
+    tail: Tail,
+    progress: Progress,
+}
+
 impl Segments {
     /// Creates `folder` with an empty log.
     pub(super) fn create(folder: &Path) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(folder)?;
-        Tail::create(folder, (1, 0, 0), &[]).map(drop)
+        let header =
+            Header { number: FIRST_SEGMENT, salt: rand::random(), previous_end: 0, next_index: 0 };
+        Tail::create(folder, header, &[])?;
+        Ok(())
     }
 
     /// Opens the log in `folder`, and reads and verifies all of it. `visit` receives the ID of each
@@ -90,37 +110,17 @@ impl Segments {
         max_recent_bytes: usize,
         visit: &mut dyn FnMut(LogId),
     ) -> Result<(Self, Window), OpenError> {
-        let (mut contents, mut last) = (Contents::default(), None::<(Tail, Progress)>);
-        for number in list(folder).map_err(|error| open_io_error(folder, error))? {
-            last = Some(replay(folder, number, last.map(|(tail, _)| tail), &mut contents)?);
-        }
-        let missing = |number| corrupt_error(&path_of(folder, number), "the file is missing");
-        let (mut tail, progress) = last.ok_or_else(|| missing(1))?;
-        let oldest = tail.earlier.front().map_or(tail.header.number, |it| *it);
-        let has_all_entries =
-            contents.metadata.purged.map_or(oldest == 1, |it| contents.first == it.index + 1);
-        if progress.has_successor {
-            return Err(missing(tail.header.number + 1));
-        } else if !has_all_entries {
-            return Err(missing(oldest - 1));
-        }
-        let mut window = Window::new(contents.metadata.clone(), Some(max_recent_bytes));
-        let mut unread = contents.first..contents.next();
-        while !unread.is_empty() {
-            let entries =
-                contents.entry_range(unread.clone(), READ_BYTES).and_then(EntryRange::entries);
-            for entry in entries.map_err(|error| open_io_error(folder, error))? {
-                unread.start += 1;
-                visit(entry.log_id);
-                window.append(entry).map_err(|error| corrupt_error(folder, &error.to_string()))?;
-            }
-            // Everything read is durable, so the window may evict it.
-            window.set_durable(u64::MAX);
-        }
+        let mut contents = Contents::default();
+        let Replayed { mut tail, progress } = replay_all(folder, &mut contents)?;
+        let window = load_window(folder, &contents, max_recent_bytes, visit)?;
+
         let path = path_of(folder, tail.header.number);
         tail.make_durable(folder, progress).map_err(|error| open_io_error(&path, error))?;
-        let segments =
-            Self { folder: folder.to_owned(), tail: tail.into(), contents: contents.into() };
+        let segments = Self {
+            folder: folder.to_owned(),
+            tail: Mutex::new(tail),
+            contents: Mutex::new(contents),
+        };
         Ok((segments, window))
     }
 
@@ -134,28 +134,22 @@ impl Segments {
             return Ok(());
         }
         let tail = &mut *self.tail.lock();
-        // Without a free file descriptor, the current segment just grows further.
-        if (tail.is_sealed || (tail.end >= SEGMENT_BYTES && !tail.has_failed_batch))
-            && let Err(error) = self.rotate(tail)
-            && tail.is_sealed
-        {
-            return Err(with_path(&self.folder, &error));
-        }
+        self.rotate_if_due(tail)?;
+
         let offset = tail.end;
         let batch = tail.header.encode_batch(offset, changes)?;
-        let has = |wanted: fn(&MetadataUpdate) -> bool| {
-            changes.iter().any(|it| matches!(it, LogChange::Metadata(update) if wanted(update)))
-        };
         // The commit index is written ten times a second at most, and once after the last entry.
-        let records_progress = has(|it| matches!(it, MetadataUpdate::Committed(_)));
-        let written = tail.append(&batch, records_progress);
-        written.map_err(|error| with_path(&path_of(&self.folder, tail.header.number), &error))?;
-        self.contents.lock().apply(&tail.segment, offset, &batch).map_err(io::Error::other)?;
-        if has(|it| matches!(it, MetadataUpdate::Vote(_))) {
-            // No commit index may follow for a long time. See `close`.
-            drop(tail.write_progress(false));
+        let records_progress = changes.iter().any(LogChange::is_commit);
+        if let Err(error) = tail.append(&batch, records_progress) {
+            return Err(with_path(&path_of(&self.folder, tail.header.number), &error));
         }
-        if has(|it| matches!(it, MetadataUpdate::Purged(_))) {
+        self.contents.lock().apply(&tail.segment, offset, &batch).map_err(io::Error::other)?;
+
+        if changes.iter().any(LogChange::is_vote) {
+            // No commit index may follow for a long time. See `close`.
+            drop(tail.write_progress(Successor::Absent));
+        }
+        if changes.iter().any(LogChange::is_purge) {
             self.remove_purged(tail);
         }
         Ok(())
@@ -193,23 +187,42 @@ impl Segments {
     pub(super) fn close(&self) {
         let tail = self.tail.lock();
         // A failure loses nothing but that distinction.
-        drop(tail.write_progress(false).and_then(|()| tail.segment.file.sync_data()));
+        drop(tail.sync_progress(Successor::Absent));
+    }
+
+    /// Starts the next segment if the last one is full or sealed.
+    fn rotate_if_due(&self, tail: &mut Tail) -> io::Result<()> {
+        let is_due = tail.is_sealed || (tail.end >= SEGMENT_BYTES && !tail.has_failed_batch);
+        if !is_due {
+            return Ok(());
+        }
+        match self.rotate(tail) {
+            Err(error) if tail.is_sealed => Err(with_path(&self.folder, &error)),
+            // After a failure, such as a lack of file descriptors, the segment just grows further.
+            _ => Ok(()),
+        }
     }
 
     /// Starts the next segment.
     fn rotate(&self, tail: &mut Tail) -> io::Result<()> {
-        let (next_index, metadata) = {
-            let contents = self.contents.lock();
-            (contents.next(), contents.metadata.changes())
-        };
+        let contents = self.contents.lock();
+        let next_index = contents.next();
+        let metadata = contents.metadata.changes();
+        drop(contents);
+
         let number = tail.header.number + 1;
-        let mut next = Tail::create(&self.folder, (number, tail.end, next_index), &metadata)
-            .inspect_err(|_| {
+        let header = Header { number, salt: rand::random(), previous_end: tail.end, next_index };
+        let mut next = match Tail::create(&self.folder, header, &metadata) {
+            Ok(next) => next,
+            Err(error) => {
                 // The failure may have come after the file got its name.
-                tail.is_sealed = !matches!(path_of(&self.folder, number).try_exists(), Ok(false));
-            })?;
+                tail.is_sealed = path_of(&self.folder, number).try_exists().unwrap_or(true);
+                return Err(error);
+            }
+        };
+
         // This only helps to notice if the new file goes missing.
-        drop(tail.write_progress(true).and_then(|()| tail.segment.file.sync_data()));
+        drop(tail.sync_progress(Successor::Present));
         next.earlier = std::mem::take(&mut tail.earlier);
         next.earlier.push_back(tail.header.number);
         *tail = next;
@@ -218,58 +231,61 @@ impl Segments {
 
     /// Removes the segments before the oldest entry. The next purge retries after a failure.
     fn remove_purged(&self, tail: &mut Tail) {
-        let oldest_needed = {
-            let contents = self.contents.lock();
-            // A log that was never purged must start at segment 1.
-            contents.metadata.purged.map(|_| contents.oldest_segment().unwrap_or(u64::MAX))
-        };
-        while let Some(&number) = tail.earlier.front().filter(|it| Some(**it) < oldest_needed) {
-            // Sync after each removal, or a power failure could leave a gap in the numbers.
-            let removed = File::open(&self.folder).and_then(|folder| {
-                fs::remove_file(path_of(&self.folder, number))?;
-                tail.earlier.pop_front();
-                folder.sync_all()
-            });
-            if let Err(error) = removed {
-                return tracing::warn!(
+        let contents = self.contents.lock();
+        // A log that was never purged must keep its first segment.
+        if contents.metadata.purged.is_none() {
+            return;
+        }
+        let oldest_needed = contents.oldest_segment().unwrap_or(u64::MAX);
+        drop(contents);
+
+        while let Some(&number) = tail.earlier.front()
+            && number < oldest_needed
+        {
+            if let Err(error) = self.remove_oldest(tail, number) {
+                tracing::warn!(
                     "cannot remove segment {number} of {}: {error}",
                     self.folder.display()
                 );
+                return;
             }
         }
+    }
+
+    /// Removes segment `number`, which must be the oldest one.
+    fn remove_oldest(&self, tail: &mut Tail, number: u64) -> io::Result<()> {
+        let folder = File::open(&self.folder)?;
+        fs::remove_file(path_of(&self.folder, number))?;
+        tail.earlier.pop_front();
+        // Sync after each removal, or a power failure could leave a gap in the numbers.
+        folder.sync_all()
     }
 }
 
 impl Tail {
     /// Returns whether the segment is worth replacing to free its space.
     fn is_large(&self) -> bool {
-        self.end > FIRST_BATCH_OFFSET as u64 + 4 * EXTENT_BYTES
+        self.end > FIRST_BATCH_OFFSET as u64 + LARGE_SEGMENT_BYTES
     }
 
     /// Creates a segment whose first batch is `metadata`. It gets its name only once it is complete.
-    fn create(
-        folder: &Path,
-        (number, previous_end, next_index): (u64, u64, u64),
-        metadata: &[LogChange],
-    ) -> io::Result<Self> {
-        let header = Header { number, salt: rand::random(), previous_end, next_index };
+    fn create(folder: &Path, header: Header, metadata: &[LogChange]) -> io::Result<Self> {
         let mut bytes = header.encode();
         bytes.resize(FIRST_BATCH_OFFSET, 0);
         bytes.extend(header.encode_batch(bytes.len() as u64, metadata)?);
-        let (temporary, opened_folder) = (folder.join("next"), File::open(folder)?);
+
+        let temporary = folder.join("next");
+        let opened_folder = File::open(folder)?;
         let mut options = File::options();
-        let file = options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)?;
+        options.read(true).write(true).create(true).truncate(true).mode(0o600);
+        let file = options.open(&temporary)?;
         file.write_all_at(&bytes, 0)?;
         file.sync_all()?;
-        fs::rename(&temporary, path_of(folder, number))?;
+        fs::rename(&temporary, path_of(folder, header.number))?;
         opened_folder.sync_all()?;
-        Ok(Self::new(SegmentFile { number, file }.into(), header, bytes.len() as u64))
+
+        let segment = Arc::new(SegmentFile { number: header.number, file });
+        Ok(Self::new(segment, header, bytes.len() as u64))
     }
 
     fn new(segment: Arc<SegmentFile>, header: Header, end: u64) -> Self {
@@ -289,38 +305,82 @@ impl Tail {
     fn make_durable(&mut self, folder: &Path, progress: Progress) -> io::Result<()> {
         let file = &self.segment.file;
         let start = progress.synced_end.max(FIRST_BATCH_OFFSET as u64);
-        // After a failed sync, Linux takes the pages for written. Only writing them again helps.
+        // After a failed sync, Linux marks the pages as clean, so they must be written again.
         let mut batches = vec![0; usize::try_from(self.end - start).map_err(io::Error::other)?];
         file.read_exact_at(&mut batches, start)?;
         file.write_all_at(&batches, start)?;
+
         file.set_len(self.end)?;
         file.sync_data()?;
         self.zeroed_end = self.end;
         File::open(folder)?.sync_all()
     }
 
+    /// Writes and syncs `batch`. With `records_progress`, the same sync also covers the progress.
     fn append(&mut self, batch: &[u8], records_progress: bool) -> io::Result<()> {
-        let (file, end) = (&self.segment.file, self.end + batch.len() as u64);
-        // After a failure, nothing beyond the durable batches can be trusted to be on the disk.
-        let mut zeroed_end = std::mem::replace(&mut self.zeroed_end, self.end);
+        let file = &self.segment.file;
+        let end = self.end + batch.len() as u64;
+        let mut zeroed_end = self.zeroed_end;
+
+        // Assume a failure until the sync has succeeded. After a failure, nothing beyond the
+        // durable batches can be trusted to be on the disk.
+        self.zeroed_end = self.end;
         self.has_failed_batch = true;
+
         file.write_all_at(batch, self.end)?;
         if end > zeroed_end {
             zeroed_end = end.next_multiple_of(EXTENT_BYTES);
-            file.write_all_at(&vec![0; usize::try_from(zeroed_end - end).unwrap_or(0)], end)?;
+            let zeros = vec![0; usize::try_from(zeroed_end - end).unwrap_or(0)];
+            file.write_all_at(&zeros, end)?;
         }
         if records_progress {
-            self.write_progress(false)?;
+            self.write_progress(Successor::Absent)?;
         }
         file.sync_data()?;
-        (self.end, self.zeroed_end, self.has_failed_batch) = (end, zeroed_end, false);
+
+        self.end = end;
+        self.zeroed_end = zeroed_end;
+        self.has_failed_batch = false;
         Ok(())
     }
 
-    fn write_progress(&self, has_successor: bool) -> io::Result<()> {
+    /// Writes the progress, without syncing it.
+    fn write_progress(&self, successor: Successor) -> io::Result<()> {
+        let has_successor = successor == Successor::Present;
         let progress = Progress { synced_end: self.end, has_successor };
         self.segment.file.write_all_at(&progress.encode(), PROGRESS_OFFSET as u64)
     }
+
+    /// Writes the progress durably.
+    fn sync_progress(&self, successor: Successor) -> io::Result<()> {
+        self.write_progress(successor)?;
+        self.segment.file.sync_data()
+    }
+}
+
+/// Replays all segments into `contents`, and checks that none is missing. Returns the last one.
+fn replay_all(folder: &Path, contents: &mut Contents) -> Result<Replayed, OpenError> {
+    let mut latest: Option<Replayed> = None;
+    for number in list(folder).map_err(|error| open_io_error(folder, error))? {
+        let previous = latest.map(|replayed| replayed.tail);
+        latest = Some(replay(folder, number, previous, contents)?);
+    }
+    let Some(Replayed { tail, progress }) = latest else {
+        return Err(missing_segment(folder, FIRST_SEGMENT));
+    };
+
+    if progress.has_successor {
+        return Err(missing_segment(folder, tail.header.number + 1));
+    }
+    let oldest = tail.earlier.front().copied().unwrap_or(tail.header.number);
+    let has_all_entries = match contents.metadata.purged {
+        Some(purged) => contents.first == purged.index + 1,
+        None => oldest == FIRST_SEGMENT,
+    };
+    if !has_all_entries {
+        return Err(missing_segment(folder, oldest - 1));
+    }
+    Ok(Replayed { tail, progress })
 }
 
 /// Reads segment `number`, which follows `previous`, and applies its batches to `contents`.
@@ -329,58 +389,96 @@ fn replay(
     number: u64,
     previous: Option<Tail>,
     contents: &mut Contents,
-) -> Result<(Tail, Progress), OpenError> {
-    let (path, mut content) = (path_of(folder, number), Vec::new());
-    let opened = File::options().read(true).write(true).open(&path);
-    let file = opened.and_then(|mut file| file.read_to_end(&mut content).map(|_| file));
-    let segment =
-        Arc::new(SegmentFile { number, file: file.map_err(|error| open_io_error(&path, error))? });
-    let header = Header::decode(&content).map_err(|error| match error {
-        StoredError::Newer { number: found, .. } => {
-            OpenError::NewerFormat { path: path.clone(), found }
-        }
-        error => corrupt_error(&path, &format!("the header: {error}")),
-    })?;
-    let damaged = |number, offset| {
-        corrupt_error(
-            &path_of(folder, number),
-            &format!("the batch at byte {offset} is damaged or missing"),
-        )
-    };
+) -> Result<Replayed, OpenError> {
+    let path = path_of(folder, number);
+    let open_error = |error| open_io_error(&path, error);
+    let mut file = File::options().read(true).write(true).open(&path).map_err(open_error)?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map_err(open_error)?;
+    let segment = Arc::new(SegmentFile { number, file });
+    let header = decode_header(&path, number, &bytes)?;
+
     let mut earlier = VecDeque::new();
-    match previous {
-        _ if header.number != number => {
-            return Err(corrupt_error(&path, &format!("it is segment {}", header.number)));
+    if let Some(previous) = previous {
+        if previous.header.number + 1 != number {
+            return Err(missing_segment(folder, number - 1));
         }
-        Some(it) if it.header.number + 1 != number => {
-            return Err(corrupt_error(&path_of(folder, number - 1), "the file is missing"));
+        if previous.end != header.previous_end {
+            return Err(damaged_batch(folder, number - 1, previous.end));
         }
-        Some(it) if it.end != header.previous_end => return Err(damaged(number - 1, it.end)),
-        Some(it) => {
-            earlier = it.earlier;
-            earlier.push_back(number - 1);
-        }
-        None => contents.first = header.next_index,
+        earlier = previous.earlier;
+        earlier.push_back(number - 1);
+    } else {
+        contents.first = header.next_index;
     }
+
     let mut end = FIRST_BATCH_OFFSET;
-    while let Some(batch) = header.batch_at(&content, end) {
-        let applied = contents.apply(&segment, end as u64, batch);
-        applied
-            .map_err(|error| corrupt_error(&path, &format!("the batch at byte {end}: {error}")))?;
+    while let Some(batch) = header.batch_at(&bytes, end) {
+        if let Err(error) = contents.apply(&segment, end as u64, batch) {
+            return Err(corrupt_error(&path, &format!("the batch at byte {end}: {error}")));
+        }
         end += batch.len();
     }
-    let progress = Progress::decode(&content).unwrap_or_default();
-    // The first batch was durable before the file got its name.
-    if end == FIRST_BATCH_OFFSET
+
+    // No intact batch is at `end`. That is damage, not a torn write, if one was durable there. The
+    // first batch was durable before the file got its name.
+    let progress = Progress::decode(&bytes).unwrap_or_default();
+    let was_durable = end == FIRST_BATCH_OFFSET
         || progress.synced_end > end as u64
-        || header.has_batch_after(&content, end)
-    {
-        return Err(damaged(number, end as u64));
+        || header.has_batch_after(&bytes, end);
+    if was_durable {
+        return Err(damaged_batch(folder, number, end as u64));
     }
-    if content[end..].iter().any(|byte| *byte != 0) {
+    if bytes[end..].iter().any(|byte| *byte != 0) {
         tracing::warn!("dropping the incomplete batch at byte {end} of {}", path.display());
     }
-    Ok((Tail { earlier, ..Tail::new(segment, header, end as u64) }, progress))
+
+    let tail = Tail { earlier, ..Tail::new(segment, header, end as u64) };
+    Ok(Replayed { tail, progress })
+}
+
+/// Decodes the header in the `bytes` of the file `path`, which must be segment `number`.
+fn decode_header(path: &Path, number: u64, bytes: &[u8]) -> Result<Header, OpenError> {
+    match Header::decode(bytes) {
+        Ok(header) if header.number == number => Ok(header),
+        Ok(header) => Err(corrupt_error(path, &format!("it is segment {}", header.number))),
+        Err(StoredError::Newer { number: found, .. }) => {
+            Err(OpenError::NewerFormat { path: path.to_owned(), found })
+        }
+        Err(error) => Err(corrupt_error(path, &format!("the header: {error}"))),
+    }
+}
+
+/// Reads and verifies all entries, and returns the log's window. `visit` receives each entry's id.
+fn load_window(
+    folder: &Path,
+    contents: &Contents,
+    max_recent_bytes: usize,
+    visit: &mut dyn FnMut(LogId),
+) -> Result<Window, OpenError> {
+    let open_error = |error| open_io_error(folder, error);
+    let mut window = Window::new(contents.metadata.clone(), Some(max_recent_bytes));
+    let mut unread = contents.first..contents.next();
+    while !unread.is_empty() {
+        let chunk = contents.entry_range(unread.clone(), READ_BYTES).map_err(open_error)?;
+        for entry in chunk.entries().map_err(open_error)? {
+            unread.start += 1;
+            visit(entry.log_id);
+            window.append(entry).map_err(|error| corrupt_error(folder, &error.to_string()))?;
+        }
+        // Everything read is durable, so the window may evict it.
+        window.set_durable(u64::MAX);
+    }
+    Ok(window)
+}
+
+fn missing_segment(folder: &Path, number: u64) -> OpenError {
+    corrupt_error(&path_of(folder, number), "the file is missing")
+}
+
+fn damaged_batch(folder: &Path, number: u64, offset: u64) -> OpenError {
+    let reason = format!("the batch at byte {offset} is damaged or missing");
+    corrupt_error(&path_of(folder, number), &reason)
 }
 
 /// Returns the numbers of the segments in `folder`, in order.
@@ -388,7 +486,12 @@ fn list(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();
-        numbers.extend(name.to_str().and_then(|it| it.strip_suffix(".log")?.parse::<u64>().ok()));
+        if let Some(name) = name.to_str()
+            && let Some(digits) = name.strip_suffix(".log")
+            && let Ok(number) = digits.parse::<u64>()
+        {
+            numbers.push(number);
+        }
     }
     numbers.sort_unstable();
     Ok(numbers)
