@@ -43,9 +43,10 @@ impl CommitFile {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         let file = options.mode(0o600).open(directory.join(FILE_NAME))?;
-        let mut content = [0; FILE_BYTES];
-        let length = file.read_at(&mut content, 0)?;
-        let content = content.get(..length).unwrap_or_default();
+
+        let mut buffer = [0; FILE_BYTES];
+        let length = file.read_at(&mut buffer, 0)?;
+        let content = buffer.get(..length).unwrap_or_default();
         // The file is never synced, so a torn write is expected. It counts as no stored commit
         // index.
         let body = verify_checksum(FILE_NAME.as_bytes(), content).ok();
@@ -124,6 +125,7 @@ mod tests {
         committed.write(&at(1, 7));
         let path = directory.0.join(FILE_NAME);
         let whole = std::fs::read(&path).unwrap();
+
         // Truncate the file at each offset, then flip a bit at that offset instead.
         for cut in 0..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
@@ -138,7 +140,8 @@ mod tests {
     #[test]
     fn commit_index_must_be_confirmed_by_the_log() {
         // The log has the stored entry.
-        let (stored, last) = (at(2, 7), Some(at(2, 9)));
+        let stored = at(2, 7);
+        let last = Some(at(2, 9));
         assert_eq!(verify_commit(stored, Some(at(2, 7)), last), Some(stored));
         // The log has a different entry at that index, which was about to be overwritten.
         assert_eq!(verify_commit(stored, Some(at(1, 7)), last), None);

@@ -32,10 +32,12 @@ impl DirLock {
         if old_log.try_exists().map_err(open_error)? {
             return Err(OpenError::OlderFormat { path: directory });
         }
+
         let mut builder = DirBuilder::new();
         // The log holds all replicated state, so only the owner may read it.
         builder.recursive(true).mode(0o700);
         builder.create(&directory).map_err(open_error)?;
+
         // Lock the directory rather than a segment, since segments come and go.
         let lock = File::open(&directory).map_err(open_error)?;
         match lock.try_lock() {

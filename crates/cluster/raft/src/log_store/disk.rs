@@ -53,13 +53,15 @@ impl Disk {
         let open_error = |error| open_io_error(&directory, error);
         let folder = directory.join(SEGMENTS);
         if !folder.try_exists().map_err(open_error)? {
-            // The commit file is created after the segments, so they have existed.
+            // The commit file is created after the segments, so it proves that they once existed.
             if CommitFile::exists_in(&directory).map_err(open_error)? {
                 return Err(corrupt_error(&folder, "the folder is missing"));
             }
             create_segments(&directory).map_err(open_error)?;
         }
+
         let (commit_file, hint) = CommitFile::open(&directory).map_err(open_error)?;
+        // Note which entry the log has at the hinted index, to verify the hint below.
         let mut id_at_hint = None;
         let mut visit = |id: LogId| {
             if hint.is_some_and(|hint| hint.index == id.index) {
@@ -70,6 +72,7 @@ impl Disk {
         // The commit file is only a hint, so use it only as far as the log confirms it.
         let confirmed = hint.and_then(|hint| verify_commit(hint, id_at_hint, window.last));
         window.metadata.committed = window.metadata.committed.max(confirmed);
+
         let files = OpenFiles { segments: Arc::new(segments), _lock: lock };
         let disk = Self {
             directory,

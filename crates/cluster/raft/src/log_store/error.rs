@@ -58,7 +58,7 @@ pub enum OpenError {
 /// Returns the directory that holds the whole log, of which `path` is a part.
 fn raft_directory(path: &Path) -> &Path {
     let mut folders = path.ancestors().skip(1);
-    folders.find(|it| !it.ends_with(SEGMENTS)).unwrap_or(path)
+    folders.find(|folder| !folder.ends_with(SEGMENTS)).unwrap_or(path)
 }
 
 /// Returns the instructions for an operator whose log is lost.

@@ -45,7 +45,7 @@ use herald_runtime::task::Tasks;
 use self::disk::Disk;
 use self::metadata::{LogChange, LogMetadata, MetadataUpdate};
 use self::window::Window;
-use self::writer::{Shared, Waiter};
+use self::writer::{FoundEntries, Shared, Waiter};
 use super::RecoveryProof;
 use super::lease::Lease;
 use super::types::{Entry, LogId, LogPosition, ServerId, Types, Vote};
@@ -85,7 +85,8 @@ impl LogStore {
     /// # Errors
     /// [`OpenError`].
     pub fn open(directory: Option<&Path>, tasks: &Tasks) -> Result<Self, OpenError> {
-        Self::open_locked(directory.map(DirLock::acquire).transpose()?, tasks)
+        let dir_lock = directory.map(DirLock::acquire).transpose()?;
+        Self::open_locked(dir_lock, tasks)
     }
 
     /// Opens the log in a directory that is already locked. Locking it beforehand lets the caller
@@ -103,29 +104,18 @@ impl LogStore {
         max_recent_bytes: usize,
         tasks: &Tasks,
     ) -> Result<Self, OpenError> {
-        let (disk, window) = match dir_lock {
-            None => (None, Window::new(LogMetadata::default(), None)),
+        let shared = match dir_lock {
+            None => {
+                let window = Window::new(LogMetadata::default(), None);
+                Arc::new(Shared::new(window, None))
+            }
             Some(dir_lock) => {
                 let (disk, window) = Disk::open(dir_lock, max_recent_bytes)?;
-                (Some(disk), window)
+                let shared = Arc::new(Shared::new(window, Some(disk)));
+                spawn_writer(&shared, tasks)?;
+                shared
             }
         };
-        let on_disk = disk.is_some();
-        let shared = Arc::new(Shared::new(window, disk));
-        if on_disk {
-            let writer = Arc::clone(&shared);
-            let spawned = tasks.spawn_thread("herald-log", move || writer.run_writer());
-            spawned.map_err(OpenError::Thread)?;
-            let (stopping, log) = (tasks.stopping(), Arc::clone(&shared));
-            // Notify the writer of shutdown, so that it stops waiting for disk space.
-            tasks.spawn_draining(async move {
-                let mut status = log.subscribe_status();
-                tokio::select! {
-                    () = stopping.cancelled() => log.begin_shutdown(),
-                    _ = status.wait_for(LogStatus::is_terminal) => {}
-                }
-            });
-        }
         let handle = Arc::new(Handle(shared));
         Ok(Self { handle, lease: Arc::default() })
     }
@@ -187,7 +177,7 @@ impl LogStore {
         self.shared().with_window(|log| log.metadata.recovery_proofs.clone())
     }
 
-    /// Persists those proofs, returning once they are durable.
+    /// Persists the proofs of the latest recoveries, returning once they are durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.
@@ -201,7 +191,7 @@ impl LogStore {
         self.shared().with_window(|log| log.metadata.is_left_out)
     }
 
-    /// Persists whether that is so, returning once it is durable.
+    /// Persists whether a recovery has left this server out, returning once that is durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.
@@ -218,9 +208,8 @@ impl LogStore {
     /// Returns the current term and the index of the last entry.
     pub(super) fn position(&self) -> LogPosition {
         self.shared().with_window(|log| {
-            let (vote, last) = (log.metadata.vote, log.last);
-            let term = vote.map_or(0, |vote| vote.leader_id.term);
-            let index = last.map_or(0, |last| last.index);
+            let term = log.metadata.vote.map_or(0, |vote| vote.leader_id.term);
+            let index = log.last.map_or(0, |last| last.index);
             LogPosition { term, index }
         })
     }
@@ -291,12 +280,12 @@ impl LogStore {
 
     /// Returns the available entries from the start of `range`, up to `max_bytes`.
     async fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let (recent, uncached) = self.shared().find(&range, max_bytes)?;
-        let Some(on_disk) = uncached else {
+        let FoundEntries { on_disk, recent } = self.shared().find(&range, max_bytes)?;
+        let Some(uncached) = on_disk else {
             return Ok(recent);
         };
         // Disk reads can be slow, and must not block the runtime.
-        let read = spawn_blocking(move || on_disk.entries());
+        let read = spawn_blocking(move || uncached.entries());
         let mut entries = read.await.map_err(io::Error::other)??;
         // The cached entries follow those that were only on disk.
         entries.extend(recent);
@@ -313,10 +302,13 @@ impl LogStore {
         let chunks = stream::try_unfold((range, validate), move |(range, validate)| async move {
             let entries = self.entries(range.clone(), MAX_READ_BYTES).await?;
             validate(self)?;
-            // An empty chunk ends the stream.
-            let remaining = entries.last().map(|last| last.log_id.index + 1..range.end);
+            let Some(last) = entries.last() else {
+                // An empty chunk ends the stream.
+                return Ok::<_, E>(None);
+            };
+            let remaining = last.log_id.index + 1..range.end;
             let chunk = stream::iter(entries).map(Ok::<_, E>);
-            Ok::<_, E>(remaining.map(|remaining| (chunk, (remaining, validate))))
+            Ok(Some((chunk, (remaining, validate))))
         });
         Box::pin(chunks.try_flatten())
     }
@@ -391,7 +383,10 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        committed.map_or(Ok(()), |id| self.shared().set_committed(id))
+        match committed {
+            Some(id) => self.shared().set_committed(id),
+            None => Ok(()),
+        }
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -411,8 +406,10 @@ impl RaftLogStorage<Types> for LogStore {
     async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
         // This does not wait for the disk: changes are written in order, so the truncation is
         // durable before any later change is acknowledged.
-        self.shared()
-            .modify(Waiter::Nobody, |log| Some(LogChange::Truncate(log.truncate(position))))
+        self.shared().modify(Waiter::Nobody, |log| {
+            let first_removed = log.truncate(position);
+            Some(LogChange::Truncate(first_removed))
+        })
     }
 
     async fn purge(&mut self, position: LogId) -> io::Result<()> {
@@ -421,6 +418,24 @@ impl RaftLogStorage<Types> for LogStore {
             has_purged.then_some(LogChange::Metadata(MetadataUpdate::Purged(position)))
         })
     }
+}
+
+/// Spawns the writer thread of an on-disk log.
+fn spawn_writer(shared: &Arc<Shared>, tasks: &Tasks) -> Result<(), OpenError> {
+    let writer = Arc::clone(shared);
+    tasks.spawn_thread("herald-log", move || writer.run_writer()).map_err(OpenError::Thread)?;
+
+    // Notify the writer of shutdown, so that it stops waiting for disk space.
+    let stopping = tasks.stopping();
+    let log = Arc::clone(shared);
+    tasks.spawn_draining(async move {
+        let mut status = log.subscribe_status();
+        tokio::select! {
+            () = stopping.cancelled() => log.begin_shutdown(),
+            _ = status.wait_for(LogStatus::is_terminal) => {}
+        }
+    });
+    Ok(())
 }
 
 /// Converts `range` to a half-open range.

@@ -22,19 +22,24 @@ pub(super) const SEGMENTS_FORMAT: u16 = 3;
 /// The folder of the segments.
 pub(super) const SEGMENTS: &str = "segments";
 
+// The kinds of entries.
 const BLANK: u16 = 0;
 const COMMAND: u16 = 1;
 const MEMBERSHIP: u16 = 2;
 
+/// The estimated size of an entry without its payload.
+const BYTES_PER_ENTRY: usize = 96;
+/// The estimated size of each server in a membership entry.
+const BYTES_PER_SERVER: usize = 128;
+
 /// Returns the approximate size of an entry in memory and on disk, for enforcing limits.
 pub(super) fn approximate_size(entry: &Entry) -> usize {
-    // Allow 128 bytes for each server of a membership, and 96 bytes of overhead for the entry.
     let body = match &entry.payload {
         EntryPayload::Blank => 0,
         EntryPayload::Normal(proposal) => proposal.0.len(),
-        EntryPayload::Membership(servers) => servers.nodes().count() * 128,
+        EntryPayload::Membership(servers) => servers.nodes().count() * BYTES_PER_SERVER,
     };
-    body + 96
+    body + BYTES_PER_ENTRY
 }
 
 /// Encodes `entry`, except for its index.
@@ -61,7 +66,9 @@ pub(super) fn encode_entry(entry: &Entry) -> Vec<u8> {
 /// The bytes are corrupt or belong to another index.
 pub(super) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, StoredError> {
     // Verify first, so that corruption is not misreported as an unknown kind.
-    let mut body = Decoder::new(verify_checksum(&index.to_be_bytes(), bytes)?, 0);
+    let verified = verify_checksum(&index.to_be_bytes(), bytes)?;
+
+    let mut body = Decoder::new(verified, 0);
     let leader_id = codec::decode_leader(&mut body)?;
     let payload = match body.required()? {
         BLANK => EntryPayload::Blank,

@@ -72,7 +72,8 @@ impl Window {
     /// log then counts as committed only if the same leader wrote its last entry and the committed
     /// entry. Entries from another leader may be about to be overwritten.
     pub(super) fn committed(&self) -> Option<LogId> {
-        let (committed, last) = (self.metadata.committed?, self.last?);
+        let committed = self.metadata.committed?;
+        let last = self.last?;
         // Log ids compare by term first, so the index is checked separately.
         if committed.index <= last.index && committed <= last {
             Some(committed)
@@ -90,12 +91,15 @@ impl Window {
     pub(super) fn append(&mut self, entry: Entry) -> Result<(), IndexGap> {
         let index = entry.log_id.index;
         if self.is_empty() && self.metadata.purged.is_none() {
-            (self.first, self.next, self.durable) = (index, index, index);
+            self.first = index;
+            self.next = index;
+            self.durable = index;
         }
         if index != self.next {
             let next = self.next;
             return Err(IndexGap { index, next });
         }
+
         self.next += 1;
         self.last = Some(entry.log_id);
         self.recent_bytes += approximate_size(&entry);
@@ -106,13 +110,14 @@ impl Window {
     /// Removes the entries after `position`, or all of them if it is `None`. Returns the first
     /// removed index.
     pub(super) fn truncate(&mut self, position: Option<LogId>) -> u64 {
-        let from = position.map_or(self.first, |position| position.index + 1);
-        let from = from.clamp(self.first, self.next);
+        let requested = position.map_or(self.first, |position| position.index + 1);
+        let from = requested.clamp(self.first, self.next);
         if from == self.next {
             return from;
         }
+
         // If no entry remains, the log ends at the last purged one.
-        self.last = position.filter(|_| from > self.first).or(self.metadata.purged);
+        self.last = if from > self.first { position } else { self.metadata.purged };
         while self.next > from {
             self.next -= 1;
             // The removed range may extend past the cached entries.
@@ -128,9 +133,10 @@ impl Window {
     /// Removes the entries up to and including `position`. Returns `false` if they were already
     /// purged.
     pub(super) fn purge(&mut self, position: LogId) -> bool {
-        if self.metadata.purged.map(|purged| purged.index) >= Some(position.index) {
+        if self.metadata.purged.is_some_and(|purged| purged.index >= position.index) {
             return false;
         }
+
         self.metadata.purged = Some(position);
         self.first = position.index + 1;
         while self.recent_first() < self.first
@@ -169,29 +175,38 @@ impl Window {
     /// range starts with entries that are only on disk, entries from memory are returned only if
     /// `max_bytes` is `usize::MAX`.
     pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> RangeLookup {
+        // Limit the range to the entries that the log has.
         let end = range.end.min(self.next);
         let start = range.start.clamp(self.first, end.max(self.first));
-        let recent_first = self.recent_first();
-        let on_disk = start..end.min(recent_first).max(start);
-        let mut recent = Vec::new();
+
+        let on_disk_end = end.min(self.recent_first()).max(start);
+        let on_disk = start..on_disk_end;
         // A disk read with a size limit may stop early, which would leave a gap before the cached
         // entries.
-        if on_disk.is_empty() || max_bytes == usize::MAX {
-            // Skip the cached entries before `start`, and take those up to `end`.
-            let skipped = start.saturating_sub(recent_first);
-            let length = end.saturating_sub(start.max(recent_first));
-            let entries = self.recent.iter();
-            let entries = entries.skip(usize::try_from(skipped).unwrap_or(usize::MAX));
-            let mut bytes = 0_usize;
-            for entry in entries.take(usize::try_from(length).unwrap_or(usize::MAX)) {
-                bytes = bytes.saturating_add(approximate_size(entry));
-                if bytes > max_bytes && !recent.is_empty() {
-                    break;
-                }
-                recent.push(entry.clone());
-            }
-        }
+        let recent = if on_disk.is_empty() || max_bytes == usize::MAX {
+            self.recent_entries(start..end, max_bytes)
+        } else {
+            Vec::new()
+        };
         RangeLookup { on_disk, recent }
+    }
+
+    /// Returns the entries of `range` that are in memory, up to `max_bytes` but at least one.
+    fn recent_entries(&self, range: Range<u64>, max_bytes: usize) -> Vec<Entry> {
+        let start = range.start.max(self.recent_first());
+        let skipped = usize::try_from(start - self.recent_first()).unwrap_or(usize::MAX);
+        let count = usize::try_from(range.end.saturating_sub(start)).unwrap_or(usize::MAX);
+
+        let mut entries = Vec::new();
+        let mut bytes = 0_usize;
+        for entry in self.recent.iter().skip(skipped).take(count) {
+            bytes = bytes.saturating_add(approximate_size(entry));
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        entries
     }
 
     fn is_empty(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Measures the log's writes, to tell a slow disk from other trouble.
+//! Measures the log's writes, to distinguish a slow disk from other problems.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 const SLOW_WRITE: Duration = Duration::from_millis(100);
 /// A write that has been in flight for this long makes the disk slow by itself.
 const STALLED_WRITE: Duration = Duration::from_secs(2);
-/// The number of writes that are looked at. The disk is slow if most of them were.
+/// The number of recent writes that are considered. The disk is slow if most of them were slow.
 const RECENT_WRITES: usize = 5;
-/// How long a write says something about the disk.
+/// How long after its end a write is still considered.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The durations of the latest writes.
@@ -46,10 +46,13 @@ impl WriteTimes {
 
     /// Returns how long a write takes, if the disk is slow.
     pub(super) fn slow_write(&self, now: Instant) -> Option<Duration> {
-        let in_flight = self.in_flight_since.map(|start| now.saturating_duration_since(start));
-        if in_flight >= Some(STALLED_WRITE) {
-            return in_flight;
+        if let Some(start) = self.in_flight_since {
+            let in_flight = now.saturating_duration_since(start);
+            if in_flight >= STALLED_WRITE {
+                return Some(in_flight);
+            }
         }
+
         let slow: Vec<_> = self
             .recent
             .iter()

@@ -76,6 +76,14 @@ impl Waiter {
     }
 }
 
+/// The result of [`Shared::find`].
+pub(super) struct FoundEntries {
+    /// The location of the entries at the start of the range that are only on disk, if any.
+    pub(super) on_disk: Option<EntryRange>,
+    /// The entries after those, from memory.
+    pub(super) recent: Vec<Entry>,
+}
+
 /// The state that the log's users share with the writing thread.
 pub(super) struct Shared {
     state: Mutex<State>,
@@ -162,11 +170,7 @@ impl Shared {
     ///
     /// # Errors
     /// Some entries are only on disk, and the file is closed.
-    pub(super) fn find(
-        &self,
-        range: &Range<u64>,
-        max_bytes: usize,
-    ) -> io::Result<(Vec<Entry>, Option<EntryRange>)> {
+    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> io::Result<FoundEntries> {
         let state = self.state.lock();
         let lookup = state.window.find(range, max_bytes);
         // Locate them under the lock, so that they contain no change accepted later.
@@ -176,7 +180,7 @@ impl Shared {
             }
             _ => None,
         };
-        Ok((lookup.recent, on_disk))
+        Ok(FoundEntries { on_disk, recent: lookup.recent })
     }
 
     /// Accepts entries, waiting until the queue has capacity for them.
@@ -186,21 +190,18 @@ impl Shared {
     pub(super) async fn append(&self, entries: Vec<Entry>, waiter: Waiter) -> io::Result<()> {
         let bytes = entries.iter().map(approximate_size).sum::<usize>();
         let mut state = self.lock_with_capacity(bytes).await?;
+
         // Check the whole batch first, so that an error leaves the window unchanged.
-        let indexes = entries.iter().map(|entry| entry.log_id.index);
-        let mut pairs = indexes.clone().zip(indexes.skip(1));
-        if let Some((index, next)) = pairs.find(|(index, next)| index + 1 != *next) {
-            return Err(invalid_input(format!("entry {next} comes after {index}")));
-        }
+        ensure_contiguous(&entries)?;
         for entry in &entries {
-            let appended = state.window.append(entry.clone());
-            appended.map_err(|error| invalid_input(error.to_string()))?;
+            state.window.append(entry.clone()).map_err(|error| invalid_input(error.to_string()))?;
         }
+
         state.queue.bytes += bytes;
         state.queue.entries += entries.len();
         if let Some(first) = entries.first() {
             // This keeps the entries in memory until the batch that contains them is durable.
-            state.queue.touch(first.log_id.index);
+            state.queue.note_index(first.log_id.index);
         }
         self.push(state, LogChange::Append(entries), waiter);
         Ok(())
@@ -222,7 +223,7 @@ impl Shared {
                 // The file keeps the truncated entries until this change is written, so reads of
                 // these indexes must be served from memory.
                 if let LogChange::Truncate(from) = change {
-                    state.queue.touch(from);
+                    state.queue.note_index(from);
                 }
                 self.push(state, change, waiter);
             }
@@ -265,7 +266,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Has the next write start a new segment, if the last one is large.
+    /// Makes the next write start a new segment, if the last one is large.
     pub(super) fn request_segment(&self) {
         if let Some(disk) = &self.disk {
             disk.wants_segment.store(true, Ordering::Relaxed);
@@ -300,6 +301,7 @@ impl Shared {
             self.finish_batch();
             queue.notify(&Ok(()));
         }
+
         // After a failure, `close` keeps the reason that it was given above.
         self.close("the agent is shutting down", disk);
         // The status is published last, because subscribers may reopen the file as soon as they see
@@ -330,6 +332,7 @@ impl Shared {
                 Err(error) if is_disk_full(&error) => error,
                 Err(error) => return Err(error),
             };
+
             // Log once per outage, not on every retry.
             if !was_disk_full {
                 tracing::error!(
@@ -368,10 +371,13 @@ impl Shared {
         let mut state = self.state.lock();
         loop {
             let now = clock::monotonic();
-            if state.should_close(now) || now >= until {
-                return state.should_close(now);
+            if state.should_close(now) {
+                return true;
             }
-            let wake_at = state.shutdown_deadline.map_or(until, |at| at.min(until));
+            if now >= until {
+                return false;
+            }
+            let wake_at = state.shutdown_deadline.map_or(until, |deadline| deadline.min(until));
             self.wait(&mut state, Some(wake_at - now));
         }
     }
@@ -383,10 +389,10 @@ impl Shared {
         loop {
             let now = clock::monotonic();
             let should_close = state.should_close(now);
-            let dirty_since = state.commit_dirty_since;
-            let commit_deadline = dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
+            let commit_deadline = state.commit_dirty_since.map(|since| since + COMMIT_WRITE_DELAY);
             // When closing, write the commit index without waiting for its delay.
-            let commit_due = commit_deadline.is_some_and(|at| should_close || at <= now);
+            let commit_due =
+                commit_deadline.is_some_and(|deadline| should_close || deadline <= now);
             if !state.queue.changes.is_empty() || commit_due {
                 let batch = state.take_batch(commit_due, now);
                 drop(state);
@@ -397,7 +403,9 @@ impl Shared {
             if should_close {
                 return None;
             }
-            if state.shrink_at.take_if(|at| *at <= now).is_some() {
+
+            if state.shrink_at.is_some_and(|deadline| deadline <= now) {
+                state.shrink_at = None;
                 MutexGuard::unlocked(&mut state, || {
                     if let Err(error) = self.timed(|| disk.shrink()) {
                         tracing::warn!("cannot shrink {}: {error}", disk.directory.display());
@@ -405,9 +413,11 @@ impl Shared {
                 });
                 continue;
             }
+
             let deadlines = [commit_deadline, state.shutdown_deadline, state.shrink_at];
             let wake_at = deadlines.into_iter().flatten().min();
-            self.wait(&mut state, wake_at.map(|at| at.saturating_duration_since(now)));
+            let limit = wake_at.map(|deadline| deadline.saturating_duration_since(now));
+            self.wait(&mut state, limit);
         }
     }
 
@@ -475,28 +485,32 @@ impl Shared {
 
 impl State {
     fn ensure_open(&self) -> io::Result<()> {
-        self.close_reason.as_deref().map_or(Ok(()), |reason| Err(closed_error(reason)))
+        match &self.close_reason {
+            Some(reason) => Err(closed_error(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the log should close once the queue is written.
     fn should_close(&self, now: Instant) -> bool {
-        self.closing || self.shutdown_deadline.is_some_and(|at| at <= now)
+        self.closing || self.shutdown_deadline.is_some_and(|deadline| deadline <= now)
     }
 
     /// Takes the queued changes. If `commit_due` is set, also adds a write of the commit index.
     fn take_batch(&mut self, commit_due: bool, now: Instant) -> Queue {
-        let is_purge =
-            |it: &LogChange| matches!(it, LogChange::Metadata(MetadataUpdate::Purged(_)));
-        if self.shrink_at.is_some() || self.queue.changes.iter().any(is_purge) {
+        // A purge schedules the shrinking, and each later batch postpones it.
+        let has_purge = self.queue.changes.iter().any(LogChange::is_purge);
+        if has_purge || self.shrink_at.is_some() {
             self.shrink_at = Some(now + SHRINK_AFTER_IDLE);
         }
+
         let mut queue = std::mem::take(&mut self.queue);
-        if commit_due
-            && self.commit_dirty_since.take().is_some()
-            && let Some(committed) = self.window.metadata.committed
-        {
-            let update = MetadataUpdate::Committed(committed);
-            queue.changes.push(LogChange::Metadata(update));
+        if commit_due && self.commit_dirty_since.is_some() {
+            self.commit_dirty_since = None;
+            if let Some(committed) = self.window.metadata.committed {
+                let update = MetadataUpdate::Committed(committed);
+                queue.changes.push(LogChange::Metadata(update));
+            }
         }
         queue
     }
@@ -505,13 +519,14 @@ impl State {
 impl Queue {
     fn has_capacity(&self, bytes: usize) -> bool {
         // An empty queue accepts any size, or an oversized append would wait forever.
-        self.changes.is_empty()
-            || (self.entries < MAX_QUEUED_ENTRIES
-                && self.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES)
+        if self.changes.is_empty() {
+            return true;
+        }
+        self.entries < MAX_QUEUED_ENTRIES && self.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES
     }
 
     /// Records that a queued change appends or truncates at `index`.
-    fn touch(&mut self, index: u64) {
+    fn note_index(&mut self, index: u64) {
         self.lowest = Some(self.lowest.map_or(index, |lowest| lowest.min(index)));
     }
 
@@ -529,6 +544,18 @@ impl Queue {
 /// Returns the free space needed before `queue` is retried.
 fn required_space(queue: &Queue) -> u64 {
     MIN_FREE_BYTES + 2 * queue.bytes as u64
+}
+
+/// Fails unless the entries have consecutive indexes.
+fn ensure_contiguous(entries: &[Entry]) -> io::Result<()> {
+    for pair in entries.windows(2) {
+        let index = pair[0].log_id.index;
+        let next = pair[1].log_id.index;
+        if index + 1 != next {
+            return Err(invalid_input(format!("entry {next} comes after {index}")));
+        }
+    }
+    Ok(())
 }
 
 fn invalid_input(message: String) -> io::Error {

@@ -91,7 +91,7 @@ impl RaftStateMachine<Types> for MinimalStateMachine {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 enum Storage {
     Memory,
     Segments,
@@ -107,8 +107,12 @@ impl StoreBuilder<Types, LogStore, MinimalStateMachine, (TempDir, Tasks)> for Bu
     async fn build(
         &self,
     ) -> Result<((TempDir, Tasks), LogStore, MinimalStateMachine), StorageError<Types>> {
-        let (directory, tasks) = (TempDir::new(), Tasks::new());
-        let path = (self.storage != Storage::Memory).then_some(directory.0.as_path());
+        let directory = TempDir::new();
+        let tasks = Tasks::new();
+        let path = match self.storage {
+            Storage::Memory => None,
+            Storage::Segments => Some(directory.0.as_path()),
+        };
         let log = LogStore::open_with(path, self.max_recent_bytes, &tasks).unwrap();
         Ok(((directory, tasks), log, MinimalStateMachine::default()))
     }

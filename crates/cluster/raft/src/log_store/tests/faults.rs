@@ -20,16 +20,18 @@ use crate::types::Types;
 const DIRECTORY_ENV: &str = "HERALD_TEST_LOG";
 /// The test that acts as the child process when [`DIRECTORY_ENV`] is set.
 const CHILD_TEST: &str = "log_store::tests::faults::acknowledged_entries_survive_a_kill";
+/// The number of writes that the child process has in flight.
+const WRITES_IN_FLIGHT: usize = 16;
 
-/// Appends entries, with 16 writes in flight, and prints each acknowledged index. If a write fails
-/// before the process is killed, prints the error, then the results of another write and of
-/// reopening the log.
+/// Appends entries and prints each acknowledged index. If a write fails before the process is
+/// killed, prints the error, then the results of another write and of reopening the log.
 async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
     // This one has a batch to itself, so that it is acknowledged even if the next batch fails.
     append(&mut log, vec![command(1, 0, 1_000)]).await.unwrap();
     println!("acknowledged 0");
+
     let mut waiting = std::collections::VecDeque::new();
     for index in 1.. {
         let (sender, pending) = Types::oneshot();
@@ -37,8 +39,9 @@ async fn run_as_child(directory: &str) {
         if appended.await.is_ok() {
             waiting.push_back((index, pending));
         }
-        // Wait for the oldest write once 16 are in flight. After a failure, drain the rest.
-        if waiting.len() == 16 || log.subscribe_status().borrow().clone() != LogStatus::Open {
+        // Wait for the oldest write once enough are in flight. After a failure, drain the rest.
+        let has_failed = *log.subscribe_status().borrow() != LogStatus::Open;
+        if waiting.len() == WRITES_IN_FLIGHT || has_failed {
             let Some((index, pending)) = waiting.pop_front() else {
                 break;
             };
@@ -48,9 +51,11 @@ async fn run_as_child(directory: &str) {
             }
         }
     }
+
     let mut status = log.subscribe_status();
-    let failed = status.wait_for(|now| *now != LogStatus::Open).await;
+    let failed = status.wait_for(|status| *status != LogStatus::Open).await;
     assert!(matches!(&*failed.unwrap(), LogStatus::Failed(_)));
+
     // A later write fails too. Afterwards, try to reopen the log in the same process.
     let again = append(&mut log, vec![command(1, 0, 1)]).await.unwrap_err();
     println!("later {again}");
@@ -89,16 +94,15 @@ async fn acknowledged_entries_survive_a_kill() {
         drop(fs::remove_dir_all(&directory.0));
         let mut child = spawn_child(&directory, "");
         let output = BufReader::new(child.stdout.take().unwrap());
-        let mut output_lines = output.lines().map_while(Result::ok);
-        let mut last = output_lines
-            .by_ref()
-            .filter_map(|line| parse_acknowledged(&line))
-            .nth(acks_before_kill);
+        let mut acknowledged =
+            output.lines().map_while(Result::ok).filter_map(|line| parse_acknowledged(&line));
+
+        let last_before_kill = acknowledged.nth(acks_before_kill);
         child.kill().unwrap();
         child.wait().unwrap();
         // Include the indexes that the child printed just before it was killed.
-        last = output_lines.filter_map(|line| parse_acknowledged(&line)).last().or(last);
-        let last = last.unwrap();
+        let last = acknowledged.last().or(last_before_kill).unwrap();
+
         let tasks = Tasks::new();
         let mut log = open(&directory, &tasks);
         let entries = read_all(&mut log).await;
@@ -120,22 +124,25 @@ async fn failed_write_closes_the_log_without_loss() {
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let last = text.lines().filter_map(parse_acknowledged).next_back();
+
     // `run_as_child` prints "failed" and then the error, which starts with "log <path>".
     assert!(text.contains("failed log "), "{text}");
     assert!(text.contains("later the log accepts no more writes: "), "{text}");
     // This fragment matches both "reopened" and "not reopened".
     assert!(text.contains("eopened "), "{text}");
-    let after_failure = text.split_once("failed ").unwrap().1;
+    let (_, after_failure) = text.split_once("failed ").unwrap();
     assert_eq!(
         after_failure.lines().find_map(parse_acknowledged),
         None,
         "nothing is acknowledged after the failure"
     );
+
     let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
     let entries = read_all(&mut log).await;
     let last = last.unwrap();
     assert!(entries.len() as u64 > last, "{} of {last}", entries.len());
+
     // This process has no file size limit, so the log accepts writes again.
     let next = entries.len() as u64;
     append(&mut log, vec![command(1, next, 10)]).await.unwrap();
@@ -157,9 +164,10 @@ async fn flipped_bit_is_reported_with_the_remedy() {
     let mut bytes = create_log(&directory).await;
     // Find the payload of entry 77, which repeats its index, and flip one of its bits.
     let value = 77_u64.to_be_bytes().repeat(12);
-    let at = bytes.windows(value.len()).position(|window| window == value);
-    bytes[at.unwrap() + 5] ^= 4;
+    let offset = bytes.windows(value.len()).position(|window| window == value).unwrap();
+    bytes[offset + 5] ^= 4;
     fs::write(directory.file(), &bytes).unwrap();
+
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     let text = error.to_string();
@@ -175,19 +183,21 @@ async fn corruption_is_detected_or_harmless() {
     let bytes = create_log(&directory).await;
     let tasks = Tasks::new();
     let mut rejected = 0;
-    let nonzero_offsets: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+    let nonzero_offsets: Vec<usize> =
+        (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
+
     // Flip a bit at about 40 evenly spaced offsets, one at a time.
-    for at in nonzero_offsets.iter().step_by(nonzero_offsets.len() / 40) {
+    for offset in nonzero_offsets.iter().step_by(nonzero_offsets.len() / 40) {
         let mut damaged = bytes.clone();
-        damaged[*at] ^= 0x10;
+        damaged[*offset] ^= 0x10;
         fs::write(directory.file(), &damaged).unwrap();
         match LogStore::open(Some(&directory.0), &tasks) {
             Err(error) => {
-                assert!(matches!(error, OpenError::Corrupt { .. }), "{at}: {error}");
+                assert!(matches!(error, OpenError::Corrupt { .. }), "{offset}: {error}");
                 rejected += 1;
             }
             Ok(mut log) => {
-                assert_eq!(read_all(&mut log).await, commands(0..300), "byte {at}");
+                assert_eq!(read_all(&mut log).await, commands(0..300), "byte {offset}");
                 close(log).await;
             }
         }
@@ -220,6 +230,7 @@ async fn newer_format_is_rejected_and_left_unchanged() {
     let header = add_checksum(b"header", bytes[..42].to_vec());
     bytes[..header.len()].copy_from_slice(&header);
     fs::write(directory.file(), &bytes).unwrap();
+
     // The second attempt shows that the first one left the version unchanged.
     for _ in 0..2 {
         let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
@@ -232,6 +243,7 @@ async fn log_of_an_older_release_is_rejected_and_left_unchanged() {
     let directory = TempDir::new();
     fs::create_dir_all(&directory.0).unwrap();
     fs::write(directory.0.join("log.redb"), "").unwrap();
+
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
     assert!(matches!(error, OpenError::OlderFormat { .. }), "{error}");
     assert!(error.to_string().contains("herald snapshot save"), "{error}");
@@ -244,6 +256,7 @@ async fn unfinished_log_is_recreated() {
     let unfinished = directory.0.join("segments.new");
     fs::create_dir_all(&unfinished).unwrap();
     fs::write(unfinished.join("next"), "half").unwrap();
+
     let mut log = open(&directory, &Tasks::new());
     append(&mut log, commands(0..1)).await.unwrap();
     assert!(!unfinished.exists());
@@ -257,11 +270,13 @@ async fn commit_index_survives_a_kill() {
     let entries = (0..5).map(|index| command(1, index, 8)).collect();
     append(&mut log, entries).await.unwrap();
     log.save_committed(Some(make_log_id(1, 3))).await.unwrap();
+
     // Copy the files while the log is still open, to get the state that `kill -9` would leave.
     let image = TempDir::new();
     fs::create_dir_all(image.0.join("segments")).unwrap();
     fs::copy(directory.file(), image.file()).unwrap();
     fs::copy(directory.0.join("committed"), image.0.join("committed")).unwrap();
+
     let mut log = LogStore::open(Some(&image.0), &tasks).unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 3)));
     assert!(tasks.stop(Duration::from_secs(10)).await);

@@ -58,11 +58,13 @@ async fn golden_log_is_readable() {
         compress(&directory.file(), &path());
         panic!("wrote {}: commit it", path().display());
     }
+
     fs::create_dir_all(directory.0.join("segments")).unwrap();
     let mut bytes = Vec::new();
     let file = File::open(path()).unwrap();
     GzDecoder::new(file).read_to_end(&mut bytes).unwrap();
     fs::write(directory.file(), bytes).unwrap();
+
     assert_golden(open(&directory, &Tasks::new())).await;
 }
 

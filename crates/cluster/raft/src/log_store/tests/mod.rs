@@ -66,10 +66,10 @@ fn make_log_id(term: u64, index: u64) -> LogIdOf<Types> {
 
 /// Returns a log entry with a payload of `bytes` bytes, which repeats the entry's index.
 fn command(term: u64, index: u64, bytes: usize) -> EntryOf<Types> {
-    let bytes = index.to_be_bytes().into_iter().cycle().take(bytes);
+    let payload: Vec<u8> = index.to_be_bytes().into_iter().cycle().take(bytes).collect();
     EntryOf::<Types> {
         log_id: make_log_id(term, index),
-        payload: EntryPayload::Normal(Proposal(bytes.collect::<Vec<_>>().into())),
+        payload: EntryPayload::Normal(Proposal(payload.into())),
     }
 }
 
@@ -107,7 +107,7 @@ async fn append(log: &mut LogStore, entries: Vec<EntryOf<Types>>) -> io::Result<
 async fn close(log: LogStore) {
     let mut status = log.subscribe_status();
     drop(log);
-    let closed = status.wait_for(|now| *now != LogStatus::Open);
+    let closed = status.wait_for(|status| *status != LogStatus::Open);
     assert_eq!(*closed.await.unwrap(), LogStatus::Closed);
 }
 
@@ -126,6 +126,7 @@ fn entries_round_trip_and_corruption_is_detected() {
         let bytes = encode_entry(&entry);
         let index = entry.log_id.index;
         assert_eq!(decode_entry(index, &bytes).unwrap(), entry);
+
         // Flipping any single bit must be detected.
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
@@ -143,7 +144,8 @@ fn entries_round_trip_and_corruption_is_detected() {
 
 #[tokio::test]
 async fn everything_survives_a_restart() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
     assert!(!log.is_initialized());
     let vote = VoteOf::<Types>::new_committed(2, ServerId(7));
@@ -171,15 +173,18 @@ async fn everything_survives_a_restart() {
 
 #[tokio::test]
 async fn evicted_entries_are_read_from_disk() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     // A cache of 10,000 bytes holds only the last few dozen of the 1,000 entries.
     let mut log = LogStore::open_with(Some(&directory.0), 10_000, &tasks).unwrap();
     for start in (0..1_000).step_by(100) {
         append(&mut log, commands(start..start + 100)).await.unwrap();
     }
+
     assert_eq!(read_all(&mut log).await, commands(0..1_000));
     let read = log.try_get_log_entries(3..=990).await.unwrap();
     assert_eq!(read, commands(3..991));
+
     // After truncation, reads return the replacement entries.
     log.truncate_after(Some(make_log_id(1, 499))).await.unwrap();
     let replaced = vec![command(2, 500, 10), command(2, 501, 10)];
@@ -191,7 +196,8 @@ async fn evicted_entries_are_read_from_disk() {
 #[tokio::test]
 async fn limited_read_returns_at_most_1_mib_but_at_least_one_entry() {
     for on_disk in [false, true] {
-        let (directory, tasks) = (TempDir::new(), Tasks::new());
+        let directory = TempDir::new();
+        let tasks = Tasks::new();
         let path = on_disk.then_some(directory.0.as_path());
         // With a cache of 1 byte, the on-disk log serves every read from its file.
         let mut log = LogStore::open_with(path, 1, &tasks).unwrap();
@@ -199,6 +205,7 @@ async fn limited_read_returns_at_most_1_mib_but_at_least_one_entry() {
         append(&mut log, entries.clone()).await.unwrap();
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
         assert_eq!(read, entries[..2], "a read is limited to 1 MiB");
+
         log.truncate_after(None).await.unwrap();
         append(&mut log, vec![command(1, 0, 3_000_000)]).await.unwrap();
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
@@ -211,6 +218,7 @@ async fn non_contiguous_append_changes_nothing() {
     let tasks = Tasks::new();
     let mut log = LogStore::open(None, &tasks).unwrap();
     append(&mut log, commands(0..3)).await.unwrap();
+
     // A gap after the log, an overlap with the log, and a gap within the batch.
     for entries in [commands(4..5), commands(2..3), vec![command(1, 3, 1), command(1, 5, 1)]] {
         let error = append(&mut log, entries).await.unwrap_err();
@@ -221,13 +229,16 @@ async fn non_contiguous_append_changes_nothing() {
 
 #[tokio::test]
 async fn commit_index_is_persisted_without_other_writes() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
     append(&mut log, commands(0..3)).await.unwrap();
     log.save_committed(Some(make_log_id(1, 1))).await.unwrap();
     close(log).await;
+
     let mut log = open(&directory, &tasks);
     assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 1)));
+
     // A commit index beyond the end of the log is clamped to it.
     log.save_committed(Some(make_log_id(1, 9))).await.unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(make_log_id(1, 2)));
@@ -235,25 +246,32 @@ async fn commit_index_is_persisted_without_other_writes() {
 
 #[tokio::test]
 async fn log_is_private_and_exclusively_locked() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     let log = open(&directory, &tasks);
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
-    assert_eq!((mode(&directory.0), mode(&directory.file())), (0o700, 0o600));
+    assert_eq!(mode(&directory.0), 0o700);
+    assert_eq!(mode(&directory.file()), 0o600);
+
     let error = LogStore::open(Some(&directory.0), &tasks).unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     let path = directory.0.display().to_string();
     assert!(error.to_string().contains(&path), "{error}");
+
     close(log).await;
     open(&directory, &tasks);
 }
 
 #[tokio::test]
 async fn agent_shutdown_closes_the_log_without_loss() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
     let (sender, flushed) = Types::oneshot();
     log.append(commands(0..500), IOFlushed::signal(sender)).await.unwrap();
+
     assert!(tasks.stop(Duration::from_secs(10)).await);
+
     flushed.await.unwrap().unwrap();
     let error = append(&mut log, commands(500..501)).await.unwrap_err();
     assert!(error.to_string().contains("the agent is shutting down"), "{error}");
@@ -263,9 +281,11 @@ async fn agent_shutdown_closes_the_log_without_loss() {
 
 #[tokio::test]
 async fn log_stays_bounded_while_old_entries_are_purged() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
     let mut size_after_warmup = 0;
+
     for round in 0..60 {
         append(&mut log, commands(round * 500..(round + 1) * 500)).await.unwrap();
         // Retain only about the last 1,500 entries.
@@ -277,13 +297,15 @@ async fn log_stays_bounded_while_old_entries_are_purged() {
         }
     }
     close(log).await;
+
     let bytes = directory.size();
     assert!(bytes <= 2 * size_after_warmup, "{bytes} bytes, {size_after_warmup} before");
 }
 
 #[tokio::test]
 async fn commit_index_is_clamped_to_the_end_of_the_log() {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     for (saved_commit, expected) in [
         (make_log_id(2, 900), Some(make_log_id(2, 1))),
         // These commit indexes come from another term than the stored entries. The leader of that
@@ -297,8 +319,10 @@ async fn commit_index_is_clamped_to_the_end_of_the_log() {
         append(&mut log, vec![membership(0), membership(1)]).await.unwrap();
         let last = log.get_log_state().await.unwrap().last_log_id;
         assert_eq!(last, Some(make_log_id(2, 1)));
+
         log.save_committed(Some(saved_commit)).await.unwrap();
         close(log).await;
+
         let mut log = open(&directory, &tasks);
         assert_eq!(log.read_committed().await.unwrap(), expected);
         close(log).await;

@@ -64,8 +64,7 @@ impl Model {
         match step {
             Step::Append { count, bytes } => {
                 let range = self.next()..self.next() + count;
-                let entries = range.map(|index| command(self.term, index, bytes));
-                let entries: Vec<_> = entries.collect();
+                let entries: Vec<_> = range.map(|index| command(self.term, index, bytes)).collect();
                 let added = entries.iter().map(|entry| (entry.log_id.index, entry.clone()));
                 self.entries.extend(added);
                 append(log, entries).await.unwrap();
@@ -73,11 +72,11 @@ impl Model {
             Step::Truncate { kept } => {
                 // Entries that replace the truncated ones come from a later term.
                 self.term += 1;
-                let kept = self.entries.values().take(usize::try_from(kept).unwrap());
-                let kept = kept.last().map(|entry| entry.log_id).or(self.purged);
-                let from = kept.map_or(0, |kept| kept.index + 1);
-                self.entries.split_off(&from);
-                log.truncate_after(kept).await.unwrap();
+                let kept_entries = self.entries.values().take(usize::try_from(kept).unwrap());
+                let last_kept = kept_entries.last().map(|entry| entry.log_id).or(self.purged);
+                let first_removed = last_kept.map_or(0, |id| id.index + 1);
+                self.entries.split_off(&first_removed);
+                log.truncate_after(last_kept).await.unwrap();
             }
             Step::Purge { count } => {
                 // The purge may extend past the end of the log, as it does after a snapshot from
@@ -98,8 +97,8 @@ impl Model {
             }
             Step::Read { from, count } => {
                 // Start up to 5 indexes before the first entry, to cover reads of purged entries.
-                let range = self.first().saturating_sub(5) + from..;
-                let range = range.start..range.start + count;
+                let start = self.first().saturating_sub(5) + from;
+                let range = start..start + count;
                 let expected = self.entries.range(range.clone()).map(|(_, entry)| entry);
                 let read = log.try_get_log_entries(range).await.unwrap();
                 assert!(read.iter().eq(expected));
@@ -115,6 +114,7 @@ impl Model {
         assert_eq!(state.last_purged_log_id, self.purged);
         assert_eq!(state.last_log_id, self.last());
         assert_eq!(log.read_vote().await.unwrap(), self.vote);
+
         // A stored commit index beyond the end of the log is clamped to the last entry, but only if
         // both come from the same leader. Otherwise only the purged entries count as committed.
         let committed = match (self.committed, self.last()) {
@@ -130,9 +130,11 @@ impl Model {
 }
 
 async fn run(steps: Vec<Step>, max_recent_bytes: usize) {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     let reopen = || LogStore::open_with(Some(&directory.0), max_recent_bytes, &tasks).unwrap();
-    let (mut log, mut model) = (reopen(), Model::default());
+    let mut log = reopen();
+    let mut model = Model::default();
     for step in steps {
         if matches!(step, Step::Reopen) {
             close(log).await;

@@ -8,18 +8,25 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::*;
 
 const SECTOR_BYTES: usize = 512;
+/// Where the batches of a segment start.
+const FIRST_BATCH_OFFSET: usize = 8_192;
 
 /// Every file of a log, by its path below the directory.
 type Image = BTreeMap<PathBuf, Vec<u8>>;
 
 fn image_of(directory: &TempDir) -> Image {
-    let folders = [directory.0.clone(), directory.0.join("segments")];
-    let paths =
-        folders.iter().flat_map(|it| fs::read_dir(it).unwrap()).map(|it| it.unwrap().path());
-    let read = |path: PathBuf| {
-        Some((path.strip_prefix(&directory.0).ok()?.to_owned(), fs::read(&path).ok()?))
-    };
-    paths.filter_map(read).collect()
+    let mut image = Image::new();
+    for folder in [directory.0.clone(), directory.0.join("segments")] {
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            // Reading fails for the folder `segments` itself.
+            if let Ok(content) = fs::read(&path) {
+                let relative = path.strip_prefix(&directory.0).unwrap();
+                image.insert(relative.to_owned(), content);
+            }
+        }
+    }
+    image
 }
 
 fn segment(number: u64) -> PathBuf {
@@ -32,14 +39,17 @@ fn last_segment(image: &Image) -> PathBuf {
 
 /// Opens a copy of `image`, and returns its entries. Checks that it then accepts and keeps a write.
 async fn recover(image: &Image) -> Result<Vec<EntryOf<Types>>, OpenError> {
-    let (directory, tasks) = (TempDir::new(), Tasks::new());
+    let directory = TempDir::new();
+    let tasks = Tasks::new();
     fs::create_dir_all(directory.0.join("segments")).unwrap();
     for (path, content) in image.iter().filter(|(path, _)| path.starts_with("segments")) {
         fs::write(directory.0.join(path), content).unwrap();
     }
     let mut log = LogStore::open(Some(&directory.0), &tasks)?;
     let entries = read_all(&mut log).await;
-    let next = vec![command(2, log.last_log_id().map_or(0, |it| it.index + 1), 10)];
+
+    let next_index = log.last_log_id().map_or(0, |last| last.index + 1);
+    let next = vec![command(2, next_index, 10)];
     append(&mut log, next.clone()).await.unwrap();
     close(log).await;
     assert_eq!(read_all(&mut open(&directory, &tasks)).await, [entries.clone(), next].concat());
@@ -59,16 +69,45 @@ async fn filled_log(directory: &TempDir, batches: u64) -> LogStore {
 fn assert_named(error: &OpenError, path: &Path) {
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     let text = error.to_string();
-    assert!(
-        text.contains(&format!("{} is damaged: ", path.display())) && text.contains("start again"),
-        "{text}"
-    );
+    assert!(text.contains(&format!("{} is damaged: ", path.display())), "{text}");
+    assert!(text.contains("start again"), "{text}");
+}
+
+/// Returns what a power failure may leave of a file that was `durable` and then became `written`.
+fn tear(durable: &[u8], written: &[u8], rng: &mut StdRng) -> Vec<u8> {
+    let mut torn = written.to_vec();
+    // At least half of the time, the file keeps its whole length.
+    let length = rng.random_range(durable.len()..=written.len() * 2);
+    torn.truncate(length);
+
+    for (number, sector) in torn.chunks_mut(SECTOR_BYTES).enumerate() {
+        // A sector is written completely, not at all, or up to some byte.
+        let choices = [SECTOR_BYTES, SECTOR_BYTES, 0, rng.random_range(0..SECTOR_BYTES)];
+        let written_bytes = choices[rng.random_range(0..choices.len())];
+        for (position, byte) in sector.iter_mut().enumerate().skip(written_bytes) {
+            let offset = number * SECTOR_BYTES + position;
+            *byte = durable.get(offset).copied().unwrap_or(0);
+        }
+    }
+    torn
+}
+
+fn flip_bit(bytes: &mut [u8], offset: usize) {
+    bytes[offset] ^= 4;
+}
+
+fn zero_sector(bytes: &mut [u8], offset: usize) {
+    let end = bytes.len().min(offset + SECTOR_BYTES);
+    bytes[offset..end].fill(0);
 }
 
 #[tokio::test]
 async fn power_failure_loses_only_the_unacknowledged_batch() {
-    let (directory, mut rng) = (TempDir::new(), StdRng::seed_from_u64(1));
-    let (mut log, mut dropped) = (filled_log(&directory, 0).await, 0);
+    let directory = TempDir::new();
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut log = filled_log(&directory, 0).await;
+    let mut dropped = 0;
+
     // These batches grow files, fill zeros, and start two segments.
     for start in (0..400).step_by(16) {
         let before = image_of(&directory);
@@ -77,27 +116,24 @@ async fn power_failure_loses_only_the_unacknowledged_batch() {
         let path = last_segment(&after);
         // A new segment is durable up to the batch, which is the last one with its magic number.
         let written = &after[&path];
-        let batch_start = written.windows(4).rposition(|it| it == b"btch").unwrap();
-        let durable = before.get(&path).map_or(&written[..batch_start], Vec::as_slice);
+        let batch_start = written.windows(4).rposition(|window| window == b"btch").unwrap();
+        let durable = match before.get(&path) {
+            Some(content) => content.as_slice(),
+            None => &written[..batch_start],
+        };
+
         for _ in 0..4 {
-            let mut torn = written.clone();
-            torn.truncate(rng.random_range(durable.len()..=written.len() * 2).min(written.len()));
-            for (sector, offset) in torn.chunks_mut(SECTOR_BYTES).zip((0..).step_by(SECTOR_BYTES)) {
-                // A sector is written completely, not at all, or up to some byte.
-                let kept = [SECTOR_BYTES, SECTOR_BYTES, 0, rng.random_range(0..SECTOR_BYTES)]
-                    [rng.random_range(0..4)];
-                for (at, byte) in sector.iter_mut().enumerate().skip(kept) {
-                    *byte = durable.get(offset + at).copied().unwrap_or(0);
-                }
-            }
             let mut image = after.clone();
-            image.insert(path.clone(), torn);
+            image.insert(path.clone(), tear(durable, written, &mut rng));
+
             let entries = recover(&image).await.unwrap();
             assert!(
                 entries == commands(0..start) || entries == commands(0..start + 16),
                 "batch {start}"
             );
-            dropped += usize::from(entries.len() as u64 == start);
+            if entries.len() as u64 == start {
+                dropped += 1;
+            }
         }
     }
     assert!(dropped > 50, "only {dropped} of 100 images were torn");
@@ -108,22 +144,24 @@ async fn damage_to_any_acknowledged_batch_is_named() {
     let directory = TempDir::new();
     close(filled_log(&directory, 35).await).await;
     let intact = image_of(&directory);
+    let damages: [fn(&mut Vec<u8>, usize); 3] = [
+        |bytes, offset| flip_bit(bytes, offset),
+        |bytes, offset| zero_sector(bytes, offset),
+        Vec::truncate,
+    ];
+
     for (path, content) in intact.iter().filter(|(path, _)| path.starts_with("segments")) {
         let end = content.iter().rposition(|byte| *byte != 0).unwrap();
-        for at in (8_192..end).step_by(997).chain([0, 20, 8_192, end]) {
-            let damages: [fn(&mut Vec<u8>, usize); 3] = [
-                |bytes, at| bytes[at] ^= 4,
-                |bytes, at| {
-                    bytes.iter_mut().skip(at).take(SECTOR_BYTES).for_each(|it| *it = 0);
-                },
-                |bytes, at| bytes.truncate(at),
-            ];
+        // Try offsets throughout the batches, at both of their ends, and in the header.
+        let in_batches = (FIRST_BATCH_OFFSET..end).step_by(997);
+        for offset in in_batches.chain([0, 20, FIRST_BATCH_OFFSET, end]) {
             for damage in damages {
                 let mut image = intact.clone();
-                damage(image.get_mut(path).unwrap(), at);
+                damage(image.get_mut(path).unwrap(), offset);
                 assert_named(&recover(&image).await.unwrap_err(), path);
             }
         }
+
         let mut image = intact.clone();
         image.remove(path);
         assert_named(&recover(&image).await.unwrap_err(), path);
@@ -147,17 +185,16 @@ async fn purged_segments_are_removed_and_the_metadata_survives() {
     let mut log = filled_log(&directory, 0).await;
     let vote = VoteOf::<Types>::new_committed(1, ServerId(7));
     log.save_vote(&vote).await.unwrap();
+
     for start in (0..3_000).step_by(50) {
         append(&mut log, commands(start..start + 50)).await.unwrap();
         log.purge(make_log_id(1, start)).await.unwrap();
     }
     close(log).await;
+
     let image = image_of(&directory);
-    assert!(
-        image.keys().filter(|it| it.starts_with("segments")).count() <= 2,
-        "{:?}",
-        image.keys()
-    );
+    let segments = image.keys().filter(|path| path.starts_with("segments")).count();
+    assert!(segments <= 2, "{:?}", image.keys());
     let mut log = open(&directory, &Tasks::new());
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
     assert_eq!(read_all(&mut log).await, commands(2_951..3_000));
@@ -169,6 +206,7 @@ async fn log_without_its_segments_does_not_look_empty() {
     close(filled_log(&directory, 1).await).await;
     let folder = directory.0.join("segments");
     fs::remove_dir_all(&folder).unwrap();
+
     let error = LogStore::open(Some(&directory.0), &Tasks::new()).unwrap_err();
     assert_named(&error, &folder);
 }
