@@ -14,6 +14,8 @@ const FORMAT: u16 = 2;
 /// Maximum size of the header's body, which is enough for thousands of servers. The length is
 /// checked before anything is allocated.
 const MAX_BODY_BYTES: u32 = 1 << 20;
+/// The size of the fields before the body: the magic number, the format and the length.
+const PREFIX_BYTES: usize = MAGIC.len() + size_of::<u16>() + size_of::<u32>();
 
 /// Failure to read the header. The snapshot is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -39,12 +41,14 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
     encode_position(meta.last_membership.log_id().as_ref(), &mut body);
     codec::encode_membership(meta.last_membership.membership(), &mut body);
     let body = body.into_bytes();
-    let length = u32::try_from(body.len()).ok();
+
     // Never write a header that `read` would reject.
-    let length = length.filter(|length| *length <= MAX_BODY_BYTES);
-    let length = length.ok_or_else(|| io::Error::other("too many servers for a snapshot"))?;
-    let (format, length) = (FORMAT.to_le_bytes(), length.to_le_bytes());
-    let mut header = [&MAGIC[..], &format, &length, &body].concat();
+    let length = match u32::try_from(body.len()) {
+        Ok(length) if length <= MAX_BODY_BYTES => length,
+        _ => return Err(io::Error::other("too many servers for a snapshot")),
+    };
+
+    let mut header = [&MAGIC[..], &FORMAT.to_le_bytes(), &length.to_le_bytes(), &body].concat();
     let checksum = crc32c::crc32c(&header);
     header.extend_from_slice(&checksum.to_le_bytes());
     out.write_all(&header)
@@ -52,8 +56,7 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
 
 /// Reads the header, leaving `input` at the start of the state.
 pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
-    // The magic number (8 bytes), the format (2) and the length (4).
-    let mut prefix = [0; 14];
+    let mut prefix = [0; PREFIX_BYTES];
     input.read_exact(&mut prefix)?;
     let mut fields = Decoder::new(&prefix, 0);
     if fields.array()? != MAGIC {
@@ -68,17 +71,20 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     if length > MAX_BODY_BYTES {
         return Err(HeaderError::Corrupt("its length exceeds the limit"));
     }
+
     // The buffer grows with the bytes actually read, since the length is not verified yet.
     let mut body = Vec::new();
-    let read = input.take(u64::from(length)).read_to_end(&mut body)?;
-    if read as u64 != u64::from(length) {
+    let bytes_read = input.take(u64::from(length)).read_to_end(&mut body)?;
+    if bytes_read as u64 != u64::from(length) {
         return Err(HeaderError::Corrupt("it is truncated"));
     }
     let mut checksum = [0; 4];
     input.read_exact(&mut checksum)?;
-    if u32::from_le_bytes(checksum) != crc32c::crc32c_append(crc32c::crc32c(&prefix), &body) {
+    let computed = crc32c::crc32c_append(crc32c::crc32c(&prefix), &body);
+    if u32::from_le_bytes(checksum) != computed {
         return Err(HeaderError::Corrupt("the checksum does not match"));
     }
+
     let mut fields = Decoder::new(&body, prefix.len());
     let last_log_id = decode_position(&mut fields)?;
     let membership_id = decode_position(&mut fields)?;
@@ -100,7 +106,10 @@ fn encode_position(id: Option<&LogId>, out: &mut Encoder) {
 
 fn decode_position(from: &mut Decoder<'_>) -> Result<Option<LogId>, StoredError> {
     let has_id: bool = from.required()?;
-    has_id.then(|| codec::decode_log_id(from)).transpose()
+    if !has_id {
+        return Ok(None);
+    }
+    codec::decode_log_id(from).map(Some)
 }
 
 #[cfg(test)]

@@ -26,6 +26,9 @@ use super::types::{SnapshotMeta, Types};
 
 pub(super) use storage::{LoadedSnapshot, SnapshotStore};
 
+/// The size of the buffer through which a whole snapshot is read or written.
+const BUFFER_BYTES: usize = 256 << 10;
+
 /// A snapshot together with its last log id and membership, as openraft passes it around.
 pub(super) type SnapshotWithMeta = SnapshotOf<Types, SnapshotImage>;
 
@@ -94,8 +97,8 @@ impl SnapshotImage {
     pub(super) fn verify(&self) -> Result<(), SnapshotError> {
         let mut input = io::BufReader::new(self.open()?);
         header::read(&mut input)?;
-        let verified = store::snapshot::verify(&mut input);
-        verified.map_err(|error| SnapshotError::Catalog(error.to_string()))
+        store::snapshot::verify(&mut input)
+            .map_err(|error| SnapshotError::Catalog(error.to_string()))
     }
 
     /// Reads the header and the state. Blocks on the disk.
@@ -103,10 +106,10 @@ impl SnapshotImage {
     /// # Errors
     /// [`SnapshotError`].
     pub(super) fn read(&self) -> Result<(SnapshotMeta, State), SnapshotError> {
-        let mut input = io::BufReader::with_capacity(1 << 18, self.open()?);
+        let mut input = io::BufReader::with_capacity(BUFFER_BYTES, self.open()?);
         let meta = header::read(&mut input)?;
-        let state = store::snapshot::read(&mut input);
-        let state = state.map_err(|error| SnapshotError::Catalog(error.to_string()))?;
+        let state = store::snapshot::read(&mut input)
+            .map_err(|error| SnapshotError::Catalog(error.to_string()))?;
         Ok((meta, state))
     }
 }
@@ -164,7 +167,8 @@ impl Drop for TempFile {
 
 impl io::Write for PartialSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (length, limit) = (self.written + bytes.len() as u64, self.max_bytes);
+        let length = self.written + bytes.len() as u64;
+        let limit = self.max_bytes;
         // The size is not announced, so this limit is all that stops a sender from filling the
         // disk.
         if length > limit {
@@ -172,6 +176,7 @@ impl io::Write for PartialSnapshot {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
         self.ensure_not_preempted()?;
+
         let written = match &mut self.sink {
             Sink::Memory(buffer) => buffer.write(bytes),
             Sink::Disk(partial) => partial.file.write(bytes),
@@ -207,8 +212,7 @@ impl PartialSnapshot {
             Sink::Disk(mut partial) => {
                 partial.file.sync_all()?;
                 // Taking the path stops the drop from removing the file.
-                let path = partial.path.take();
-                let path = path.expect("the path is set until the file is finished");
+                let path = partial.path.take().expect("the path is set until the file is finished");
                 SnapshotImage::Disk(Arc::new(path))
             }
         })
@@ -233,13 +237,13 @@ pub(super) fn write(
     state: &State,
     out: PartialSnapshot,
 ) -> io::Result<SnapshotImage> {
-    let mut out = io::BufWriter::with_capacity(1 << 18, out);
-    header::write(meta, &mut out)?;
-    store::snapshot::write(state, &mut out)?;
+    let mut buffered = io::BufWriter::with_capacity(BUFFER_BYTES, out);
+    header::write(meta, &mut buffered)?;
+    store::snapshot::write(state, &mut buffered)?;
     // `into_inner` flushes the buffer and reports a write error, which dropping the writer would
     // swallow.
-    let out = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-    out.finish()
+    let flushed = buffered.into_inner().map_err(io::IntoInnerError::into_error)?;
+    flushed.finish()
 }
 
 /// Removes an unneeded file. If that fails, it is removed at the next start.
@@ -252,7 +256,8 @@ fn remove(path: &Path) {
 /// Decodes the header of a snapshot and encodes it again, for `fuzz/`.
 #[cfg(fuzzing)]
 pub fn reencode_header(mut bytes: &[u8]) -> Option<Vec<u8>> {
-    let (meta, mut out) = (header::read(&mut bytes).ok()?, Vec::new());
+    let meta = header::read(&mut bytes).ok()?;
+    let mut out = Vec::new();
     header::write(&meta, &mut out).expect("a decoded header fits the format");
     Some(out)
 }

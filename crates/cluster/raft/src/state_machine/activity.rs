@@ -19,8 +19,10 @@ pub(crate) enum Work {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Activity(Arc<Mutex<Work>>);
 
-/// Makes the activity idle when dropped.
-pub(super) struct ActivityGuard(Activity);
+/// Resets the activity to [`Work::Idle`] when dropped.
+pub(super) struct ActivityGuard {
+    activity: Activity,
+}
 
 impl Activity {
     pub(crate) fn current(&self) -> Work {
@@ -30,12 +32,12 @@ impl Activity {
     /// Sets the work until the result is dropped.
     pub(super) fn begin(&self, work: Work) -> ActivityGuard {
         *self.0.lock() = work;
-        ActivityGuard(self.clone())
+        ActivityGuard { activity: self.clone() }
     }
 }
 
 impl Drop for ActivityGuard {
     fn drop(&mut self) {
-        *self.0.0.lock() = Work::Idle;
+        *self.activity.0.lock() = Work::Idle;
     }
 }

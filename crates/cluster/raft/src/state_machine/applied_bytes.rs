@@ -9,6 +9,12 @@ use herald_types::Index;
 /// Bytes of commands that trigger the next snapshot. The log also retains about this many bytes
 /// after a snapshot.
 const COMPACTION_BYTES: u64 = 64 << 20;
+/// The number of marks that are taken while the threshold's worth of bytes is applied.
+const MARKS_PER_THRESHOLD: u64 = 8;
+/// The log counts as large once it has grown by the threshold divided by this.
+const LARGE_LOG_DIVISOR: u64 = 4;
+/// The log counts as idle if it has grown by at most the threshold divided by this.
+const IDLE_LOG_DIVISOR: u64 = 1_024;
 
 /// The bytes applied since this server started.
 #[derive(Debug)]
@@ -24,9 +30,15 @@ pub(crate) struct AppliedBytes {
     at_full_purge: u64,
     /// The last applied index.
     last: Index,
-    /// Samples taken once per `step` bytes, oldest first. Each of these marks is a log index and
-    /// the total bytes applied up to it.
-    marks: VecDeque<(Index, u64)>,
+    /// Samples taken once per `step` bytes, oldest first.
+    marks: VecDeque<Mark>,
+}
+
+/// A log index, and the total bytes applied up to it.
+#[derive(Debug)]
+struct Mark {
+    index: Index,
+    total: u64,
 }
 
 impl Default for AppliedBytes {
@@ -39,7 +51,7 @@ impl AppliedBytes {
     fn new(threshold: u64) -> Self {
         Self {
             threshold,
-            step: threshold / 8,
+            step: threshold / MARKS_PER_THRESHOLD,
             total: 0,
             at_snapshot: 0,
             at_full_purge: 0,
@@ -52,16 +64,18 @@ impl AppliedBytes {
     pub(super) fn add(&mut self, index: Index, bytes: u64) -> bool {
         self.total += bytes;
         self.last = index;
-        let total_at_last_mark = self.marks.back().map_or(0, |(_, total)| *total);
+
+        let total_at_last_mark = self.marks.back().map_or(0, |mark| mark.total);
         // Add a mark only once per `step` bytes, which bounds both the number of marks and the
         // number of compaction checks.
         if self.total < total_at_last_mark + self.step {
             return false;
         }
-        self.marks.push_back((index, self.total));
+
+        self.marks.push_back(Mark { index, total: self.total });
         // Drop old marks, but keep the newest mark that is followed by at least `threshold` bytes.
-        while let Some((_, total_at_second_mark)) = self.marks.get(1)
-            && self.total - total_at_second_mark >= self.threshold
+        while let Some(second) = self.marks.get(1)
+            && self.total - second.total >= self.threshold
         {
             self.marks.pop_front();
         }
@@ -80,23 +94,26 @@ impl AppliedBytes {
 
     /// Returns the total, if the log has grown by enough to be worth emptying once it is idle.
     pub(crate) fn total_if_large(&self) -> Option<u64> {
-        (self.total - self.at_full_purge >= self.threshold / 4).then_some(self.total)
+        let growth = self.total - self.at_full_purge;
+        (growth >= self.threshold / LARGE_LOG_DIVISOR).then_some(self.total)
     }
 
     /// Returns the last applied index if hardly anything was applied since the total was `earlier`, and
     /// records that the log is purged up to there.
     pub(crate) fn take_idle_index(&mut self, earlier: u64) -> Option<Index> {
-        (self.total - earlier <= self.threshold / 1_024).then(|| {
-            self.at_full_purge = self.total;
-            self.last
-        })
+        let growth = self.total - earlier;
+        if growth > self.threshold / IDLE_LOG_DIVISOR {
+            return None;
+        }
+        self.at_full_purge = self.total;
+        Some(self.last)
     }
 
     /// Returns the index up to which the log can be purged. Enough entries remain after it for a
     /// server that was briefly offline to catch up without a snapshot.
     pub(crate) fn purge_index(&self) -> Option<Index> {
-        let (index, total_at_mark) = self.marks.front()?;
-        (self.total - total_at_mark >= self.threshold).then_some(*index)
+        let oldest = self.marks.front()?;
+        (self.total - oldest.total >= self.threshold).then_some(oldest.index)
     }
 }
 
@@ -124,12 +141,17 @@ mod tests {
             assert!(applied.add(Index(index), 100));
             assert!(!applied.is_snapshot_due());
         }
+
         assert!(!applied.add(Index(8), 99));
-        assert!(applied.add(Index(9), 1) && applied.is_snapshot_due());
-        assert!(applied.add(Index(10), 100) && applied.is_snapshot_due());
+        assert!(applied.add(Index(9), 1));
+        assert!(applied.is_snapshot_due());
+        assert!(applied.add(Index(10), 100));
+        assert!(applied.is_snapshot_due());
+
         applied.begin_snapshot();
         assert!(!applied.is_snapshot_due());
-        assert!(applied.add(Index(11), 800) && applied.is_snapshot_due());
+        assert!(applied.add(Index(11), 800));
+        assert!(applied.is_snapshot_due());
     }
 
     #[test]
@@ -139,11 +161,13 @@ mod tests {
             applied.add(Index(index), 100);
             assert_eq!(applied.purge_index(), None);
         }
+
         for index in 9..=1_000 {
             applied.add(Index(index), 100);
             assert_eq!(applied.purge_index(), Some(Index(index - 8)));
             assert!(applied.marks.len() <= 9);
         }
+
         // This entry is larger than the whole threshold.
         applied.add(Index(1_001), 5_000);
         assert_eq!(applied.purge_index(), Some(Index(1_000)));
@@ -152,8 +176,14 @@ mod tests {
     #[test]
     fn many_small_entries_share_a_mark() {
         let mut applied = AppliedBytes::new(800);
-        let checks = (1..=1_000).filter(|index| applied.add(Index(*index), 1));
-        assert_eq!(checks.count(), 10);
+        let mut checks = 0;
+        for index in 1..=1_000 {
+            if applied.add(Index(index), 1) {
+                checks += 1;
+            }
+        }
+
+        assert_eq!(checks, 10);
         assert_eq!(applied.purge_index(), Some(Index(200)));
     }
 }

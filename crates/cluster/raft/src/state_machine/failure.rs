@@ -15,6 +15,8 @@ pub(super) fn apply_guarded<T>(
     apply: impl FnOnce(&mut dyn Iterator<Item = (Index, Command)>) -> Result<T, CorruptState>,
 ) -> Result<T, CorruptState> {
     let first = commands.first().map_or(Index::ZERO, |(index, _)| *index);
+
+    // Track which entry is being applied, so that a panic can be attributed to it.
     let current = Cell::new(first);
     let mut remaining = commands.into_iter();
     let mut commands = std::iter::from_fn(|| {
@@ -23,13 +25,15 @@ pub(super) fn apply_guarded<T>(
         current.set(next.as_ref().map_or(first, |(index, _)| *index));
         next
     });
-    // The panic hook has already printed the message.
-    catch_unwind(AssertUnwindSafe(|| apply(&mut commands))).unwrap_or_else(|_| {
-        Err(CorruptState {
+
+    let Ok(result) = catch_unwind(AssertUnwindSafe(|| apply(&mut commands))) else {
+        // The panic hook has already printed the message.
+        return Err(CorruptState {
             index: current.get(),
             what: "applying this entry has caused a panic".to_owned(),
-        })
-    })
+        });
+    };
+    result
 }
 
 /// What to do about an entry that cannot be applied.

@@ -2,8 +2,10 @@
 //! builds and installs snapshots.
 //!
 //! The submodule `thread` runs the writer on its own thread, since applying is CPU-bound and must
-//! not block other tasks. Only a few small writes are applied in place. Only the log and the snapshots are durable. The state itself is in
-//! memory, so on startup `recovery` loads the latest snapshot and applies the log after it.
+//! not block other tasks. Only a few small writes are applied in place.
+//!
+//! Only the log and the snapshots are durable. The state itself is in memory, so on startup
+//! `recovery` loads the latest snapshot and applies the log after it.
 //!
 //! **Invariant**: the changes of a batch are published atomically. The applied index is published
 //! after the changes, and the outcomes are returned to the callers last.
@@ -104,9 +106,11 @@ impl StateMachine {
     ) -> io::Result<()> {
         let mut committed = Vec::with_capacity(batch.len());
         let mut responders = Vec::with_capacity(batch.len());
-        let (mut last, mut membership, mut bytes) = (self.applied, None, 0);
-        for item in batch {
-            let (entry, responder) = item?;
+        let mut last = self.applied;
+        let mut membership = None;
+        let mut bytes = 0;
+        for read in batch {
+            let (entry, responder) = read?;
             let command = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Membership(changed) => {
@@ -123,9 +127,11 @@ impl StateMachine {
             committed.push(CommittedEntry { index, command });
             responders.push(responder);
         }
+
         let first = committed.first().map_or(0, |entry| entry.index.0);
         let _applying = self.progress.activity.begin(Work::Applying(first));
         let outcomes = self.thread.apply(committed).await?;
+
         // Advance the position only after the batch is applied, so that a snapshot's metadata never
         // names an entry that its state lacks.
         self.applied = last;
@@ -138,8 +144,9 @@ impl StateMachine {
                 responder.send(ApplyResult(outcome));
             }
         }
-        // `add` returns whether it is time to check for compaction.
-        if self.progress.applied_bytes().add(index_of(last), bytes) {
+
+        let is_check_due = self.progress.applied_bytes().add(index_of(last), bytes);
+        if is_check_due {
             self.progress.compaction_check.notify_one();
         }
         Ok(())
@@ -185,33 +192,21 @@ impl RaftStateMachine<Types> for StateMachine {
         snapshot: SnapshotImage,
     ) -> io::Result<()> {
         let _restoring = self.progress.activity.begin(Work::Restoring);
-        let (snapshots, expected) = (self.snapshots.clone(), meta.clone());
+
+        let snapshots = self.snapshots.clone();
+        let expected = meta.clone();
         let image = snapshot.clone();
-        let load = move || {
-            // The handler that received the snapshot has usually read it already, to verify it.
-            let (meta, state) = match snapshots.take_verified(&expected) {
-                Some(LoadedSnapshot { meta, state }) => (meta, state),
-                None => image.read().map_err(|error| match error {
-                    SnapshotError::Open(error) => error,
-                    error => io::Error::new(ErrorKind::InvalidData, error.to_string()),
-                })?,
-            };
-            if meta.last_log_id != expected.last_log_id {
-                let text = "the snapshot's log position does not match its metadata";
-                return Err(io::Error::new(ErrorKind::InvalidData, text));
-            }
-            Ok((meta, state))
-        };
+        let load = move || load_snapshot(&snapshots, &expected, &image);
         // The log already depends on this snapshot, so there is no way to continue if the snapshot
         // is corrupt or missing.
-        let is_fatal = |error: &io::Error| {
-            matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound)
-        };
-        let (stored_meta, state) = retry(&self.progress, is_fatal, load).await?;
+        let LoadedSnapshot { meta: stored_meta, state } =
+            retry(&self.progress, is_corrupt_or_missing, load).await?;
+
         let snapshots = self.snapshots.clone();
         // Persist before publishing, so that a restart never goes back to an older state.
         let persist = move || snapshots.persist(&stored_meta, snapshot.clone());
-        retry(&self.progress, is_fatal, persist).await?;
+        retry(&self.progress, is_corrupt_or_missing, persist).await?;
+
         let index = index_of(meta.last_log_id);
         self.thread.install(index, state).await?;
         self.applied = meta.last_log_id;
@@ -244,18 +239,26 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<SnapshotWithMeta> {
         let stopped = || io::Error::other("the apply thread has exited");
         let state = self.state.take().ok_or_else(stopped)?;
-        let (meta, snapshots) = (self.meta.clone(), self.snapshots.clone());
+        let meta = self.meta.clone();
+        let snapshots = self.snapshots.clone();
         let progress = self.progress.clone();
         // Restart the count of bytes that triggers the next snapshot. This is slightly inexact: the
         // few bytes applied since the state was captured are counted as part of this snapshot.
         progress.applied_bytes().begin_snapshot();
+
         let build = move || {
             let start = clock::monotonic();
             snapshots.ensure_disk_space()?;
             let image = write(&meta, &state, snapshots.begin_write()?)?;
-            let snapshot = snapshots.persist(&meta, image.clone());
-            // Remove the temporary file, or each retry would leave one behind.
-            let snapshot = snapshot.inspect_err(|_| SnapshotStore::discard(&image))?;
+            let snapshot = match snapshots.persist(&meta, image.clone()) {
+                Ok(snapshot) => snapshot,
+                Err(error) => {
+                    // Remove the temporary file, or each retry would leave one behind.
+                    SnapshotStore::discard(&image);
+                    return Err(error);
+                }
+            };
+
             let bytes = snapshot.size()?;
             progress.snapshot_bytes.store(bytes, Ordering::Relaxed);
             let seconds = start.elapsed().as_secs_f64();
@@ -268,6 +271,37 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     }
 }
 
+/// Loads a received snapshot, which must end at the log position of `expected`. Blocks on the disk.
+fn load_snapshot(
+    snapshots: &SnapshotStore,
+    expected: &SnapshotMeta,
+    image: &SnapshotImage,
+) -> io::Result<LoadedSnapshot> {
+    // The handler that received the snapshot has usually read it already, to verify it.
+    let loaded = match snapshots.take_verified(expected) {
+        Some(loaded) => loaded,
+        None => read_snapshot(image)?,
+    };
+    if loaded.meta.last_log_id != expected.last_log_id {
+        let text = "the snapshot's log position does not match its metadata";
+        return Err(io::Error::new(ErrorKind::InvalidData, text));
+    }
+    Ok(loaded)
+}
+
+/// Reads `image`, reporting corruption as [`ErrorKind::InvalidData`].
+fn read_snapshot(image: &SnapshotImage) -> io::Result<LoadedSnapshot> {
+    match image.read() {
+        Ok((meta, state)) => Ok(LoadedSnapshot { meta, state }),
+        Err(SnapshotError::Open(error)) => Err(error),
+        Err(error) => Err(io::Error::new(ErrorKind::InvalidData, error.to_string())),
+    }
+}
+
+fn is_corrupt_or_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound)
+}
+
 /// Runs blocking `work`, retrying until it succeeds or `is_fatal` returns true for its error. The
 /// retries matter because openraft stops permanently on any error that is returned to it.
 async fn retry<T: Send + 'static>(
@@ -275,7 +309,8 @@ async fn retry<T: Send + 'static>(
     is_fatal: fn(&io::Error) -> bool,
     work: impl Fn() -> io::Result<T> + Send + Sync + 'static,
 ) -> io::Result<T> {
-    let (work, mut delay) = (Arc::new(work), MIN_RETRY_DELAY);
+    let work = Arc::new(work);
+    let mut delay = MIN_RETRY_DELAY;
     loop {
         let work = Arc::clone(&work);
         let error = match spawn_blocking(move || work()).await? {
@@ -285,6 +320,7 @@ async fn retry<T: Send + 'static>(
                 return done;
             }
         };
+
         progress.metrics.snapshot_failures.inc();
         progress.problems.report(Problem::SnapshotFailed(error.to_string()));
         tokio::time::sleep(delay).await;

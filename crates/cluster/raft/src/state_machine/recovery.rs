@@ -54,20 +54,24 @@ pub(crate) async fn recover(
         position.membership = loaded.meta.last_membership;
         state = loaded.state;
     }
+
     let committed = log.read_committed().await?;
     // A new server has nothing to restore.
     if position.applied.max(committed).is_none() {
         return Ok((writer, position));
     }
+
     let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let applying = spawn_blocking(move || apply(writer, state, queue));
     let read = read_log(log, committed, &mut position, &chunks).await;
     // Closing the channel ends the apply loop, also after a read error.
     drop(chunks);
+
     // If both fail, the apply failure is the root cause.
     let panicked = |_| unrecoverable("publishing the state has caused a panic");
     let writer = applying.await.map_err(panicked)??;
-    read.map(|()| (writer, position))
+    read?;
+    Ok((writer, position))
 }
 
 /// Sends the entries after `position`, up to `committed`, to be applied, and advances `position`.
@@ -78,7 +82,8 @@ async fn read_log(
     chunks: &mpsc::Sender<Chunk>,
 ) -> io::Result<()> {
     let index_after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
-    let (mut next_index, end) = (index_after(position.applied), index_after(committed));
+    let mut next_index = index_after(position.applied);
+    let end = index_after(committed);
     while next_index < end {
         let entries = log.limited_get_log_entries(next_index, end).await?;
         // A gap would silently skip commands, and an empty read would loop forever.
@@ -87,11 +92,15 @@ async fn read_log(
             return Err(io::Error::other(message));
         }
         next_index += entries.len() as u64;
-        let chunk = entries.into_iter().map(|entry| position.advance(entry));
-        let chunk = chunk.filter_map(Result::transpose);
-        let chunk = chunk.collect::<io::Result<Chunk>>()?;
-        let gone = |_| io::Error::other("the thread that applies the log has exited");
-        chunks.send(chunk).await.map_err(gone)?;
+
+        let mut chunk = Chunk::new();
+        for entry in entries {
+            if let Some(command) = position.advance(entry)? {
+                chunk.push(command);
+            }
+        }
+        let exited = |_| io::Error::other("the thread that applies the log has exited");
+        chunks.send(chunk).await.map_err(exited)?;
     }
     Ok(())
 }
@@ -121,8 +130,7 @@ impl AppliedPosition {
 /// # Errors
 /// The command is corrupt, or from a newer release.
 pub(super) fn decode(index: Index, bytes: &[u8]) -> io::Result<Command> {
-    let command = stored::decode(bytes);
-    command.map_err(|error| {
+    stored::decode(bytes).map_err(|error| {
         unrecoverable(&format!("entry {index} of the log cannot be read: {error}"))
     })
 }
@@ -130,12 +138,13 @@ pub(super) fn decode(index: Index, bytes: &[u8]) -> io::Result<Command> {
 /// Applies every chunk in `queue`, then publishes the result.
 fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Chunk>) -> io::Result<Writer> {
     let start = clock::monotonic();
-    let corrupt = |corrupt: CorruptState| unrecoverable(&corrupt.to_string());
-    let mut recovery = writer.recover(state).map_err(corrupt)?;
+    let to_io_error = |corrupt: CorruptState| unrecoverable(&corrupt.to_string());
+    let mut recovery = writer.recover(state).map_err(to_io_error)?;
     while let Some(chunk) = queue.blocking_recv() {
-        apply_guarded(chunk, |commands| recovery.apply(commands)).map_err(corrupt)?;
+        apply_guarded(chunk, |commands| recovery.apply(commands)).map_err(to_io_error)?;
     }
     tracing::debug!("the log was applied in {:?}", start.elapsed());
+
     let start = clock::monotonic();
     let writer = recovery.finish();
     tracing::debug!("the catalog was published in {:?}", start.elapsed());

@@ -78,8 +78,7 @@ impl ApplyThread {
     /// An entry cannot be applied; nothing of the batch is published.
     pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
         // Two hand-offs between threads cost several times as much as a small write.
-        let sizes = batch.iter().filter_map(|it| it.command.as_ref()).map(Bytes::len);
-        if batch.len() <= MAX_INLINE_ENTRIES && sizes.sum::<usize>() <= MAX_INLINE_BYTES {
+        if is_small(&batch) {
             let commands = decode_all(&batch)?;
             if commands.iter().all(|(_, command)| command.is_quick()) {
                 return self.applier.lock().apply(&batch, commands);
@@ -109,10 +108,25 @@ impl ApplyThread {
     }
 }
 
+/// Returns whether `batch` is small enough to be applied without the thread.
+fn is_small(batch: &[CommittedEntry]) -> bool {
+    if batch.len() > MAX_INLINE_ENTRIES {
+        return false;
+    }
+    let commands = batch.iter().filter_map(|entry| entry.command.as_ref());
+    let total_bytes: usize = commands.map(Bytes::len).sum();
+    total_bytes <= MAX_INLINE_BYTES
+}
+
 /// Decodes the commands of a batch. This comes first, so that a bad entry leaves nothing applied.
 fn decode_all(batch: &[CommittedEntry]) -> io::Result<Vec<(Index, Command)>> {
-    let commands = batch.iter().filter_map(|it| Some((it.index, it.command.as_ref()?)));
-    commands.map(|(index, bytes)| Ok((index, decode(index, bytes)?))).collect()
+    let mut commands = Vec::new();
+    for entry in batch {
+        if let Some(bytes) = &entry.command {
+            commands.push((entry.index, decode(entry.index, bytes)?));
+        }
+    }
+    Ok(commands)
 }
 
 #[derive(Debug)]
@@ -123,10 +137,11 @@ pub(super) struct Applier {
 
 impl Applier {
     fn handle(&mut self, work: Work) {
-        // The caller may have been cancelled.
+        // Sending a reply fails if the caller has been cancelled, which is not an error.
         match work {
             Work::Apply(batch, reply) => {
-                drop(reply.send(decode_all(&batch).and_then(|it| self.apply(&batch, it))));
+                let outcomes = decode_all(&batch).and_then(|commands| self.apply(&batch, commands));
+                drop(reply.send(outcomes));
             }
             Work::Install(index, state, reply) => drop(reply.send(self.install(index, *state))),
             Work::State(reply) => drop(reply.send(self.writer.state())),
@@ -141,35 +156,43 @@ impl Applier {
         let start = clock::monotonic();
         let last = batch.last().map(|entry| entry.index);
         let is_restore = commands.iter().any(|(_, command)| command.is_restore());
-        let _restoring =
-            is_restore.then(|| self.progress.activity.begin(activity::Work::Restoring));
+        let _restoring = if is_restore {
+            Some(self.progress.activity.begin(activity::Work::Restoring))
+        } else {
+            None
+        };
+
         let outcomes = if commands.is_empty() {
             Vec::new()
         } else {
-            let outcomes = apply_guarded(commands, |commands| self.writer.apply(commands));
-            outcomes.map_err(|corrupt| fatal_error(corrupt.to_string()))?
+            apply_guarded(commands, |commands| self.writer.apply(commands))
+                .map_err(|corrupt| fatal_error(corrupt.to_string()))?
         };
         self.progress.metrics.commands.inc_by(outcomes.len() as u64);
         let seconds = start.elapsed().as_secs_f64();
         self.progress.metrics.apply_seconds.observe(seconds);
+
         // Publish the index even if the last entry has no command, since a read may be waiting for
         // that index.
         if let Some(last) = last {
             self.publish(last);
         }
-        let mut outcomes = outcomes.into_iter();
+
         // The writer sees only commands, so the other entries have no outcome.
-        let outcome_for =
-            |entry: &CommittedEntry| entry.command.as_ref().and_then(|_| outcomes.next());
-        Ok(batch.iter().map(outcome_for).collect())
+        let mut command_outcomes = outcomes.into_iter();
+        let mut entry_outcomes = Vec::with_capacity(batch.len());
+        for entry in batch {
+            let outcome = if entry.command.is_some() { command_outcomes.next() } else { None };
+            entry_outcomes.push(outcome);
+        }
+        Ok(entry_outcomes)
     }
 
     fn install(&mut self, index: Index, state: State) -> io::Result<()> {
         // A state's `applied` is the index of its last command. If the snapshot adds only entries
         // without a command, the two states are equal, and there is nothing to install.
         if state.applied() > self.writer.applied() {
-            let installed = self.writer.install(state);
-            installed.map_err(|corrupt| fatal_error(corrupt.to_string()))?;
+            self.writer.install(state).map_err(|corrupt| fatal_error(corrupt.to_string()))?;
         }
         self.publish(index);
         Ok(())

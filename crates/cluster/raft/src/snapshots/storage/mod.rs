@@ -63,6 +63,13 @@ struct Files {
     replaced: Vec<Arc<PathBuf>>,
 }
 
+/// The log position in a snapshot's file name. Positions are ordered by index first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FilePosition {
+    index: u64,
+    term: u64,
+}
+
 /// A snapshot that has been read completely.
 #[derive(Debug)]
 pub(crate) struct LoadedSnapshot {
@@ -89,6 +96,7 @@ impl SnapshotStore {
                 source,
             })?,
         };
+
         let mut files = Files::default();
         let mut newest = None;
         for path in paths {
@@ -99,6 +107,7 @@ impl SnapshotStore {
                 remove(&path);
                 continue;
             }
+
             // Loading a snapshot's state takes seconds, and memory for a whole catalog. So load the
             // state of only the latest valid snapshot, and just the header of an older one.
             let read = if newest.is_some() {
@@ -109,7 +118,9 @@ impl SnapshotStore {
             match read {
                 Ok((meta, state)) => {
                     files.images.insert(0, (meta.clone(), image));
-                    newest = newest.or_else(|| state.map(|state| LoadedSnapshot { meta, state }));
+                    if let Some(state) = state {
+                        newest = Some(LoadedSnapshot { meta, state });
+                    }
                 }
                 Err(error) => tracing::error!(
                     "snapshot {} is skipped, an older one and the log are used instead: {error}",
@@ -117,9 +128,9 @@ impl SnapshotStore {
                 ),
             }
         }
-        let store =
-            Self(Arc::new(Shared { directory, files: Mutex::new(files), ..Shared::default() }));
-        Ok((store, newest))
+
+        let shared = Shared { directory, files: Mutex::new(files), ..Shared::default() };
+        Ok((Self(Arc::new(shared)), newest))
     }
 
     /// Checks that the disk has space for a snapshot as large as the latest one, plus a reserve for
@@ -128,9 +139,13 @@ impl SnapshotStore {
     /// # Errors
     /// There is not enough space. The error's kind is `StorageFull`.
     pub(crate) fn ensure_disk_space(&self) -> io::Result<()> {
-        let (Some(directory), Some((_, newest))) = (&self.0.directory, self.latest()) else {
+        let Some(directory) = &self.0.directory else {
             return Ok(());
         };
+        let Some((_, newest)) = self.latest() else {
+            return Ok(());
+        };
+
         // If the latest snapshot's file has been removed, count its size as 0 rather than fail,
         // since a new snapshot is then needed all the more.
         let needed = newest.size().unwrap_or(0) + LOG_RESERVE_BYTES;
@@ -140,8 +155,10 @@ impl SnapshotStore {
         if free >= needed {
             return Ok(());
         }
-        let (free, needed) = (free >> 20, needed >> 20);
-        let text = format!("{free} MiB are free, but {needed} MiB are needed");
+
+        let free_mib = free >> 20;
+        let needed_mib = needed >> 20;
+        let text = format!("{free_mib} MiB are free, but {needed_mib} MiB are needed");
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
@@ -173,6 +190,7 @@ impl SnapshotStore {
         let slot = Arc::<ReceiveSlot>::default();
         *receiving = Arc::downgrade(&slot);
         drop(receiving);
+
         let max_bytes = match &self.0.directory {
             Some(_) => MAX_DISK_BYTES,
             None => MAX_MEMORY_BYTES,
@@ -210,9 +228,9 @@ impl SnapshotStore {
         image: &SnapshotImage,
     ) -> Result<(), SnapshotError> {
         let (stored_meta, state) = image.read()?;
-        let last = meta.last_log_id.map_or(0, |last| last.index);
+        let last_index = meta.last_log_id.map_or(0, |last| last.index);
         // The metadata came in a separate message, so it must agree with the file.
-        if stored_meta != *meta || state.applied().0 > last {
+        if stored_meta != *meta || state.applied().0 > last_index {
             return Err(SnapshotError::Mismatch);
         }
         *self.0.verified.lock() = Some(LoadedSnapshot { meta: stored_meta, state });
@@ -243,11 +261,12 @@ impl SnapshotStore {
         let image = match (image, &self.0.directory) {
             (SnapshotImage::Disk(path), Some(directory)) => {
                 let final_path = directory.join(file_name(meta));
-                match fs::rename(path.as_path(), &final_path) {
-                    // An earlier attempt has already renamed it.
-                    Err(error)
-                        if error.kind() == io::ErrorKind::NotFound && final_path.exists() => {}
-                    renamed => renamed?,
+                if let Err(error) = fs::rename(path.as_path(), &final_path) {
+                    // An earlier attempt may have renamed it already.
+                    let is_renamed = error.kind() == io::ErrorKind::NotFound && final_path.exists();
+                    if !is_renamed {
+                        return Err(error);
+                    }
                 }
                 // The rename must be durable before the log is purged up to this snapshot.
                 File::open(directory)?.sync_all()?;
@@ -255,6 +274,7 @@ impl SnapshotStore {
             }
             (image, _) => image,
         };
+
         self.0.files.lock().add(meta.clone(), image.clone());
         self.0.stored.send_replace(());
         Ok(image)
@@ -289,10 +309,12 @@ impl Files {
         self.images.retain(|(other, _)| other.last_log_id != meta.last_log_id);
         self.images.push((meta, image));
         while self.images.len() > RETAINED_SNAPSHOTS {
-            if let (_, SnapshotImage::Disk(path)) = self.images.remove(0) {
+            let (_, oldest) = self.images.remove(0);
+            if let SnapshotImage::Disk(path) = oldest {
                 self.replaced.push(path);
             }
         }
+
         // Remove the file of an old snapshot only once no transfer to another server is using it.
         self.replaced.retain(|path| {
             let is_in_use = Arc::strong_count(path) > 1;
@@ -305,8 +327,8 @@ impl Files {
 }
 
 fn file_name(meta: &SnapshotMeta) -> String {
-    let id = meta.last_log_id;
-    let (term, index) = id.map_or((0, 0), |id| (id.leader_id.term, id.index));
+    let term = meta.last_log_id.map_or(0, |id| id.leader_id.term);
+    let index = meta.last_log_id.map_or(0, |id| id.index);
     format!("{term}-{index}.{SNAPSHOT_EXTENSION}")
 }
 
@@ -315,11 +337,13 @@ fn is_partial(path: &Path) -> bool {
     path.extension() == Some(PARTIAL_EXTENSION.as_ref())
 }
 
-/// Parses the index and term, in that order, from a snapshot's file name.
-fn parse_file_name(path: &Path) -> Option<(u64, u64)> {
-    let name = path.file_stem()?.to_str()?;
-    let (term, index) = name.split_once('-')?;
-    (path.extension()? == SNAPSHOT_EXTENSION).then_some((index.parse().ok()?, term.parse().ok()?))
+/// Parses a snapshot's file name. Returns `None` for any other file.
+fn parse_file_name(path: &Path) -> Option<FilePosition> {
+    if path.extension()? != SNAPSHOT_EXTENSION {
+        return None;
+    }
+    let (term, index) = path.file_stem()?.to_str()?.split_once('-')?;
+    Some(FilePosition { index: index.parse().ok()?, term: term.parse().ok()? })
 }
 
 /// Removes unfinished files from `directory`, and returns its snapshots, newest first.

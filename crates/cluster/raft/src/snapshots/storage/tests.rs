@@ -4,6 +4,10 @@ use super::*;
 use crate::snapshots::header::tests::meta;
 use crate::snapshots::write;
 
+/// The arguments of `begin_receive`. Only the leader can preempt another transfer.
+const FROM_LEADER: bool = true;
+const FROM_OTHER_SERVER: bool = false;
+
 /// A temporary directory, removed on drop.
 struct TempDir(PathBuf);
 
@@ -18,8 +22,8 @@ impl TempDir {
     /// Returns the sorted names of the files in the snapshot directory.
     fn names(&self) -> Vec<String> {
         let entries = fs::read_dir(self.0.join("snapshots")).unwrap();
-        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut names: Vec<_> = names.collect();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }
@@ -47,10 +51,12 @@ fn two_snapshots_are_retained_and_the_latest_is_loaded() {
     let directory = TempDir::new();
     let (store, loaded) = directory.open();
     assert!(loaded.is_none());
+
     for index in [8, 9, 10] {
         write_snapshot(&store, index);
     }
     assert_eq!(directory.names(), ["3-10.snapshot", "3-9.snapshot"]);
+
     let (store, loaded) = directory.open();
     assert_eq!(loaded.unwrap().meta, meta(10));
     assert_eq!(store.latest().unwrap().0, meta(10));
@@ -61,9 +67,11 @@ fn persist_can_be_retried_after_its_rename() {
     let directory = TempDir::new();
     let (store, _) = directory.open();
     let image = write(&meta(8), &State::default(), store.begin_write().unwrap()).unwrap();
+
     for _ in 0..2 {
         store.persist(&meta(8), image.clone()).unwrap();
     }
+
     assert_eq!(directory.names(), ["3-8.snapshot"]);
 }
 
@@ -78,6 +86,7 @@ fn truncated_snapshot_is_skipped() {
         };
         let whole = fs::read(path.as_path()).unwrap();
         fs::write(path.as_path(), &whole[..length.min(whole.len() - 1)]).unwrap();
+
         let (store, loaded) = directory.open();
         assert_eq!(loaded.unwrap().meta, meta(8));
         assert_eq!(store.latest().unwrap().0, meta(8));
@@ -88,19 +97,18 @@ fn truncated_snapshot_is_skipped() {
 fn unfinished_snapshot_leaves_nothing_behind() {
     let directory = TempDir::new();
     let (store, _) = directory.open();
-    // The argument `false` means that the sender is not the leader. Only the leader can preempt
-    // another transfer.
-    let mut incoming = store.begin_receive(false).unwrap();
+    let mut incoming = store.begin_receive(FROM_OTHER_SERVER).unwrap();
     incoming.write_all(b"half").unwrap();
-    assert!(store.begin_receive(false).is_err(), "only one transfer may run at a time");
+    assert!(store.begin_receive(FROM_OTHER_SERVER).is_err(), "only one transfer may run at a time");
     drop(incoming);
     assert!(directory.names().is_empty());
+
     // If the process is killed mid-write, the file stays until the next start.
     fs::write(directory.0.join("snapshots/7.partial"), b"half").unwrap();
     let (store, loaded) = directory.open();
     assert!(loaded.is_none());
     assert!(directory.names().is_empty());
-    assert!(store.begin_receive(false).is_ok());
+    assert!(store.begin_receive(FROM_OTHER_SERVER).is_ok());
 }
 
 #[test]
@@ -111,6 +119,7 @@ fn replaced_snapshot_stays_while_it_is_being_sent() {
     write_snapshot(&store, 9);
     write_snapshot(&store, 10);
     assert!(sent.open().is_ok());
+
     drop(sent);
     write_snapshot(&store, 11);
     assert_eq!(directory.names(), ["3-10.snapshot", "3-11.snapshot"]);
@@ -121,16 +130,21 @@ fn transfer_from_the_leader_preempts_another_transfer() {
     let directory = TempDir::new();
     for directory in [Some(directory.0.as_path()), None] {
         let (store, _) = SnapshotStore::open(directory).unwrap();
-        let mut first = store.begin_receive(false).unwrap();
+        let mut first = store.begin_receive(FROM_OTHER_SERVER).unwrap();
         first.write_all(b"half").unwrap();
-        let mut second = store.begin_receive(true).unwrap();
-        assert!(store.begin_receive(false).is_err(), "only one transfer may run at a time");
+
+        let mut second = store.begin_receive(FROM_LEADER).unwrap();
+        assert!(
+            store.begin_receive(FROM_OTHER_SERVER).is_err(),
+            "only one transfer may run at a time"
+        );
         assert!(first.write_all(b"more").is_err());
         assert!(first.finish().is_err());
+
         second.write_all(b"whole").unwrap();
         let image = second.finish().unwrap();
         assert_eq!(image.size().unwrap(), 5);
-        assert!(store.begin_receive(false).is_ok());
+        assert!(store.begin_receive(FROM_OTHER_SERVER).is_ok());
         SnapshotStore::discard(&image);
     }
     assert!(directory.names().is_empty());
@@ -141,14 +155,15 @@ fn received_snapshot_has_a_size_limit() {
     let directory = TempDir::new();
     for (directory, max_bytes) in [(Some(directory.0.as_path()), 4 << 30), (None, 1 << 30)] {
         let (store, _) = SnapshotStore::open(directory).unwrap();
-        let mut incoming = store.begin_receive(false).unwrap();
+        let mut incoming = store.begin_receive(FROM_OTHER_SERVER).unwrap();
         assert_eq!(incoming.max_bytes, max_bytes);
+
         incoming.max_bytes = 10;
         incoming.write_all(b"half of it").unwrap();
         let error = incoming.write_all(b"x").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
         drop(incoming);
-        assert!(store.begin_receive(false).is_ok());
+        assert!(store.begin_receive(FROM_OTHER_SERVER).is_ok());
     }
 }
 
@@ -157,12 +172,15 @@ fn verified_snapshot_is_cached_for_one_installation() {
     let (store, _) = SnapshotStore::open(None).unwrap();
     let image =
         |index| write(&meta(index), &State::default(), store.begin_write().unwrap()).unwrap();
+
     assert!(store.verify(&meta(9), &image(9)).is_ok());
     // Asking for a different snapshot returns nothing, but still empties the cache.
     assert!(store.take_verified(&meta(8)).is_none());
+
     store.verify(&meta(9), &image(9)).unwrap();
     assert_eq!(store.take_verified(&meta(9)).unwrap().meta, meta(9));
     assert!(store.take_verified(&meta(9)).is_none(), "it can be taken only once");
+
     let other = store.verify(&meta(9), &image(8));
     assert!(matches!(other, Err(SnapshotError::Mismatch)), "{other:?}");
     let garbage = SnapshotImage::Memory(b"none".as_slice().into());
