@@ -103,7 +103,8 @@ impl SimulatedNetwork {
     /// Drops `lost_per_mille` out of every thousand messages, and delays the rest by up to `delay`.
     pub(super) fn set_faults(&self, lost_per_mille: u32, delay: Duration) {
         let mut state = self.state();
-        (state.loss_per_mille, state.max_delay) = (lost_per_mille, delay);
+        state.loss_per_mille = lost_per_mille;
+        state.max_delay = delay;
     }
 
     /// Drops all messages from `from` to `to`.
@@ -166,8 +167,6 @@ enum CallFailure {
     RequestLost,
     /// The response was lost.
     ResponseLost,
-    /// The other server failed.
-    Failed(String),
 }
 
 /// A one-way link from one server to another.
@@ -190,16 +189,16 @@ impl Connection {
     async fn call<T>(&self, handle: impl AsyncFnOnce(Arc<Node>) -> T) -> Result<T, CallFailure> {
         let delivery = self.network.draw_delivery(self.from, self.to);
         tokio::time::sleep(delivery.delay).await;
-        let node = self.network.state().servers.get(&self.to).cloned();
-        let node = node.and_then(|node| node.upgrade());
+        let target = self.network.state().servers.get(&self.to).and_then(Weak::upgrade);
         let is_blocked = self.network.state().blocked_calls.contains(&(self.from, self.to));
-        let node = match node {
+        let node = match target {
             Some(node) if delivery.arrives && !is_blocked => node,
             _ => {
                 tokio::time::sleep(LOSS_TIMEOUT).await;
                 return Err(CallFailure::RequestLost);
             }
         };
+
         let response = handle(node).await;
         let delivery = self.network.draw_delivery(self.to, self.from);
         tokio::time::sleep(delivery.delay).await;
@@ -215,17 +214,15 @@ impl Connection {
         &self,
         handle: impl AsyncFnOnce(Arc<Node>) -> Result<T, NodeFailure>,
     ) -> Result<T, RPCError<Types>> {
-        let response = self.call(handle).await;
-        let response =
-            response.and_then(|response| response.map_err(|failed| CallFailure::Failed(failed.0)));
-        response.map_err(|failure| match failure {
-            CallFailure::RequestLost | CallFailure::ResponseLost => {
-                RPCError::Network(NetworkError::from_string("a message was lost"))
+        match self.call(handle).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(NodeFailure(message))) => {
+                Err(RPCError::Unreachable(Unreachable::from_string(message)))
             }
-            CallFailure::Failed(message) => {
-                RPCError::Unreachable(Unreachable::from_string(message))
+            Err(CallFailure::RequestLost | CallFailure::ResponseLost) => {
+                Err(RPCError::Network(NetworkError::from_string("a message was lost")))
             }
-        })
+        }
     }
 
     /// Like `call`, for the requests of `PeerClient`: converts failures to `PeerError`.
@@ -233,7 +230,6 @@ impl Connection {
         self.call(handle).await.map_err(|failure| match failure {
             CallFailure::RequestLost => PeerError::NotSent("no connection".to_owned()),
             CallFailure::ResponseLost => PeerError::Unknown("no response".to_owned()),
-            CallFailure::Failed(message) => PeerError::Unknown(message),
         })
     }
 }
@@ -262,8 +258,8 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> AppendOutcome {
         self.signals.lease.announce(request.leader_commit);
         let range = AppendRange::of(&request);
-        let response = self.raft_call(async |node| node.append(request).await);
-        range.outcome(self.to, response.await?, &self.signals)
+        let response = self.raft_call(async |node| node.append(request).await).await?;
+        range.outcome(self.to, response, &self.signals)
     }
 
     async fn vote(
@@ -290,16 +286,18 @@ impl RaftNetworkV2<Types> for Connection {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let network = self.network.clone();
-        let sent = self.raft_call(async move |node| {
+        let transfer = self.raft_call(async move |node| {
             let copied = copy_snapshot(&node, vote.leader_id.node_id, &snapshot.snapshot);
             let image = copied.map_err(|error| NodeFailure(error.to_string()))?;
             let response = node.install_snapshot(vote, snapshot.meta, image).await?;
             network.state().snapshots += 1;
             Ok(response)
         });
-        let sent = sent.await;
-        sent.inspect_err(|_| self.signals.snapshot_failed.notify_one())
-            .map_err(StreamingError::from)
+        let response = transfer.await;
+        if response.is_err() {
+            self.signals.snapshot_failed.notify_one();
+        }
+        response.map_err(StreamingError::from)
     }
 
     async fn transfer_leader(
@@ -349,8 +347,8 @@ impl PeerClient for Connection {
         admission: Admission,
     ) -> Result<(), PeerError> {
         let connection = self.with_target(id);
-        let admitted = connection.peer_call(async |node| node.admit(admission).await);
-        admitted.await?.map_err(|failure| PeerError::Unknown(failure.0))
+        let admitted = connection.peer_call(async |node| node.admit(admission).await).await?;
+        admitted.map_err(|failure| PeerError::Unknown(failure.0))
     }
 
     async fn check_in(&self, leader: ServerId, _: SocketAddr) -> Result<(), PeerError> {

@@ -32,9 +32,8 @@ async fn server_that_lost_its_log_does_not_confirm_a_deposed_leader() {
     cluster.wait_until_complete(index).await;
     let [deposed, one, other] = cluster.roles().await;
     cluster.network.isolate(deposed);
-    let successor = cluster.successor_of(deposed).await;
-    let acknowledged = successor.write().await;
-    let successor = successor.id();
+    let successor = cluster.successor_of(deposed).await.id();
+    let acknowledged = cluster.server(successor).write().await;
     let wiped = if successor == one { other } else { one };
 
     let config = cluster.wipe(wiped).await;
@@ -61,7 +60,7 @@ async fn leader_of_two_voters_admits_the_other_one() {
     let mut cluster = Cluster::from_configs(directory.configs(2)).await;
     let index = cluster.leader().await.write().await;
     let leader = cluster.leader().await.id();
-    let follower = ServerId(3 - leader.0);
+    let follower = if leader == ServerId(1) { ServerId(2) } else { ServerId(1) };
 
     let config = cluster.wipe(follower).await;
     cluster.start_server(config).await;

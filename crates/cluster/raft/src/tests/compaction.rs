@@ -39,6 +39,7 @@ async fn a_few_large_entries_trigger_compaction() {
     let leader = cluster.leader().await;
     let context = RequestContext::default();
     let raft = &leader.raft.node.core.openraft;
+
     // The test writes far too few entries to reach the limit on their number, so only their size
     // can trigger compaction.
     let mut written = 0;
@@ -48,11 +49,9 @@ async fn a_few_large_entries_trigger_compaction() {
         assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");
         written += 1;
     }
-    assert!(
-        // Each command has 3 MiB.
-        3 * written > 64,
-        "the trailing 64 MiB are retained: {written}"
-    );
+
+    // Each command has 3 MiB.
+    assert!(3 * written > 64, "the trailing 64 MiB are retained: {written}");
 }
 
 #[tokio::test]

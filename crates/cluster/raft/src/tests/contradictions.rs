@@ -37,6 +37,7 @@ async fn unreadable_snapshot_is_not_installed() {
         last_log_id: last,
         last_membership: StoredMembership::new(last, servers),
     };
+
     let node = &leader.raft.node;
     // The second attempt shows that a rejected snapshot does not block the next transfer.
     for _ in 0..2 {
@@ -46,6 +47,7 @@ async fn unreadable_snapshot_is_not_installed() {
         let rejected = node.install_snapshot(vote, meta.clone(), image).await;
         assert!(rejected.is_err(), "{rejected:?}");
     }
+
     assert!(leader.write().await > before);
     cluster.stop().await;
 }
@@ -65,6 +67,7 @@ async fn entries_that_contradict_the_committed_log_are_rejected() {
         entries: Vec::new(),
         leader_commit: None,
     };
+
     let rejected = leader.raft.node.append(request).await;
     assert!(rejected.is_err(), "{rejected:?}");
     assert!(leader.write().await > before);
@@ -81,6 +84,7 @@ async fn leadership_transfer_to_a_non_voter_is_rejected() {
     let vote = VoteOf::<Types>::new(term + 1, STRANGER);
     let mut request = openraft::raft::VoteRequest::new(vote, Some(position(term, 1_000)));
     request.leadership_transfer_from = Some(VoteOf::<Types>::new_committed(term, leader));
+
     // `false` makes this a real vote request, not a pre-vote.
     let rejected = follower.raft.node.vote(request, false).await;
     assert!(rejected.is_err(), "{rejected:?}");
@@ -96,6 +100,7 @@ async fn server_that_has_only_voted_is_not_initialized() {
     let vote = VoteOf::<Types>::new(1, STRANGER);
     // A new server votes only for a candidate whose log ends at the bootstrap entry, index 0.
     let request = openraft::raft::VoteRequest::new(vote, Some(position(0, 0)));
+
     let response = node.vote(request, false).await.unwrap();
     assert!(response.vote_granted);
     assert!(!node.is_initialized());

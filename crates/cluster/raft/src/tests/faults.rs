@@ -15,10 +15,11 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     let mut cluster = Cluster::start(3).await;
     let old_leader = cluster.leader().await.id();
     let before = cluster.leader().await.write().await;
+
     cluster.network.isolate(old_leader);
-    let (others, isolated): (Vec<_>, Vec<_>) =
-        cluster.servers.iter().partition(|server| server.id() != old_leader);
-    let isolated = isolated[0];
+    let isolated = cluster.server(old_leader);
+    let others: Vec<_> =
+        cluster.servers.iter().filter(|server| server.id() != old_leader).collect();
     eventually("the isolated leader steps down", async || !isolated.status().is_leader()).await;
     eventually("another server becomes the leader", async || {
         others.iter().any(|server| server.status().is_leader())
@@ -26,6 +27,7 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     .await;
     let index = others[0].write().await;
     assert!(index > before);
+
     // A read with the default consistency relies on the leader's lease.
     let (leased, confirmed, written) = tokio::join!(
         isolated.raft.wait_until_fresh(Consistency::Default),
@@ -35,13 +37,14 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
     assert_eq!(leased, Err(FreshnessError::NoLeader));
     assert_eq!(confirmed, Err(FreshnessError::NoLeader));
     assert_eq!(written, Err(ProposeError::NoLeader));
+
     // The isolated server still serves stale reads.
     let stale = isolated.raft.wait_until_fresh(Consistency::Stale).await.unwrap();
     assert!((before..index).contains(&stale));
     assert_eq!(isolated.status().leader, None);
+
     cluster.network.heal();
     cluster.converge().await;
-    let isolated = cluster.servers.iter().find(|server| server.id() == old_leader).unwrap();
     assert!(isolated.write().await > index);
     cluster.stop().await;
 }
@@ -50,11 +53,12 @@ async fn isolated_leader_rejects_fresh_reads_and_writes() {
 async fn write_waits_for_a_new_leader() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
-    let mut others = cluster.servers.iter().filter(|server| server.id() != old);
-    let other = others.next_back().unwrap();
+    let other = cluster.servers.iter().rfind(|server| server.id() != old).unwrap();
     let before = other.write().await;
+
     cluster.network.isolate(old);
     let written = other.propose().await;
+
     // The write may have been in flight to the old leader, which never responds.
     match written {
         Ok(Outcome::Applied { index, .. }) => assert!(index > before),
@@ -71,12 +75,16 @@ async fn follower_cut_off_from_the_leader_does_not_disrupt_it() {
     let leader = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
     let cut_off = cluster.servers.iter().find(|server| server.id() != leader).unwrap();
+
     cluster.network.cut(leader, cut_off.id());
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
+
     assert_eq!(cut_off.status().leader, None);
     let current_leader = cluster.leader().await;
-    assert_eq!((current_leader.id(), current_leader.status().term), (leader, term));
+    assert_eq!(current_leader.id(), leader);
+    assert_eq!(current_leader.status().term, term);
     current_leader.write().await;
+
     cluster.network.heal();
     cluster.converge().await;
     assert_eq!(cluster.leader().await.status().term, term);
@@ -88,6 +96,7 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await.id();
     let term = cluster.leader().await.status().term;
+
     for server in &cluster.servers {
         if server.id() != old {
             cluster.network.cut(server.id(), old);
@@ -99,10 +108,12 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
     })
     .await;
     others[0].write().await;
+
     tokio::time::sleep(SEVERAL_ELECTIONS).await;
     let terms = cluster.servers.iter().map(|server| server.status().term);
     assert!(terms.max().unwrap() <= term + 4, "elections did not stop");
     let written = others[0].write().await;
+
     cluster.network.heal();
     cluster.converge().await;
     assert!(cluster.servers[0].reader.applied() >= written);
@@ -112,33 +123,20 @@ async fn leader_that_cannot_receive_is_replaced_without_endless_elections() {
 #[tokio::test]
 async fn follower_that_lacks_purged_entries_gets_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await.id();
-    let lagging = cluster.servers.iter().position(|server| server.id() != leader).unwrap();
-    let id = cluster.servers[lagging].id();
-    cluster.network.isolate(id);
+    let [_, lagging, _] = cluster.roles().await;
+    cluster.network.isolate(lagging);
     let leader = cluster.leader().await;
     for _ in 0..50 {
         leader.write().await;
     }
     // Take a snapshot and purge the log, so that the entries that the follower lacks are gone.
-    let openraft = leader.raft.node.core.openraft.clone();
-    let position = leader.reader.applied().0;
-    openraft.trigger().snapshot().await.unwrap();
-    let waiter = openraft.wait(Some(TIMEOUT));
-    waiter
-        .metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= position), "snapshot")
-        .await
-        .unwrap();
-    openraft.trigger().purge_log(position).await.unwrap();
-    openraft
-        .wait(Some(TIMEOUT))
-        .metrics(|metrics| metrics.purged.is_some(), "purged")
-        .await
-        .unwrap();
+    compact(leader).await;
     let last = leader.write().await;
+
     cluster.network.heal();
     cluster.converge().await;
-    assert!(cluster.servers[lagging].reader.applied() >= last);
+
+    assert!(cluster.server(lagging).reader.applied() >= last);
     assert_eq!(cluster.network.snapshots(), 1);
     cluster.stop().await;
 }
@@ -149,6 +147,7 @@ async fn last_contact_time_never_decreases_during_an_election() {
     let old = cluster.leader().await.id();
     cluster.leader().await.write().await;
     cluster.converge().await;
+
     let watches = cluster.servers.iter().map(|server| {
         let mut changes = server.raft.subscribe_status();
         async move {
@@ -162,14 +161,15 @@ async fn last_contact_time_never_decreases_during_an_election() {
     });
     let election = async {
         cluster.network.isolate(old);
-        let is_new = |it: &TestServer| it.id() != old && it.status().is_leader();
+        let is_successor = |server: &TestServer| server.id() != old && server.status().is_leader();
         eventually("another server becomes the leader", async || {
-            cluster.servers.iter().any(is_new)
+            cluster.servers.iter().any(is_successor)
         })
         .await;
         cluster.network.heal();
         cluster.converge().await;
     };
+
     tokio::select! {
         _ = futures_util::future::join_all(watches) => panic!("Raft has stopped"),
         () = election => {}
@@ -205,14 +205,16 @@ async fn one_follower_that_cannot_call_the_leader_is_reported() {
     let problem = Problem::CannotBeCalled(cluster.server(blocked).config.peer.name.clone());
     eventually("the leader reports it", async || raft.problems().contains(&problem)).await;
     let contacts = raft.contacts();
-    assert!(contacts[&blocked].cannot_call && !contacts[&other].cannot_call);
+    assert!(contacts[&blocked].cannot_call);
+    assert!(!contacts[&other].cannot_call);
+
     cluster.network.heal();
     eventually("the problem ends", async || raft.problems().is_empty()).await;
     assert!(raft.status().is_leader());
     cluster.stop().await;
 }
 
-/// Nothing of the transfer may outlast the term in which it began.
+/// The state of a transfer must not outlast the term in which the transfer began.
 #[tokio::test]
 async fn leader_accepts_writes_after_an_interrupted_transfer_and_a_new_election() {
     let mut cluster = Cluster::start(3).await;
@@ -272,17 +274,18 @@ async fn follower_with_a_diverged_log_needs_only_one_snapshot() {
 async fn follower_reports_the_backlog_of_the_leader_as_such() {
     // Filling the backlog can take many seconds on a busy machine. Meanwhile the leader must neither
     // count as stuck nor lose an election.
-    let patient = |number| Config {
+    let with_long_timeouts = |number| Config {
         monitor_interval: Duration::from_secs(60),
         multiplier: 10,
         ..config(number, None)
     };
-    let mut cluster = Cluster::from_configs((1..=3).map(patient).collect()).await;
+    let mut cluster = Cluster::from_configs((1..=3).map(with_long_timeouts).collect()).await;
     cluster.leader().await.write().await;
     let [leader, follower, _] = cluster.roles().await;
     let leader = cluster.server(leader);
+
     // As with a slow disk, the leader's writes stay in its backlog.
-    let writer = leader.block_writer().await;
+    let blocker = leader.block_writer().await;
     let context = RequestContext::default();
     let large = || super::compaction::large_command(3 << 20);
     let mut pending: FuturesUnordered<_> =
@@ -293,6 +296,7 @@ async fn follower_reports_the_backlog_of_the_leader_as_such() {
     let forwarded = cluster.server(follower).raft.propose(&context, large()).await;
 
     assert!(matches!(forwarded, Err(ProposeError::Backlog { .. })), "{forwarded:?}");
-    drop((pending, writer));
+    drop(pending);
+    drop(blocker);
     cluster.stop().await;
 }

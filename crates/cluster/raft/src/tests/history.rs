@@ -71,8 +71,9 @@ fn register(key: &str, port: u16) -> Operation {
 }
 
 fn deregister(key: &str) -> Operation {
-    let (node, id) = (key.parse().unwrap(), key.parse().unwrap());
-    Operation::Deregister(Deregistration::Service(node, id))
+    let node = key.parse().unwrap();
+    let service_id = key.parse().unwrap();
+    Operation::Deregister(Deregistration::Service(node, service_id))
 }
 
 async fn write_key(server: &TestServer, operation: Operation) -> OperationOutcome {
@@ -116,19 +117,25 @@ async fn execute(server: &TestServer, key: &str, operation: ClientOperation) -> 
 /// Injects one random fault on top of the earlier ones, or clears all faults. Then sleeps for a
 /// random time.
 async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
-    let (network, servers) = (&cluster.network, &cluster.servers);
-    let mut any = || &servers[random.random_range(0..servers.len())];
-    let leader = servers.iter().find(|server| server.status().is_leader());
-    let leader = leader.unwrap_or_else(&mut any);
-    let (one, other) = (any(), any());
+    let network = &cluster.network;
+    let servers = &cluster.servers;
+    let mut random_server = || &servers[random.random_range(0..servers.len())];
+    let leader = match servers.iter().find(|server| server.status().is_leader()) {
+        Some(leader) => leader,
+        None => random_server(),
+    };
+    let one = random_server();
+    let other = random_server();
+
     match random.random_range(0..9) {
         0 => network.isolate(leader.id()),
         1 => network.isolate(one.id()),
         2 => network.cut(one.id(), other.id()),
         // The leader can send but not receive.
         3 => {
-            let others = servers.iter().filter(|server| server.id() != leader.id());
-            others.for_each(|other| network.cut(other.id(), leader.id()));
+            for follower in servers.iter().filter(|server| server.id() != leader.id()) {
+                network.cut(follower.id(), leader.id());
+            }
         }
         // Case 4 drops up to 20% of the messages, and case 5 only delays them.
         4 => network.set_faults(random.random_range(0..200), Duration::from_millis(30)),
@@ -139,6 +146,7 @@ async fn inject_fault(cluster: &Cluster, random: &mut StdRng) {
             network.set_faults(0, Duration::from_millis(2));
         }
     }
+
     let delay = random.random_range(50..900);
     tokio::time::sleep(Duration::from_millis(delay)).await;
 }
@@ -156,10 +164,12 @@ async fn run_schedule(seed: u64) -> OperationCounts {
     let cluster = Cluster::from_configs(configs.collect()).await;
     let keys = ["a", "b"].map(Keys::new);
     assert_eq!(keys.len(), KEYS);
+
     let running = Cell::new(true);
-    let clients = (0..KEYS * CLIENTS).map(|number| {
+    let client_runs = (0..KEYS * CLIENTS).map(|number| {
         let random = StdRng::seed_from_u64(random.random());
-        let (cluster, running) = (&cluster, &running);
+        let cluster = &cluster;
+        let running = &running;
         let run_operation = async move |random: &mut StdRng, key: &str, operation| {
             let server = &cluster.servers[random.random_range(0..cluster.servers.len())];
             let delay = Duration::from_millis(random.random_range(0..40));
@@ -168,7 +178,8 @@ async fn run_schedule(seed: u64) -> OperationCounts {
         };
         client(number, &keys[number % KEYS], random, || running.get(), run_operation)
     });
-    let clients = join_all(clients.collect::<Vec<_>>());
+    let clients = join_all(client_runs.collect::<Vec<_>>());
+
     let faults = async {
         for _ in 0..FAULTS {
             inject_fault(&cluster, &mut random).await;
@@ -191,6 +202,7 @@ async fn run_schedule(seed: u64) -> OperationCounts {
     };
     tokio::join!(faults, clients);
     cluster.converge().await;
+
     // Finish each history with a read of every server's final state. `usize::MAX` stands in for the
     // number of a client.
     for (key, history) in keys.iter().flat_map(Keys::all) {
@@ -204,8 +216,10 @@ async fn run_schedule(seed: u64) -> OperationCounts {
 }
 
 fn env_setting(name: &str, default: u64) -> u64 {
-    let configured = std::env::var(name).ok();
-    configured.map_or(default, |text| text.parse().unwrap())
+    match std::env::var(name) {
+        Ok(text) => text.parse().unwrap(),
+        Err(_) => default,
+    }
 }
 
 #[tokio::test]
@@ -213,9 +227,11 @@ async fn reads_and_writes_are_linearizable_under_network_faults() {
     let first_seed = env_setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
     let schedules = env_setting("HERALD_HISTORY_SCHEDULES", 4);
     let concurrency = env_setting("HERALD_HISTORY_TOGETHER", 1);
+
     let mut done = 0;
     while done < schedules {
-        let seeds = (done..schedules.min(done + concurrency)).map(|number| first_seed + number);
+        let end = schedules.min(done + concurrency);
+        let seeds = (done..end).map(|number| first_seed + number);
         join_all(seeds.map(async |seed| {
             eprintln!("HERALD_HISTORY_SEED={seed} begins");
             let counts = run_schedule(seed).await;

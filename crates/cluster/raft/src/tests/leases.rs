@@ -4,7 +4,8 @@ use herald_runtime::clock;
 
 use super::*;
 
-/// For how long every server keeps its promise to a leader, whatever its `raft_multiplier`.
+/// How long every server refuses other candidates after a heartbeat, whatever its
+/// `raft_multiplier`.
 const PROMISE: Duration = Duration::from_millis(400);
 
 #[tokio::test]

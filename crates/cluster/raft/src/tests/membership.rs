@@ -11,16 +11,18 @@ use super::*;
 /// `None` if that server is not responding to the leader.
 fn matched(leader: &TestServer, id: ServerId) -> Option<Index> {
     let contacts = leader.raft.contacts();
-    contacts.get(&id).filter(|it| it.responsive)?.matched
+    contacts.get(&id).filter(|contact| contact.responsive)?.matched
 }
 
 #[tokio::test]
 async fn leader_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
-    let old = cluster.leader().await.id();
+    let old_id = cluster.leader().await.id();
     let earlier_index = cluster.leader().await.write().await;
+
     assert!(cluster.leader().await.raft.step_down().await);
-    let old = cluster.servers.iter().find(|server| server.id() == old).unwrap();
+
+    let old = cluster.server(old_id);
     assert!(!old.status().is_leader());
     assert!(old.write().await > earlier_index);
     assert!(old.raft.step_down().await, "a follower has nothing to step down from");
@@ -63,7 +65,8 @@ async fn lease_ends_with_a_leadership_transfer() {
     })
     .await;
     let index = leader.write().await;
-    assert!(leader.raft.leased_read_index().is_none_or(|it| it >= index));
+    assert!(leader.raft.leased_read_index().is_none_or(|read_index| read_index >= index));
+
     // The successor does not wait for the lease to expire.
     assert!(leader.raft.step_down().await);
     assert_eq!(leader.raft.leased_read_index(), None);
@@ -75,16 +78,20 @@ async fn server_is_added_promoted_updated_and_removed() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
-    let (id, peer) = (second.id(), second.config.peer.clone());
+    let id = second.id();
+    let peer = second.config.peer.clone();
+
     // Only the leader can change the membership.
     let rejected = second.raft.change_membership(MembershipChange::Promote([id].into())).await;
     assert_eq!(rejected, Err(ChangeError::NotLeader));
+
     let leader = cluster.leader().await;
     let change = |change| leader.raft.change_membership(change);
     let index = leader.write().await;
     // A server must be added as a learner before it can be promoted.
     let unknown = change(MembershipChange::Promote([id].into())).await;
     assert!(matches!(unknown, Err(ChangeError::Failed(_))));
+
     change(MembershipChange::AddLearner(id, peer.clone())).await.unwrap();
     eventually("the learner catches up", async || second.reader.applied() >= index).await;
     eventually("the server knows that it is a learner", async || {
@@ -93,9 +100,11 @@ async fn server_is_added_promoted_updated_and_removed() {
     .await;
     eventually("the leader sees its match index", async || matched(leader, id) >= Some(index))
         .await;
+
     change(MembershipChange::Promote([id].into())).await.unwrap();
     eventually("the learner becomes a voter", async || second.status().role == Role::Follower)
         .await;
+
     let moved = Peer { name: "moved".to_owned(), address: ([127, 0, 0, 2], 8300).into() };
     change(MembershipChange::Update(id, moved.clone())).await.unwrap();
     let knows_new_address = |server: &TestServer| {
@@ -106,9 +115,11 @@ async fn server_is_added_promoted_updated_and_removed() {
         knows_new_address(leader) && knows_new_address(&second)
     })
     .await;
+
     change(MembershipChange::Remove([id].into())).await.unwrap();
     eventually("the server is removed", async || leader.status().servers.len() == 1).await;
     leader.write().await;
+
     // The last voter cannot be removed.
     let remove_leader = MembershipChange::Remove([leader.id()].into());
     let refused = change(remove_leader).await;
@@ -122,6 +133,7 @@ async fn cluster_can_be_bootstrapped_only_once() {
     let mut cluster = Cluster::start(3).await;
     cluster.leader().await.write().await;
     cluster.converge().await;
+
     for server in &cluster.servers {
         eventually("the server knows all members", async || server.status().servers.len() == 3)
             .await;
@@ -142,10 +154,11 @@ async fn cluster_size_is_limited() {
         let learner = MembershipChange::AddLearner(ServerId(number), peer.clone());
         assert_eq!(leader.raft.change_membership(learner).await, Ok(()));
     }
-    let rejected =
-        leader.raft.change_membership(MembershipChange::AddLearner(ServerId(65), peer.clone()));
-    let text = rejected.await.unwrap_err().to_string();
+
+    let one_too_many = MembershipChange::AddLearner(ServerId(65), peer.clone());
+    let text = leader.raft.change_membership(one_too_many).await.unwrap_err().to_string();
     assert_eq!(text, "a cluster has at most 64 servers");
+
     // An existing member can still be added again.
     let known = MembershipChange::AddLearner(ServerId(64), peer);
     assert_eq!(leader.raft.change_membership(known).await, Ok(()));
@@ -157,13 +170,16 @@ async fn server_that_was_never_reached_has_no_match_index() {
     let mut cluster = Cluster::start(1).await;
     let network = cluster.network.clone();
     let second = TestServer::start(config(2, None), &network).await.unwrap();
-    let (id, peer) = (second.id(), second.config.peer.clone());
+    let id = second.id();
+    let peer = second.config.peer.clone();
     network.isolate(id);
     let leader = cluster.leader().await;
+
     let added = leader.raft.change_membership(MembershipChange::AddLearner(id, peer)).await;
     assert_eq!(added, Ok(()));
     let index = leader.write().await;
     assert_eq!(matched(leader, id), None);
+
     network.heal();
     eventually("the learner catches up", async || matched(leader, id) >= Some(index)).await;
     // The learner applies the entry only after it learns that the entry is committed.
@@ -188,6 +204,7 @@ async fn interrupted_change_can_be_completed() {
         let has_log = async || !learner.status().log_incomplete;
         eventually("the learner catches up", has_log).await;
     }
+
     // Without the others, the first step cannot be committed, so the change stalls there.
     network.isolate(leader.id());
     let openraft = leader.raft.node.core.openraft.clone();
@@ -201,12 +218,14 @@ async fn interrupted_change_can_be_completed() {
     eventually("both servers apply the write", async || {
         [leader, &second]
             .iter()
-            .all(|it| it.reader.applied() >= index && it.status().joint_consensus)
+            .all(|server| server.reader.applied() >= index && server.status().joint_consensus)
     })
     .await;
+
     let has_three_voters = |server: &TestServer| {
         let status = server.status();
-        !status.joint_consensus && status.servers.iter().filter(|server| server.voter).count() == 3
+        let voters = status.servers.iter().filter(|server| server.voter).count();
+        !status.joint_consensus && voters == 3
     };
     let rejected = second.raft.change_membership(MembershipChange::LeaveJoint).await;
     assert_eq!(rejected, Err(ChangeError::NotLeader));
@@ -215,9 +234,11 @@ async fn interrupted_change_can_be_completed() {
         has_three_voters(leader) && has_three_voters(&second)
     })
     .await;
+
     // With no change in progress, `LeaveJoint` has no effect.
     assert_eq!(leader.raft.change_membership(MembershipChange::LeaveJoint).await, Ok(()));
-    assert!(has_three_voters(leader) && leader.write().await > index);
+    assert!(has_three_voters(leader));
+    assert!(leader.write().await > index);
     second.stop().await;
     third.stop().await;
     cluster.stop().await;

@@ -52,12 +52,12 @@ impl Drop for TempDir {
 /// # Panics
 /// The wait times out.
 async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
-    let holds = async {
+    let poll = async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let held = tokio::time::timeout(TIMEOUT, holds).await;
+    let held = tokio::time::timeout(TIMEOUT, poll).await;
     assert!(held.is_ok(), "timed out waiting until: {what}");
 }
 
@@ -75,7 +75,7 @@ struct Blocker {
 }
 
 impl Blocker {
-    /// Also returns the function that blocks.
+    /// Returns a blocker, and a function that blocks its caller until the blocker is dropped.
     fn new() -> (Self, impl FnOnce() + Send) {
         let (release, released) = std::sync::mpsc::sync_channel(0);
         let block = move || released.recv().unwrap_or_default();
@@ -94,11 +94,11 @@ struct TestServer {
 impl TestServer {
     async fn start(config: Config, network: &SimulatedNetwork) -> Result<Self, StartError> {
         let (writer, reader) = open_server();
-        let (tasks, metrics) = (Tasks::new(), Metrics::new());
+        let tasks = Tasks::new();
+        let metrics = Metrics::new();
         let transport = network.transport_for(config.id);
         let storage = Storage::open(config.clone(), &tasks).await?;
-        let raft = crate::node::start(storage, writer, transport, &metrics, &tasks);
-        let raft = raft.await?;
+        let raft = crate::node::start(storage, writer, transport, &metrics, &tasks).await?;
         network.connect(&raft.node);
         Ok(Self { raft, reader, tasks, config, metrics })
     }
@@ -128,8 +128,11 @@ impl TestServer {
     /// block the Raft thread.
     async fn block_writer(&self) -> Blocker {
         let openraft = &self.raft.node.core.openraft;
-        let applier = openraft.with_state_machine(|machine| Box::pin(async { machine.applier() }));
-        let applier = applier.await.unwrap();
+        let applier = openraft
+            .with_state_machine(|machine| Box::pin(async { machine.applier() }))
+            .await
+            .unwrap();
+
         let (blocker, block) = Blocker::new();
         let (locked, is_locked) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || {
@@ -158,6 +161,7 @@ async fn compact(server: &TestServer) {
         .metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= position), "snapshot")
         .await
         .unwrap();
+
     openraft.trigger().purge_log(position).await.unwrap();
     openraft
         .wait(Some(TIMEOUT))
@@ -173,8 +177,10 @@ struct Cluster {
 
 /// Returns the seed from `HERALD_TEST_SEED`, or else a random one, and prints it.
 fn seed() -> u64 {
-    let configured = std::env::var("HERALD_TEST_SEED").ok();
-    let seed = configured.map_or_else(rand::random, |seed| seed.parse().unwrap());
+    let seed: u64 = match std::env::var("HERALD_TEST_SEED") {
+        Ok(text) => text.parse().unwrap(),
+        Err(_) => rand::random(),
+    };
     eprintln!("HERALD_TEST_SEED={seed}");
     seed
 }
@@ -205,10 +211,13 @@ impl Cluster {
     /// Starts the servers, bootstraps the cluster and waits for a leader.
     async fn from_configs(configs: Vec<Config>) -> Self {
         let mut cluster = Self::without_bootstrap(configs).await;
-        let servers = cluster.servers.iter().map(|server| &server.config);
-        let servers = servers.map(|config| (config.id, config.peer.clone())).collect();
+        let peers = cluster
+            .servers
+            .iter()
+            .map(|server| (server.id(), server.config.peer.clone()))
+            .collect();
         let first = cluster.servers.first().unwrap();
-        first.raft.bootstrap(servers).await.unwrap();
+        first.raft.bootstrap(peers).await.unwrap();
         cluster.leader().await;
         cluster
     }
@@ -226,12 +235,9 @@ impl Cluster {
     async fn leader(&mut self) -> &TestServer {
         let is_leader = |server: &&TestServer| server.status().is_leader();
         let servers = &self.servers;
-        let waited = eventually("a leader is elected", async || {
-            servers.iter().any(|server| is_leader(&server))
-        });
-        waited.await;
-        let leader = self.servers.iter().find(is_leader);
-        leader.expect("a leader was just elected")
+        let find = || servers.iter().find(is_leader);
+        eventually("a leader is elected", async || find().is_some()).await;
+        find().expect("a leader was just elected")
     }
 
     /// Returns the server with this id.
@@ -289,6 +295,7 @@ impl Cluster {
 async fn any_server_accepts_writes_and_reads() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await.id();
+
     let mut last = Index(0);
     for server in &cluster.servers {
         eventually("all know the leader", async || server.status().leader == Some(leader)).await;
@@ -304,6 +311,7 @@ async fn any_server_accepts_writes_and_reads() {
             }
         }
     }
+
     cluster.converge().await;
     let term = cluster.servers[0].status().term;
     assert!(cluster.servers.iter().all(|server| server.status().term == term));
@@ -315,11 +323,13 @@ async fn writes_succeed_on_a_lossy_network() {
     let cluster = Cluster::start(5).await;
     // Drop 3% of the messages, and delay the rest by up to 10 ms.
     cluster.network.set_faults(30, Duration::from_millis(10));
+
     let writes = (0..200).map(|number| {
         let server = &cluster.servers[number % 5];
         async move { server.propose().await }
     });
     let outcomes = futures_util::future::join_all(writes).await;
+
     let mut indexes = Vec::new();
     for outcome in outcomes {
         match outcome {
@@ -334,6 +344,7 @@ async fn writes_succeed_on_a_lossy_network() {
     indexes.dedup();
     assert_eq!(indexes.len(), count, "every command has its own index");
     assert!(count > 100, "{count} of 200");
+
     cluster.network.set_faults(0, Duration::ZERO);
     cluster.converge().await;
     assert!(cluster.servers[0].reader.applied() >= *indexes.last().unwrap());

@@ -25,14 +25,18 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     let configs = cluster.stop().await;
 
     let mut first = StoppedServer::open(&data_dir("1")).await.unwrap();
-    assert_eq!((first.id(), first.servers().len()), (ServerId(1), 3));
-    assert!(first.last_term_and_index().1 >= index.0);
+    assert_eq!(first.id(), ServerId(1));
+    assert_eq!(first.servers().len(), 3);
+    let (_, last_index) = first.last_term_and_index();
+    assert!(last_index >= index.0);
     assert_eq!(first.force_new_cluster(None).await.unwrap(), configs[0].peer);
     first.close().await;
+
     let second = StoppedServer::open(&data_dir("2")).await.unwrap();
     let aside = second.move_aside().unwrap();
     second.close().await;
-    assert!(aside.join("segments").exists() && !data_dir("2").exists());
+    assert!(aside.join("segments").exists());
+    assert!(!data_dir("2").exists());
 
     let [first, second, third] = configs.try_into().unwrap();
     let first = TestServer::start(first, &network).await.unwrap();
@@ -40,14 +44,17 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
         .await;
     assert_eq!(first.status().servers.len(), 1);
     assert!(first.write().await > index);
+
     let second = TestServer::start(second, &network).await.unwrap();
     let add_learner = MembershipChange::AddLearner(second.id(), second.config.peer.clone());
     first.raft.change_membership(add_learner).await.unwrap();
     let has_caught_up = async || second.reader.applied() > index;
     eventually("the second server catches up", has_caught_up).await;
+
     // Recovery created a new cluster, and a server that kept its old log does not belong to it.
     let third = TestServer::start(third, &network).await.unwrap();
     assert_ne!(third.raft.node.cluster_id(), first.raft.node.cluster_id());
+
     // It stands down on the proof that every server of the new cluster has, and on no other.
     let proofs = second.raft.recovery_proofs();
     assert_eq!(proofs, first.raft.recovery_proofs());
@@ -56,7 +63,8 @@ async fn one_server_recovers_alone_and_the_others_join_as_new() {
     for server in [&first, &third] {
         server.raft.stand_down_if_replaced(proofs[0]).await;
     }
-    assert!(!first.raft.is_left_out() && third.raft.is_left_out());
+    assert!(!first.raft.is_left_out());
+    assert!(third.raft.is_left_out());
     for server in [first, second] {
         server.stop().await;
     }
@@ -75,6 +83,7 @@ async fn assert_recovery_can_be_undone(config: Config, proof: RecoveryProof, ind
     let mut stopped = StoppedServer::open(directory).await.unwrap();
     stopped.force_new_cluster(None).await.unwrap();
     stopped.close().await;
+
     let mut cluster = Cluster::without_bootstrap(vec![config]).await;
     let leader = cluster.leader().await;
     leader.raft.stand_down_if_replaced(proof).await;

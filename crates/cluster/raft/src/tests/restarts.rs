@@ -9,6 +9,15 @@ use crate::log_store::LogStore;
 use crate::peer::PeerService as _;
 use crate::types::{Admission, AppendResponse, Proposal, Types};
 
+/// Long enough for several election timeouts to expire.
+const SEVERAL_ELECTION_TIMEOUTS: Duration = Duration::from_secs(3);
+
+/// Removes the configuration of server `id` from `configs`, and returns it.
+fn take_config(configs: &mut Vec<Config>, id: ServerId) -> Config {
+    let position = configs.iter().position(|config| config.id == id).unwrap();
+    configs.remove(position)
+}
+
 #[tokio::test]
 async fn restarted_cluster_recovers_its_state() {
     let directory = TempDir::new();
@@ -21,8 +30,10 @@ async fn restarted_cluster_recovers_its_state() {
     // The next command notifies the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
+
     let configs = cluster.stop().await;
     let mut cluster = Cluster::without_bootstrap(configs).await;
+
     for server in &cluster.servers {
         // The state is restored before any leader is elected.
         assert!(server.reader.applied() >= last_index);
@@ -40,10 +51,12 @@ async fn lone_restarted_server_serves_stale_reads() {
     // The next command notifies the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
+
     let mut configs = cluster.stop().await;
     configs.truncate(1);
     configs[0].hold_timeout = Duration::from_millis(200);
     let cluster = Cluster::without_bootstrap(configs).await;
+
     let server = &cluster.servers[0];
     assert!(server.raft.wait_until_fresh(Consistency::Stale).await.unwrap() >= last_index);
     assert!(server.reader.applied() >= last_index);
@@ -58,6 +71,7 @@ async fn single_server_becomes_leader_soon_after_a_restart() {
     let directory = TempDir::new();
     let cluster = Cluster::from_configs(directory.configs(1)).await;
     let last_index = cluster.servers[0].write().await;
+
     let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
     let start = herald_runtime::clock::monotonic();
     cluster.leader().await;
@@ -75,8 +89,9 @@ async fn missing_snapshot_fails_the_start_with_advice_for_the_operator() {
     let config = cluster.stop().await.remove(0);
     let path = config.directory.as_ref().unwrap().join("snapshots");
     std::fs::remove_dir_all(path).unwrap();
+
     let started = TestServer::start(config, &SimulatedNetwork::new(seed())).await;
-    let Err(StartError::Log(text)) = started.map(|_| ()) else {
+    let Err(StartError::Log(text)) = started else {
         panic!("it must not start");
     };
     // The error tells the operator what to do.
@@ -98,6 +113,7 @@ async fn restarted_leader_must_be_elected_again() {
         }
         let terms = cluster.servers.iter().map(|server| server.status().term);
         let term = terms.max().unwrap();
+
         let mut cluster = Cluster::without_bootstrap(cluster.stop().await).await;
         let new_term = cluster.leader().await.status().term;
         assert!(new_term > term, "{count}: {new_term} after {term}");
@@ -113,38 +129,33 @@ async fn server_that_lost_its_log_cannot_elect_an_outdated_leader() {
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     cluster.leader().await.write().await;
     cluster.converge().await;
-    let leader = cluster.leader().await.id();
-    let others: Vec<_> = cluster.servers.iter().map(TestServer::id).collect();
-    let others: Vec<_> = others.into_iter().filter(|id| *id != leader).collect();
-    let (behind, wiped) = (others[0], others[1]);
+    let [leader, behind, wiped] = cluster.roles().await;
     cluster.network.isolate(behind);
     let last_index = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
     let wiped_config = configs.iter().find(|config| config.id == wiped).unwrap();
     std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
-    let position = configs.iter().position(|config| config.id == leader).unwrap();
-    let up_to_date = configs.remove(position);
+    let up_to_date = take_config(&mut configs, leader);
+
     let mut cluster = Cluster::without_bootstrap(configs).await;
-    // Wait for several election timeouts.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    tokio::time::sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     assert!(cluster.servers.iter().all(|server| !server.status().is_leader()));
+
     // With the up-to-date server, there is a majority again.
-    let started = TestServer::start(up_to_date, &cluster.network).await.unwrap();
-    cluster.servers.push(started);
+    cluster.start_server(up_to_date).await;
     let new_leader = cluster.leader().await;
     assert_eq!(new_leader.id(), leader);
     assert!(new_leader.write().await > last_index);
     cluster.converge().await;
+
     // Having caught up, the wiped server votes again.
-    let others: Vec<_> = cluster.servers.iter().collect();
-    let voter = others.iter().find(|server| server.id() == wiped).unwrap();
     cluster.network.isolate(leader);
     eventually("another server becomes the leader", async || {
-        let mut candidates = others.iter().filter(|server| server.id() != leader);
+        let mut candidates = cluster.servers.iter().filter(|server| server.id() != leader);
         candidates.any(|server| server.status().is_leader())
     })
     .await;
-    voter.write().await;
+    cluster.server(wiped).write().await;
     cluster.stop().await;
 }
 
@@ -170,21 +181,18 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
     let mut cluster = Cluster::from_configs(directory.configs(3)).await;
     cluster.leader().await.write().await;
     cluster.converge().await;
-    let leader = cluster.leader().await.id();
-    let mut others = (1..=3).map(ServerId).filter(|id| *id != leader);
-    let (behind, wiped) = (others.next().unwrap(), others.next().unwrap());
+    let [leader, behind, wiped] = cluster.roles().await;
     cluster.network.isolate(behind);
     let last_index = cluster.leader().await.write().await;
     let mut configs = cluster.stop().await;
-    let mut take = |id| {
-        let position = configs.iter().position(|config| config.id == id);
-        configs.remove(position.unwrap())
-    };
-    let (up_to_date, behind, wiped) = (take(leader), take(behind), take(wiped));
-    let path = wiped.directory.clone().unwrap();
-    std::fs::remove_dir_all(&path).unwrap();
+    let up_to_date = take_config(&mut configs, leader);
+    let behind_config = take_config(&mut configs, behind);
+    let wiped_config = take_config(&mut configs, wiped);
+    std::fs::remove_dir_all(wiped_config.directory.as_ref().unwrap()).unwrap();
+
+    // The wiped server receives all of the log except for the last entry.
     let network = SimulatedNetwork::new(seed());
-    let alone = TestServer::start(wiped, &network).await.unwrap();
+    let alone = TestServer::start(wiped_config, &network).await.unwrap();
     let request = partial_log_request(&up_to_date).await;
     let node = &alone.raft.node;
     let Ok(AppendResponse::NotAdmitted(incarnation)) = node.append(request.clone()).await else {
@@ -204,25 +212,28 @@ async fn partly_restored_server_does_not_vote_after_a_restart() {
         status.is_initialized() && status.log_incomplete
     })
     .await;
-    let wiped = alone.stop().await;
-    let mut cluster = Cluster::without_bootstrap(vec![behind, wiped]).await;
-    assert!(cluster.servers[1].status().log_incomplete);
-    // Wait for several election timeouts.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let mut servers = cluster.servers.iter();
-    assert!(servers.all(|server| !server.status().is_leader()));
-    let started = TestServer::start(up_to_date, &cluster.network).await.unwrap();
-    cluster.servers.push(started);
+
+    // After a restart, it does not help to elect the outdated server.
+    let wiped_config = alone.stop().await;
+    let mut cluster = Cluster::without_bootstrap(vec![behind_config, wiped_config]).await;
+    assert!(cluster.server(wiped).status().log_incomplete);
+    tokio::time::sleep(SEVERAL_ELECTION_TIMEOUTS).await;
+    assert!(cluster.servers.iter().all(|server| !server.status().is_leader()));
+
+    // With the up-to-date server, there is a majority again.
+    cluster.start_server(up_to_date).await;
     let new_leader = cluster.leader().await;
     assert_eq!(new_leader.id(), leader);
     assert!(new_leader.write().await > last_index);
     cluster.converge().await;
-    let restored = &cluster.servers[1];
+    let restored = cluster.server(wiped);
     eventually("the server has the complete log", async || !restored.status().log_incomplete).await;
-    let restored = cluster.stop_server(restored.id()).await;
-    cluster.network.isolate(restored.id);
-    cluster.start_server(restored).await;
-    assert!(!cluster.servers[2].status().log_incomplete);
+
+    // The log has recorded that it is complete, so no leader is needed after another restart.
+    let restored_config = cluster.stop_server(wiped).await;
+    cluster.network.isolate(wiped);
+    cluster.start_server(restored_config).await;
+    assert!(!cluster.server(wiped).status().log_incomplete);
     cluster.stop().await;
 }
 
@@ -236,13 +247,12 @@ async fn leader_resends_entries_to_a_follower_that_lost_its_log() {
         cluster.leader().await.write().await;
     }
     cluster.converge().await;
-    let leader = cluster.leader().await.id();
-    let mut positions = 0..cluster.servers.len();
-    let position = positions.find(|position| cluster.servers[*position].id() != leader).unwrap();
-    let config = cluster.servers.remove(position).stop().await;
+    let [_, follower, _] = cluster.roles().await;
+
+    let config = cluster.stop_server(follower).await;
     std::fs::remove_dir_all(config.directory.as_ref().unwrap()).unwrap();
-    let started = TestServer::start(config, &cluster.network).await.unwrap();
-    cluster.servers.push(started);
+    cluster.start_server(config).await;
+
     let last_index = cluster.leader().await.write().await;
     cluster.converge().await;
     assert!(cluster.servers.iter().all(|server| server.reader.applied() >= last_index));
@@ -257,9 +267,11 @@ async fn unreadable_entry_stops_writes_but_not_reads() {
     let openraft = &server.raft.node.core.openraft;
     let has_metric = |text: &str| server.metrics.to_prometheus().contains(text);
     assert!(has_metric("raft_stopped 0"), "{}", server.metrics.to_prometheus());
+
     // Write to openraft directly, to get bytes into the log that do not decode as a command.
     let unreadable = Proposal(bytes::Bytes::from_static(b"of a newer release"));
     assert!(openraft.client_write(unreadable).await.is_err());
+
     eventually("Raft stops", async || server.status().role == Role::Stopped).await;
     assert!(has_metric("raft_stopped 1"), "{}", server.metrics.to_prometheus());
     eventually("the cause is reported", async || {

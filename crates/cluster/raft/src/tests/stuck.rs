@@ -8,9 +8,10 @@ use super::*;
 /// With this interval, a server is stuck after two seconds.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(200);
 
-async fn start_watched(count: u128) -> Cluster {
-    let watched = |number| Config { monitor_interval: MONITOR_INTERVAL, ..config(number, None) };
-    let mut cluster = Cluster::from_configs((1..=count).map(watched).collect()).await;
+/// Starts a cluster whose servers check for problems every [`MONITOR_INTERVAL`].
+async fn start_monitored(count: u128) -> Cluster {
+    let monitored = |number| Config { monitor_interval: MONITOR_INTERVAL, ..config(number, None) };
+    let mut cluster = Cluster::from_configs((1..=count).map(monitored).collect()).await;
     cluster.leader().await.write().await;
     cluster
 }
@@ -21,13 +22,15 @@ async fn wait_until_reported(server: &TestServer, thread: &'static str) {
     })
     .await;
     let status = server.status();
-    assert!(server.raft.is_stuck() && status.leader_lost && !status.is_leader());
+    assert!(server.raft.is_stuck());
+    assert!(status.leader_lost);
+    assert!(!status.is_leader());
     assert!(status.last_contact(clock::now()) >= Some(10 * MONITOR_INTERVAL));
 }
 
 #[tokio::test]
 async fn stuck_raft_thread_fails_requests_until_it_recovers() {
-    let cluster = start_watched(1).await;
+    let cluster = start_monitored(1).await;
     let server = &cluster.servers[0];
     let (blocker, block) = Blocker::new();
     server.raft.node.runtime.spawn(async { block() });
@@ -67,7 +70,7 @@ async fn answers_are_stale_before_a_silent_raft_thread_counts_as_stuck() {
 
 #[tokio::test]
 async fn leader_with_a_stuck_writer_hands_over() {
-    let mut cluster = start_watched(3).await;
+    let mut cluster = start_monitored(3).await;
     let [leader, follower, _] = cluster.roles().await;
     let server = cluster.server(leader);
     let blocker = server.block_writer().await;
@@ -87,7 +90,7 @@ async fn leader_with_a_stuck_writer_hands_over() {
 
 #[tokio::test]
 async fn server_without_a_quorum_is_not_stuck() {
-    let mut cluster = start_watched(3).await;
+    let mut cluster = start_monitored(3).await;
     let [leader, ..] = cluster.roles().await;
     cluster.network.isolate(leader);
     let server = cluster.server(leader);
