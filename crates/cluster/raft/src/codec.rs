@@ -72,10 +72,13 @@ pub(crate) fn decode_vote(from: &mut Decoder<'_>) -> Result<Vote, StoredError> {
 
 /// Encodes the sets of voters, of which there are two during joint consensus, and then all servers.
 pub(crate) fn encode_membership(membership: &Membership<ServerId, Peer>, out: &mut Encoder) {
-    let voter_sets = membership.get_joint_config().iter();
-    let voter_sets: Vec<Vec<ServerId>> =
-        voter_sets.map(|voters| voters.iter().copied().collect()).collect();
+    let voter_sets: Vec<Vec<ServerId>> = membership
+        .get_joint_config()
+        .iter()
+        .map(|voters| voters.iter().copied().collect())
+        .collect();
     voter_sets.encode(out);
+
     let servers: BTreeMap<ServerId, Peer> =
         membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
     servers.encode(out);

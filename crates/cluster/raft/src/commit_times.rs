@@ -15,9 +15,11 @@ pub(crate) struct CommitTimes(Family<Labels, Histogram, fn() -> Histogram>);
 
 impl CommitTimes {
     pub(crate) fn new(metrics: &Metrics) -> Self {
-        let new: fn() -> Histogram = || Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
+        let new_histogram: fn() -> Histogram =
+            || Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
+        let histograms = Family::new_with_constructor(new_histogram);
         let help = "Time from proposing a command on this server to its outcome, by table";
-        Self(metrics.register("raft_commit_seconds", help, Family::new_with_constructor(new)))
+        Self(metrics.register("raft_commit_seconds", help, histograms))
     }
 
     /// Returns the function that records the time that `command` has taken since now.

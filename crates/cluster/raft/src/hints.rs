@@ -1,4 +1,4 @@
-//! Where else a server may be found, if its address has changed.
+//! Alternative addresses for a server whose address has changed.
 
 use std::net::SocketAddr;
 

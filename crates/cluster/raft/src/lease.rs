@@ -67,7 +67,8 @@ impl Clocks {
     /// Returns the earliest time since boot at which the monotonic clock can have shown `later`.
     /// The true time is later if the machine has been suspended since this reading.
     fn earliest_since_boot(self, later: Instant) -> Option<Duration> {
-        Some(self.since_boot + later.checked_duration_since(self.monotonic)?)
+        let elapsed = later.checked_duration_since(self.monotonic)?;
+        Some(self.since_boot + elapsed)
     }
 }
 
@@ -84,21 +85,30 @@ impl Lease {
     /// time since boot.
     pub(crate) fn read_index(&self, since_boot: Duration) -> Option<Index> {
         let state = self.state.lock();
-        (since_boot < state.until?).then_some(state.read_index)
+        let until = state.until?;
+        (since_boot < until).then_some(state.read_index)
     }
 
     /// Starts a renewal. `acked` is when the last request that a majority has acknowledged was sent.
     /// Call this before asking openraft.
     pub(crate) fn begin_renewal(&self, now: Clocks, acked: Option<Instant>) -> Renewal {
         let mut state = self.state.lock();
-        let start = state.reference.and_then(|reference| reference.earliest_since_boot(acked?));
-        let until = start.map(|start| start + READ_LEASE).filter(|until| now.since_boot < *until);
-        // After a suspend, the old reference would make every acknowledgement look too old.
-        let looks_expired = start.is_some() && until.is_none();
-        if looks_expired || state.reference.is_none() {
+        let without_lease = Renewal { revocations: state.revocations, until: None };
+        let Some(reference) = state.reference else {
             state.reference = Some(now);
+            return without_lease;
+        };
+        let Some(start) = acked.and_then(|acked| reference.earliest_since_boot(acked)) else {
+            return without_lease;
+        };
+
+        let until = start + READ_LEASE;
+        if now.since_boot >= until {
+            // After a suspend, the old reference would make every acknowledgement look too old.
+            state.reference = Some(now);
+            return without_lease;
         }
-        Renewal { revocations: state.revocations, until }
+        Renewal { revocations: state.revocations, until: Some(until) }
     }
 
     /// Records openraft's confirmation of the leadership, with its read index. That extends the
@@ -127,8 +137,13 @@ impl Lease {
 
     /// Records that a follower cannot answer a caller until it knows that `index` is committed.
     pub(crate) fn await_commit(&self, index: Index) {
-        self.awaited
-            .send_if_modified(|awaited| std::mem::replace(awaited, index.max(*awaited)) < index);
+        self.awaited.send_if_modified(|awaited| {
+            if index <= *awaited {
+                return false;
+            }
+            *awaited = index;
+            true
+        });
     }
 }
 
@@ -174,8 +189,10 @@ mod tests {
         let now = Clocks::now();
         let lease = renewed_at(now);
         let renewal = lease.begin_renewal(now, Some(now.monotonic));
+
         lease.revoke();
         lease.renew(renewal, Index(5));
+
         assert_eq!(lease.read_index(now.since_boot), None);
     }
 
@@ -183,6 +200,7 @@ mod tests {
     fn acknowledgement_from_before_a_suspend_does_not_renew_the_lease() {
         let start = Clocks::now();
         let lease = renewed_at(start);
+
         let resumed = start.after(MILLISECOND, Duration::from_secs(60));
         assert_eq!(lease.read_index(resumed.since_boot), None);
         // By the monotonic clock, this acknowledgement is a millisecond old. It must not count for
@@ -191,6 +209,7 @@ mod tests {
             let renewal = lease.begin_renewal(resumed, Some(start.monotonic));
             assert!(!renewal.is_within_lease());
         }
+
         let confirmed = resumed.after(MILLISECOND, Duration::ZERO);
         let renewal = lease.begin_renewal(confirmed, Some(confirmed.monotonic));
         lease.renew(renewal, Index(9));

@@ -86,9 +86,10 @@ use herald_types::{Consistency, Index, RequestContext};
 pub use error::{ChangeError, FreshnessError, ProposeError, StartError};
 #[cfg(fuzzing)]
 pub use log_store::reencode_entry;
-// These are exported only for the log's benchmark.
+
 pub use config::{CompactionConfig, Config, QueueLimits};
 pub use hints::AddressHints;
+// These are exported only for the log's benchmark.
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
@@ -179,15 +180,17 @@ impl Raft {
         guard: impl Send + 'static,
     ) -> Result<Outcome, ProposeError> {
         let proposer = Arc::clone(&self.proposer);
-        let timer = self.commit_times.start(&command);
+        let record_commit_time = self.commit_times.start(&command);
         let limit = context.deadline.unwrap_or(self.node.core.write_timeout);
         let context = context.clone();
+
         // Whichever comes first sets this: the start of the proposal, or its abandonment.
         let is_claimed = Arc::new(AtomicBool::new(false));
         let claim = Arc::clone(&is_claimed);
         let proposal = async move {
-            // The caller has been told that nothing changed.
-            if claim.swap(true, Ordering::Relaxed) {
+            let is_abandoned = claim.swap(true, Ordering::Relaxed);
+            if is_abandoned {
+                // The caller has been told that nothing changed.
                 return Err(ProposeError::NoLeader);
             }
             let outcome = proposer.propose(&context, command).await;
@@ -196,17 +199,20 @@ impl Raft {
             drop(guard);
             outcome
         };
-        // `None` means that the Raft thread stopped or got stuck before the proposal finished.
-        let outcome = self.node.run_on_raft_thread(proposal).await;
-        timer();
-        outcome.unwrap_or_else(|| {
+        let finished = self.node.run_on_raft_thread(proposal).await;
+        record_commit_time();
+        if let Some(outcome) = finished {
+            return outcome;
+        }
+
+        // The Raft thread stopped or got stuck before the proposal finished.
+        let has_started = is_claimed.swap(true, Ordering::Relaxed);
+        if has_started {
             // A proposal that was dropped part-way may already be in the log.
-            Err(if is_claimed.swap(true, Ordering::Relaxed) {
-                ProposeError::Deadline { limit }
-            } else {
-                ProposeError::NoLeader
-            })
-        })
+            Err(ProposeError::Deadline { limit })
+        } else {
+            Err(ProposeError::NoLeader)
+        }
     }
 
     /// Sets the predicate that decides whether this server, while it is the leader, adds a
@@ -241,11 +247,11 @@ impl Raft {
         if let Some(index) = self.node.try_lease_read(consistency).await {
             return Ok(index);
         }
+
         let node = Arc::clone(&self.node);
-        let fresh = async move { node.wait_until_fresh(consistency).await };
-        let fresh = self.node.run_on_raft_thread(fresh).await;
+        let wait = async move { node.wait_until_fresh(consistency).await };
         // A stopped server has no leader.
-        fresh.unwrap_or(Err(FreshnessError::NoLeader))
+        self.node.run_on_raft_thread(wait).await.unwrap_or(Err(FreshnessError::NoLeader))
     }
 
     /// Returns a Raft index that is applied locally, if this server can serve a default read at once:
@@ -263,19 +269,22 @@ impl Raft {
     pub fn recovery_proofs(&self) -> Vec<RecoveryProof> {
         let mut proofs = self.node.log.recovery_proofs();
         // A recovery that was interrupted has stored its proof, but has not replaced the cluster.
-        let own = self.node.log.cluster_id().map(RecoveryProof::replacing);
-        proofs.retain(|proof| Some(*proof) != own);
+        if let Some(cluster) = self.node.log.cluster_id() {
+            let premature = RecoveryProof::replacing(cluster);
+            proofs.retain(|proof| *proof != premature);
+        }
         proofs
     }
 
     /// Stops Raft for good if `proof` shows that a recovery has replaced this server's cluster. The
     /// log is kept, and records this for later starts.
     pub async fn stand_down_if_replaced(&self, proof: RecoveryProof) {
-        let own_cluster = self.node.log.cluster_id();
-        if own_cluster.map(RecoveryProof::replacing) != Some(proof) || self.is_left_out() {
+        let expected_proof = self.node.log.cluster_id().map(RecoveryProof::replacing);
+        if expected_proof != Some(proof) || self.is_left_out() {
             return;
         }
-        // With a full disk the record has to wait, but the server must not.
+
+        // These run concurrently, so that a full disk delays only the record, not the shutdown.
         let (recorded, ()) =
             tokio::join!(self.node.log.set_left_out(true), self.node.core.stand_down());
         if let Err(error) = recorded {
@@ -288,13 +297,13 @@ impl Raft {
         self.node.log.is_left_out()
     }
 
-    /// Returns whether the `Writer` or the Raft thread makes no progress without a reason. Waiting for
-    /// the disk, a restore or a quorum is a reason, and so is a stop after an error.
+    /// Returns whether the `Writer` or the Raft thread is stuck. Waiting for the disk, a restore or
+    /// a quorum does not count, and neither does a stop after an error.
     pub fn is_stuck(&self) -> bool {
         self.node.core.problems.has(problem::ProblemKind::Stuck)
     }
 
-    /// Returns what keeps this server from doing its part in the cluster.
+    /// Returns the persistent problems that this server currently has.
     pub fn problems(&self) -> Vec<Problem> {
         self.node.core.problems.list()
     }
@@ -371,10 +380,9 @@ impl Raft {
     /// any voter. Waits a few seconds at most. Returns whether this server is no longer the leader.
     pub async fn transfer_leadership(&self, target: Option<ServerId>) -> bool {
         let core = self.node.core.clone();
-        let step_down = async move { core.transfer_leadership(target).await };
-        let stepped_down = self.node.run_on_raft_thread(step_down).await;
+        let transfer = async move { core.transfer_leadership(target).await };
         // A stopped server is not the leader.
-        stepped_down.unwrap_or(true)
+        self.node.run_on_raft_thread(transfer).await.unwrap_or(true)
     }
 
     /// Returns the handler for connections from other servers (protocol byte 0x48).

@@ -1,4 +1,4 @@
-//! The problems of this server that last, and that a retry does not cure.
+//! Persistent problems of this server, which a retry does not fix.
 //!
 //! Each is logged when it begins and when it ends. In between, `herald status` and `herald doctor`
 //! show it.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use strum::{EnumDiscriminants, IntoDiscriminant as _};
 
-/// Something that keeps this server from doing its part in the cluster.
+/// A condition that prevents this server from working normally in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, EnumDiscriminants)]
 #[strum_discriminants(name(ProblemKind), vis(pub))]
 pub enum Problem {
@@ -36,7 +36,7 @@ pub enum Problem {
     /// A write of the log takes this long.
     #[display("its disk is slow: a write of the log takes {} ms", _0.as_millis())]
     SlowDisk(Duration),
-    /// The server has refused a leader for a while, because that has not admitted it.
+    /// The server has rejected requests for a while, because the leader has not admitted it.
     #[display("it has started without a complete log, and the leader has not admitted it")]
     NotAdmitted,
     /// A restore, or the installation of the leader's snapshot, has been running for a while.
@@ -144,10 +144,12 @@ mod tests {
         let problems = Problems::default();
         let stopped = Problem::Stopped("error".to_owned());
         let latest = Problem::CannotFollow("second".to_owned());
+
         problems.report(Problem::CannotFollow("first".to_owned()));
         problems.report(stopped.clone());
         problems.report(latest.clone());
         assert_eq!(problems.list(), [latest, stopped.clone()]);
+
         problems.resolve(ProblemKind::CannotFollow);
         problems.resolve(ProblemKind::DamagedSnapshot);
         assert_eq!(problems.list(), [stopped]);

@@ -92,6 +92,7 @@ impl StoppedServer {
         if !LogStore::exists_in(directory)? {
             return Err(RecoverError::Missing(directory.to_owned()));
         }
+
         let open_error = |error| match error {
             OpenError::InUse { .. } => RecoverError::Running(directory.to_owned()),
             error => RecoverError::Open(error.to_string()),
@@ -115,8 +116,10 @@ impl StoppedServer {
 
     /// Returns the term and index of the last entry, which show which server is most up to date.
     pub fn last_term_and_index(&self) -> (u64, u64) {
-        let last = self.log.last_log_id();
-        last.map_or((0, 0), |last| (last.leader_id.term, last.index))
+        match self.log.last_log_id() {
+            Some(last) => (last.leader_id.term, last.index),
+            None => (0, 0),
+        }
     }
 
     /// Makes this server the only member of a new cluster, keeping its whole log.
@@ -138,12 +141,15 @@ impl StoppedServer {
             Some(index) => self.entry_before(index, last_log_id).await?,
             None => last_log_id,
         };
+
         let last_vote = self.log.read_vote().await?;
-        let term = last_vote.map_or(0, |vote| vote.leader_id.term);
+        let voted_term = last_vote.map_or(0, |vote| vote.leader_id.term);
         // Use a term above any that this server has seen, so that the new entry supersedes its log.
-        let vote = Vote::new_committed(term.max(last_log_id.leader_id.term) + 1, self.id);
+        let new_term = voted_term.max(last_log_id.leader_id.term) + 1;
+        let vote = Vote::new_committed(new_term, self.id);
         let peers = BTreeMap::from([(self.id, peer.clone())]);
         let membership = Membership::new(vec![[self.id].into()], peers);
+
         if let Some(replaced) = self.log.cluster_id() {
             let proofs = RecoveryProof::replacing(replaced).append_to(self.log.recovery_proofs());
             self.log.set_recovery_proofs(proofs).await?;
@@ -152,6 +158,7 @@ impl StoppedServer {
         // server even if recovery is interrupted.
         self.log.set_cluster_id(rand::random()).await?;
         self.log.save_vote(&vote).await?;
+
         if last_kept != last_log_id {
             let committed = self.log.read_committed().await?;
             self.log.save_committed(committed.min(Some(last_kept))).await?;
@@ -162,6 +169,7 @@ impl StoppedServer {
             payload: EntryPayload::Membership(membership.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
+
         // This log now defines the cluster's history, so nothing can be missing from it.
         self.log.set_complete().await?;
         // Recovering from a server that an earlier recovery has left out undoes that one.
@@ -178,6 +186,7 @@ impl StoppedServer {
         if !(first..=last.index).contains(&index) {
             return Err(not_discardable);
         }
+
         // The log may have been purged up to the end of the snapshot.
         if let Some(end) = snapshot_end
             && index == first
@@ -202,6 +211,7 @@ impl StoppedServer {
                 return Ok(new_path);
             }
         }
+
         let directory = self.directory.display();
         let message = format!("{MAX_OLD_DIRECTORIES} old logs already exist next to {directory}");
         Err(io::Error::other(message).into())
@@ -228,6 +238,7 @@ async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>
             latest_membership = Some(servers);
         }
     }
+
     if latest_membership.is_none() {
         let meta = latest_snapshot(directory)?;
         latest_membership = meta.map(|meta| meta.last_membership.membership().clone());
@@ -237,7 +248,7 @@ async fn read_membership(log: &LogStore, directory: &Path) -> Result<Vec<Server>
 }
 
 fn latest_snapshot(directory: &Path) -> Result<Option<SnapshotMeta>, RecoverError> {
-    let snapshots = SnapshotStore::open(Some(directory));
-    let (snapshots, _) = snapshots.map_err(|error| RecoverError::Open(error.to_string()))?;
+    let (snapshots, _) = SnapshotStore::open(Some(directory))
+        .map_err(|error| RecoverError::Open(error.to_string()))?;
     Ok(snapshots.latest().map(|(meta, _)| meta))
 }

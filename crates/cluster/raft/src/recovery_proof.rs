@@ -36,7 +36,7 @@ impl RecoveryProof {
     /// Returns `earlier` followed by this proof, without those in between if there are too many.
     /// The first is kept, because the usual reason for many is one recovery that took several attempts.
     pub(crate) fn append_to(self, mut earlier: Vec<Self>) -> Vec<Self> {
-        // An interrupted recovery is repeated.
+        // The proof is already in the list if an interrupted recovery is being repeated.
         earlier.retain(|proof| *proof != self);
         earlier.push(self);
         if earlier.len() > MAX_PROOFS {

@@ -1,4 +1,4 @@
-//! What the transport tells the rest of the node about the requests that it sends for openraft.
+//! Notifications from the transport to the node about the requests that it sends for openraft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::types::{Incarnation, ServerId};
 pub(crate) struct Signals {
     /// Learns of each commit index and each transfer of leadership before it is sent.
     pub(crate) lease: Arc<Lease>,
-    /// Notified when a snapshot did not get through to a server that is reachable.
+    /// Notified when a snapshot could not be delivered to a server that is reachable.
     pub(crate) snapshot_failed: Arc<Notify>,
     /// The servers that have refused this leader's requests because they have not been admitted.
     pub(crate) applicants: watch::Sender<BTreeMap<ServerId, Incarnation>>,

@@ -32,9 +32,11 @@ pub async fn start(
     // The network is created before the node, so it learns the cluster id through a channel once
     // the node has one.
     let (cluster, cluster_rx) = watch::channel(None);
-    let (id, tls) = (storage.config.id, storage.config.tls.clone());
+    let id = storage.config.id;
+    let tls = storage.config.tls.clone();
     let source = storage.config.source;
     let network = network::Network::new(id, cluster_rx, hints, tls, source, metrics, tasks);
+
     let peer_client: Arc<dyn peer::PeerClient> = Arc::new(network.peer_client());
     let transport = (network, peer_client, cluster);
     node::start(storage, writer, transport, metrics, tasks).await
@@ -61,13 +63,12 @@ pub async fn start_single_node_at(
 ) -> Raft {
     let config = Config::in_memory(NodeId::random(), "alone", address);
     let servers = BTreeMap::from([(config.id, config.peer.clone())]);
-    let storage = Storage::open(config, tasks).await;
-    let storage = storage.expect("an in-memory log always opens");
-    // `()` provides no address hints.
-    // The future is boxed because it holds the whole state, which every caller's would otherwise too.
-    let raft = Box::pin(start(storage, writer, Arc::new(()), metrics, tasks)).await;
-    let raft = raft.expect("threads can be spawned");
-    let bootstrapped = raft.bootstrap(servers).await;
-    bootstrapped.expect("a new log can be bootstrapped");
+    let storage = Storage::open(config, tasks).await.expect("an in-memory log always opens");
+
+    let no_hints = Arc::new(());
+    // The future holds the whole state. Boxing it keeps the futures of all callers small.
+    let starting = Box::pin(start(storage, writer, no_hints, metrics, tasks));
+    let raft = starting.await.expect("threads can be spawned");
+    raft.bootstrap(servers).await.expect("a new log can be bootstrapped");
     raft
 }

@@ -91,7 +91,7 @@ impl Status {
     pub fn last_contact(&self, now: Instant) -> Option<Duration> {
         match self.role {
             Role::Leader => Some(Duration::ZERO),
-            _ => Some(now.saturating_duration_since(self.last_heard?)),
+            _ => self.last_heard.map(|heard| now.saturating_duration_since(heard)),
         }
     }
 

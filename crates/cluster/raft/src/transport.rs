@@ -1,4 +1,4 @@
-//! What a node needs from the network, which tests replace.
+//! The interface between a node and its network, so that tests can simulate the network.
 
 use openraft::RaftNetworkFactory;
 use openraft::network::NetSnapshot;

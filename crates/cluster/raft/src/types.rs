@@ -50,7 +50,7 @@ pub(super) enum AppendResponse {
     NotAdmitted(Incarnation),
 }
 
-/// A random number that tells one run of a server from the next.
+/// A random number that distinguishes one run of a server from the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Incarnation(pub(super) u128);
 

@@ -27,6 +27,7 @@ impl Callers {
     pub(crate) fn count_interval(&self, expected: &BTreeSet<ServerId>) -> BTreeSet<ServerId> {
         let mut silent = self.0.lock();
         silent.retain(|id, _| expected.contains(id));
+
         let mut blocked = BTreeSet::new();
         for id in expected {
             let intervals = silent.entry(*id).or_default();
@@ -52,14 +53,17 @@ mod tests {
     #[test]
     fn server_is_blocked_while_it_is_expected_and_does_not_check_in() {
         let callers = Callers::default();
-        let [calling, silent] = [ServerId(1), ServerId(2)];
+        let calling = ServerId(1);
+        let silent = ServerId(2);
         let both = BTreeSet::from([calling, silent]);
+
         for _ in 1..MAX_SILENT_INTERVALS {
             assert_eq!(callers.count_interval(&both), BTreeSet::new());
             callers.record(calling);
         }
         assert_eq!(callers.count_interval(&both), [silent].into());
-        assert!(callers.is_blocked(silent) && !callers.is_blocked(calling));
+        assert!(callers.is_blocked(silent));
+        assert!(!callers.is_blocked(calling));
 
         // A server that was down starts over.
         callers.count_interval(&[calling].into());

@@ -33,6 +33,11 @@ use super::state_machine::activity::Activity;
 use super::status::Status;
 use super::types::{LogId, Proposal, ServerId, Types};
 
+/// The minimum delay before a request that has found no leader is retried, in ms.
+const MIN_RETRY_DELAY_MS: u64 = 20;
+/// The range of the random time that is added to that delay, in ms.
+const RETRY_JITTER_MS: u64 = 80;
+
 /// openraft's node, with herald's state machine.
 pub(super) type OpenRaft = openraft::Raft<Types, StateMachine>;
 
@@ -111,8 +116,8 @@ impl Core {
     }
 
     pub(super) fn is_voter(&self, id: ServerId) -> bool {
-        let metrics = self.openraft.metrics();
-        let metrics = metrics.borrow_watched();
+        let receiver = self.openraft.metrics();
+        let metrics = receiver.borrow_watched();
         metrics.membership_config.voter_ids().contains(&id)
     }
 
@@ -139,17 +144,19 @@ impl Core {
         if self.is_disk_full() {
             return vec![Err(SubmitError::DiskFull); count];
         }
+
         // The leader puts the time into the command, because every server must get the same result
         // from applying it, and so must not read its own clock.
         let time = self.timestamps_enabled().then(clock::timestamp);
-        let commands = commands.into_iter().map(move |command| match time {
+        let proposals = commands.into_iter().map(move |command| match time {
             Some(time) => Proposal(stored::stamp(command, time)),
             None => Proposal(command),
         });
+
         let raft = self.openraft.clone();
-        let mut collect = Box::pin(async move {
+        let mut write = Box::pin(async move {
             let _reservation = reservation;
-            let Ok(mut responses) = raft.client_write_many(commands, WriteOption::default()).await
+            let Ok(mut responses) = raft.client_write_many(proposals, WriteOption::default()).await
             else {
                 return vec![Err(SubmitError::Stopped); count];
             };
@@ -163,13 +170,14 @@ impl Core {
             }
             results
         });
+
         // A leader that has lost its quorum, or whose disk stalls, keeps the appended commands in
-        // memory. So on a timeout `collect` continues in the background, which keeps their memory
+        // memory. So on a timeout `write` continues in the background, which keeps their memory
         // reserved.
         let limit = self.write_timeout;
-        let Ok(mut results) = timeout(limit, &mut collect).await else {
+        let Ok(mut results) = timeout(limit, &mut write).await else {
             tracing::debug!("commands were not committed within {limit:?}");
-            drop(tokio::runtime::Handle::current().spawn(collect));
+            drop(tokio::runtime::Handle::current().spawn(write));
             return vec![Err(SubmitError::Unknown); count];
         };
         // If openraft stopped part-way, the remaining commands have an unknown outcome.
@@ -220,7 +228,8 @@ impl Core {
     /// at once.
     pub(super) async fn wait_for_leader(&self) {
         let mut status = self.status.subscribe();
-        let delay = Duration::from_millis(20 + rand::random::<u64>() % 80);
+        let jitter_ms = rand::random::<u64>() % RETRY_JITTER_MS;
+        let delay = Duration::from_millis(MIN_RETRY_DELAY_MS + jitter_ms);
         drop(timeout(delay, status.changed()).await);
     }
 }

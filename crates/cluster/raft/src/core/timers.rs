@@ -23,6 +23,9 @@ const LEASE_MS: u64 = 400;
 pub(crate) const READ_LEASE: Duration = Duration::from_millis(LEASE_MS * 95 / 100);
 /// The minimum number of entries purged from the log at a time.
 const PURGE_BATCH_ENTRIES: u64 = 1_024;
+/// The time limit for transferring a snapshot, in ms. A snapshot of a million instances takes
+/// seconds to send and to read.
+const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 300_000;
 
 /// A server's Raft timings.
 #[derive(Clone, Copy, Debug)]
@@ -65,8 +68,7 @@ pub(crate) fn config(multiplier: u8, compaction: CompactionConfig) -> Config {
         // A leader that hears from no majority for this long pauses its heartbeats for equally
         // long. Otherwise a leader that can send but not receive would prevent an election.
         quorum_loss_probe_interval: Some(2 * scaled(LEASE_MS, multiplier)),
-        // A snapshot of a million instances takes seconds to send and to read.
-        install_snapshot_timeout: 300_000,
+        install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT_MS,
         max_payload_entries: 1_024,
         max_append_entries: Some(4_096),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_threshold),
@@ -94,11 +96,11 @@ mod tests {
             let timers = Timers::new(multiplier);
             let factor = u32::from(multiplier.max(5));
             assert_eq!(timers.heartbeat * 5, Duration::from_millis(100) * factor);
-            let elections = [config.election_timeout_min, config.election_timeout_max];
-            // Each wait is the time without a heartbeat until an election starts, with the scaling
-            // undone.
-            for wait in elections.map(Duration::from_millis) {
-                let wait = (timers.lease + wait) * 5 / factor;
+            let election_timeouts = [config.election_timeout_min, config.election_timeout_max];
+            for timeout in election_timeouts.map(Duration::from_millis) {
+                // This is the time without a heartbeat until an election starts, with the scaling
+                // undone.
+                let wait = (timers.lease + timeout) * 5 / factor;
                 assert!((400..=800).contains(&wait.as_millis()), "{wait:?}");
             }
         }

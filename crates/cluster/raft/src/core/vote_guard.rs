@@ -60,9 +60,7 @@ impl VoteGuard {
     pub(crate) fn may_vote(&self, request: &VoteRequest) -> bool {
         match *self.state.lock() {
             State::Complete => true,
-            State::New => request.last_log_id.is_some_and(|last| {
-                last.index == 0 && last.leader_id.node_id == request.vote.leader_id.node_id
-            }),
+            State::New => is_bootstrap_candidate(request),
             State::Refusing | State::Admitted { .. } => false,
         }
     }
@@ -80,7 +78,7 @@ impl VoteGuard {
         let mut state = self.state.lock();
         match &*state {
             State::Complete => return Ok(()),
-            State::Admitted { leader: own, .. } if own == leader => return Ok(()),
+            State::Admitted { leader: admitted_by, .. } if admitted_by == leader => return Ok(()),
             State::New if has_committed => *state = State::Refusing,
             // A deposed leader must not undo the admission by the current one.
             State::New | State::Refusing | State::Admitted { .. } => {}
@@ -103,7 +101,9 @@ impl VoteGuard {
     /// the log of `leader` up to `index`.
     pub(crate) fn has_caught_up(&self, leader: &Vote, index: Index) -> bool {
         match &*self.state.lock() {
-            State::Admitted { leader: own, entry } => own == leader && index >= *entry,
+            State::Admitted { leader: admitted_by, entry } => {
+                admitted_by == leader && index >= *entry
+            }
             State::New | State::Refusing | State::Complete => false,
         }
     }
@@ -112,6 +112,12 @@ impl VoteGuard {
     pub(crate) fn mark_complete(&self) {
         *self.state.lock() = State::Complete;
     }
+}
+
+/// Returns whether the candidate's log has only the bootstrap entry, and the candidate wrote it.
+fn is_bootstrap_candidate(request: &VoteRequest) -> bool {
+    let candidate = request.vote.leader_id.node_id;
+    request.last_log_id.is_some_and(|last| last.index == 0 && last.leader_id.node_id == candidate)
 }
 
 #[cfg(test)]
@@ -139,11 +145,14 @@ mod tests {
     #[test]
     fn new_server_votes_only_in_a_bootstrap_election() {
         let guard = VoteGuard::new(false);
-        assert!(votes_for(&guard, 0) && !votes_for(&guard, 5));
+        assert!(votes_for(&guard, 0));
+        assert!(!votes_for(&guard, 5));
         let copied_entry = Some(log_id::<Types>(0, ServerId(2), 0));
         assert!(!guard.may_vote(&VoteRequest::new(Vote::new(3, ServerId(1)), copied_entry)));
+
         guard.check_leader(&leader_of(1), false).unwrap_err();
         assert!(votes_for(&guard, 0), "the first leader may have failed");
+
         guard.check_leader(&leader_of(2), true).unwrap_err();
         assert!(!votes_for(&guard, 0), "there is a cluster");
     }
@@ -153,6 +162,7 @@ mod tests {
         let guard = VoteGuard::new(false);
         let incarnation = guard.check_leader(&leader_of(2), true).unwrap_err();
         assert!(guard.admit(&admission(incarnation)));
+
         for other in [1, 3] {
             assert_eq!(guard.check_leader(&leader_of(other), true), Err(incarnation));
             assert!(!guard.has_caught_up(&leader_of(other), Index(9)));
