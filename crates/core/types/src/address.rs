@@ -42,12 +42,11 @@ impl FromStr for Address {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let address = Self::from_text(text);
-        match address.host().and_then(host_name_problem) {
-            None => Ok(address),
-            Some(problem) => {
-                Err(AddressError { text: text.chars().take(MAX_HOST_BYTES).collect(), problem })
-            }
+        if let Some(problem) = address.host().and_then(host_name_problem) {
+            let excerpt = text.chars().take(MAX_HOST_BYTES).collect();
+            return Err(AddressError { text: excerpt, problem });
         }
+        Ok(address)
     }
 }
 
@@ -60,6 +59,7 @@ fn host_name_problem(host: &str) -> Option<String> {
     let is_allowed = |character: char| character.is_alphanumeric() || "-_.".contains(character);
     let is_numeric = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
     let is_bad_label = |label: &str| !(1..=MAX_LABEL_BYTES).contains(&label.len());
+
     // Look for common errors first, so that the message is more useful than "bad character".
     let problem = if bare.contains("://") {
         "it is a URL, only its host belongs here"
@@ -91,8 +91,10 @@ impl Address {
     /// Converts an already registered address without validation: any string is accepted as a host
     /// name.
     pub fn from_text(text: &str) -> Self {
+        if text.is_empty() {
+            return Self::None;
+        }
         match text.parse::<IpAddr>() {
-            _ if text.is_empty() => Self::None,
             Ok(IpAddr::V4(ip)) => Self::V4(ip),
             // Any other spelling stays a string, so that it is returned exactly as registered.
             Ok(IpAddr::V6(ip)) if ip.to_string() == text => Self::V6(ip),

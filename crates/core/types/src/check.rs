@@ -98,7 +98,7 @@ pub enum CheckType {
 impl CheckType {
     /// Parses the type name that an agent reports. Returns `None` for an unknown name.
     pub fn from_name(name: &str) -> Option<Self> {
-        name.parse().ok().filter(|known| *known != Self::Unknown)
+        name.parse().ok().filter(|check_type| *check_type != Self::Unknown)
     }
 
     /// Returns the name used in the API, which is empty for an unknown type.

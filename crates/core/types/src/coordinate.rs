@@ -47,13 +47,8 @@ impl Coordinate {
         adjustment: f64,
         height: f64,
     ) -> Result<Self, CoordinateError> {
-        let vector = vector.try_into();
-        let coordinate = Self {
-            vector: vector.map_err(|_| CoordinateError::Dimensions)?,
-            error,
-            adjustment,
-            height,
-        };
+        let vector = vector.try_into().map_err(|_| CoordinateError::Dimensions)?;
+        let coordinate = Self { vector, error, adjustment, height };
         if !coordinate.is_valid() {
             return Err(CoordinateError::NotFinite);
         }

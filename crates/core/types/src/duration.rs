@@ -48,24 +48,25 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError> {
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
+
     // As in Go, zero is the only number that needs no unit.
     let nanoseconds = match unsigned {
         "0" => 0,
         _ => sum_components(text, unsigned)?,
     };
     let length = Duration::from_nanos(u64::try_from(nanoseconds).map_err(|_| invalid(text))?);
+
     // `-0s` is zero, not a negative duration.
-    Ok(if is_negative && nanoseconds > 0 {
-        SignedDuration::Negative(length)
+    if is_negative && nanoseconds > 0 {
+        Ok(SignedDuration::Negative(length))
     } else {
-        SignedDuration::NonNegative(length)
-    })
+        Ok(SignedDuration::NonNegative(length))
+    }
 }
 
 /// Formats a duration as Go does: `1h30m0s`, `5s`, `1.5s`, `400ms`, `0s`.
 pub fn format(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
-    let mut text = String::new();
     // Go prints a duration below one second in the largest unit that fits.
     let (unit, unit_name) = match nanoseconds {
         0 => return "0s".to_owned(),
@@ -74,16 +75,19 @@ pub fn format(duration: Duration) -> String {
         MILLISECOND..SECOND => (MILLISECOND, "ms"),
         _ => (SECOND, "s"),
     };
+
+    let mut text = String::new();
     if nanoseconds >= HOUR {
-        push(&mut text, nanoseconds / HOUR, "h");
+        push_number(&mut text, nanoseconds / HOUR, "h");
     }
     // Go prints zero minutes after hours too: `24h0m0s`.
     if nanoseconds >= MINUTE {
-        push(&mut text, nanoseconds % HOUR / MINUTE, "m");
+        push_number(&mut text, nanoseconds % HOUR / MINUTE, "m");
     }
-    // `below_minute` is the part below a minute. It is printed in `unit`, with its fraction.
+
+    // The remainder is printed in `unit`, with its fraction.
     let below_minute = nanoseconds % MINUTE;
-    push(&mut text, below_minute / unit, "");
+    push_number(&mut text, below_minute / unit, "");
     if !below_minute.is_multiple_of(unit) {
         let digits = unit.ilog10() as usize;
         let fraction = format!("{:0digits$}", below_minute % unit);
@@ -94,7 +98,7 @@ pub fn format(duration: Duration) -> String {
     text
 }
 
-fn push(text: &mut String, number: u128, unit: &str) {
+fn push_number(text: &mut String, number: u128, unit: &str) {
     write!(text, "{number}{unit}").expect("writing to a string does not fail");
 }
 
@@ -105,22 +109,27 @@ fn invalid(text: &str) -> DurationError {
 /// Sums the components of a string such as `1h30m`, in nanoseconds. `unsigned` is the input without
 /// its sign, and `text` is the whole input, for error messages.
 fn sum_components(text: &str, unsigned: &str) -> Result<u128, DurationError> {
-    let mut remainder = unsigned;
-    let mut total = 0_u128;
-    if remainder.is_empty() {
+    if unsigned.is_empty() {
         return Err(invalid(text));
     }
+
     let is_numeric = |character: char| character.is_ascii_digit() || character == '.';
+    let mut remainder = unsigned;
+    let mut total = 0_u128;
     while !remainder.is_empty() {
-        let (number, after) = split_while(remainder, is_numeric);
-        let (unit, after) = split_while(after, |character| !is_numeric(character));
-        let unit = parse_unit(unit, text, number)?;
+        let (number, after_number) = split_while(remainder, is_numeric);
+        if number.is_empty() {
+            return Err(invalid(text));
+        }
+        let (unit_name, after_unit) = split_while(after_number, |character| !is_numeric(character));
+        let unit = parse_unit(unit_name, text)?;
+
         total += to_nanoseconds(number, unit).ok_or_else(|| invalid(text))?;
         // Go stores a duration as an `i64` of nanoseconds and rejects anything longer.
         if total > MAX_NANOSECONDS {
             return Err(invalid(text));
         }
-        remainder = after;
+        remainder = after_unit;
     }
     Ok(total)
 }
@@ -130,10 +139,9 @@ fn split_while(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
-/// Returns the length in nanoseconds of `unit`, which follows `number` in the input `text`.
-fn parse_unit(unit: &str, text: &str, number: &str) -> Result<u128, DurationError> {
+/// Returns the length of `unit` in nanoseconds. `text` is the whole input, for error messages.
+fn parse_unit(unit: &str, text: &str) -> Result<u128, DurationError> {
     match unit {
-        _ if number.is_empty() => Err(invalid(text)),
         "ns" => Ok(NANOSECOND),
         // Go accepts both the micro sign (U+00B5) and the Greek letter mu (U+03BC).
         "us" | "µs" | "μs" => Ok(MICROSECOND),
@@ -154,6 +162,7 @@ fn to_nanoseconds(number: &str, unit: u128) -> Option<u128> {
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
     }
+
     let parse_digits = |digits: &str| match digits {
         "" => Some(0),
         _ => digits.parse::<u64>().ok().map(u128::from),

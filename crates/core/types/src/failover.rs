@@ -37,9 +37,10 @@ impl FromStr for Failover {
 
     fn from_str(text: &str) -> Result<Self, FailoverError> {
         let names = text.trim().split_terminator(',').map(str::trim);
-        match names.clone().count() {
-            count if count > MAX_DATACENTERS => Err(FailoverError::Count(count)),
-            _ => Ok(Self(names.map(str::parse).try_collect()?)),
+        let count = names.clone().count();
+        if count > MAX_DATACENTERS {
+            return Err(FailoverError::Count(count));
         }
+        Ok(Self(names.map(str::parse).try_collect()?))
     }
 }

@@ -72,7 +72,8 @@ impl Meta {
         self.validate(|character| !character.is_control())?;
         // The key `dns-failover` lists the datacenters that DNS fails over to. A malformed list is
         // an error too.
-        Ok(Failover::from_meta(self).map(drop)?)
+        Failover::from_meta(self)?;
+        Ok(())
     }
 
     /// Checks the limits, and that keys contain only characters that `allowed` accepts.
@@ -82,8 +83,11 @@ impl Meta {
         }
         for (key, value) in self.iter() {
             if let Some(reason) = pair_problem(key, value, allowed) {
-                let (key, value) = (key.to_owned(), value.to_owned());
-                return Err(MetaError::InvalidPair { key, value, reason });
+                return Err(MetaError::InvalidPair {
+                    key: key.to_owned(),
+                    value: value.to_owned(),
+                    reason,
+                });
             }
         }
         Ok(())
@@ -91,8 +95,8 @@ impl Meta {
 
     /// Returns the value of `key`, which is case-sensitive.
     pub fn get(&self, key: &str) -> Option<&str> {
-        let position = self.0.binary_search_by(|(it, _)| (**it).cmp(key));
-        self.0.get(position.ok()?).map(|(_, value)| &**value)
+        let position = self.0.binary_search_by(|(stored_key, _)| (**stored_key).cmp(key)).ok()?;
+        self.0.get(position).map(|(_, value)| &**value)
     }
 
     /// Iterates over the pairs in key order.
@@ -147,7 +151,8 @@ mod tests {
         assert!(validate_pair("k", &"v".repeat(513)).is_err());
         assert!(validate_pair("a b", "x").is_err());
         assert!(validate_pair("consul-x", "x").is_err());
-        let pairs = |count: usize| (0..count).map(|n| (n.to_string(), String::new()));
+
+        let pairs = |count: usize| (0..count).map(|number| (number.to_string(), String::new()));
         assert!(Meta::validated(pairs(64)).is_ok());
         assert_eq!(Meta::validated(pairs(65)), Err(MetaError::TooManyPairs));
     }

@@ -69,8 +69,7 @@ impl ServiceName {
     pub fn reject_reserved(&self) -> Result<(), NameError> {
         let is_same = |reserved: &&str| reserved.eq_ignore_ascii_case(self.as_str());
         if RESERVED_SERVICE_NAMES.iter().any(is_same) {
-            let name = self.to_string();
-            return Err(NameError::Reserved { name });
+            return Err(NameError::Reserved { name: self.to_string() });
         }
         Ok(())
     }
@@ -110,15 +109,19 @@ fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
 /// Compares ASCII case-insensitively, eight bytes at a time. Lists in responses are sorted in this
 /// order.
 fn compare_folded(left: &str, right: &str) -> Ordering {
-    let (mut left_rest, mut right_rest) = (left.as_bytes(), right.as_bytes());
-    while let (Some((left_word, left_next)), Some((right_word, right_next))) =
-        (left_rest.split_first_chunk(), right_rest.split_first_chunk())
+    let mut left_rest = left.as_bytes();
+    let mut right_rest = right.as_bytes();
+    while let Some((left_word, left_next)) = left_rest.split_first_chunk()
+        && let Some((right_word, right_next)) = right_rest.split_first_chunk()
     {
-        match fold_word(*left_word).cmp(&fold_word(*right_word)) {
-            Ordering::Equal => (left_rest, right_rest) = (left_next, right_next),
-            unequal => return unequal,
+        let order = fold_word(*left_word).cmp(&fold_word(*right_word));
+        if order.is_ne() {
+            return order;
         }
+        left_rest = left_next;
+        right_rest = right_next;
     }
+
     // One side has fewer than eight bytes left. Compare the next eight bytes, padded with zeros. If
     // they are equal, the shorter string is a prefix of the longer one.
     first_word(left_rest).cmp(&first_word(right_rest)).then_with(|| left.len().cmp(&right.len()))
@@ -129,15 +132,18 @@ fn first_word(bytes: &[u8]) -> u64 {
     if let Some(word) = bytes.first_chunk() {
         return fold_word(*word);
     }
+
     let mut word = [0; 8];
     // Copy two overlapping halves: a byte loop takes several times as long.
-    if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
+    if let Some(first) = bytes.first_chunk::<4>()
+        && let Some(last) = bytes.last_chunk::<4>()
+    {
         let offset = bytes.len() - 4;
         word[..4].copy_from_slice(first);
         word[offset..offset + 4].copy_from_slice(last);
     } else {
-        for (to, byte) in word.iter_mut().zip(bytes) {
-            *to = *byte;
+        for (target, byte) in word.iter_mut().zip(bytes) {
+            *target = *byte;
         }
     }
     fold_word(word)
@@ -149,15 +155,18 @@ fn first_word(bytes: &[u8]) -> u64 {
 /// comparison took a third of the time needed to apply a catalog change.
 fn fold_word(bytes: [u8; 8]) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
-    const HIGH: u64 = 0x80 * ONES;
+    const HIGH_BITS: u64 = 0x80 * ONES;
+    const CAPITAL_A: u64 = 0x41;
+    const CAPITAL_Z: u64 = 0x5a;
+
     let word = u64::from_be_bytes(bytes);
     // Clear each byte's high bit, so that the additions cannot carry into the next byte.
-    let low = word & !HIGH;
+    let low = word & !HIGH_BITS;
     // Set the high bit of each byte that is at least `A`, and of each that is above `Z`.
-    let from_a = low + (0x80 - 0x41) * ONES;
-    let above_z = low + (0x7f - 0x5a) * ONES;
+    let from_a = low + (0x80 - CAPITAL_A) * ONES;
+    let above_z = low + (0x7f - CAPITAL_Z) * ONES;
     // `!word` excludes non-ASCII bytes, whose low seven bits may look like a capital.
-    let capitals = from_a & !above_z & !word & HIGH;
+    let capitals = from_a & !above_z & !word & HIGH_BITS;
     // Shifting 0x80 right by two gives 0x20, the ASCII case bit.
     word | (capitals >> 2)
 }
@@ -287,14 +296,14 @@ impl Datacenter {
 impl FromStr for Datacenter {
     type Err = DatacenterError;
     fn from_str(text: &str) -> Result<Self, DatacenterError> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        match text.len() {
-            1..=MAX_LABEL_BYTES if text.bytes().all(is_allowed) => {
-                Ok(Self(text.to_ascii_lowercase().into()))
-            }
-            1..=MAX_LABEL_BYTES => Err(DatacenterError::Characters(text.to_owned())),
-            bytes => Err(DatacenterError::Length(bytes)),
+        if !(1..=MAX_LABEL_BYTES).contains(&text.len()) {
+            return Err(DatacenterError::Length(text.len()));
         }
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        if !text.bytes().all(is_allowed) {
+            return Err(DatacenterError::Characters(text.to_owned()));
+        }
+        Ok(Self(text.to_ascii_lowercase().into()))
     }
 }
 

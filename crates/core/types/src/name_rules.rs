@@ -37,9 +37,7 @@ impl<T> NameRules<T> {
                 return Some(rule);
             }
             // Any matching prefix sorts before this one, so it ends before the first difference.
-            let pairs = name.chars().zip(prefix.chars());
-            let shared = pairs.take_while(|(a, b)| a == b);
-            name = &name[..shared.map(|(it, _)| it.len_utf8()).sum()];
+            name = common_prefix(name, prefix);
         }
     }
 
@@ -54,11 +52,10 @@ impl<T> NameRules<T> {
 
     /// Converts every rule.
     pub fn map<U>(&self, convert: impl Fn(&T) -> U) -> NameRules<U> {
-        let [exact, prefixes] = [&self.exact, &self.prefixes].map(|rules| {
-            let rules = rules.iter();
-            rules.map(|(name, it)| (name.clone(), convert(it))).collect()
-        });
-        NameRules { exact, prefixes }
+        let convert_all = |rules: &BTreeMap<Box<str>, T>| -> BTreeMap<Box<str>, U> {
+            rules.iter().map(|(name, rule)| (name.clone(), convert(rule))).collect()
+        };
+        NameRules { exact: convert_all(&self.exact), prefixes: convert_all(&self.prefixes) }
     }
 }
 
@@ -70,13 +67,21 @@ impl NameRules<bool> {
 
     /// Returns whether every name is allowed.
     pub fn allows_all(&self) -> bool {
-        self.prefixes.contains_key("") && self.below("").all(|it| *it)
+        self.prefixes.contains_key("") && self.below("").all(|is_allowed| *is_allowed)
     }
 
     /// Returns whether any name is allowed.
     pub fn allows_any(&self) -> bool {
-        self.below("").any(|it| *it)
+        self.below("").any(|is_allowed| *is_allowed)
     }
+}
+
+/// Returns the longest prefix that both strings share.
+fn common_prefix<'a>(text: &'a str, other: &str) -> &'a str {
+    let pairs = text.chars().zip(other.chars());
+    let equal_pairs = pairs.take_while(|(left, right)| left == right);
+    let length: usize = equal_pairs.map(|(character, _)| character.len_utf8()).sum();
+    &text[..length]
 }
 
 #[cfg(test)]
@@ -91,11 +96,14 @@ mod tests {
         ) {
             let rules = NameRules {
                 exact: BTreeMap::new(),
-                prefixes: prefixes.iter().map(|it| (it.as_str().into(), it)).collect(),
+                prefixes: prefixes.iter().map(|prefix| (prefix.as_str().into(), prefix)).collect(),
             };
-            let matching = prefixes.iter().filter(|it| name.starts_with(*it));
-            assert_eq!(rules.find(&name).copied(), matching.max_by_key(|it| it.len()));
-            let below = prefixes.iter().filter(|it| it.starts_with(&name));
+
+            let matching = prefixes.iter().filter(|prefix| name.starts_with(*prefix));
+            let longest = matching.max_by_key(|prefix| prefix.len());
+            assert_eq!(rules.find(&name).copied(), longest);
+
+            let below = prefixes.iter().filter(|prefix| prefix.starts_with(&name));
             assert!(rules.below(&name).copied().eq(below));
         }
     }

@@ -6,6 +6,9 @@ use std::str::FromStr;
 
 use super::{Address, Locality, Meta, NodeName};
 
+/// Length of a UUID in its hyphenated form.
+const UUID_CHARS: usize = 36;
+
 /// A node's identity, which survives renaming: a UUID (RFC 9562).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct NodeId(uuid::Uuid);
@@ -38,14 +41,13 @@ impl NodeId {
 impl FromStr for NodeId {
     type Err = NodeIdError;
     fn from_str(text: &str) -> Result<Self, NodeIdError> {
-        let reason = match uuid::Uuid::try_parse(text) {
-            // `try_parse` also accepts other forms; only the hyphenated one has 36 characters.
-            Ok(id) if text.len() == 36 => return Ok(Self(id)),
-            Ok(_) => format!("{} characters, 36 are needed", text.len()),
-            Err(error) => error.to_string(),
-        };
-        let text = text.to_owned();
-        Err(NodeIdError { text, reason })
+        let invalid = |reason: String| NodeIdError { text: text.to_owned(), reason };
+        let id = uuid::Uuid::try_parse(text).map_err(|error| invalid(error.to_string()))?;
+        // `try_parse` also accepts forms other than the hyphenated one, which differ in length.
+        if text.len() != UUID_CHARS {
+            return Err(invalid(format!("{} characters, {UUID_CHARS} are needed", text.len())));
+        }
+        Ok(Self(id))
     }
 }
 

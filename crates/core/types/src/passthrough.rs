@@ -26,7 +26,8 @@ impl PassthroughFields {
 
     /// Makes `target` share the allocation of `other` if both are equal.
     pub fn share(target: &mut Option<Self>, other: Option<&Self>) {
-        if let (Some(target), Some(other)) = (target, other)
+        if let Some(target) = target
+            && let Some(other) = other
             && target == other
         {
             *target = other.clone();

@@ -1,7 +1,11 @@
-//! What a registration says about how DNS serves its service, and where instances and clients are.
+//! Routing hints, with which a registration controls how DNS serves its service, and the localities
+//! of instances and clients.
 //!
 //! The hints are keys of a service's metadata, which passes through Consul's agents and every client
 //! library. An invalid value never fails a registration.
+//!
+//! The hint `dns-min-healthy` enables the *guard*, which keeps recently failed instances in DNS
+//! answers while a service has too few healthy ones.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -25,8 +29,10 @@ impl Locality {
 
     /// Returns `None` if both parts are empty.
     pub fn new(region: &str, zone: &str) -> Option<Self> {
-        (!region.is_empty() || !zone.is_empty())
-            .then(|| Self { region: region.into(), zone: zone.into() })
+        if region.is_empty() && zone.is_empty() {
+            return None;
+        }
+        Some(Self { region: region.into(), zone: zone.into() })
     }
 
     /// Returns the locality of a node with this metadata.
@@ -37,12 +43,13 @@ impl Locality {
 
     /// Returns `meta` with this locality in place of the one that it has.
     pub fn add_to(&self, meta: &Meta) -> Meta {
-        let others = meta.iter().filter(|(key, _)| !Self::META_KEYS.contains(key));
-        let own = Self::META_KEYS
+        let other_pairs = meta.iter().filter(|(key, _)| !Self::META_KEYS.contains(key));
+        let [region_key, zone_key] = Self::META_KEYS;
+        let locality_pairs = [(region_key, &*self.region), (zone_key, &*self.zone)]
             .into_iter()
-            .zip([&*self.region, &*self.zone])
-            .filter(|(_, it)| !it.is_empty());
-        Meta::from_pairs(others.chain(own).map(|(key, value)| (key.to_owned(), value.to_owned())))
+            .filter(|(_, value)| !value.is_empty());
+        let pairs = other_pairs.chain(locality_pairs);
+        Meta::from_pairs(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())))
     }
 }
 
@@ -61,8 +68,8 @@ impl FromStr for Locality {
     }
 }
 
-/// Returns whether `ip` is `127.0.0.1` or `::1`. Instances on any node may have registered such an address, so
-/// the catalog cannot tell whose it is.
+/// Returns whether `ip` is `127.0.0.1` or `::1`. Instances on any node may have registered such an
+/// address, so it does not identify an owner in the catalog.
 pub fn is_localhost(ip: IpAddr) -> bool {
     ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
 }
@@ -70,12 +77,12 @@ pub fn is_localhost(ip: IpAddr) -> bool {
 /// Which answers are limited to the client's zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalityMode {
-    /// None (`off`).
+    /// No answer is limited (`off`).
     #[default]
     Off,
-    /// Those with addresses (`zone`).
+    /// Answers with address records are limited (`zone`).
     Zone,
-    /// Those with SRV records too (`zone+srv`).
+    /// Answers with address or SRV records are limited (`zone+srv`).
     ZoneAndSrv,
 }
 
@@ -107,7 +114,7 @@ pub struct RoutingHints {
     invalid: [bool; 3],
 }
 
-/// The keys of the hints, each with the values that it takes.
+/// The keys of the hints, each with a description of its valid values.
 const KEYS: [(&str, &str); 3] = [
     ("dns-ttl", "a duration such as 30s, or a number of seconds"),
     ("dns-locality", "zone, zone+srv or off"),
@@ -117,36 +124,43 @@ const KEYS: [(&str, &str); 3] = [
 impl RoutingHints {
     /// Reads the hints in a service's metadata.
     pub fn from_meta(meta: &Meta) -> Self {
-        let values = KEYS.map(|(key, _)| meta.get(key));
-        let [ttl, locality, minimum] = values;
-        let (ttl, locality) =
-            (ttl.and_then(parse_seconds), locality.and_then(|it| it.parse().ok()));
-        let count = minimum.and_then(|it| it.parse().ok());
-        let percent =
-            minimum.and_then(|it| it.strip_suffix('%')?.parse().ok()).filter(|it| *it <= 100);
-        let is_valid = [ttl.is_some(), locality.is_some(), count.is_some() || percent.is_some()];
+        let [ttl_text, locality_text, minimum_text] = KEYS.map(|(key, _)| meta.get(key));
+
+        let ttl = ttl_text.and_then(parse_seconds);
+        let locality = locality_text.and_then(|text| text.parse::<LocalityMode>().ok());
+        let count = minimum_text.and_then(|text| text.parse::<u32>().ok());
+        let percent = minimum_text.and_then(parse_percent);
+
         Self {
             ttl,
             locality,
             min_healthy: count.unwrap_or(0),
             min_healthy_percent: percent.unwrap_or(0),
-            invalid: std::array::from_fn(|it| values[it].is_some() && !is_valid[it]),
+            invalid: [
+                ttl_text.is_some() && ttl.is_none(),
+                locality_text.is_some() && locality.is_none(),
+                minimum_text.is_some() && count.is_none() && percent.is_none(),
+            ],
         }
     }
 
-    /// Combines the hints of two instances: the shorter TTL wins, and the stronger of the others.
+    /// Combines the hints of two instances: the shorter TTL, and the maximum of each other hint.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
+        let ttl = match (self.ttl, other.ttl) {
+            (Some(left), Some(right)) => Some(left.min(right)),
+            (left, right) => left.or(right),
+        };
         Self {
-            ttl: self.ttl.into_iter().chain(other.ttl).min(),
+            ttl,
             locality: self.locality.max(other.locality),
             min_healthy: self.min_healthy.max(other.min_healthy),
             min_healthy_percent: self.min_healthy_percent.max(other.min_healthy_percent),
-            invalid: std::array::from_fn(|it| self.invalid[it] || other.invalid[it]),
+            invalid: std::array::from_fn(|key| self.invalid[key] || other.invalid[key]),
         }
     }
 
-    /// Returns whether the service asks for the guard.
+    /// Returns whether the service enables the guard with `dns-min-healthy`.
     #[inline]
     pub fn has_guard(&self) -> bool {
         self.min_healthy > 0 || self.min_healthy_percent > 0
@@ -167,13 +181,22 @@ impl RoutingHints {
     }
 }
 
+/// Parses a number of seconds, or a duration such as `30s`. Saturates at `u32::MAX`.
 fn parse_seconds(text: &str) -> Option<u32> {
-    let seconds = match (text.parse::<u64>(), duration::parse(text)) {
-        (Ok(seconds), _) => seconds,
-        (_, Ok(SignedDuration::NonNegative(duration))) => duration.as_secs(),
-        _ => return None,
+    let seconds = if let Ok(seconds) = text.parse::<u64>() {
+        seconds
+    } else if let Ok(SignedDuration::NonNegative(duration)) = duration::parse(text) {
+        duration.as_secs()
+    } else {
+        return None;
     };
     Some(seconds.try_into().unwrap_or(u32::MAX))
+}
+
+/// Parses a percentage from `0%` to `100%`.
+fn parse_percent(text: &str) -> Option<u8> {
+    let percent: u8 = text.strip_suffix('%')?.parse().ok()?;
+    (percent <= 100).then_some(percent)
 }
 
 #[cfg(test)]
@@ -186,11 +209,12 @@ mod tests {
 
     #[test]
     fn valid_values_are_read() {
-        let ttls =
-            ["30s", "30", "1m0.9s", "0", "99999999999"].map(|it| hints("dns-ttl", it).ttl.unwrap());
+        let ttls = ["30s", "30", "1m0.9s", "0", "99999999999"]
+            .map(|text| hints("dns-ttl", text).ttl.unwrap());
         assert_eq!(ttls, [30, 30, 60, 0, u32::MAX]);
+
         let minimums =
-            ["2", "50%", "100%", "0%"].map(|it| hints("dns-min-healthy", it).min_healthy(5));
+            ["2", "50%", "100%", "0%"].map(|text| hints("dns-min-healthy", text).min_healthy(5));
         assert_eq!(minimums, [2, 3, 5, 0]);
     }
 
@@ -200,7 +224,7 @@ mod tests {
             for value in ["", "-1", "-1s", "101%", "1.5", "Zone", "soon"] {
                 let hints = hints(key, value);
                 assert!(hints.ttl.is_none() && hints.locality.is_none() && !hints.has_guard());
-                assert_eq!(hints.problems().filter(|it| it.contains(key)).count(), 1);
+                assert_eq!(hints.problems().filter(|problem| problem.contains(key)).count(), 1);
             }
         }
     }

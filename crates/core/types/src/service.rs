@@ -33,11 +33,13 @@ impl Weights {
     /// # Errors
     /// `passing` below 1, or either outside 0 to 65,535.
     pub fn validated(passing: i64, warning: i64) -> Result<Self, WeightsError> {
-        match (passing, u16::try_from(passing), u16::try_from(warning)) {
-            (..=0, ..) => Err(WeightsError::Passing),
-            (_, Ok(passing), Ok(warning)) => Ok(Self { passing, warning }),
-            _ => Err(WeightsError::Range),
+        if passing <= 0 {
+            return Err(WeightsError::Passing);
         }
+        Ok(Self {
+            passing: u16::try_from(passing).map_err(|_| WeightsError::Range)?,
+            warning: u16::try_from(warning).map_err(|_| WeightsError::Range)?,
+        })
     }
 }
 
@@ -98,6 +100,6 @@ impl Service {
 
     /// Whether the instance has `tag`, ignoring ASCII case.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags.iter().any(|it| it.eq_ignore_ascii_case(tag))
+        self.tags.iter().any(|own_tag| own_tag.eq_ignore_ascii_case(tag))
     }
 }

@@ -12,12 +12,18 @@ pub const SKIPPED_SERVICE: &str = "herald-skipped";
 pub fn split_tags(list: &str) -> Vec<String> {
     let mut tags: Vec<String> = Vec::new();
     for part in list.split(',') {
-        match tags.last_mut().filter(|it| it.ends_with('\\')) {
-            Some(tag) => tag.replace_range(tag.len() - 1.., &format!(",{part}")),
-            None => tags.push(part.to_owned()),
+        if let Some(previous) = tags.last_mut()
+            && previous.ends_with('\\')
+        {
+            // The comma was escaped, so it replaces the backslash and the tag continues.
+            previous.pop();
+            previous.push(',');
+            previous.push_str(part);
+        } else {
+            tags.push(part.to_owned());
         }
     }
-    tags.iter().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty()).collect()
+    tags.iter().map(|tag| tag.trim().to_owned()).filter(|tag| !tag.is_empty()).collect()
 }
 
 #[cfg(test)]

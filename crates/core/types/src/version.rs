@@ -24,7 +24,8 @@ impl Build {
     pub fn find(text: &str) -> Option<Self> {
         let mut rest = text;
         loop {
-            rest = rest.get(rest.find(|character: char| character.is_ascii_digit())?..)?;
+            let number_start = rest.find(|character: char| character.is_ascii_digit())?;
+            rest = rest.get(number_start..)?;
             if let Some([major, minor, patch]) = three_numbers(rest) {
                 return Some(Self {
                     major: major.parse().ok()?,

@@ -26,14 +26,18 @@ impl Node {
         let Some(wan) = find_wan_address(find) else {
             return;
         };
-        let v6 = tagged.remove("wan_ipv6");
-        let v6 = v6.filter(|entry| is_second_address(entry, &wan, &self.address));
+
+        let wan_v6 = tagged.remove("wan_ipv6");
         // Drop the remaining tagged addresses, or DNS would serve LAN addresses to a remote
         // datacenter.
         tagged.clear();
-        // DNS serves the address tagged `lan_ipv6` in addition to the main address, so store the
-        // WAN IPv6 address under that tag.
-        tagged.extend(v6.map(|entry| ("lan_ipv6".into(), entry)));
+        if let Some(wan_v6) = wan_v6
+            && is_second_address(&wan_v6, &wan, &self.address)
+        {
+            // DNS serves the address tagged `lan_ipv6` in addition to the main address, so store
+            // the WAN IPv6 address under that tag.
+            tagged.insert("lan_ipv6".into(), wan_v6);
+        }
         self.address = wan;
     }
 }
@@ -42,10 +46,13 @@ impl Service {
     /// Replaces the address and port with those of the WAN tag, if there is one, so that DNS serves
     /// them.
     pub fn translate_to_wan(&mut self) {
-        let tagged = self.tagged_addresses.as_deref();
-        let Some(wan) = find_wan_address(|tag| tagged?.get(tag).cloned()) else {
+        let Some(tagged) = self.tagged_addresses.as_deref() else {
             return;
         };
+        let Some(wan) = find_wan_address(|tag| tagged.get(tag).cloned()) else {
+            return;
+        };
+
         // A tag may override only the port or only the address.
         if wan.port != 0 {
             self.port = wan.port;
@@ -53,12 +60,12 @@ impl Service {
         if wan.address.is_none() {
             return;
         }
+
         // The IPv6 address shares the SRV record of the main address, so their ports must match.
-        let v6 = tagged.and_then(|all| all.get("wan_ipv6")).cloned();
-        let v6 = v6.filter(|entry| {
+        let wan_v6 = tagged.get("wan_ipv6").cloned().filter(|entry| {
             entry.port == wan.port && is_second_address(&entry.address, &wan.address, &self.address)
         });
-        self.tagged_addresses = v6.map(|entry| Box::new([("lan_ipv6".into(), entry)].into()));
+        self.tagged_addresses = wan_v6.map(|entry| Box::new([("lan_ipv6".into(), entry)].into()));
         self.address = wan.address;
     }
 }
@@ -94,37 +101,61 @@ mod tests {
         }
     }
 
+    /// An instance after the translation.
+    #[derive(Debug, PartialEq)]
+    struct Translated {
+        address: String,
+        port: u16,
+        /// The addresses of its remaining `lan` tags.
+        lan_addresses: Vec<String>,
+    }
+
     /// Translates an instance at 10.0.0.2:81 with these tagged addresses, each a tag, an address
-    /// and a port. Returns its new address, its new port, and the addresses of its remaining `lan`
-    /// tags.
-    fn translated(tags: &[(&str, &str, u16)]) -> (String, u16, Vec<String>) {
+    /// and a port.
+    fn translate(tags: &[(&str, &str, u16)]) -> Translated {
         let mut service = Service::new("w".parse().unwrap(), "w".parse().unwrap());
-        (service.address, service.port) = (Address::from_text("10.0.0.2"), 81);
+        service.address = Address::from_text("10.0.0.2");
+        service.port = 81;
         let tagged = tags.iter().map(|&(tag, address, port)| {
             let address = Address::from_text(address);
             (tag.into(), TaggedAddress { address, port })
         });
         service.tagged_addresses = Some(Box::new(tagged.collect()));
+
         service.translate_to_wan();
-        let remaining = service.tagged_addresses.iter().flat_map(|all| all.iter());
-        let remaining = remaining
+
+        let remaining = service.tagged_addresses.unwrap_or_default();
+        let lan_addresses = remaining
+            .iter()
             .filter(|(tag, _)| tag.starts_with("lan"))
-            .map(|(_, entry)| entry.address.to_string());
-        (service.address.to_string(), service.port, remaining.collect())
+            .map(|(_, entry)| entry.address.to_string())
+            .collect();
+        Translated { address: service.address.to_string(), port: service.port, lan_addresses }
     }
 
     #[test]
     fn translation_prefers_wan_tag_and_uses_its_port() {
         // The tags that an agent adds automatically.
         let agent_tags = [("lan_ipv4", "10.0.0.2", 81), ("wan_ipv4", "10.0.0.2", 81)];
-        let translate_with = |more: &[_]| translated(&[&agent_tags, more].concat());
+        let translate_with = |more: &[_]| translate(&[&agent_tags, more].concat());
         let wan = ("wan", "198.51.100.2", 9081);
-        assert_eq!(translate_with(&[]), ("10.0.0.2".into(), 81, vec![]));
-        assert_eq!(translate_with(&[wan]), ("198.51.100.2".into(), 9081, vec![]));
+
+        assert_eq!(
+            translate_with(&[]),
+            Translated { address: "10.0.0.2".into(), port: 81, lan_addresses: vec![] }
+        );
+        assert_eq!(
+            translate_with(&[wan]),
+            Translated { address: "198.51.100.2".into(), port: 9081, lan_addresses: vec![] }
+        );
+
         // Port 0 leaves the port unchanged.
-        assert_eq!(translate_with(&[("wan", "198.51.100.2", 0)]).1, 81);
+        assert_eq!(translate_with(&[("wan", "198.51.100.2", 0)]).port, 81);
+
         // The IPv6 address is kept only if it has the same port.
-        assert_eq!(translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2, ["2001:db8::2"]);
-        assert!(translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 7)]).2.is_empty());
+        let same_port = translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]);
+        assert_eq!(same_port.lan_addresses, ["2001:db8::2"]);
+        let other_port = translate_with(&[wan, ("wan_ipv6", "2001:db8::2", 7)]);
+        assert!(other_port.lan_addresses.is_empty());
     }
 }

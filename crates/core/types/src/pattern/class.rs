@@ -7,7 +7,10 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 pub(super) fn range(first: u32, last: u32) -> ClassUnicode {
     let first = char::from_u32(first).unwrap_or('\u{e000}');
     let last = char::from_u32(last).unwrap_or('\u{d7ff}');
-    ClassUnicode::new((first <= last).then(|| ClassUnicodeRange::new(first, last)))
+    if first > last {
+        return ClassUnicode::empty();
+    }
+    ClassUnicode::new([ClassUnicodeRange::new(first, last)])
 }
 
 /// Returns the class for `\d`, `\s` or `\w`. These are ASCII-only.
@@ -23,7 +26,7 @@ pub(super) fn perl(letter: char) -> Option<ClassUnicode> {
 
 /// Returns the class for `[:name:]`.
 pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
-    Some(ascii(match name {
+    let contains: fn(u8) -> bool = match name {
         "alnum" => |byte| byte.is_ascii_alphanumeric(),
         "alpha" => |byte| byte.is_ascii_alphabetic(),
         "ascii" => |_| true,
@@ -39,7 +42,8 @@ pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
         "word" => |byte| byte.is_ascii_alphanumeric() || byte == b'_',
         "xdigit" => |byte| byte.is_ascii_hexdigit(),
         _ => return None,
-    }))
+    };
+    Some(ascii(contains))
 }
 
 /// Returns the class for `\p{name}`: a general category or a script. Names match loosely, as in Go

@@ -55,6 +55,14 @@ struct Parser<'a> {
     max_bytes: usize,
 }
 
+/// The bounds of a repetition operator.
+#[derive(Clone, Copy)]
+struct Bounds {
+    min: u32,
+    /// `None` if there is no upper bound.
+    max: Option<u32>,
+}
+
 /// A subexpression, with the measurements needed to enforce the limits.
 struct Node {
     hir: Hir,
@@ -71,9 +79,9 @@ impl Node {
     /// Combines `nodes` into a concatenation or an alternation.
     fn join(nodes: Vec<Self>, combine: fn(Vec<Hir>) -> Hir) -> Self {
         Self {
-            depth: nodes.iter().map(|it| it.depth).max().unwrap_or(0),
-            repeats: nodes.iter().map(|it| it.repeats).max().unwrap_or(1),
-            hir: combine(nodes.into_iter().map(|it| it.hir).collect()),
+            depth: nodes.iter().map(|node| node.depth).max().unwrap_or(0),
+            repeats: nodes.iter().map(|node| node.repeats).max().unwrap_or(1),
+            hir: combine(nodes.into_iter().map(|node| node.hir).collect()),
         }
     }
 
@@ -102,12 +110,14 @@ impl<'a> Parser<'a> {
 
     /// Parses one branch of an alternation.
     fn sequence(&mut self, depth: usize) -> Result<Node> {
-        let (mut nodes, mut follows_repetition) = (Vec::new(), false);
+        let mut nodes = Vec::new();
+        let mut follows_repetition = false;
         loop {
             self.token = self.rest;
             if self.rest.is_empty() || self.rest.starts_with(['|', ')']) {
                 return Ok(Node::join(nodes, Hir::concat));
             }
+
             let bounds = self.repetition_bounds();
             if let Some(bounds) = bounds {
                 // Go rejects `a**` instead of reading it as a nested repetition.
@@ -137,22 +147,30 @@ impl<'a> Parser<'a> {
 
     /// Consumes a repetition operator and returns its bounds. A brace that does not start one is a
     /// literal and is not consumed.
-    fn repetition_bounds(&mut self) -> Option<(u32, Option<u32>)> {
-        for (operator, bounds) in [("*", (0, None)), ("+", (1, None)), ("?", (0, Some(1)))] {
+    fn repetition_bounds(&mut self) -> Option<Bounds> {
+        for (operator, min, max) in [("*", 0, None), ("+", 1, None), ("?", 0, Some(1))] {
             if self.eat(operator) {
-                return Some(bounds);
+                return Some(Bounds { min, max });
             }
         }
-        let (min, rest) = number(self.rest.strip_prefix('{')?)?;
-        let (max, rest) = match rest.strip_prefix(',') {
-            None => (Some(min), rest),
-            Some(rest) => number(rest).map_or((None, rest), |(max, rest)| (Some(max), rest)),
+
+        // The remaining forms are `{min}`, `{min,}` and `{min,max}`.
+        let (min, after_min) = number(self.rest.strip_prefix('{')?)?;
+        let Some(after_comma) = after_min.strip_prefix(',') else {
+            self.rest = after_min.strip_prefix('}')?;
+            return Some(Bounds { min, max: Some(min) });
         };
-        self.rest = rest.strip_prefix('}')?;
-        Some((min, max))
+        let Some((max, after_max)) = number(after_comma) else {
+            self.rest = after_comma.strip_prefix('}')?;
+            return Some(Bounds { min, max: None });
+        };
+        self.rest = after_max.strip_prefix('}')?;
+        Some(Bounds { min, max: Some(max) })
     }
 
-    fn repeat(&mut self, operand: Node, (min, max): (u32, Option<u32>)) -> Result<Node> {
+    /// Applies a repetition operator, which has just been consumed, to `operand`.
+    fn repeat(&mut self, operand: Node, bounds: Bounds) -> Result<Node> {
+        let Bounds { min, max } = bounds;
         // Nested counts multiply when compiled: `(a{50}){50}` is 2,500 copies.
         let repeats = match max {
             Some(0) => 1,
@@ -161,8 +179,10 @@ impl<'a> Parser<'a> {
         if repeats > MAX_REPEATS || max.is_some_and(|max| max < min) {
             return self.fail("invalid repeat count");
         }
+
         // A trailing `?` makes the operator lazy; the `U` flag swaps the two meanings.
-        let greedy = self.eat("?") == self.has(UNGREEDY);
+        let has_lazy_suffix = self.eat("?");
+        let greedy = has_lazy_suffix == self.has(UNGREEDY);
         let node = Node { repeats, ..operand };
         node.wrap(|sub| Hir::repetition(Repetition { min, max, greedy, sub }))
     }
@@ -170,52 +190,76 @@ impl<'a> Parser<'a> {
     /// Parses what follows an opening parenthesis. `(?i)` only changes the flags and returns no
     /// node.
     fn group(&mut self, depth: usize) -> Result<Option<Node>> {
-        let (outer_flags, opening) = (self.flags, self.token);
+        let outer_flags = self.flags;
+        let opening_token = self.token;
+
         let mut is_capturing = true;
         if self.eat("?P<") || self.eat("?<") {
-            // The name is only validated, because nothing refers to a group by its name.
-            let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
-            match self.rest.split_once('>') {
-                Some((name, rest)) if !name.is_empty() && name.chars().all(is_word) => {
-                    self.rest = rest;
-                }
-                _ => return self.fail("invalid named capture"),
-            }
+            self.skip_group_name()?;
         } else if self.eat("?") {
-            if self.change_flags()? == ')' {
+            let terminator = self.change_flags()?;
+            if terminator == ')' {
                 return Ok(None);
             }
             is_capturing = false;
         }
+
         // Groups are numbered by their opening parenthesis, so take the index before parsing the
         // contents.
-        self.groups += u32::from(is_capturing);
+        if is_capturing {
+            self.groups += 1;
+        }
         let index = self.groups;
         let inner = self.alternation(depth + 1)?;
+
         // Flags set inside a group end with the group.
-        (self.flags, self.token) = (outer_flags, opening);
+        self.flags = outer_flags;
+        self.token = opening_token;
         if !self.eat(")") {
             return self.fail("missing closing )");
         }
-        let name = None;
-        let capture = |sub| Hir::capture(Capture { index, name, sub });
-        let wrapped = inner.wrap(|sub| if is_capturing { capture(sub) } else { *sub });
-        wrapped.map(Some)
+
+        let node = if is_capturing {
+            inner.wrap(|sub| Hir::capture(Capture { index, name: None, sub }))?
+        } else {
+            inner.wrap(|sub| *sub)?
+        };
+        Ok(Some(node))
+    }
+
+    /// Consumes the name of a group and its closing `>`. The name is only validated, because
+    /// nothing refers to a group by its name.
+    fn skip_group_name(&mut self) -> Result<()> {
+        let is_word = |character: char| character.is_ascii_alphanumeric() || character == '_';
+        match self.rest.split_once('>') {
+            Some((name, rest)) if !name.is_empty() && name.chars().all(is_word) => {
+                self.rest = rest;
+                Ok(())
+            }
+            _ => self.fail("invalid named capture"),
+        }
     }
 
     /// Applies flags such as `i-s`, and returns the `:` or `)` that ends them.
     fn change_flags(&mut self) -> Result<char> {
-        let (mut is_clearing, mut needs_flag) = (false, false);
+        let mut is_clearing = false;
+        // A `-` must be followed by at least one flag.
+        let mut needs_flag = false;
         while let Some(character) = self.next() {
-            match (character, FLAG_LETTERS.find(character)) {
-                (_, Some(bit)) if is_clearing => {
-                    (self.flags, needs_flag) = (self.flags & !(1 << bit), false);
+            if let Some(bit) = FLAG_LETTERS.find(character) {
+                if is_clearing {
+                    self.flags &= !(1 << bit);
+                } else {
+                    self.flags |= 1 << bit;
                 }
-                (_, Some(bit)) => self.flags |= 1 << bit,
-                // A `-` must be followed by at least one flag.
-                ('-', _) if !is_clearing => (is_clearing, needs_flag) = (true, true),
-                (':' | ')', _) if !needs_flag => return Ok(character),
-                _ => break,
+                needs_flag = false;
+            } else if character == '-' && !is_clearing {
+                is_clearing = true;
+                needs_flag = true;
+            } else if matches!(character, ':' | ')') && !needs_flag {
+                return Ok(character);
+            } else {
+                break;
             }
         }
         self.fail("invalid or unsupported Perl syntax")
@@ -237,12 +281,14 @@ impl<'a> Parser<'a> {
                 return Ok(Hir::look(look));
             }
         }
+
         if self.eat(".") {
             if self.has(DOT_ALL) {
                 return Ok(Hir::dot(Dot::AnyChar));
             }
             return Ok(Hir::dot(Dot::AnyCharExceptLF));
         }
+
         let class = if self.eat("[") {
             self.bracketed_class()?
         } else if let Some(class) = self.escaped_class()? {
@@ -255,7 +301,7 @@ impl<'a> Parser<'a> {
     }
 
     fn literal(&mut self, code: u32) -> Result<Hir> {
-        self.finish_class(self.fold_and_negate(class::range(code, code), false))
+        self.finish_class(self.fold_case(class::range(code, code)))
     }
 
     /// Counts a class's memory against the size limit. For example, `\pL` is three bytes of input
@@ -270,7 +316,8 @@ impl<'a> Parser<'a> {
 
     /// Parses what follows an opening bracket.
     fn bracketed_class(&mut self) -> Result<ClassUnicode> {
-        let (negated, mut class) = (self.eat("^"), ClassUnicode::empty());
+        let negated = self.eat("^");
+        let mut class = ClassUnicode::empty();
         // The first item may be `]` itself.
         class.union(&self.class_item()?);
         while !self.eat("]") {
@@ -283,14 +330,16 @@ impl<'a> Parser<'a> {
     }
 
     fn class_item(&mut self) -> Result<ClassUnicode> {
-        let named = self.rest.strip_prefix("[:");
-        if let Some((name, rest)) = named.and_then(|it| it.split_once(":]")) {
+        if let Some(after_opening) = self.rest.strip_prefix("[:")
+            && let Some((name, rest)) = after_opening.split_once(":]")
+        {
             self.rest = rest;
             return self.named_class(name, false, class::posix);
         }
         if let Some(class) = self.escaped_class()? {
             return Ok(class);
         }
+
         let first = self.character()?;
         // A `-` forms a range unless it is the last character of the class.
         let is_range = !self.rest.starts_with("-]") && self.eat("-");
@@ -298,20 +347,22 @@ impl<'a> Parser<'a> {
         if last < first {
             return self.fail(BAD_RANGE);
         }
-        Ok(self.fold_and_negate(class::range(first, last), false))
+        Ok(self.fold_case(class::range(first, last)))
     }
 
     /// Consumes a class such as `\d`, `\pL` or `\p{Greek}`. An upper-case letter negates it.
     fn escaped_class(&mut self) -> Result<Option<ClassUnicode>> {
         let escaped = self.rest.strip_prefix('\\');
-        let Some(letter) = escaped.and_then(|it| it.chars().next()) else {
+        let Some(letter) = escaped.and_then(|text| text.chars().next()) else {
             return Ok(None);
         };
         let negated = letter.is_ascii_uppercase();
+
         if let Some(class) = class::perl(letter.to_ascii_lowercase()) {
             self.rest = &self.rest[2..];
             return Ok(Some(self.fold_and_negate(class, negated)));
         }
+
         if !(self.eat(r"\p") || self.eat(r"\P")) {
             return Ok(None);
         }
@@ -341,12 +392,18 @@ impl<'a> Parser<'a> {
 
     /// Applies case folding if the `i` flag is set, and then negates the class if `negated` is
     /// true. In this order, `(?i)\P{Lu}` matches no letter in either case.
-    fn fold_and_negate(&self, mut class: ClassUnicode, negated: bool) -> ClassUnicode {
+    fn fold_and_negate(&self, class: ClassUnicode, negated: bool) -> ClassUnicode {
+        let mut folded = self.fold_case(class);
+        if negated {
+            folded.negate();
+        }
+        folded
+    }
+
+    /// Applies case folding if the `i` flag is set.
+    fn fold_case(&self, mut class: ClassUnicode) -> ClassUnicode {
         if self.has(IGNORE_CASE) {
             class.case_fold_simple();
-        }
-        if negated {
-            class.negate();
         }
         class
     }
@@ -360,16 +417,18 @@ impl<'a> Parser<'a> {
             Some('\\') => {}
             Some(plain) => return Ok(plain.into()),
         }
+
         // An octal escape starts with `0` or has at least two digits: `\1` alone would be a back
         // reference.
         let octal = self.rest.bytes().take(3);
-        let digit_count = octal.take_while(|it| matches!(it, b'0'..=b'7')).count();
+        let digit_count = octal.take_while(|byte| matches!(byte, b'0'..=b'7')).count();
         if digit_count > 1 || self.rest.starts_with('0') {
             return self.code_point(self.rest.split_at_checked(digit_count), 8);
         }
         if self.eat("x{") {
             return self.code_point(self.rest.split_once('}'), 16);
         }
+
         match self.next() {
             None => self.fail("trailing backslash at end of expression"),
             Some('x') => self.code_point(self.rest.split_at_checked(2), 16),
@@ -411,9 +470,11 @@ impl<'a> Parser<'a> {
 
     /// Consumes `prefix` if the input starts with it, and returns whether it did.
     fn eat(&mut self, prefix: &str) -> bool {
-        let rest = self.rest.strip_prefix(prefix);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else {
+            return false;
+        };
+        self.rest = rest;
+        true
     }
 
     fn fail<T>(&self, reason: &'static str) -> Result<T> {
@@ -426,6 +487,9 @@ impl<'a> Parser<'a> {
 fn number(text: &str) -> Option<(u32, &str)> {
     let length = text.bytes().take_while(u8::is_ascii_digit).count();
     let (digits, rest) = text.split_at(length);
-    let is_valid = length == 1 || (length > 1 && !digits.starts_with('0'));
-    is_valid.then(|| (digits.parse().unwrap_or(u32::MAX), rest))
+    let has_leading_zero = length > 1 && digits.starts_with('0');
+    if digits.is_empty() || has_leading_zero {
+        return None;
+    }
+    Some((digits.parse().unwrap_or(u32::MAX), rest))
 }
