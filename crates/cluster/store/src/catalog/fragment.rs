@@ -196,13 +196,12 @@ impl NodeRow {
     fn insert_into(self, name: NodeName, index: Index, state: &mut Catalog) {
         let placeholder = |name| (Node::new(name, Address::None), RowIndexes::default());
         let (node, indexes) = self.node.unwrap_or_else(|| placeholder(name));
-        // In the `count_*` calls of this file, `true` means that the entry is added, not removed.
-        state.totals.count_node(&node, true);
+        state.totals.add_node(&node);
         // Group the checks first, because an instance is built together with its checks.
         let mut instance_checks: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
         let (mut checks, mut own_checks) = (OrdSet::new(), OrdSet::new());
         for entry in self.checks.into_values() {
-            state.totals.count_check(&entry, true);
+            state.totals.add_check(&entry);
             checks.insert(ByCheckId(Arc::clone(&entry)));
             match &entry.check.service_id {
                 Some(id) => instance_checks.entry(id.clone()).or_default().push(entry),
@@ -227,7 +226,7 @@ impl NodeRow {
             state.ids.insert(id, node.name.clone());
         }
         if self.unreachable {
-            state.totals.count_unreachable(true);
+            state.totals.add_unreachable();
         }
         let check_summary = CheckSummary::from_checks(own_checks.iter().map(|it| &it.0));
         let entry = NodeEntry {
@@ -248,18 +247,18 @@ impl NodeRow {
 
 /// Adds an instance to the entry of its service, which is created if necessary.
 fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
-    state.totals.count_instance(&instance.service, true);
+    state.totals.add_instance(&instance.service);
     let name = &instance.service.name;
     let (services, totals) = (&mut state.services, &mut state.totals);
     let entry = services.entry(name.clone());
     let entry = entry.or_insert_with(|| {
-        totals.count_service(name, true);
+        totals.add_service(name);
         Arc::new(ServiceEntry::new(name.clone(), Arc::default(), index))
     });
     let entry = Arc::make_mut(entry);
     for tag in distinct_tags(&instance.service.tags) {
         if entry.tags.add(Arc::clone(tag)) {
-            state.totals.count_tag(tag, true);
+            state.totals.add_tag(tag);
         }
     }
     entry.instances.insert(ByNodeAndId(instance));

@@ -17,41 +17,66 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    /// Counts an added or removed node.
-    pub(super) fn count_node(&mut self, node: &Node, added: bool) {
-        adjust(&mut self.bytes, size::of_node(node), added);
+    pub(super) fn add_node(&mut self, node: &Node) {
+        increase(&mut self.bytes, size::of_node(node));
     }
 
-    /// Counts a service that gained its first instance or lost its last.
-    pub(super) fn count_service(&mut self, name: &ServiceName, added: bool) {
-        adjust(&mut self.bytes, size::of_service(name), added);
+    pub(super) fn remove_node(&mut self, node: &Node) {
+        decrease(&mut self.bytes, size::of_node(node));
     }
 
-    /// Counts an added or removed instance.
-    pub(super) fn count_instance(&mut self, service: &Service, added: bool) {
-        adjust(&mut self.instances, 1, added);
-        adjust(&mut self.bytes, size::of_instance(service), added);
+    /// Counts a service that gained its first instance.
+    pub(super) fn add_service(&mut self, name: &ServiceName) {
+        increase(&mut self.bytes, size::of_service(name));
     }
 
-    /// Counts a tag that a service gained or lost.
-    pub(super) fn count_tag(&mut self, tag: &str, added: bool) {
-        adjust(&mut self.bytes, size::of_tag(tag), added);
+    /// Stops counting a service that lost its last instance.
+    pub(super) fn remove_service(&mut self, name: &ServiceName) {
+        decrease(&mut self.bytes, size::of_service(name));
     }
 
-    /// Counts an added or removed check.
-    pub(super) fn count_check(&mut self, check: &CheckEntry, added: bool) {
-        let total = &mut self.checks_by_status[check.check.status as usize];
-        adjust(total, 1, added);
-        adjust(&mut self.bytes, size::of_check(&check.check), added);
+    pub(super) fn add_instance(&mut self, service: &Service) {
+        increase(&mut self.instances, 1);
+        increase(&mut self.bytes, size::of_instance(service));
     }
 
-    /// Counts a node that was marked as unreachable, or whose mark was cleared.
-    pub(super) fn count_unreachable(&mut self, added: bool) {
-        adjust(&mut self.unreachable, 1, added);
+    pub(super) fn remove_instance(&mut self, service: &Service) {
+        decrease(&mut self.instances, 1);
+        decrease(&mut self.bytes, size::of_instance(service));
+    }
+
+    /// Counts a tag that a service gained.
+    pub(super) fn add_tag(&mut self, tag: &str) {
+        increase(&mut self.bytes, size::of_tag(tag));
+    }
+
+    /// Stops counting a tag that a service lost.
+    pub(super) fn remove_tag(&mut self, tag: &str) {
+        decrease(&mut self.bytes, size::of_tag(tag));
+    }
+
+    pub(super) fn add_check(&mut self, entry: &CheckEntry) {
+        increase(&mut self.checks_by_status[entry.check.status as usize], 1);
+        increase(&mut self.bytes, size::of_check(&entry.check));
+    }
+
+    pub(super) fn remove_check(&mut self, entry: &CheckEntry) {
+        decrease(&mut self.checks_by_status[entry.check.status as usize], 1);
+        decrease(&mut self.bytes, size::of_check(&entry.check));
+    }
+
+    /// Counts a node that was marked as unreachable.
+    pub(super) fn add_unreachable(&mut self) {
+        increase(&mut self.unreachable, 1);
+    }
+
+    /// Stops counting an unreachable node that was removed, or whose mark was cleared.
+    pub(super) fn remove_unreachable(&mut self) {
+        decrease(&mut self.unreachable, 1);
     }
 
     /// Adds the totals of `other`.
-    pub(super) fn add(&mut self, other: Self) {
+    pub(super) fn merge(&mut self, other: Self) {
         self.instances += other.instances;
         for (total, count) in self.checks_by_status.iter_mut().zip(other.checks_by_status) {
             *total += count;
@@ -61,6 +86,10 @@ impl Totals {
     }
 }
 
-fn adjust(total: &mut u64, size: u64, added: bool) {
-    *total = if added { total.saturating_add(size) } else { total.saturating_sub(size) };
+fn increase(total: &mut u64, amount: u64) {
+    *total = total.saturating_add(amount);
+}
+
+fn decrease(total: &mut u64, amount: u64) {
+    *total = total.saturating_sub(amount);
 }

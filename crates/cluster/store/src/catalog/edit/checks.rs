@@ -71,10 +71,11 @@ impl Editor<'_> {
         new: Option<&Arc<CheckEntry>>,
     ) -> EditResult {
         let index = self.index;
-        for (check, added) in [(old, false), (new, true)] {
-            if let Some(check) = check {
-                self.state.totals.count_check(check, added);
-            }
+        if let Some(old) = old {
+            self.state.totals.remove_check(old);
+        }
+        if let Some(new) = new {
+            self.state.totals.add_check(new);
         }
         // Sessions that depend on the check are invalidated when it turns critical or is removed.
         if let Some(old) = old

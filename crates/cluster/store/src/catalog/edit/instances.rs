@@ -58,11 +58,9 @@ impl Editor<'_> {
         });
         let affects = Affects::instances(affects_checks);
         if let Some(old) = &old {
-            // The last argument of the `count_*` methods is true for an added entry, and false for
-            // a removed one.
-            self.state.totals.count_instance(&old.service, false);
+            self.state.totals.remove_instance(&old.service);
         }
-        self.state.totals.count_instance(&new.service, true);
+        self.state.totals.add_instance(&new.service);
         let entry = self.touch_node_services(node, affects_checks)?;
         entry.instances.insert(ById(Arc::clone(&new)));
         let versions = Versions::new(previous.map(|old| &old.service), Some(&new.service));
@@ -92,9 +90,9 @@ impl Editor<'_> {
         let mut checks: Vec<_> = checks.into_iter().map(to_entry).collect();
         // `Instance::checks` is sorted by ID.
         checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
-        self.state.totals.count_instance(&service, true);
+        self.state.totals.add_instance(&service);
         for check in &checks {
-            self.state.totals.count_check(check, true);
+            self.state.totals.add_check(check);
         }
         let affects = Affects::instances(!checks.is_empty());
         let entry = self.touch_node_services(node, affects.checks)?;
@@ -136,9 +134,9 @@ impl Editor<'_> {
         let versions = Versions::new(Some(&old.service), None);
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
-        self.state.totals.count_instance(&old.service, false);
+        self.state.totals.remove_instance(&old.service);
         for check in &old.checks {
-            self.state.totals.count_check(check, false);
+            self.state.totals.remove_check(check);
             // Sessions that depend on these checks must be invalidated.
             self.emit_check_lost(node, &check.check.id);
         }
@@ -180,7 +178,7 @@ impl Editor<'_> {
         let entry = if let Some(entry) = self.state.services.get_mut(name) {
             Arc::make_mut(entry)
         } else {
-            self.state.totals.count_service(name, true);
+            self.state.totals.add_service(name);
             created.insert(ServiceEntry::new(name.clone(), self.slot_for(name), index))
         };
         entry.instances.insert(ByNodeAndId(Arc::clone(new)));
@@ -193,7 +191,7 @@ impl Editor<'_> {
                 // that has it.
                 if entry.tags.add(Arc::clone(tag)) {
                     self.state.tags.add(tag.to_ascii_lowercase().into());
-                    self.state.totals.count_tag(tag, true);
+                    self.state.totals.add_tag(tag);
                 }
             }
             if let Some(ip) = new.service.address.ip() {
@@ -240,7 +238,7 @@ impl Editor<'_> {
         if affects.instances {
             for tag in distinct_tags(&old.service.tags) {
                 if entry.tags.remove(tag) {
-                    self.state.totals.count_tag(tag, false);
+                    self.state.totals.remove_tag(tag);
                     self.state.tags.remove(&tag.to_ascii_lowercase().into());
                 }
             }
@@ -251,7 +249,7 @@ impl Editor<'_> {
         }
         entry.touch(self.index, affects);
         if entry.is_empty() {
-            self.state.totals.count_service(name, false);
+            self.state.totals.remove_service(name);
             self.state.services.remove(name);
             // Reads of a missing service return this Raft index, so that the index that a blocking
             // query sees does not go backwards.

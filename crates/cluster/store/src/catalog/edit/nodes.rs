@@ -106,7 +106,7 @@ impl Editor<'_> {
         }
         // The checks of the instances were removed with them.
         for check in entry.node_checks() {
-            self.state.totals.count_check(check, false);
+            self.state.totals.remove_check(check);
             // Record the removal of `serfHealth`, which the catalog's change history shows as the
             // member leaving. The removal of other checks is not recorded, because it would look
             // like the end of a maintenance.
@@ -117,7 +117,7 @@ impl Editor<'_> {
         }
         self.record(Transition::Node(Versions::new(Some(&entry.node), None)));
         if entry.unreachable {
-            self.state.totals.count_unreachable(false);
+            self.state.totals.remove_unreachable();
         }
         if !entry.checks.is_empty() {
             self.touch_check_table();
@@ -136,7 +136,11 @@ impl Editor<'_> {
         if self.node(name)?.unreachable == unreachable {
             return Ok(());
         }
-        self.state.totals.count_unreachable(unreachable);
+        if unreachable {
+            self.state.totals.add_unreachable();
+        } else {
+            self.state.totals.remove_unreachable();
+        }
         let entry = self.node_mut(name)?;
         entry.unreachable = unreachable;
         let node_instances: Vec<_> = entry.instances().cloned().collect();
@@ -174,7 +178,7 @@ impl Editor<'_> {
 
     /// Removes a node from the totals and from the lookup tables by ID, address and name suffix.
     fn unindex_node(&mut self, node: &Node) {
-        self.state.totals.count_node(node, false);
+        self.state.totals.remove_node(node);
         if let Some(id) = node.id {
             self.state.ids.remove(&id);
         }
@@ -206,7 +210,7 @@ impl NodeEntry {
 impl Catalog {
     /// Adds a node to the totals and to the lookup tables by ID, address and name suffix.
     pub(in crate::catalog) fn index_node(&mut self, node: &Node) {
-        self.totals.count_node(node, true);
+        self.totals.add_node(node);
         if let Some(id) = node.id {
             self.ids.insert(id, node.name.clone());
         }

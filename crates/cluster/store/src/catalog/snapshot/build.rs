@@ -80,14 +80,13 @@ impl NodeBuilder {
         // totals.
         let mut totals = Totals::default();
         for check in &checks {
-            // In the `count_*` calls, `true` means that the entry is added, not removed.
-            totals.count_check(check, true);
+            totals.add_check(check);
         }
         for row in &self.instances {
-            totals.count_instance(&row.service, true);
+            totals.add_instance(&row.service);
         }
         if self.entry.unreachable {
-            totals.count_unreachable(true);
+            totals.add_unreachable();
         }
         let node_checks = checks.iter().filter(|c| c.check.service_id.is_none());
         let node_checks: Vec<_> = node_checks.cloned().collect();
@@ -146,7 +145,7 @@ impl CatalogBuilder {
         });
         let instances = instances.collect::<Result<Vec<_>, InvariantViolation>>()?;
         entry.instances = dense_insert_order(instances).collect();
-        self.state.totals.add(decoded.totals);
+        self.state.totals.merge(decoded.totals);
         self.state.index_node(&node);
         self.state.nodes.insert(node.name.clone(), Arc::new(entry));
         Ok(())

@@ -47,8 +47,7 @@ impl ServiceBuilders {
             return Err(InvariantViolation("services are not in order"));
         }
         self.positions.insert(entry.name.clone(), self.all.len());
-        // In the `count_*` methods of `Totals`, `true` means that the entry is added, not removed.
-        self.totals.count_service(&entry.name, true);
+        self.totals.add_service(&entry.name);
         self.all.push(ServiceBuilder { entry, instances: Vec::new(), uncounted: 0 });
         Ok(())
     }
@@ -86,7 +85,7 @@ impl ServiceBuilders {
             }
         }
         state.tags = self.tags;
-        state.totals.add(self.totals);
+        state.totals.merge(self.totals);
         // Building the lookup table by address is one large sort, so it runs on another thread
         // while the instance set of each service is built.
         let (addresses, instance_sets) = thread::scope(|scope| {
@@ -134,7 +133,7 @@ impl ServiceBuilder {
         for tag in distinct_tags(&last_instance.service.tags) {
             if self.entry.tags.add_times(Arc::clone(tag), times) {
                 catalog_tags.add(tag.to_ascii_lowercase().into());
-                totals.count_tag(tag, true);
+                totals.add_tag(tag);
             }
         }
     }
