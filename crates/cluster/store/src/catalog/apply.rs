@@ -19,7 +19,7 @@ impl Catalog {
     /// Returns whether the name `node` belongs to another machine that is still alive.
     pub fn is_name_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
         let owner = self.nodes.get(node);
-        owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
+        owner.is_some_and(|owner| validate_owner(owner, node, id, NameClaim::Direct).is_err())
     }
 
     /// Applies one operation. Nodes and services that exist in `published`, the catalog that
@@ -41,7 +41,7 @@ impl Catalog {
             Operation::Register(registration) => register(edit, *registration),
             Operation::Deregister(target) => deregister(edit, &target),
             Operation::CheckOwnership(node, id) => match edit.state.node(&node) {
-                Some(owner) => Ok(validate_owner(owner, &node, Some(id), false)?),
+                Some(owner) => Ok(validate_owner(owner, &node, Some(id), NameClaim::Direct)?),
                 None => Ok(()),
             },
             // The node may have been removed while a server was testing whether it is reachable.
@@ -64,11 +64,21 @@ enum NodePlan {
     Rename(NodeName),
 }
 
+/// How a machine comes to claim a node name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NameClaim {
+    /// No node is renamed.
+    Direct,
+    /// The machine is registered under another name, so its node would be renamed.
+    Rename,
+}
+
 fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), ApplyError> {
     // Validate everything before the first edit: a rejected operation must change nothing.
-    let plan = plan(edit.state, &registration)?;
+    let plan = plan_node(edit.state, &registration)?;
     validate_services(edit.state, &plan, &registration)?;
-    let (node, checks) = (registration.node, registration.checks);
+
+    let Registration { node, service, checks, .. } = registration;
     let name = node.name.clone();
     match plan {
         NodePlan::Keep => {}
@@ -82,12 +92,13 @@ fn register(edit: &mut Editor<'_>, registration: Registration) -> Result<(), App
             edit.rename_node(&old_name, node)?;
         }
     }
+
     // The service goes first, because its checks refer to it.
-    let checks = match registration.service {
+    let remaining_checks = match service {
         Some(service) => put_service(edit, &name, service, checks)?,
         None => checks,
     };
-    for check in checks {
+    for check in remaining_checks {
         edit.put_check(&name, check)?;
     }
     Ok(())
@@ -101,7 +112,7 @@ fn put_service(
     service: Service,
     checks: Vec<Check>,
 ) -> Result<Vec<Check>, InvariantViolation> {
-    if !is_new(edit.state, node, &service, &checks) {
+    if !is_all_new(edit.state, node, &service, &checks) {
         edit.put_instance(node, service)?;
         return Ok(checks);
     }
@@ -112,32 +123,37 @@ fn put_service(
 }
 
 /// Returns whether the service and all checks are new to the node, and no check ID is repeated.
-fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check]) -> bool {
+fn is_all_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check]) -> bool {
     let Some(node_entry) = state.nodes.get(node) else {
         return false;
     };
     // Sort, so that duplicate IDs are adjacent.
     let mut ids: Vec<_> = checks.iter().map(|check| &check.id).collect();
     ids.sort_unstable();
-    node_entry.instance(&service.id).is_none()
-        && ids.windows(2).all(|pair| pair.first() != pair.last())
+    let has_repeated_id = ids.windows(2).any(|pair| pair[0] == pair[1]);
+
+    !has_repeated_id
+        && node_entry.instance(&service.id).is_none()
         && ids.into_iter().all(|id| node_entry.check(id).is_none())
 }
 
 /// Decides what a registration does to its node.
-fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, CatalogError> {
+fn plan_node(state: &Catalog, registration: &Registration) -> Result<NodePlan, CatalogError> {
     let node = &registration.node;
     let by_name = state.nodes.get(&node.name);
     // Consul's `SkipNodeUpdate` flag protects only an existing node; a missing one is still added.
     if registration.skip_node_update && by_name.is_some() {
         return Ok(NodePlan::Keep);
     }
+
     // A known ID under another name means that the machine was renamed, as in Consul.
     let by_id = node.id.and_then(|id| state.node_by_id(id));
     let renamed = by_id.filter(|entry| entry.node.name != node.name);
     if let Some(owner) = by_name {
-        validate_owner(owner, &node.name, node.id, renamed.is_some())?;
+        let claim = if renamed.is_some() { NameClaim::Rename } else { NameClaim::Direct };
+        validate_owner(owner, &node.name, node.id, claim)?;
     }
+
     Ok(match renamed.or(by_name) {
         None => NodePlan::Add,
         Some(entry) if entry.node.name.same_spelling(&node.name) => NodePlan::Replace,
@@ -153,11 +169,11 @@ fn validate_owner(
     owner: &NodeEntry,
     name: &NodeName,
     id: Option<NodeId>,
-    is_rename: bool,
+    claim: NameClaim,
 ) -> Result<(), CatalogError> {
-    let same_node = id.is_none() || owner.node.id == id;
-    let owner_has_no_id = owner.node.id.is_none() && !is_rename;
-    if same_node || owner_has_no_id || owner.has_failed() {
+    let is_same_node = id.is_none() || owner.node.id == id;
+    let is_unclaimed = owner.node.id.is_none() && claim == NameClaim::Direct;
+    if is_same_node || is_unclaimed || owner.has_failed() {
         return Ok(());
     }
     Err(CatalogError::NodeNameTaken {
@@ -178,16 +194,18 @@ fn validate_services(
         NodePlan::Rename(old) => state.nodes.get(old),
         NodePlan::Add => None,
     };
-    let (service, checks) = (&registration.service, &registration.checks);
-    let mut service_ids = checks.iter().filter_map(|check| check.service_id.as_ref());
-    let all_exist = service_ids.all(|id| {
-        let in_registration = service.as_ref().is_some_and(|new| new.id == *id);
-        in_registration || node_entry().is_some_and(|node_entry| node_entry.instance(id).is_some())
-    });
-    if all_exist {
-        return Ok(());
+
+    for id in registration.checks.iter().filter_map(|check| check.service_id.as_ref()) {
+        let is_in_registration =
+            registration.service.as_ref().is_some_and(|service| service.id == *id);
+        if is_in_registration {
+            continue;
+        }
+        if node_entry().and_then(|entry| entry.instance(id)).is_none() {
+            return Err(CatalogError::MissingService { node: registration.node.name.to_string() });
+        }
     }
-    Err(CatalogError::MissingService { node: registration.node.name.to_string() })
+    Ok(())
 }
 
 fn deregister(edit: &mut Editor<'_>, target: &Deregistration) -> Result<(), ApplyError> {

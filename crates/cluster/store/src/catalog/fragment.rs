@@ -84,8 +84,8 @@ impl Fragment {
             node.translate_to_wan();
         }
         let row = self.nodes.entry(node.name.clone()).or_default();
-        let stored_index = row.node.as_ref().map(|(_, stored_index)| stored_index.modify);
-        if stored_index.is_none_or(|stored_index| stored_index <= indexes.modify) {
+        let is_newest = row.node.as_ref().is_none_or(|(_, stored)| stored.modify <= indexes.modify);
+        if is_newest {
             row.node = Some((node, indexes));
         }
         Ok(())
@@ -135,13 +135,13 @@ impl Fragment {
     ) -> Result<(), FragmentError> {
         let tag_count = owner.as_ref().map_or(0, |owner| owner.tags.len());
         self.add_weight(ENTRY_WEIGHT + tag_count)?;
+
         let row = self.nodes.entry(node.clone()).or_default();
         match (&check.service_id, owner) {
             (Some(id), Some(owner)) => {
                 // A placeholder never overwrites a real instance, but a later `put_instance`
                 // replaces the placeholder.
-                let instance_entry = row.instances.entry(id.clone());
-                instance_entry.or_insert_with(|| {
+                row.instances.entry(id.clone()).or_insert_with(|| {
                     let mut service = Service::new(id.clone(), owner.name);
                     service.tags = owner.tags.into();
                     (service, RowIndexes::default())
@@ -151,6 +151,7 @@ impl Fragment {
             (Some(id), None) if !row.instances.contains_key(id) => check.service_id = None,
             _ => {}
         }
+
         let entry = CheckEntry {
             // Rows do not carry the time of the last status change.
             since: Timestamp::default(),
@@ -194,41 +195,46 @@ impl Fragment {
 impl NodeRow {
     /// Adds the node, its instances and its checks to a catalog that does not contain it yet.
     fn insert_into(self, name: NodeName, index: Index, state: &mut Catalog) {
-        let placeholder = |name| (Node::new(name, Address::None), RowIndexes::default());
-        let (node, indexes) = self.node.unwrap_or_else(|| placeholder(name));
+        let placeholder = || (Node::new(name, Address::None), RowIndexes::default());
+        let (node, indexes) = self.node.unwrap_or_else(placeholder);
         state.totals.add_node(&node);
+
         // Group the checks first, because an instance is built together with its checks.
         let mut instance_checks: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
-        let (mut checks, mut own_checks) = (OrdSet::new(), OrdSet::new());
+        let mut checks = OrdSet::new();
+        let mut own_checks = OrdSet::new();
         for entry in self.checks.into_values() {
             state.totals.add_check(&entry);
             checks.insert(ByCheckId(Arc::clone(&entry)));
-            match &entry.check.service_id {
-                Some(id) => instance_checks.entry(id.clone()).or_default().push(entry),
-                None => drop(own_checks.insert(ByCheckId(entry))),
+            if let Some(id) = &entry.check.service_id {
+                instance_checks.entry(id.clone()).or_default().push(entry);
+            } else {
+                own_checks.insert(ByCheckId(entry));
             }
         }
+
         let mut instances = OrdSet::new();
-        for (id, (service, indexes)) in self.instances {
-            let checks = instance_checks.remove(&id).unwrap_or_default();
+        for (id, (service, instance_indexes)) in self.instances {
             let instance = Arc::new(Instance {
                 node: node.name.clone(),
                 service: Arc::new(service),
-                checks: checks.into(),
+                checks: instance_checks.remove(&id).unwrap_or_default().into(),
                 never_healthy: self.never_healthy.contains(&id),
-                create_index: indexes.create,
-                modify_index: indexes.modify,
+                create_index: instance_indexes.create,
+                modify_index: instance_indexes.modify,
             });
             instances.insert(ById(Arc::clone(&instance)));
             index_by_service(instance, index, state);
         }
+
         if let Some(id) = node.id {
             state.ids.insert(id, node.name.clone());
         }
         if self.unreachable {
             state.totals.add_unreachable();
         }
-        let check_summary = CheckSummary::from_checks(own_checks.iter().map(|it| &it.0));
+        let check_summary =
+            CheckSummary::from_checks(own_checks.iter().map(|ByCheckId(check)| check));
         let entry = NodeEntry {
             create_index: indexes.create,
             modify_index: indexes.modify,
@@ -249,15 +255,15 @@ impl NodeRow {
 fn index_by_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
     state.totals.add_instance(&instance.service);
     let name = &instance.service.name;
-    let (services, totals) = (&mut state.services, &mut state.totals);
-    let entry = services.entry(name.clone());
-    let entry = entry.or_insert_with(|| {
-        totals.add_service(name);
+    let shared_entry = state.services.entry(name.clone()).or_insert_with(|| {
+        state.totals.add_service(name);
         Arc::new(ServiceEntry::new(name.clone(), Arc::default(), index))
     });
-    let entry = Arc::make_mut(entry);
+
+    let entry = Arc::make_mut(shared_entry);
     for tag in distinct_tags(&instance.service.tags) {
-        if entry.tags.add(Arc::clone(tag)) {
+        let is_new_tag = entry.tags.add(Arc::clone(tag));
+        if is_new_tag {
             state.totals.add_tag(tag);
         }
     }

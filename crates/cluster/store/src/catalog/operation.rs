@@ -32,21 +32,28 @@ impl Operation {
             Self::Register(registration) if registration.has_passthrough() => {
                 Self::REGISTER_WITH_PASSTHROUGH
             }
-            Self::Register(_) => 1,
-            Self::Deregister(_) => 2,
+            Self::Register(_) => Self::REGISTER,
+            Self::Deregister(_) => Self::DEREGISTER,
             Self::CheckOwnership(..) => Self::CHECK_OWNERSHIP,
             Self::SetUnreachable(..) => Self::SET_UNREACHABLE,
         }
     }
 
+    /// The kind of a plain registration.
+    const REGISTER: u16 = 1;
+    const DEREGISTER: u16 = 2;
     /// The kind of a registration with `PassthroughFields`, which earlier releases cannot read.
     const REGISTER_WITH_PASSTHROUGH: u16 = 4;
-    /// The kind of `CheckOwnership`. Kinds 1 and 2 are a plain registration and a deregistration.
     const CHECK_OWNERSHIP: u16 = 5;
     const SET_UNREACHABLE: u16 = 6;
     /// The kinds of all catalog operations.
-    pub(crate) const KINDS: [u16; 5] =
-        [1, 2, Self::REGISTER_WITH_PASSTHROUGH, Self::CHECK_OWNERSHIP, Self::SET_UNREACHABLE];
+    pub(crate) const KINDS: [u16; 5] = [
+        Self::REGISTER,
+        Self::DEREGISTER,
+        Self::REGISTER_WITH_PASSTHROUGH,
+        Self::CHECK_OWNERSHIP,
+        Self::SET_UNREACHABLE,
+    ];
 
     /// Returns whether the whole operation must be omitted for servers that only know kinds up to
     /// `max_kind`.
@@ -174,13 +181,13 @@ impl Operation {
 
     pub(crate) fn decode_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match kind {
-            1 | Self::REGISTER_WITH_PASSTHROUGH => Ok(Self::from(Registration {
+            Self::REGISTER | Self::REGISTER_WITH_PASSTHROUGH => Ok(Self::from(Registration {
                 node: fields.required()?,
                 skip_node_update: fields.field()?,
                 service: fields.field()?,
                 checks: fields.field()?,
             })),
-            2 => fields.required().map(Self::Deregister),
+            Self::DEREGISTER => fields.required().map(Self::Deregister),
             Self::CHECK_OWNERSHIP => {
                 Ok(Self::CheckOwnership(fields.required()?, fields.required()?))
             }
@@ -192,22 +199,27 @@ impl Operation {
     }
 }
 
+// The tags with which the variants of `Deregistration` are stored.
+const NODE_TAG: u16 = 0;
+const SERVICE_TAG: u16 = 1;
+const CHECK_TAG: u16 = 2;
+
 impl Stored for Deregistration {
     fn encode(&self, out: &mut Encoder) {
         let node = self.node().clone();
         match self {
-            Self::Node(_) => (0_u16, node).encode(out),
-            Self::Service(_, id) => ((1_u16, node), id.clone()).encode(out),
-            Self::Check(_, id) => ((2_u16, node), id.clone()).encode(out),
+            Self::Node(_) => (NODE_TAG, node).encode(out),
+            Self::Service(_, id) => ((SERVICE_TAG, node), id.clone()).encode(out),
+            Self::Check(_, id) => ((CHECK_TAG, node), id.clone()).encode(out),
         }
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let (tag, node): (u16, _) = from.required()?;
         Ok(match tag {
-            0 => Self::Node(node),
-            1 => Self::Service(node, from.required()?),
-            2 => Self::Check(node, from.required()?),
+            NODE_TAG => Self::Node(node),
+            SERVICE_TAG => Self::Service(node, from.required()?),
+            CHECK_TAG => Self::Check(node, from.required()?),
             number => return Err(StoredError::newer("kind of deregistration", number)),
         })
     }
@@ -244,11 +256,14 @@ mod tests {
             service: None,
             checks: vec![check],
         }));
+
         registration.downgrade_to(Operation::REGISTER_WITH_PASSTHROUGH);
         assert_eq!(registration.kind(), Operation::REGISTER_WITH_PASSTHROUGH);
+
         // A server that knows only kinds up to 3 gets a plain registration, which is kind 1.
         registration.downgrade_to(3);
         assert_eq!(registration.kind(), 1);
+
         let ownership = Operation::CheckOwnership("n1".parse().unwrap(), NodeId::random());
         // `CheckOwnership` is kind 5, and `SetUnreachable` is kind 6.
         assert!(ownership.is_omitted_for(4) && !ownership.is_omitted_for(5));

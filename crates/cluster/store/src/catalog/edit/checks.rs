@@ -17,18 +17,23 @@ use crate::catalog::transition::{Transition, Versions};
 use crate::catalog::yielder::Yielder;
 
 /// An instance before and after a change.
-type InstanceChange = (Arc<Instance>, Arc<Instance>);
+struct InstanceChange {
+    before: Arc<Instance>,
+    after: Arc<Instance>,
+}
 
 impl Editor<'_> {
     /// Adds a check, or replaces the one with its ID unless they are equal. Its service must exist.
     pub(crate) fn put_check(&mut self, node: &NodeName, mut check: Check) -> EditResult {
         let entry = self.node(node)?;
-        if let Some(service) = &mut check.service_id {
-            let instance = entry.instance(service);
-            let instance = instance.ok_or(InvariantViolation("a check's service is missing"))?;
+        if let Some(service_id) = &mut check.service_id {
+            let Some(instance) = entry.instance(service_id) else {
+                return Err(InvariantViolation("a check's service is missing"));
+            };
             // IDs compare case-insensitively, so adopt the spelling that is already stored.
-            *service = instance.service.id.clone();
+            *service_id = instance.service.id.clone();
         }
+
         let old = entry.check(&check.id).cloned();
         if let Some(old) = &old {
             check.id = old.check.id.clone();
@@ -38,16 +43,21 @@ impl Editor<'_> {
                 return Ok(());
             }
         }
+
         // Passthrough fields are registration fields that herald stores without interpreting them.
         // They tend to be the same for all checks of an agent, so share their allocation.
         let sibling = old.as_ref().or_else(|| entry.checks().next());
         let sibling_fields = sibling.and_then(|sibling| sibling.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, sibling_fields);
+
         // `since` is the time of the last status change, so a new output alone does not reset it.
-        let same_status = old.as_ref().filter(|old| old.check.status == check.status);
+        let since = match &old {
+            Some(old) if old.check.status == check.status => old.since,
+            _ => self.changes.time,
+        };
         let new = Arc::new(CheckEntry {
-            since: same_status.map_or(self.changes.time, |old| old.since),
             check,
+            since,
             create_index: old.as_ref().map_or(self.create_index(), |old| old.create_index),
             modify_index: self.index,
         });
@@ -71,52 +81,72 @@ impl Editor<'_> {
         new: Option<&Arc<CheckEntry>>,
     ) -> EditResult {
         let index = self.index;
+
         if let Some(old) = old {
             self.state.totals.remove_check(old);
         }
         if let Some(new) = new {
             self.state.totals.add_check(new);
         }
+
         // Sessions that depend on the check are invalidated when it turns critical or is removed.
         if let Some(old) = old
             && new.is_none_or(|new| new.check.status == Status::Critical)
         {
             self.emit_check_lost(node, &old.check.id);
         }
-        // Record the change for the catalog's change history, but only if the status differs. New
-        // output alone is not recorded.
-        if old.map(|it| it.check.status) != new.map(|it| it.check.status) {
-            let (entry, versions) = (self.node(node)?, Versions::new(old, new));
-            let owner = versions.latest().and_then(|check| entry.owner_of(check));
-            let owner = owner.map(|instance| Arc::clone(&instance.service));
-            self.record(Transition::Check(entry.node.name.clone(), owner, versions));
-        }
+        self.record_status_change(node, old, new)?;
+
         let entry = self.node_mut(node)?;
         entry.checks_index = index;
-        replace_in(&mut entry.checks, old, new);
-        let is_node_check = |check: &&Arc<CheckEntry>| check.check.service_id.is_none();
-        let (old_node_check, new_node_check) =
-            (old.filter(is_node_check), new.filter(is_node_check));
-        replace_in(&mut entry.own_checks, old_node_check, new_node_check);
+        replace_in_set(&mut entry.checks, old, new);
+        let old_node_check = old.filter(|stored| stored.check.service_id.is_none());
+        let new_node_check = new.filter(|stored| stored.check.service_id.is_none());
+        replace_in_set(&mut entry.own_checks, old_node_check, new_node_check);
         let instance_changes = entry.replace_in_instances(old, new)?;
         self.touch_check_keys(node);
+
         // Each instance is also listed in its service's entry, which must point to the new copy.
-        for (old, new) in instance_changes {
-            self.replace_in_service(Some(&old), Some(&new), Affects::CHECKS)?;
+        for InstanceChange { before, after } in instance_changes {
+            self.replace_in_service(Some(&before), Some(&after), Affects::CHECKS)?;
         }
         if old_node_check.is_some() || new_node_check.is_some() {
-            self.own_checks_changed(node)?;
+            self.update_node_health(node)?;
         }
+        Ok(())
+    }
+
+    /// Records the change of a check for the catalog's change history, if its status differs. New
+    /// output alone is not recorded.
+    fn record_status_change(
+        &mut self,
+        node: &NodeName,
+        old: Option<&Arc<CheckEntry>>,
+        new: Option<&Arc<CheckEntry>>,
+    ) -> EditResult {
+        let old_status = old.map(|entry| entry.check.status);
+        let new_status = new.map(|entry| entry.check.status);
+        if old_status == new_status {
+            return Ok(());
+        }
+
+        let entry = self.node(node)?;
+        let versions = Versions::new(old, new);
+        let owner = versions.latest().and_then(|check| entry.owner_of(check));
+        let service = owner.map(|instance| Arc::clone(&instance.service));
+        let transition = Transition::Check(entry.node.name.clone(), service, versions);
+        self.record(transition);
         Ok(())
     }
 
     /// Updates the health of all instances on a node after a node check (one without a service)
     /// changed.
-    fn own_checks_changed(&mut self, node: &NodeName) -> EditResult {
+    fn update_node_health(&mut self, node: &NodeName) -> EditResult {
         let entry = self.node_mut(node)?;
         let summary = CheckSummary::from_checks(entry.node_checks());
         let summary_changed = entry.check_summary != summary;
         entry.check_summary = summary;
+
         let node_instances: Vec<_> = entry.instances().cloned().collect();
         let mut yielder = Yielder::default();
         for instance in node_instances {
@@ -141,34 +171,49 @@ impl NodeEntry {
         old: Option<&Arc<CheckEntry>>,
         new: Option<&Arc<CheckEntry>>,
     ) -> EditResult<Vec<InstanceChange>> {
-        let service_id_of = |check: &Arc<CheckEntry>| check.check.service_id.clone();
-        let (old_service, new_service) = (old.and_then(service_id_of), new.and_then(service_id_of));
+        let old_service = old.and_then(|entry| entry.check.service_id.as_ref());
+        let new_service = new.and_then(|entry| entry.check.service_id.as_ref());
+        let mut changes = Vec::with_capacity(1);
+
         // A check can move to another instance. If it stays, one replacement is enough.
-        let old_service =
-            old_service.filter(|old_service| new_service.as_ref() != Some(old_service));
-        let losing_instance = old_service.map(|id| (id, None));
-        let gaining_instance = new_service.map(|id| (id, new));
-        let mut replaced = Vec::with_capacity(1);
-        for (id, new) in losing_instance.into_iter().chain(gaining_instance) {
-            let before = self.instance(&id).cloned();
-            let before = before.ok_or(InvariantViolation("a check's service is missing"))?;
-            let after = with_check(&before, old, new);
-            self.instances.insert(ById(Arc::clone(&after)));
-            replaced.push((before, after));
+        let leaves_instance = old_service.is_some() && old_service != new_service;
+        if leaves_instance && let Some(check) = old {
+            changes.push(self.replace_in_owner_of(check, old, None)?);
         }
-        Ok(replaced)
+        if new_service.is_some()
+            && let Some(check) = new
+        {
+            changes.push(self.replace_in_owner_of(check, old, new)?);
+        }
+        Ok(changes)
+    }
+
+    /// Replaces `old` with `new` in the instance that `check` belongs to.
+    fn replace_in_owner_of(
+        &mut self,
+        check: &CheckEntry,
+        old: Option<&Arc<CheckEntry>>,
+        new: Option<&Arc<CheckEntry>>,
+    ) -> EditResult<InstanceChange> {
+        let Some(before) = self.owner_of(check).cloned() else {
+            return Err(InvariantViolation("a check's service is missing"));
+        };
+        let after = with_check(&before, old, new);
+        self.instances.insert(ById(Arc::clone(&after)));
+        Ok(InstanceChange { before, after })
     }
 }
 
-fn replace_in(
+/// Replaces `old` with `new`, which has the same ID.
+fn replace_in_set(
     checks: &mut OrdSet<ByCheckId>,
     old: Option<&Arc<CheckEntry>>,
     new: Option<&Arc<CheckEntry>>,
 ) {
-    match (old, new) {
-        (_, Some(new)) => drop(checks.insert(ByCheckId(Arc::clone(new)))),
-        (Some(old), None) => drop(checks.remove(&old.check.id)),
-        (None, None) => {}
+    if let Some(new) = new {
+        checks.insert(ByCheckId(Arc::clone(new)));
+    } else if let Some(old) = old {
+        checks.remove(&old.check.id);
     }
 }
 
@@ -178,10 +223,11 @@ fn with_check(
     old: Option<&Arc<CheckEntry>>,
     new: Option<&Arc<CheckEntry>>,
 ) -> Arc<Instance> {
-    let others = instance.checks.iter();
-    let others = others.filter(|check| old.is_none_or(|old| old.check.id != check.check.id));
+    let old_id = old.map(|entry| &entry.check.id);
+    let others = instance.checks.iter().filter(|entry| Some(&entry.check.id) != old_id);
     let mut checks: Vec<_> = others.chain(new).cloned().collect();
     checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
+
     // A transaction registers an instance and then its checks, so in between it only looks healthy.
     let is_initial_check =
         old.is_none() && new.is_some_and(|check| check.create_index == instance.create_index);

@@ -30,6 +30,7 @@ impl Editor<'_> {
         {
             return Ok(());
         }
+
         // Use the stored spelling of the node's name, not the caller's.
         let node_name = entry.node.name.clone();
         if let Some(entry) = self.state.services.get(&service.name) {
@@ -49,18 +50,22 @@ impl Editor<'_> {
             modify_index: self.index,
             service: Arc::new(service),
         });
+
         let affects_checks = previous.is_some_and(|old| {
             // Reads of checks include the name and tags of the service.
-            let is_same_label = old.service.name.same_spelling(&new.service.name)
+            let has_same_name_and_tags = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
-            // They lack its endpoint, but programs such as fabio read that only when they wake.
-            !old.checks.is_empty() && (has_moved || !is_same_label)
+            // They do not include its address and port, but programs such as fabio read those again
+            // only when their blocking query on the checks returns.
+            !old.checks.is_empty() && (has_moved || !has_same_name_and_tags)
         });
         let affects = Affects::instances(affects_checks);
+
         if let Some(old) = &old {
             self.state.totals.remove_instance(&old.service);
         }
         self.state.totals.add_instance(&new.service);
+
         let entry = self.touch_node_services(node, affects_checks)?;
         entry.instances.insert(ById(Arc::clone(&new)));
         let versions = Versions::new(previous.map(|old| &old.service), Some(&new.service));
@@ -81,19 +86,24 @@ impl Editor<'_> {
         if let Some(entry) = self.state.services.get(&service.name) {
             entry.intern(&mut service);
         }
-        let (index, create_index, since) = (self.index, self.create_index(), self.changes.time);
+
+        let modify_index = self.index;
+        let create_index = self.create_index();
+        let since = self.changes.time;
         let to_entry = |mut check: Check| {
             // Share the ID's allocation.
             check.service_id = Some(service.id.clone());
-            Arc::new(CheckEntry { check, create_index, modify_index: index, since })
+            Arc::new(CheckEntry { check, create_index, modify_index, since })
         };
         let mut checks: Vec<_> = checks.into_iter().map(to_entry).collect();
         // `Instance::checks` is sorted by ID.
         checks.sort_unstable_by(|left, right| left.check.id.cmp(&right.check.id));
+
         self.state.totals.add_instance(&service);
         for check in &checks {
             self.state.totals.add_check(check);
         }
+
         let affects = Affects::instances(!checks.is_empty());
         let entry = self.touch_node_services(node, affects.checks)?;
         for check in &checks {
@@ -105,18 +115,21 @@ impl Editor<'_> {
             never_healthy: any_critical(&checks),
             checks: checks.into(),
             create_index,
-            modify_index: index,
+            modify_index,
         });
         entry.instances.insert(ById(Arc::clone(&new)));
+
         let versions = Versions::new(None, Some(&new.service));
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
         // Most checks start out critical and without a reason (an output or a maintenance note).
         // Such a check is not worth an entry in the catalog's change history.
-        for check in new.checks.iter().filter(|it| !it.check.reason().is_empty()) {
-            let (owner, versions) = (Arc::clone(&new.service), Versions::new(None, Some(check)));
+        for check in new.checks.iter().filter(|stored| !stored.check.reason().is_empty()) {
+            let owner = Arc::clone(&new.service);
+            let versions = Versions::new(None, Some(check));
             self.record(Transition::Check(new.node.clone(), Some(owner), versions));
         }
+
         self.replace_in_service(None, Some(&new), affects)
     }
 
@@ -125,15 +138,18 @@ impl Editor<'_> {
         let Some(old) = self.node(node)?.instance(id).cloned() else {
             return Ok(());
         };
+
         let affects = Affects::instances(!old.checks.is_empty());
         let entry = self.touch_node_services(node, affects.checks)?;
         entry.instances.remove(id);
         for check in &old.checks {
             entry.checks.remove(&check.check.id);
         }
+
         let versions = Versions::new(Some(&old.service), None);
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
+
         self.state.totals.remove_instance(&old.service);
         for check in &old.checks {
             self.state.totals.remove_check(check);
@@ -157,6 +173,7 @@ impl Editor<'_> {
         if let Some(old) = old {
             self.remove_from_service(old, new, affects)?;
         }
+
         if affects.instances {
             // For each table, this holds the Raft index of its last change.
             let tables = &mut self.state.indexes;
@@ -173,23 +190,26 @@ impl Editor<'_> {
     fn add_to_service(&mut self, new: &Arc<Instance>, affects: Affects) {
         let name = &new.service.name;
         let index = self.index;
+
         // The map's `entry` API would search for the name up to three times.
         let mut created = None;
         let entry = if let Some(entry) = self.state.services.get_mut(name) {
             Arc::make_mut(entry)
         } else {
             self.state.totals.add_service(name);
-            created.insert(ServiceEntry::new(name.clone(), self.slot_for(name), index))
+            created.insert(ServiceEntry::new(name.clone(), self.service_slot(name), index))
         };
         entry.instances.insert(ByNodeAndId(Arc::clone(new)));
         entry.touch(index, affects);
+
         // A change of checks alone leaves tags and addresses as they are. `remove_from_service`
         // skips them likewise.
         if affects.instances {
             for tag in distinct_tags(&new.service.tags) {
                 // The catalog counts a tag once per service, so add it only for the first instance
                 // that has it.
-                if entry.tags.add(Arc::clone(tag)) {
+                let is_new_tag = entry.tags.add(Arc::clone(tag));
+                if is_new_tag {
                     self.state.tags.add(tag.to_ascii_lowercase().into());
                     self.state.totals.add_tag(tag);
                 }
@@ -199,6 +219,7 @@ impl Editor<'_> {
                 self.state.service_addresses.add(owner);
             }
         }
+
         if let Some(entry) = created {
             self.state.services.insert(name.clone(), Arc::new(entry));
         }
@@ -208,7 +229,7 @@ impl Editor<'_> {
 
     /// Returns the slot for a service that is being created. That is the cell which holds the data
     /// from which DNS answers are built.
-    fn slot_for(&self, name: &ServiceName) -> Arc<Slot<ServiceView>> {
+    fn service_slot(&self, name: &ServiceName) -> Arc<Slot<ServiceView>> {
         // If the service has been removed since the last publication, DNS workers may have cached
         // its slot.
         let entry = self.published.services.get(name);
@@ -229,15 +250,21 @@ impl Editor<'_> {
         if was_replaced && !affects.instances {
             return Ok(());
         }
-        let entry = self.state.services.get_mut(name).map(Arc::make_mut);
-        let entry = entry.ok_or(InvariantViolation("an instance's service is missing"))?;
-        if !was_replaced && entry.instances.remove(&key).is_none() {
-            let what = "an instance is missing from its service";
-            return Err(InvariantViolation(what));
+
+        let Some(entry) = self.state.services.get_mut(name).map(Arc::make_mut) else {
+            return Err(InvariantViolation("an instance's service is missing"));
+        };
+        if !was_replaced {
+            let removed = entry.instances.remove(&key);
+            if removed.is_none() {
+                return Err(InvariantViolation("an instance is missing from its service"));
+            }
         }
+
         if affects.instances {
             for tag in distinct_tags(&old.service.tags) {
-                if entry.tags.remove(tag) {
+                let was_last_use = entry.tags.remove(tag);
+                if was_last_use {
                     self.state.totals.remove_tag(tag);
                     self.state.tags.remove(&tag.to_ascii_lowercase().into());
                 }
@@ -247,6 +274,7 @@ impl Editor<'_> {
                 self.state.service_addresses.remove(&owner);
             }
         }
+
         entry.touch(self.index, affects);
         if entry.is_empty() {
             self.state.totals.remove_service(name);
@@ -255,7 +283,7 @@ impl Editor<'_> {
             // query sees does not go backwards.
             self.state.indexes.service_extinction = self.index;
             // All reads of the service now fall back to that index, including those of its checks.
-            self.add_watch_keys(name, Affects::instances(true));
+            self.add_watch_keys(name, Affects::ALL);
         }
         self.add_watch_keys(name, affects);
         self.mark_dirty(old);
@@ -270,7 +298,8 @@ mod tests {
     #[test]
     fn many_tags_are_deduplicated_quickly() {
         // Each tag has 200 digits and occurs twice. A quadratic algorithm would take minutes.
-        let tags: Vec<Arc<str>> = (0..400_000).map(|n| format!("{:0200}", n / 2).into()).collect();
+        let tags: Vec<Arc<str>> =
+            (0..400_000).map(|number| format!("{:0200}", number / 2).into()).collect();
         assert_eq!(distinct_tags(&tags).len(), 200_000);
     }
 }

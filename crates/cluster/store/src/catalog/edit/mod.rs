@@ -173,9 +173,10 @@ impl Editor<'_> {
 
     /// Advances the Raft indexes of the affected reads of a service, and records their watch keys.
     fn touch_service(&mut self, name: &ServiceName, affects: Affects) -> EditResult {
-        let entry = self.state.services.get_mut(name).map(Arc::make_mut);
-        let entry = entry.ok_or(InvariantViolation("an expected service is missing"))?;
-        entry.touch(self.index, affects);
+        let Some(entry) = self.state.services.get_mut(name) else {
+            return Err(InvariantViolation("an expected service is missing"));
+        };
+        Arc::make_mut(entry).touch(self.index, affects);
         self.add_watch_keys(name, affects);
         Ok(())
     }
@@ -201,6 +202,7 @@ impl Editor<'_> {
 }
 
 impl Affects {
+    const ALL: Self = Self { instances: true, checks: true };
     const CHECKS: Self = Self { instances: false, checks: true };
     /// A change that only health reads see, such as one of a node check.
     const HEALTH: Self = Self { instances: false, checks: false };

@@ -21,7 +21,7 @@ impl Editor<'_> {
     /// Adds a node that does not exist yet.
     pub(crate) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
-        let mut entry = NodeEntry::new(node, self.slot_of(&name), self.index);
+        let mut entry = NodeEntry::new(node, self.node_slot(&name), self.index);
         entry.create_index = self.create_index();
         self.insert_node(None, entry);
         // Reads of the node's checks get a new Raft index too: until now they returned the index
@@ -32,15 +32,19 @@ impl Editor<'_> {
     /// Replaces a stored node of the same name, unless it is equal.
     pub(crate) fn replace_node(&mut self, node: Node) -> EditResult {
         let name = node.name.clone();
-        let entry = self.node(&name)?;
+        let old_entry = self.node(&name)?;
         // Every registration includes its node, and an unchanged node must not wake blocking
         // queries.
-        if *entry.node == node {
+        if *old_entry.node == node {
             return Ok(());
         }
-        let (old_node, mut entry) = (Arc::clone(&entry.node), NodeEntry::clone(entry));
+
+        let old_node = Arc::clone(&old_entry.node);
+        let mut entry = NodeEntry::clone(old_entry);
         self.unindex_node(&entry.node);
-        // As in `put_instance`, readers of checks learn of an endpoint that may have changed.
+
+        // As in `put_instance`, wake the readers of checks if the address of an instance may have
+        // changed.
         let has_moved = old_node.address != node.address;
         let affects_checks = |instance: &Instance| has_moved && !instance.checks.is_empty();
         entry.set_node(node, self.index);
@@ -50,6 +54,7 @@ impl Editor<'_> {
             self.touch_check_keys(&name);
         }
         self.insert_node(Some(&old_node), entry);
+
         // Reads of a service include the node's fields. Also, the DNS view of an instance (the data
         // from which its answers are built) points to the DNS view of its node.
         for instance in node_instances {
@@ -64,16 +69,21 @@ impl Editor<'_> {
     /// retained.
     pub(crate) fn rename_node(&mut self, old: &NodeName, node: Node) -> EditResult {
         let mut entry = NodeEntry::clone(self.node(old)?);
-        let (old_node, has_checks) = (Arc::clone(&entry.node), !entry.checks.is_empty());
-        let (name, name_changed) = (node.name.clone(), node.name != *old);
+        let old_node = Arc::clone(&entry.node);
+        let has_checks = !entry.checks.is_empty();
+        let name = node.name.clone();
+        // Names compare case-insensitively, so this is false for a change of case alone.
+        let name_changed = name != *old;
+
         self.state.nodes.remove(old);
         self.unindex_node(&entry.node);
         // The slot is the cell that holds the node's DNS view. A change of case alone keeps it,
         // because slots are keyed by the lowercase name.
         if name_changed {
             self.retire_name(old);
-            entry.slot = self.slot_of(&name);
+            entry.slot = self.node_slot(&name);
         }
+
         // Reads of checks include the node's name.
         if name_changed || has_checks {
             entry.checks_index = self.index;
@@ -84,15 +94,16 @@ impl Editor<'_> {
         }
         self.changes.events.push(NodeEvent::Renamed { from: old.clone(), to: name.clone() });
         entry.set_node(node, self.index);
-        let node_instances: Vec<_> = entry.instances().cloned().collect();
+
         // Instances store their node's name, which is also part of their key in the service.
-        let renamed_instances = node_instances.iter().map(|old| with_node_name(old, &name));
-        let renamed_instances: Vec<_> = renamed_instances.collect();
+        let old_instances: Vec<_> = entry.instances().cloned().collect();
+        let renamed_instances: Vec<_> =
+            old_instances.iter().map(|instance| with_node_name(instance, &name)).collect();
         entry.instances = renamed_instances.iter().cloned().map(ById).collect();
         self.insert_node(Some(&old_node), entry);
-        for (old, new) in node_instances.iter().zip(&renamed_instances) {
-            let affects = Affects::instances(!old.checks.is_empty());
-            self.replace_in_service(Some(old), Some(new), affects)?;
+        for (before, after) in old_instances.iter().zip(&renamed_instances) {
+            let affects = Affects::instances(!before.checks.is_empty());
+            self.replace_in_service(Some(before), Some(after), affects)?;
         }
         Ok(())
     }
@@ -104,6 +115,7 @@ impl Editor<'_> {
         for instance in entry.instances() {
             self.remove_instance(&entry.node.name, &instance.service.id)?;
         }
+
         // The checks of the instances were removed with them.
         for check in entry.node_checks() {
             self.state.totals.remove_check(check);
@@ -115,6 +127,7 @@ impl Editor<'_> {
                 self.record(Transition::Check(entry.node.name.clone(), None, versions));
             }
         }
+
         self.record(Transition::Node(Versions::new(Some(&entry.node), None)));
         if entry.unreachable {
             self.state.totals.remove_unreachable();
@@ -122,6 +135,7 @@ impl Editor<'_> {
         if !entry.checks.is_empty() {
             self.touch_check_table();
         }
+
         self.state.nodes.remove(name);
         self.unindex_node(&entry.node);
         self.retire_name(&entry.node.name);
@@ -136,6 +150,7 @@ impl Editor<'_> {
         if self.node(name)?.unreachable == unreachable {
             return Ok(());
         }
+
         if unreachable {
             self.state.totals.add_unreachable();
         } else {
@@ -144,12 +159,14 @@ impl Editor<'_> {
         let entry = self.node_mut(name)?;
         entry.unreachable = unreachable;
         let node_instances: Vec<_> = entry.instances().cloned().collect();
+
         // The mark is also cleared when the node fails. The change history already shows that
         // failure, and must not then show the node as reachable.
         if !entry.has_failed() {
             let transition = Transition::Unreachable(entry.node.name.clone(), unreachable);
             self.record(transition);
         }
+
         for instance in node_instances {
             self.touch_service(&instance.service.name, Affects::HEALTH)?;
             self.mark_dirty(&instance);
@@ -159,7 +176,7 @@ impl Editor<'_> {
 
     /// Returns the published slot of a name, or a new slot. A slot is the cell that holds the
     /// node's DNS view.
-    fn slot_of(&self, name: &NodeName) -> Arc<Slot<NodeView>> {
+    fn node_slot(&self, name: &NodeName) -> Arc<Slot<NodeView>> {
         let published_entry = self.published.nodes.get(name);
         published_entry.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
@@ -201,7 +218,8 @@ impl Editor<'_> {
 
 impl NodeEntry {
     fn set_node(&mut self, node: Node, index: Index) {
-        (self.modify_index, self.services_index) = (index, index);
+        self.modify_index = index;
+        self.services_index = index;
         self.view = Arc::new(NodeView::new(&node));
         self.node = Arc::new(node);
     }
