@@ -21,10 +21,16 @@ pub(crate) fn take_over(old: &Catalog, new: &mut Catalog) -> Changes {
     // Reuse slots and views first, because `changed_instances` compares node views by pointer.
     reuse_service_slots(old, new, &mut changes);
     reuse_node_slots(old, new, &mut changes);
+
+    // Pair the old and the new version of each node.
+    let current_nodes = new.nodes().map(|entry| (old.node(&entry.node.name), Some(entry)));
+    let removed_nodes = old
+        .nodes()
+        .filter(|entry| new.node(&entry.node.name).is_none())
+        .map(|entry| (Some(entry), None));
+
     let mut yielder = Yielder::default();
-    let in_new_catalog = new.nodes().map(|it| (old.node(&it.node.name), Some(it)));
-    let removed = old.nodes().filter(|it| new.node(&it.node.name).is_none());
-    for (before, after) in in_new_catalog.chain(removed.map(|it| (Some(it), None))) {
+    for (before, after) in current_nodes.chain(removed_nodes) {
         yielder.step();
         // Compare in both directions, to find added as well as removed instances.
         for instance in changed_instances(after, before).chain(changed_instances(before, after)) {
@@ -68,6 +74,7 @@ fn reuse_node_slots(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
             changes.dirty.nodes.insert(entry.node.name.clone());
         }
     }
+
     // Added nodes were not visited above. Mark them as dirty, so that DNS learns their names.
     for entry in new.nodes() {
         if !old.nodes.contains_key(&entry.node.name) {
@@ -83,18 +90,25 @@ fn changed_instances<'a>(
     other: Option<&'a Arc<NodeEntry>>,
 ) -> impl Iterator<Item = &'a Arc<Instance>> {
     // If the node's view or health differs, all of its instances count as changed.
-    let unchanged_node = node.zip(other).filter(|(node, other)| {
-        Arc::ptr_eq(&node.view, &other.view)
-            && (node.check_summary, node.unreachable) == (other.check_summary, other.unreachable)
-    });
+    let unchanged_node = match (node, other) {
+        (Some(node), Some(other)) if is_same_node_for_dns(node, other) => Some(other),
+        _ => None,
+    };
     let instances = node.into_iter().flat_map(|entry| entry.instances());
     instances.filter(move |instance| {
-        let other = unchanged_node.and_then(|(_, other)| other.instance(&instance.service.id));
-        !other.is_some_and(|other| {
-            is_same_service(&instance.service, &other.service)
-                && instance.never_healthy == other.never_healthy
-                && CheckSummary::from_checks(&instance.checks)
-                    == CheckSummary::from_checks(&other.checks)
-        })
+        let counterpart = unchanged_node.and_then(|entry| entry.instance(&instance.service.id));
+        counterpart.is_none_or(|counterpart| !is_same_instance_for_dns(instance, counterpart))
     })
+}
+
+fn is_same_node_for_dns(left: &NodeEntry, right: &NodeEntry) -> bool {
+    Arc::ptr_eq(&left.view, &right.view)
+        && left.check_summary == right.check_summary
+        && left.unreachable == right.unreachable
+}
+
+fn is_same_instance_for_dns(left: &Instance, right: &Instance) -> bool {
+    is_same_service(&left.service, &right.service)
+        && left.never_healthy == right.never_healthy
+        && CheckSummary::from_checks(&left.checks) == CheckSummary::from_checks(&right.checks)
 }

@@ -38,18 +38,19 @@ impl Instance {
     }
 }
 
-/// Returns the `Type` of `check` as the API shows it. One that herald does not know is among the
-/// passthrough fields.
+/// Returns the `Type` of `check` as the API shows it. A type that herald does not know is read from
+/// the passthrough fields.
 pub fn check_type_name(check: &Check) -> &str {
-    fn read<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
+    fn read_type<'a>(reader: &mut Reader<'a>) -> Result<&'a str, ReadError> {
         read_map!(reader {
             b"Type" => name = reader.string()?,
         });
         Ok(name)
     }
+
     match &check.passthrough {
         Some(fields) if check.check_type == CheckType::Unknown => {
-            read(&mut Reader::new(fields.as_bytes())).unwrap_or_default()
+            read_type(&mut Reader::new(fields.as_bytes())).unwrap_or_default()
         }
         _ => check.check_type.as_str(),
     }

@@ -35,7 +35,8 @@ macro_rules! ordered {
     ($name:ident, |$left:ident, $right:ident| $compare:expr) => {
         impl Ord for $name {
             fn cmp(&self, other: &Self) -> Ordering {
-                let ($left, $right) = (&self.0, &other.0);
+                let $left = &self.0;
+                let $right = &other.0;
                 $compare
             }
         }
@@ -82,13 +83,12 @@ pub(super) struct AddressEntry<T> {
 impl<T> AddressEntry<T> {
     /// Creates an entry that assigns `ip` to `owner`.
     pub(super) fn new(ip: IpAddr, owner: T) -> Self {
-        let (ip, owner) = (address_key(ip), Some(owner));
-        Self { ip, owner }
+        Self { ip: address_key(ip), owner: Some(owner) }
     }
 
     /// Returns the owner if this entry is for `ip`.
     pub(super) fn owner_of(&self, ip: IpAddr) -> Option<&T> {
-        self.owner.as_ref().filter(|_| self.ip == address_key(ip))
+        if self.ip == address_key(ip) { self.owner.as_ref() } else { None }
     }
 }
 
@@ -116,10 +116,12 @@ fn address_key(ip: IpAddr) -> [u8; 16] {
 pub(super) fn dense_insert_order<T>(
     sorted: impl IntoIterator<Item = T>,
 ) -> impl Iterator<Item = T> {
-    let (mut sorted, mut deferred) = (sorted.into_iter().enumerate(), VecDeque::new());
+    let mut first_pass = sorted.into_iter().enumerate();
+    let mut deferred = VecDeque::new();
     std::iter::from_fn(move || {
-        for (number, element) in sorted.by_ref() {
-            if number % 3 < 2 {
+        for (position, element) in first_pass.by_ref() {
+            let is_third = position % 3 == 2;
+            if !is_third {
                 return Some(element);
             }
             deferred.push_back(element);
@@ -149,9 +151,11 @@ impl<K: Ord + Clone> Multiset<K> {
 
     /// Builds a multiset from sorted keys, which may repeat.
     pub(super) fn from_sorted(keys: Vec<K>) -> Self {
-        let distinct = keys.into_iter().dedup_with_count();
-        let distinct = distinct.map(|(times, key)| (key, u32::try_from(times).unwrap_or(u32::MAX)));
-        Self(dense_insert_order(distinct).collect())
+        let counts = keys
+            .into_iter()
+            .dedup_with_count()
+            .map(|(times, key)| (key, u32::try_from(times).unwrap_or(u32::MAX)));
+        Self(dense_insert_order(counts).collect())
     }
 
     /// Removes one occurrence of `key`. Returns whether it was the last.
@@ -200,7 +204,7 @@ mod tests {
         for length in [0, 1, 2, 3, 100] {
             let ordered: Vec<u32> = dense_insert_order(0..length).collect();
             // Every third element is held back. These elements stay in order among themselves.
-            assert!(ordered.iter().filter(|n| *n % 3 == 2).is_sorted());
+            assert!(ordered.iter().filter(|number| *number % 3 == 2).is_sorted());
             let mut sorted = ordered;
             sorted.sort_unstable();
             assert!(sorted.into_iter().eq(0..length));

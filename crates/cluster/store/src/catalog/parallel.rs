@@ -11,8 +11,8 @@ use std::thread::{self, Builder};
 /// about the same time.
 const CHUNK_LEN: usize = 64;
 
-/// Applies `each` to all `entries` and returns the results in order.
-pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync) -> Vec<R> {
+/// Applies `function` to all `entries` and returns the results in order.
+pub(super) fn map<T: Sync, R: Send>(entries: &[T], function: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next_start = AtomicUsize::new(0);
     let work = || {
         let mut mapped_chunks = Vec::new();
@@ -23,27 +23,29 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
             let Some(chunk) = entries.get(start..end).filter(|chunk| !chunk.is_empty()) else {
                 return mapped_chunks;
             };
-            mapped_chunks.push((start, chunk.iter().map(&each).collect::<Vec<R>>()));
+            mapped_chunks.push((start, chunk.iter().map(&function).collect::<Vec<R>>()));
         }
     };
+
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let threads = cores.min(entries.len().div_ceil(CHUNK_LEN));
     // The calling thread is one of the threads.
     let helper_count = threads.saturating_sub(1);
     let mut chunks = thread::scope(|scope| {
-        let spawn = |_| Builder::new().spawn_scoped(scope, work);
+        let spawn_helper = || Builder::new().spawn_scoped(scope, work);
         // If a thread cannot be spawned, the others do its share.
-        let running: Vec<_> = (0..helper_count).map_while(|n| spawn(n).ok()).collect();
+        let helpers: Vec<_> = (0..helper_count).map_while(|_| spawn_helper().ok()).collect();
         let mut chunks = work();
-        for helper in running {
-            let done = helper.join().unwrap_or_else(|panic| resume_unwind(panic));
-            chunks.extend(done);
+        for helper in helpers {
+            let helper_chunks = helper.join().unwrap_or_else(|panic| resume_unwind(panic));
+            chunks.extend(helper_chunks);
         }
         chunks
     });
+
     // Chunks finish in any order, so restore the order of the input.
     chunks.sort_unstable_by_key(|(start, _)| *start);
-    chunks.into_iter().flat_map(|(_, done)| done).collect()
+    chunks.into_iter().flat_map(|(_, results)| results).collect()
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ use smart_default::SmartDefault;
 
 /// Maximum number of elements in a leaf, and of children in a branch.
 const WIDTH: usize = 32;
+/// Minimum number of entries of a node other than the root.
+const MIN_WIDTH: usize = WIDTH / 4;
 
 /// A persistent list of `T`, which should be cheap to clone.
 #[derive(Clone, SmartDefault)]
@@ -139,16 +141,15 @@ impl<T: Clone> Node<T> {
         match self {
             Self::Leaf(leaf) => {
                 let (before, after) = leaf.split_at(position);
-                let before = before.iter().cloned();
-                leaves(before.chain([element]).chain(after.iter().cloned()))
+                leaves(before.iter().cloned().chain([element]).chain(after.iter().cloned()))
             }
             Self::Branch(children) => {
                 let last = children.len() - 1;
                 // Compare with `<` rather than `<=`: a position on a boundary then appends to the
                 // earlier child, so that inserting at the very end works.
                 let child_index = children.partition_point(|child| child.end < position).min(last);
-                let position = position - child_start(children, child_index);
-                let new_children = children[child_index].node.insert(position, element);
+                let offset = position - child_start(children, child_index);
+                let new_children = children[child_index].node.insert(offset, element);
                 branches(splice(children, child_index..child_index + 1, new_children))
             }
         }
@@ -157,15 +158,16 @@ impl<T: Clone> Node<T> {
     fn remove(&self, position: usize) -> Self {
         match self {
             Self::Leaf(leaf) => {
-                let (before, after) = (&leaf[..position], &leaf[position + 1..]);
+                let before = &leaf[..position];
+                let after = &leaf[position + 1..];
                 Self::Leaf(before.iter().chain(after).cloned().collect())
             }
             Self::Branch(children) => {
                 let child_index = children.partition_point(|child| child.end <= position);
-                let position = position - child_start(children, child_index);
-                let new_child = children[child_index].node.remove(position);
+                let offset = position - child_start(children, child_index);
+                let new_child = children[child_index].node.remove(offset);
                 // Merge an underfull child with a sibling to keep the minimum width.
-                let nodes = if new_child.width() >= WIDTH / 4 || children.len() == 1 {
+                let nodes = if new_child.width() >= MIN_WIDTH || children.len() == 1 {
                     splice(children, child_index..child_index + 1, vec![new_child])
                 } else if child_index > 0 {
                     let joined = children[child_index - 1].node.join(&new_child);
@@ -183,15 +185,15 @@ impl<T: Clone> Node<T> {
     fn set(&self, position: usize, element: T) -> Self {
         match self {
             Self::Leaf(leaf) => {
-                let (before, after) = (&leaf[..position], &leaf[position + 1..]);
-                let before = before.iter().cloned();
-                let elements = before.chain([element]).chain(after.iter().cloned());
+                let before = &leaf[..position];
+                let after = &leaf[position + 1..];
+                let elements = before.iter().cloned().chain([element]).chain(after.iter().cloned());
                 Self::Leaf(elements.collect())
             }
             Self::Branch(children) => {
                 let child_index = children.partition_point(|child| child.end <= position);
-                let position = position - child_start(children, child_index);
-                let changed = vec![children[child_index].node.set(position, element)];
+                let offset = position - child_start(children, child_index);
+                let changed = vec![children[child_index].node.set(offset, element)];
                 let nodes = splice(children, child_index..child_index + 1, changed);
                 Self::Branch(with_offsets(nodes))
             }
@@ -310,11 +312,11 @@ impl<'a, T> Iterator for Iter<'a, T> {
 
     fn next(&mut self) -> Option<&'a T> {
         // Descend from the root only once per leaf.
-        let element = self.leaf.next().or_else(|| {
+        if self.leaf.as_slice().is_empty() {
             let (leaf, offset) = self.sequence.leaf_at(self.next);
             self.leaf = leaf.get(offset..)?.iter();
-            self.leaf.next()
-        })?;
+        }
+        let element = self.leaf.next()?;
         self.next += 1;
         Some(element)
     }
@@ -346,13 +348,13 @@ mod tests {
     /// Checks the widths and returns the depth.
     fn depth(node: &Node<u32>, is_root: bool) -> usize {
         assert!(node.width() <= WIDTH);
-        assert!(is_root || node.width() >= WIDTH / 4);
+        assert!(is_root || node.width() >= MIN_WIDTH);
         match node {
             Node::Leaf(_) => 1,
             Node::Branch(children) => {
                 assert!(children.len() > 1);
-                let depths = children.iter().map(|child| depth(&child.node, false));
-                let depths: Vec<_> = depths.collect();
+                let depths: Vec<_> =
+                    children.iter().map(|child| depth(&child.node, false)).collect();
                 assert!(depths.iter().all(|depth| *depth == depths[0]));
                 depths[0] + 1
             }
@@ -415,10 +417,12 @@ mod tests {
     #[test]
     fn can_be_emptied_and_refilled() {
         let mut sequence: Sequence<u32> = (0..2_000).collect();
+
         while !sequence.is_empty() {
             sequence.remove(sequence.len() / 2);
         }
         check(&sequence, &[]);
+
         for number in 0..2_000 {
             sequence.insert(sequence.len(), number);
         }

@@ -49,14 +49,18 @@ pub(super) fn of_sole_instance(service: &Service) -> u64 {
 
 /// Bytes of a node, excluding its instances and checks.
 pub(super) fn of_node(node: &Node) -> u64 {
-    let tagged = node.tagged_addresses.iter();
-    let tagged = tagged.map(|(label, address)| PAIR + len(label) + of_address(address));
+    let tagged_bytes: u64 = node
+        .tagged_addresses
+        .iter()
+        .map(|(label, address)| of_tagged_address(label, address))
+        .sum();
     let string_bytes = len(node.name.as_str()) + of_address(&node.address) + of_meta(&node.meta);
-    let locality = node.locality.as_deref();
-    let locality_bytes =
-        locality.map_or(0, |locality| PAIR + len(&locality.region) + len(&locality.zone));
+    let locality_bytes = match &node.locality {
+        Some(locality) => PAIR + len(&locality.region) + len(&locality.zone),
+        None => 0,
+    };
     // DNS stores names, metadata and the locality a second time.
-    NODE + 2 * (string_bytes + locality_bytes) + tagged.sum::<u64>()
+    NODE + 2 * (string_bytes + locality_bytes) + tagged_bytes
 }
 
 /// Bytes of a service, excluding its instances and tags.
@@ -68,8 +72,12 @@ pub(super) fn of_service(name: &ServiceName) -> u64 {
 /// Bytes of an instance, excluding its checks. Its service name and tag strings are excluded too,
 /// because they are counted once per service.
 pub(super) fn of_instance(service: &Service) -> u64 {
-    let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
-    let tagged = tagged.map(|(label, tagged)| PAIR + len(label) + of_address(&tagged.address));
+    let tagged_bytes: u64 = match &service.tagged_addresses {
+        Some(addresses) => {
+            addresses.iter().map(|(label, tagged)| of_tagged_address(label, &tagged.address)).sum()
+        }
+        None => 0,
+    };
     INSTANCE
         + len(service.id.as_str())
         + of_address(&service.address)
@@ -77,7 +85,7 @@ pub(super) fn of_instance(service: &Service) -> u64 {
         + of_passthrough(service.passthrough.as_ref())
         + of_ports(service)
         + TAG_MEMBERSHIP * count(service.tags.len())
-        + tagged.sum::<u64>()
+        + tagged_bytes
 }
 
 /// Bytes of a check.
@@ -116,6 +124,10 @@ fn of_definition(definition: &CheckDefinition) -> u64 {
     count(size_of::<CheckDefinition>()) + strings + headers.sum::<u64>()
 }
 
+fn of_tagged_address(label: &str, address: &Address) -> u64 {
+    PAIR + len(label) + of_address(address)
+}
+
 fn of_address(address: &Address) -> u64 {
     match address {
         Address::Text(text) => len(text),
@@ -124,8 +136,7 @@ fn of_address(address: &Address) -> u64 {
 }
 
 fn of_meta(meta: &Meta) -> u64 {
-    let pairs = meta.iter();
-    pairs.map(|(key, value)| PAIR + len(key) + len(value)).sum()
+    meta.iter().map(|(key, value)| PAIR + len(key) + len(value)).sum()
 }
 
 fn of_passthrough(passthrough: Option<&PassthroughFields>) -> u64 {

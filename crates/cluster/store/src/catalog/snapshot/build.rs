@@ -75,7 +75,8 @@ impl NodeBuilder {
 
     /// Completes the node by attaching the checks to their instances.
     pub(super) fn finish(self) -> Result<DecodedNode, InvariantViolation> {
-        let (checks, per_instance) = attach_checks(self.checks, &self.instances)?;
+        let CheckLists { all: checks, per_instance } = attach_checks(self.checks, &self.instances)?;
+
         // Count the entries here, so that adding the node to the catalog only has to add up these
         // totals.
         let mut totals = Totals::default();
@@ -88,8 +89,9 @@ impl NodeBuilder {
         if self.entry.unreachable {
             totals.add_unreachable();
         }
-        let node_checks = checks.iter().filter(|c| c.check.service_id.is_none());
-        let node_checks: Vec<_> = node_checks.cloned().collect();
+
+        let node_checks: Vec<_> =
+            checks.iter().filter(|entry| entry.check.service_id.is_none()).cloned().collect();
         let entry = NodeEntry {
             check_summary: CheckSummary::from_checks(&node_checks),
             own_checks: node_checks.into_iter().map(ByCheckId).collect(),
@@ -124,6 +126,7 @@ impl CatalogBuilder {
         self.yielder.step();
         let mut entry = decoded.entry;
         let node = Arc::clone(&entry.node);
+
         // Strict order also rules out two nodes with the same name.
         let last = self.state.nodes.get_max();
         if last.is_some_and(|(name, _)| *name >= node.name) {
@@ -132,7 +135,9 @@ impl CatalogBuilder {
         if node.id.is_some_and(|id| self.state.ids.contains_key(&id)) {
             return Err(InvariantViolation("two nodes have the same ID"));
         }
-        let instances = decoded.instances.into_iter().map(|(row, checks)| {
+
+        let mut instances = Vec::with_capacity(decoded.instances.len());
+        for (row, checks) in decoded.instances {
             let instance = self.services.add_instance(row.service, |service| Instance {
                 node: node.name.clone(),
                 service: Arc::new(service),
@@ -140,11 +145,11 @@ impl CatalogBuilder {
                 create_index: row.create_index,
                 modify_index: row.modify_index,
                 never_healthy: row.never_healthy,
-            });
-            instance.map(ById)
-        });
-        let instances = instances.collect::<Result<Vec<_>, InvariantViolation>>()?;
+            })?;
+            instances.push(ById(instance));
+        }
         entry.instances = dense_insert_order(instances).collect();
+
         self.state.totals.merge(decoded.totals);
         self.state.index_node(&node);
         self.state.nodes.insert(node.name.clone(), Arc::new(entry));
@@ -159,22 +164,27 @@ impl CatalogBuilder {
     }
 }
 
-/// All checks of a node, and those of each instance.
-type CheckLists = (Vec<Arc<CheckEntry>>, Vec<Vec<Arc<CheckEntry>>>);
+/// The checks of a node and its instances.
+struct CheckLists {
+    all: Vec<Arc<CheckEntry>>,
+    /// The checks of each instance, in the order of the instances.
+    per_instance: Vec<Vec<Arc<CheckEntry>>>,
+}
 
+/// Groups `checks` by instance. `instances` must be sorted by ID.
 fn attach_checks(
     checks: Vec<CheckEntry>,
     instances: &[InstanceRow],
 ) -> Result<CheckLists, InvariantViolation> {
     let mut per_instance = vec![Vec::new(); instances.len()];
-    let mut all_checks = Vec::with_capacity(checks.len());
+    let mut all_checks: Vec<Arc<CheckEntry>> = Vec::with_capacity(checks.len());
     for mut entry in checks {
         let check = &mut entry.check;
         let mut instance_checks = None;
         if let Some(id) = &mut check.service_id {
-            let position = instances.binary_search_by(|row| row.service.id.cmp(id));
-            let position =
-                position.map_err(|_| InvariantViolation("a check's service is missing"))?;
+            let Ok(position) = instances.binary_search_by(|row| row.service.id.cmp(id)) else {
+                return Err(InvariantViolation("a check's service is missing"));
+            };
             let owner = &instances[position].service.id;
             if id.same_spelling(owner) {
                 // Share the ID's allocation.
@@ -182,17 +192,18 @@ fn attach_checks(
             }
             instance_checks = per_instance.get_mut(position);
         }
+
         // Passthrough fields are registration fields that herald stores without interpreting them.
         // They tend to be the same for all checks of an agent, so share their allocation.
-        let previous = all_checks.last();
         let previous_fields =
-            previous.and_then(|entry: &Arc<CheckEntry>| entry.check.passthrough.as_ref());
+            all_checks.last().and_then(|previous| previous.check.passthrough.as_ref());
         PassthroughFields::share(&mut check.passthrough, previous_fields);
+
         let entry = Arc::new(entry);
         if let Some(instance_checks) = instance_checks {
             instance_checks.push(Arc::clone(&entry));
         }
         all_checks.push(entry);
     }
-    Ok((all_checks, per_instance))
+    Ok(CheckLists { all: all_checks, per_instance })
 }

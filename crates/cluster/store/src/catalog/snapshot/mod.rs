@@ -49,12 +49,14 @@ pub(crate) fn write(
     chunks.write_entry(TABLES, |fields| {
         header.encode(state.node_extension(), fields);
     })?;
+
     for service in state.catalog.services() {
         // Services come before nodes, so that each instance finds its service when the snapshot is
         // read.
         counts.services += 1;
         chunks.write_entry(SERVICES, |fields| rows::encode_service(service, fields))?;
     }
+
     for node in state.catalog.nodes() {
         counts.nodes += 1;
         chunks.write_entry(NODES, |fields| {
@@ -103,13 +105,15 @@ impl EntryDecoder {
         if section != NODES {
             self.finish_node()?;
         }
-        self.batch.push(match section {
+
+        let entry = match section {
             TABLES => Entry::Tables(SnapshotHeader::decode(from, extension)?),
             SERVICES => Entry::Service(rows::decode_service(from)?),
             NODES => return self.add_node_part(NodePart::decode(from, extension)?),
             END => Entry::End(EntryCounts::decode(from)?),
             _ => Entry::Generic,
-        });
+        };
+        self.batch.push(entry);
         Ok(())
     }
 
@@ -122,9 +126,11 @@ impl EntryDecoder {
             (NodePart::Instance(row), Some(node)) => node.add_instance(row)?,
             (NodePart::Check(row), Some(node)) => node.add_check(row)?,
             (NodePart::Instance(_), None) => {
-                Err(InvariantViolation("an instance precedes its node"))?;
+                return Err(InvariantViolation("an instance precedes its node").into());
             }
-            (NodePart::Check(_), None) => Err(InvariantViolation("a check precedes its node"))?,
+            (NodePart::Check(_), None) => {
+                return Err(InvariantViolation("a check precedes its node").into());
+            }
         }
         Ok(())
     }
@@ -183,8 +189,7 @@ impl StateBuilder {
         if self.declared != Some(self.actual) {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
         }
-        let missing = InvariantViolation("the header is missing");
-        let header = self.header.ok_or(missing)?;
+        let header = self.header.ok_or(InvariantViolation("the header is missing"))?;
         state.catalog = Arc::new(self.builder.finish(header.tables)?);
         state.applied = header.applied;
         Ok(state)

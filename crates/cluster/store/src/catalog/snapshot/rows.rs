@@ -98,9 +98,10 @@ pub(super) fn encode_service(service: &ServiceEntry, fields: &mut Record<'_>) {
 
 pub(super) fn decode_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
     from.record("bytes after the last index of a service", |fields| {
-        // The arguments are the name, an empty cell for the service's DNS data, and
-        // `instances_index`.
-        let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
+        let name = fields.required()?;
+        let instances_index = fields.required()?;
+        let empty_slot = Arc::default();
+        let mut entry = ServiceEntry::new(name, empty_slot, instances_index);
         entry.checks_index = fields.required()?;
         entry.health_index = fields.required()?;
         Ok(entry)
@@ -180,8 +181,10 @@ fn decode_node(
     fields: &mut Decoder<'_>,
     extension: &mut impl NodeExtension,
 ) -> Result<NodeEntry, StoredError> {
-    // The arguments are the node, an empty cell for the node's DNS data, and `create_index`.
-    let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
+    let node = fields.required()?;
+    let create_index = fields.required()?;
+    let empty_slot = Arc::default();
+    let mut entry = NodeEntry::new(node, empty_slot, create_index);
     entry.modify_index = fields.required()?;
     entry.services_index = fields.required()?;
     entry.checks_index = fields.required()?;

@@ -60,14 +60,17 @@ impl ServiceBuilders {
         make: impl FnOnce(Service) -> Instance,
     ) -> Result<Arc<Instance>, InvariantViolation> {
         let position = self.positions.get(&service.name);
-        let builder = position.and_then(|position| self.all.get_mut(*position));
-        let builder = builder.ok_or(InvariantViolation("an instance's service is missing"))?;
+        let Some(builder) = position.and_then(|position| self.all.get_mut(*position)) else {
+            return Err(InvariantViolation("an instance's service is missing"));
+        };
+
         // Count tags once per run of instances that have the same ones, not once per instance.
         let same_tags = |last: &Arc<Instance>| last.service.tags == service.tags;
         if !builder.instances.last().is_some_and(same_tags) {
             builder.count_tags(&mut self.tags, &mut self.totals);
         }
         builder.uncounted += 1;
+
         let previous = builder.instances.last();
         builder.entry.intern_with(previous, &mut service);
         let instance = Arc::new(make(service));
@@ -86,19 +89,21 @@ impl ServiceBuilders {
         }
         state.tags = self.tags;
         state.totals.merge(self.totals);
+
         // Building the lookup table by address is one large sort, so it runs on another thread
         // while the instance set of each service is built.
         let (addresses, instance_sets) = thread::scope(|scope| {
-            let build_addresses = || Multiset::from_sorted(addresses(&self.all));
+            let build_addresses = || Multiset::from_sorted(sorted_addresses(&self.all));
             let spawned = thread::Builder::new().spawn_scoped(scope, build_addresses);
             let instance_sets = parallel::map(&self.all, ServiceBuilder::instance_set);
             // If the thread could not be spawned, do its work here.
             let addresses = match spawned {
                 Ok(handle) => handle.join().unwrap_or_else(|panic| resume_unwind(panic)),
-                Err(_) => Multiset::from_sorted(addresses(&self.all)),
+                Err(_) => Multiset::from_sorted(sorted_addresses(&self.all)),
             };
             (addresses, instance_sets)
         });
+
         state.service_addresses = addresses;
         for (builder, instances) in self.all.into_iter().zip(instance_sets) {
             let mut entry = builder.entry;
@@ -110,12 +115,12 @@ impl ServiceBuilders {
 }
 
 /// Returns the addresses of all instances, sorted.
-fn addresses(builders: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
+fn sorted_addresses(builders: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
     let count = builders.iter().map(|builder| builder.instances.len()).sum();
     let mut addresses = Vec::with_capacity(count);
     for builder in builders {
-        let (name, instances) = (&builder.entry.name, builder.instances.iter());
-        let ips = instances.filter_map(|instance| instance.service.address.ip());
+        let name = &builder.entry.name;
+        let ips = builder.instances.iter().filter_map(|instance| instance.service.address.ip());
         addresses.extend(ips.map(|ip| AddressEntry::new(ip, name.clone())));
     }
     addresses.sort_unstable();
@@ -127,11 +132,16 @@ impl ServiceBuilder {
     /// service are added to `catalog_tags`.
     fn count_tags(&mut self, catalog_tags: &mut Multiset<Arc<str>>, totals: &mut Totals) {
         let times = std::mem::take(&mut self.uncounted);
-        let Some(last_instance) = self.instances.last().filter(|_| times > 0) else {
+        if times == 0 {
+            return;
+        }
+        let Some(last_instance) = self.instances.last() else {
             return;
         };
+
         for tag in distinct_tags(&last_instance.service.tags) {
-            if self.entry.tags.add_times(Arc::clone(tag), times) {
+            let is_new_tag = self.entry.tags.add_times(Arc::clone(tag), times);
+            if is_new_tag {
                 catalog_tags.add(tag.to_ascii_lowercase().into());
                 totals.add_tag(tag);
             }
