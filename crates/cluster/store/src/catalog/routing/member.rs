@@ -13,7 +13,7 @@ pub(in crate::catalog) struct Member<'a> {
     pub(in crate::catalog) instance: &'a Instance,
     pub(in crate::catalog) node: &'a Arc<NodeView>,
     pub(in crate::catalog) is_unreachable: bool,
-    /// Its own checks, and those of its node.
+    /// The combined status of the instance's checks and its node's checks.
     pub(in crate::catalog) summary: CheckSummary,
 }
 

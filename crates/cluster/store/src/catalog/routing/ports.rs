@@ -1,8 +1,8 @@
 //! The named ports of a service's instances.
 //!
 //! A query for a port is answered from a view of its own, which has only the instances with that
-//! port. It is built at the first such query after a change, so other queries and the views of
-//! instances pay nothing for named ports.
+//! port. It is built at the first such query after a change, so named ports add no cost to other
+//! queries or to the views of instances.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use herald_types::Service;
 use super::Member;
 use super::member::InstanceKey;
 
-/// Maximum number of ports of one service whose views are saved.
-const MAX_SAVED: usize = 64;
+/// Maximum number of ports of one service whose views are cached.
+const MAX_CACHED_VIEWS: usize = 64;
 
 /// A port of one instance.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl NamedPort {
 /// It has no map per name, because even a map of one entry allocates a whole leaf.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PortIndex {
-    /// Has only the instances with named ports.
+    /// The ports of each instance that has any.
     by_instance: OrdMap<InstanceKey, Arc<[NamedPort]>>,
     /// How many ports have each name. No count is 0.
     counts: OrdMap<Box<[u8]>, usize>,
@@ -93,16 +93,17 @@ impl PortIndex {
             return false;
         };
         let key = (instance.node.clone(), instance.service.id.clone());
+
         for port in old_ports {
-            if let Some(count) = self.counts.remove(&port.name)
-                && count > 1
-            {
+            let count = self.counts.remove(&port.name).unwrap_or(0);
+            if count > 1 {
                 self.counts.insert(port.name, count - 1);
             }
         }
         for port in &new_ports {
             *self.counts.entry(port.name.clone()).or_default() += 1;
         }
+
         if new_ports.is_empty() {
             self.by_instance.remove(&key);
         } else {
@@ -116,8 +117,8 @@ fn ports_of(member: Option<Member<'_>>) -> Vec<NamedPort> {
     member.map_or_else(Vec::new, |member| NamedPort::list(&member.instance.service))
 }
 
-/// The views that have been built for a service's ports, by name. A clone is empty, since it is
-/// made to be changed.
+/// The views that have been built for a service's ports, by name. A clone is empty, because a
+/// service's view is cloned in order to change it, which invalidates these views.
 #[derive(Debug)]
 pub(crate) struct PortCache<V>(ArcSwapOption<BTreeMap<Box<[u8]>, Arc<V>>>);
 
@@ -135,18 +136,18 @@ impl<V> Clone for PortCache<V> {
 
 impl<V> PortCache<V> {
     pub(crate) fn get(&self, lowercase: &[u8]) -> Option<Arc<V>> {
-        let saved = self.0.load();
-        saved.as_deref()?.get(lowercase).cloned()
+        let cached = self.0.load();
+        cached.as_deref()?.get(lowercase).cloned()
     }
 
     pub(crate) fn insert(&self, lowercase: &[u8], view: &Arc<V>) {
         self.0.rcu(|old| {
-            let mut saved = old.as_deref().cloned().unwrap_or_default();
-            if saved.len() == MAX_SAVED {
-                saved.pop_first();
+            let mut cached = old.as_deref().cloned().unwrap_or_default();
+            if cached.len() == MAX_CACHED_VIEWS {
+                cached.pop_first();
             }
-            saved.insert(lowercase.into(), Arc::clone(view));
-            Some(Arc::new(saved))
+            cached.insert(lowercase.into(), Arc::clone(view));
+            Some(Arc::new(cached))
         });
     }
 }

@@ -1,10 +1,14 @@
-//! The instances that one DNS name is answered with, once the guard has added some, and for each
-//! locality of a client.
+//! The routes of a DNS name: the instances to answer with after the guard has added critical ones,
+//! and the instances for clients in each zone and region.
 //!
-//! Routes depend on the agent's settings and on the time, and few services need any. So they are built at
-//! the first query after a change, and kept with the service's view.
+//! The guard keeps recently failed instances in answers while a service has fewer healthy ones than
+//! its `dns-min-healthy`. It keeps each for a limited time after the failure, called the *hold*.
 //!
-//! **Invariant**: the guard is applied first. An instance that it adds counts as unhealthy for its zone.
+//! Routes depend on the agent's settings and on the time, and few services need any. So they are
+//! built at the first query after a change, and cached in the service's view.
+//!
+//! **Invariant**: the guard is applied first. An instance that it adds counts as unhealthy for its
+//! zone.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,9 +32,9 @@ pub struct RoutePolicy {
     pub only_passing: bool,
     /// How long after its failure the guard may keep an instance.
     pub hold: Duration,
-    /// The number of healthy instances with which a zone or a region serves its clients alone.
+    /// The number of healthy instances that a zone or a region needs to serve its clients alone.
     pub min_instances: usize,
-    /// The share of its instances that must be healthy for that.
+    /// The percentage of its instances that must be healthy for it to serve its clients alone.
     pub min_healthy_percent: usize,
 }
 
@@ -38,7 +42,7 @@ pub struct RoutePolicy {
 #[derive(Debug)]
 pub struct Routes {
     policy: RoutePolicy,
-    /// When the hold of an added instance ends.
+    /// When the first hold of an added instance ends.
     expires: Option<Instant>,
     /// Set if the guard has added instances.
     pub guard: Option<Guard>,
@@ -46,40 +50,42 @@ pub struct Routes {
     places: Vec<(Locality, Subset)>,
 }
 
-/// What the guard has done for a name.
+/// The result of applying the guard to a name.
 #[derive(Debug)]
 pub struct Guard {
     /// The eligible instances and the added ones.
     pub subset: Subset,
     /// The critical instances that it has added.
     pub added: Vec<Arc<InstanceView>>,
-    /// The reason.
+    /// Why it has added them.
     pub reason: GuardReason,
 }
 
-/// Maximum number of names of one service whose routes are saved.
-const MAX_SAVED: usize = 256;
+/// Maximum number of names of one service whose routes are cached.
+const MAX_CACHED_ROUTES: usize = 256;
 
 /// Identifies the instances of a view that a name selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteKey(u64);
 
 impl RouteKey {
-    /// All members of one of the view's subsets.
+    /// Returns the key for all members of one of the view's subsets.
     #[inline]
     pub fn subset(subset: &Subset) -> Self {
         Self(std::ptr::from_ref(subset).addr() as u64)
     }
 
-    /// The instances with several tags, which have no subset.
+    /// Returns the key for the instances with several tags, which have no subset.
     pub fn tags(tags: &[Box<[u8]>]) -> Self {
         // The secret key keeps clients from choosing tags that would get the routes of others.
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self(HASHER.hash_one(tags.iter().map(|it| it.to_ascii_lowercase()).collect::<Vec<_>>()))
+        let lowercase_tags: Vec<_> = tags.iter().map(|tag| tag.to_ascii_lowercase()).collect();
+        Self(HASHER.hash_one(lowercase_tags))
     }
 }
 
-/// The routes of a view's names, in order. A clone is empty, since it is made to be changed.
+/// The routes of a view's names, sorted by key. A clone is empty, because a view is cloned in order
+/// to change it, which invalidates its routes.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache(ArcSwapOption<Vec<(RouteKey, Arc<Routes>)>>);
 
@@ -90,27 +96,39 @@ impl Clone for RouteCache {
 }
 
 impl RouteCache {
+    /// Returns the routes for `key`, if they are cached and still valid.
     pub(crate) fn get(&self, key: RouteKey, policy: &RoutePolicy) -> Option<Arc<Routes>> {
-        let all = self.0.load();
-        let all = all.as_deref()?;
-        let (_, routes) = &all[all.binary_search_by_key(&key, |it| it.0).ok()?];
-        routes.holds(policy).then(|| Arc::clone(routes))
+        let current = self.0.load();
+        let entries = current.as_deref()?;
+        let position = entries.binary_search_by_key(&key, |(entry_key, _)| *entry_key).ok()?;
+        let (_, routes) = &entries[position];
+        routes.is_valid(policy).then(|| Arc::clone(routes))
     }
 
-    /// Returns why the guard acts for any of the names.
+    /// Returns why the guard has added instances for any of the cached names.
     pub(crate) fn guard(&self, policy: &RoutePolicy) -> Option<GuardReason> {
-        let all = self.0.load();
-        let mut valid = all.as_deref()?.iter().filter(|(_, it)| it.holds(policy));
-        valid.find_map(|(_, it)| Some(it.guard.as_ref()?.reason))
+        let current = self.0.load();
+        for (_, routes) in current.as_deref()? {
+            if routes.is_valid(policy)
+                && let Some(guard) = &routes.guard
+            {
+                return Some(guard.reason);
+            }
+        }
+        None
     }
 
+    /// Caches `routes` under `key`. A full cache is emptied first.
     pub(crate) fn insert(&self, key: RouteKey, routes: &Arc<Routes>) {
         self.0.rcu(|old| {
-            let mut all =
-                old.as_deref().filter(|it| it.len() < MAX_SAVED).cloned().unwrap_or_default();
-            all.retain(|it| it.0 != key);
-            all.insert(all.partition_point(|it| it.0 < key), (key, Arc::clone(routes)));
-            Some(Arc::new(all))
+            let mut entries = match old.as_deref() {
+                Some(entries) if entries.len() < MAX_CACHED_ROUTES => entries.clone(),
+                _ => Vec::new(),
+            };
+            entries.retain(|(entry_key, _)| *entry_key != key);
+            let position = entries.partition_point(|(entry_key, _)| *entry_key < key);
+            entries.insert(position, (key, Arc::clone(routes)));
+            Some(Arc::new(entries))
         });
     }
 }
@@ -123,60 +141,55 @@ impl Routes {
         tags: &[Box<[u8]>],
         policy: RoutePolicy,
     ) -> Self {
-        let has_tag = |view: &InstanceView, tag| {
-            view.tags.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(tag))
-        };
-        let has_tags = |view: &InstanceView| tags.iter().all(|tag| has_tag(view, tag));
-        let eligible: Vec<_> = subset.views().filter(|it| has_tags(it)).collect();
-        let excluded: Vec<_> = routing.excluded.values().filter(|it| has_tags(&it.view)).collect();
-        let passes = |view: &InstanceView| !(policy.only_passing && view.warning);
+        let eligible: Vec<_> = subset.views().filter(|view| has_all_tags(view, tags)).collect();
+        let excluded: Vec<_> = routing
+            .excluded
+            .values()
+            .filter(|instance| has_all_tags(&instance.view, tags))
+            .collect();
 
-        let critical = excluded.iter().filter(|it| !it.is_in_maintenance).count();
-        let counts = [critical, eligible.len() + critical];
-        let [critical, instances] = counts.map(|it| it.try_into().unwrap_or(u32::MAX));
-        let reason = GuardReason { critical, instances };
-        let healthy = eligible.iter().filter(|it| passes(it)).count();
+        let healthy_count = eligible.iter().filter(|view| is_healthy(view, policy)).count();
+        let critical_count = excluded.iter().filter(|instance| !instance.is_in_maintenance).count();
+        let instance_count = eligible.len() + critical_count;
+        let shortfall = routing.hints.min_healthy(instance_count).saturating_sub(healthy_count);
+
         let mut held = held_instances(&excluded, policy);
-        // A machine that is down cannot answer. But only its agent may have died, so its instances are still
-        // better than an empty answer.
-        if healthy > 0 || held.iter().any(|held| !held.instance.is_node_down) {
+        // A machine that is down cannot answer. But only its agent may have died, so its instances
+        // are still better than an empty answer.
+        if healthy_count > 0 || held.iter().any(|held| !held.instance.is_node_down) {
             held.retain(|held| !held.instance.is_node_down);
         }
-        held.truncate(routing.hints.min_healthy(counts[1]).saturating_sub(healthy));
+        held.truncate(shortfall);
+        // The last instance failed first, so its hold is the first to end.
+        let expires = held.last().map(|held| held.until);
         let added: Vec<_> = held.iter().map(|held| Arc::clone(&held.instance.view)).collect();
 
-        let mut places = Places::new();
-        for view in &eligible {
-            count(&mut places, view, |it| {
-                it.own += 1;
-                it.healthy += usize::from(passes(view) && !view.unreachable);
-                it.answered.push(Arc::clone(view));
-            });
+        let places = self_sufficient(group_by_place(&eligible, &excluded, &added, policy), policy);
+        if added.is_empty() {
+            return Self { policy, expires, guard: None, places };
         }
-        for excluded in &excluded {
-            count(&mut places, &excluded.view, |it| it.own += 1);
-        }
-        for view in &added {
-            count(&mut places, view, |it| it.answered.push(Arc::clone(view)));
-        }
-        Self {
-            policy,
-            expires: held.last().map(|held| held.until),
-            places: self_sufficient(places, policy),
-            guard: (!added.is_empty()).then(|| Guard {
-                // Otherwise, an added instance would displace the healthy ones on unreachable nodes.
-                subset: Subset::ungrouped(
-                    eligible.iter().copied().chain(&added).cloned().collect(),
-                ),
-                added,
-                reason,
-            }),
-        }
+
+        let answered = eligible.iter().copied().chain(&added).cloned().collect();
+        let guard = Guard {
+            // If instances were grouped by reachability, an added one would displace the healthy
+            // ones on unreachable nodes.
+            subset: Subset::ungrouped(answered),
+            added,
+            reason: GuardReason {
+                critical: u32::try_from(critical_count).unwrap_or(u32::MAX),
+                instances: u32::try_from(instance_count).unwrap_or(u32::MAX),
+            },
+        };
+        Self { policy, expires, guard: Some(guard), places }
     }
 
     /// Returns the instances of the zone of `client`, if that serves its clients alone.
     pub fn zone(&self, client: &Locality) -> Option<&Subset> {
-        self.place(&client.region, &client.zone).filter(|_| !client.zone.is_empty())
+        // An empty zone would find the entry of the whole region.
+        if client.zone.is_empty() {
+            return None;
+        }
+        self.place(&client.region, &client.zone)
     }
 
     /// Like [`Routes::zone`], for the region.
@@ -184,15 +197,29 @@ impl Routes {
         self.place(&client.region, "")
     }
 
-    fn holds(&self, policy: &RoutePolicy) -> bool {
-        self.policy == *policy && self.expires.is_none_or(|it| clock::monotonic() < it)
+    /// Returns whether the routes were built with `policy` and have not expired.
+    fn is_valid(&self, policy: &RoutePolicy) -> bool {
+        self.policy == *policy && self.expires.is_none_or(|expires| clock::monotonic() < expires)
     }
 
     fn place(&self, region: &str, zone: &str) -> Option<&Subset> {
-        // There are few places, and most comparisons end at the length.
-        let mut places = self.places.iter();
-        places.find(|(it, _)| *it.zone == *zone && *it.region == *region).map(|(_, subset)| subset)
+        // A linear search is enough: there are few places, and most comparisons end at the length.
+        self.places
+            .iter()
+            .find(|(locality, _)| *locality.zone == *zone && *locality.region == *region)
+            .map(|(_, subset)| subset)
     }
+}
+
+/// Returns whether the instance has each of `tags`, ignoring ASCII case.
+fn has_all_tags(view: &InstanceView, tags: &[Box<[u8]>]) -> bool {
+    tags.iter()
+        .all(|wanted| view.tags.iter().any(|tag| tag.as_bytes().eq_ignore_ascii_case(wanted)))
+}
+
+/// Returns whether an eligible instance counts as healthy under `policy`.
+fn is_healthy(view: &InstanceView, policy: RoutePolicy) -> bool {
+    !(policy.only_passing && view.warning)
 }
 
 /// A critical instance that the guard may add.
@@ -220,6 +247,7 @@ fn held_instances<'a>(excluded: &[&'a Excluded], policy: RoutePolicy) -> Vec<Hel
             held.push(Held { instance, until });
         }
     }
+
     held.sort_by_key(|held| {
         let view = &held.instance.view;
         (Reverse(held.until), view.id.clone(), view.node.name.clone())
@@ -230,35 +258,64 @@ fn held_instances<'a>(excluded: &[&'a Excluded], policy: RoutePolicy) -> Vec<Hel
 /// The instances of a zone or a region.
 #[derive(Default)]
 struct Place {
-    own: usize,
-    healthy: usize,
+    /// The number of its instances, eligible or excluded.
+    instance_count: usize,
+    /// The number of its healthy instances on reachable nodes.
+    healthy_count: usize,
+    /// The eligible instances and those that the guard has added.
     answered: Vec<Arc<InstanceView>>,
 }
 
+/// Places by region and zone. An empty zone stands for a whole region.
 type Places<'a> = BTreeMap<(&'a str, &'a str), Place>;
 
-/// Calls `add` for the zone and for the region of `view`.
-fn count<'a>(places: &mut Places<'a>, view: &'a InstanceView, add: impl Fn(&mut Place)) {
+/// Groups the instances of a name by zone and by region. `added` are those that the guard has
+/// added, which are also among `excluded`.
+fn group_by_place<'a>(
+    eligible: &[&'a Arc<InstanceView>],
+    excluded: &[&'a Excluded],
+    added: &'a [Arc<InstanceView>],
+    policy: RoutePolicy,
+) -> Places<'a> {
+    let mut places = Places::new();
+    for &view in eligible {
+        update_places(&mut places, view, |place| {
+            place.instance_count += 1;
+            if is_healthy(view, policy) && !view.unreachable {
+                place.healthy_count += 1;
+            }
+            place.answered.push(Arc::clone(view));
+        });
+    }
+    for &instance in excluded {
+        update_places(&mut places, &instance.view, |place| place.instance_count += 1);
+    }
+    for view in added {
+        update_places(&mut places, view, |place| place.answered.push(Arc::clone(view)));
+    }
+    places
+}
+
+/// Calls `update` for the zone and for the region of `view`.
+fn update_places<'a>(places: &mut Places<'a>, view: &'a InstanceView, update: impl Fn(&mut Place)) {
     if let Some(Locality { region, zone }) = view.locality.as_deref() {
-        add(places.entry((region, zone)).or_default());
+        update(places.entry((region, zone)).or_default());
         if !region.is_empty() && !zone.is_empty() {
-            add(places.entry((region, "")).or_default());
+            update(places.entry((region, "")).or_default());
         }
     }
 }
 
 /// Returns the places that have enough healthy instances to serve their clients alone.
-fn self_sufficient(mut places: Places<'_>, policy: RoutePolicy) -> Vec<(Locality, Subset)> {
-    places.retain(|_, it| {
-        it.healthy >= policy.min_instances
-            && it.healthy * 100 >= it.own * policy.min_healthy_percent
-    });
-    let places = places.into_iter().filter_map(|((region, zone), it)| {
-        Some((Locality::new(region, zone)?, subset_of(it.answered)))
-    });
-    places.collect()
-}
-
-fn subset_of(views: Vec<Arc<InstanceView>>) -> Subset {
-    Subset::build(views.into_iter().map(Ok).collect())
+fn self_sufficient(places: Places<'_>, policy: RoutePolicy) -> Vec<(Locality, Subset)> {
+    let mut sufficient = Vec::new();
+    for ((region, zone), place) in places {
+        let has_enough_healthy = place.healthy_count >= policy.min_instances
+            && place.healthy_count * 100 >= place.instance_count * policy.min_healthy_percent;
+        if has_enough_healthy && let Some(locality) = Locality::new(region, zone) {
+            let members = place.answered.into_iter().map(Ok).collect();
+            sufficient.push((locality, Subset::build(members)));
+        }
+    }
+    sufficient
 }
