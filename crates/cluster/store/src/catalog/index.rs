@@ -43,6 +43,9 @@ pub use super::view::{Eligibility, Exclusion, Family, InstanceView, NodeView, Ta
 
 /// Maximum number of nodes that a DNS worker examines to find a visible one with a suffix.
 const MAX_SUFFIX_SCAN: usize = 64;
+/// Maximum number of a node's instances that a DNS worker examines to find a locality. The limit
+/// keeps a node with many services from delaying the worker.
+const MAX_LOCALITY_SCAN: usize = 16;
 
 /// Lookups by name for DNS workers.
 #[derive(Debug, Default)]
@@ -53,11 +56,12 @@ pub struct DnsIndex {
     /// The owners of addresses, for reverse lookups on a client agent, whose partial catalog may
     /// not contain the true owner. `None` on a server.
     owners: Option<ArcSwap<Owners>>,
-    /// Set if answers are copied to where they can outlive their views.
+    /// The cache of answers, if there is one whose entries can outlive their views.
     pub copies: OnceLock<Arc<dyn AnswerCopies>>,
 }
 
-/// Copies of DNS answers, which must be gone before the views that they were built from change.
+/// Cached copies of DNS answers, which must be invalidated before the views that they were built
+/// from change.
 pub trait AnswerCopies: std::fmt::Debug + Send + Sync {
     /// Removes the copies that depend on the services and nodes with these lowercase names, or all for
     /// `None`. Then calls `change`, and makes no new copy until it has returned.
@@ -144,34 +148,36 @@ impl DnsIndex {
         Some(cached.owner.clone())
     }
 
-    /// Returns the locality of the node or the instance with this address. A client agent knows only those
-    /// that it has cached.
+    /// Returns the locality of the node or the instance with this address. A client agent knows
+    /// only those that it has cached.
     pub fn locality_of(&self, ip: IpAddr) -> Option<Arc<Locality>> {
         let state = self.state.load();
-        let in_service = |name| state.service(name)?.slot.load().as_ref()?.locality_of(ip).cloned();
-        match &state.owner_of(ip)? {
-            AddressOwner::Service(name) => in_service(name),
+        match state.owner_of(ip)? {
+            AddressOwner::Service(name) => locality_in_service(&state, &name, ip),
             AddressOwner::Node(name) => {
-                // The limit keeps a node with many services from delaying a worker.
-                let node = state.node(name)?;
-                let of_instance =
-                    || node.instances().take(16).find_map(|it| in_service(&it.service.name));
-                node.view.locality.clone().or_else(of_instance)
+                let node = state.node(&name)?;
+                if let Some(locality) = &node.view.locality {
+                    return Some(Arc::clone(locality));
+                }
+                node.instances()
+                    .take(MAX_LOCALITY_SCAN)
+                    .find_map(|instance| locality_in_service(&state, &instance.service.name, ip))
             }
         }
     }
 
     /// Returns the current views of all services.
     pub fn service_views(&self) -> Vec<Arc<ServiceView>> {
-        self.state.load().services().filter_map(|it| it.slot.load().clone()).collect()
+        self.state.load().services().filter_map(|service| service.slot.load().clone()).collect()
     }
 
     /// Returns whether the owner of an address was looked up since the last call. Always returns
     /// `false` on a server.
     pub fn take_owner_used(&self, ip: IpAddr) -> bool {
-        let cached = self.owners.as_ref();
-        let cached = cached.and_then(|owners| owners.load().get(&ip).cloned());
-        cached.is_some_and(|cached| cached.used.swap(false, Ordering::Relaxed))
+        let Some(owners) = &self.owners else {
+            return false;
+        };
+        owners.load().get(&ip).is_some_and(|cached| cached.used.swap(false, Ordering::Relaxed))
     }
 
     /// Creates the name index of a client agent, which holds only part of the catalog.
@@ -188,16 +194,14 @@ impl DnsIndex {
         let Some(owners) = &self.owners else { return };
         // With a single writer, load, modify and store need no compare-and-swap.
         let mut new_owners = Owners::clone(&owners.load());
-        match owner {
+        if let Some(owner) = owner {
             // Keep the existing entry, so that its `used` flag survives.
-            Some(owner) if new_owners.get(&ip).is_some_and(|cached| cached.owner == owner) => {
+            if new_owners.get(&ip).is_some_and(|cached| cached.owner == owner) {
                 return;
             }
-            Some(owner) => {
-                let used = AtomicBool::new(false);
-                new_owners.insert(ip, Arc::new(CachedOwner { owner, used }));
-            }
-            None => drop(new_owners.remove(&ip)),
+            new_owners.insert(ip, Arc::new(CachedOwner { owner, used: AtomicBool::new(false) }));
+        } else {
+            new_owners.remove(&ip);
         }
         owners.store(Arc::new(new_owners));
     }
@@ -206,6 +210,12 @@ impl DnsIndex {
     pub fn state(&self) -> Guard<Arc<Catalog>> {
         self.state.load()
     }
+}
+
+/// Returns the locality of an instance of the service `name` that has the address `ip`.
+fn locality_in_service(catalog: &Catalog, name: &ServiceName, ip: IpAddr) -> Option<Arc<Locality>> {
+    let view = catalog.service(name)?.slot.load();
+    view.as_ref()?.locality_of(ip).cloned()
 }
 
 fn parse<N: FromStr>(lowercase: &[u8]) -> Option<N> {

@@ -23,6 +23,11 @@ use super::state::{Catalog, NodeEntry, ServiceEntry, eligibility};
 use super::view::NodeView;
 use super::yielder::Yielder;
 
+/// A view is always patched if no more than this number of its instances changed.
+const MAX_ALWAYS_PATCHED: usize = 8;
+/// Beyond that, a view is rebuilt if more than one in this number of its instances changed.
+const REBUILD_DIVISOR: usize = 8;
+
 impl DnsIndex {
     /// Publishes the views of `new` that differ from those of `old`. On error, nothing is
     /// published.
@@ -32,26 +37,39 @@ impl DnsIndex {
         new: &Arc<Catalog>,
         changes: &Changes,
     ) -> Result<(), InvariantViolation> {
-        let (copies, mut changed_names) = (self.copies.get(), Vec::new());
+        let copies = self.copies.get();
+        // The names are only needed to invalidate copies of answers.
+        let mut changed_names = Vec::new();
+
+        // Build every update before storing any, so that an error leaves DNS untouched.
         let mut nodes = Vec::new();
         for name in &changes.dirty.nodes {
-            let update = node_update(old, new, name);
-            changed_names.extend(copies.and(update.as_ref()).map(|_| name.folded()));
-            nodes.extend(update);
+            if let Some(update) = node_update(old, new, name) {
+                nodes.push(update);
+                if copies.is_some() {
+                    changed_names.push(name.folded());
+                }
+            }
         }
-        // Build every update before storing any, so that an error leaves DNS untouched.
         let mut services = Vec::with_capacity(changes.dirty.instances.len());
         let mut yielder = Yielder::default();
         for (name, instance_keys) in &changes.dirty.instances {
             yielder.step();
-            let update = service_update(old, new, name, instance_keys, self.is_complete())?;
-            changed_names.extend(copies.and(update.as_ref()).map(|_| name.folded()));
-            services.extend(update);
+            if let Some(update) = service_update(old, new, name, instance_keys, self.is_complete())?
+            {
+                services.push(update);
+                if copies.is_some() {
+                    changed_names.push(name.folded());
+                }
+            }
         }
-        match copies.filter(|_| !changed_names.is_empty()) {
-            Some(copies) => copies
-                .invalidate(Some(&changed_names), Box::new(|| self.commit(nodes, services, new))),
-            None => self.commit(nodes, services, new),
+
+        let commit = || self.commit(nodes, services, new);
+        match copies {
+            Some(copies) if !changed_names.is_empty() => {
+                copies.invalidate(Some(&changed_names), Box::new(commit));
+            }
+            _ => commit(),
         }
         Ok(())
     }
@@ -61,10 +79,10 @@ impl DnsIndex {
         let nodes = catalog.nodes().map(|entry| link_node(entry)).collect();
         // Every instance looks up its node, and a hash map is faster for that than the catalog's
         // ordered map.
-        let nodes_by_name = catalog.nodes().map(|entry| (&entry.node.name, entry));
-        let nodes_by_name: HashMap<_, _> = nodes_by_name.collect();
-        let services: Vec<_> = catalog.services().collect();
-        let services = parallel::map(&services, |entry| {
+        let nodes_by_name: HashMap<_, _> =
+            catalog.nodes().map(|entry| (&entry.node.name, entry)).collect();
+        let service_entries: Vec<_> = catalog.services().collect();
+        let services = parallel::map(&service_entries, |entry| {
             link_service(entry, |name| nodes_by_name.get(name).copied(), self.is_complete())
         });
         self.commit(nodes, services, catalog);
@@ -118,8 +136,10 @@ fn node_update(old: &Catalog, new: &Catalog, name: &NodeName) -> Option<Update<N
         (None, None) => None,
         (None, Some(entry)) => Some(link_node(entry)),
         // A node gets a new view only when it changes, so comparing pointers is enough.
-        (Some(old_entry), Some(entry)) => (!Arc::ptr_eq(&old_entry.view, &entry.view))
-            .then(|| Update::Store(Arc::clone(&entry.slot), Arc::clone(&entry.view))),
+        (Some(old_entry), Some(entry)) if Arc::ptr_eq(&old_entry.view, &entry.view) => None,
+        (Some(_), Some(entry)) => {
+            Some(Update::Store(Arc::clone(&entry.slot), Arc::clone(&entry.view)))
+        }
         (Some(old_entry), None) => Some(Update::Unlink(name.folded(), Arc::clone(&old_entry.slot))),
     }
 }
@@ -138,6 +158,8 @@ fn link_service<'a>(
     Update::Link(entry.name.folded(), Arc::clone(&entry.slot), view)
 }
 
+/// Returns the update for a service whose instances `instance_keys` may have changed, or `None` if
+/// its view stays the same.
 fn service_update(
     old: &Catalog,
     new: &Catalog,
@@ -154,28 +176,34 @@ fn service_update(
     let Some(current) = slot.load().as_ref().map(Arc::clone) else {
         return Ok(Some(link_service(entry, |name| new.nodes.get(name), is_complete)));
     };
-    let view = if should_rebuild(entry, instance_keys.len()) {
+
+    let changed_view = if should_rebuild(entry, instance_keys.len()) {
         Some(entry.build_view(|name| new.nodes.get(name), is_complete))
     } else {
         patch_view(&current, old, new, entry, instance_keys)?
     };
-    let (mut routing, mut is_rerouted) = (current.routing.clone(), false);
+
+    // The routing data is always patched, because it remembers when each instance failed.
+    let mut routing = current.routing.clone();
+    let mut routing_changed = false;
     for key in instance_keys {
-        is_rerouted |= routing.replace(
-            name,
-            key,
-            [old, new].map(|it| member(it, name, key).map(|(node, it)| node.member(it))),
-        );
+        let before = find_instance(old, name, key).map(|found| found.node.member(found.instance));
+        let after = find_instance(new, name, key).map(|found| found.node.member(found.instance));
+        routing_changed |= routing.replace(name, key, before, after);
     }
-    Ok(view.or_else(|| is_rerouted.then(|| ServiceView::clone(&current))).map(|mut view| {
-        view.routing = routing;
-        Update::Store(slot, Arc::new(view))
-    }))
+
+    let mut view = match changed_view {
+        Some(view) => view,
+        None if routing_changed => ServiceView::clone(&current),
+        None => return Ok(None),
+    };
+    view.routing = routing;
+    Ok(Some(Update::Store(slot, Arc::new(view))))
 }
 
 /// Returns whether so many instances changed that rebuilding the view is cheaper than patching it.
 fn should_rebuild(entry: &ServiceEntry, changed_count: usize) -> bool {
-    changed_count > 8 && changed_count > entry.len() / 8
+    changed_count > MAX_ALWAYS_PATCHED && changed_count > entry.len() / REBUILD_DIVISOR
 }
 
 /// Returns the current view with the changed instances replaced, or `None` if nothing differs.
@@ -191,10 +219,12 @@ fn patch_view(
     let mut view = current.clone();
     let mut changed = !view.name.same_spelling(&entry.name);
     view.name = entry.name.clone();
+
     for instance_key in instance_keys {
         // The old version gives the sort position at which the instance is currently stored.
         let [before, after] = [old, new].map(|catalog| {
-            let (node, instance) = member(catalog, &entry.name, instance_key)?;
+            let InstanceOnNode { node, instance } =
+                find_instance(catalog, &entry.name, instance_key)?;
             Some((&*instance.service, eligibility(node, instance)))
         });
         let missing = InvariantViolation("an instance is not in its service's view");
@@ -203,13 +233,23 @@ fn patch_view(
     Ok(changed.then_some(view))
 }
 
+/// An instance and the node on which it runs.
+struct InstanceOnNode<'a> {
+    node: &'a NodeEntry,
+    instance: &'a Instance,
+}
+
 /// Returns the instance `key` if it exists and belongs to the service `name`.
-fn member<'a>(
-    state: &'a Catalog,
+fn find_instance<'a>(
+    catalog: &'a Catalog,
     name: &ServiceName,
-    (node, id): &(NodeName, ServiceId),
-) -> Option<(&'a NodeEntry, &'a Instance)> {
-    let node = state.nodes.get(node)?;
-    let instance = node.instance(id).filter(|it| it.service.name == *name)?;
-    Some((node, instance))
+    key: &(NodeName, ServiceId),
+) -> Option<InstanceOnNode<'a>> {
+    let (node_name, id) = key;
+    let node = catalog.nodes.get(node_name)?;
+    let instance = node.instance(id)?;
+    if instance.service.name != *name {
+        return None;
+    }
+    Some(InstanceOnNode { node, instance })
 }

@@ -55,8 +55,8 @@ impl ServiceView {
     /// registered instance has it.
     pub fn tagged(&self, lowercase: &[u8]) -> Option<&Subset> {
         // Build the key on the stack: this runs for every tagged query and must not allocate.
-        let mut reversed = [0; MAX_TAG_BYTES];
-        let reversed = reversed.get_mut(..lowercase.len())?;
+        let mut buffer = [0; MAX_TAG_BYTES];
+        let reversed = buffer.get_mut(..lowercase.len())?;
         reversed.copy_from_slice(lowercase);
         reversed.reverse();
         self.by_tag.get(&*reversed).map(|subset| &**subset)
@@ -71,13 +71,13 @@ impl ServiceView {
         })
     }
 
-    /// Returns the routes that were built for `key`, if they still hold.
+    /// Returns the cached routes for `key`, if they are still valid.
     pub fn routes(&self, key: RouteKey, policy: &RoutePolicy) -> Option<Arc<Routes>> {
         self.routes.get(key, policy)
     }
 
-    /// Builds the routes of the instances that have all `tags`, and saves them under `key` for as long as
-    /// this view is current.
+    /// Builds the routes of the instances that have all `tags`, and caches them under `key` for as
+    /// long as this view is current.
     pub fn build_routes(
         &self,
         key: RouteKey,
@@ -93,8 +93,8 @@ impl ServiceView {
         routes
     }
 
-    /// Returns why the guard adds instances for the service's own name, or for a name with tags that has
-    /// been asked for.
+    /// Returns why the guard (`dns-min-healthy`) adds critical instances to the answers for the
+    /// service's own name, or else for a name with tags whose routes are cached.
     pub fn guard(&self, policy: RoutePolicy) -> Option<GuardReason> {
         if !self.routing.hints.has_guard() || self.all.critical == 0 {
             return None;
@@ -102,18 +102,25 @@ impl ServiceView {
         let key = RouteKey::subset(&self.all);
         let routes =
             self.routes(key, &policy).unwrap_or_else(|| self.build_routes(key, &[], policy));
-        routes.guard.as_ref().map(|it| it.reason).or_else(|| self.routes.guard(&policy))
+        match &routes.guard {
+            Some(guard) => Some(guard.reason),
+            None => self.routes.guard(&policy),
+        }
     }
 
     /// Returns the locality of an instance that has the address `ip`.
     pub fn locality_of(&self, ip: IpAddr) -> Option<&Arc<Locality>> {
-        let mut excluded = self.routing.excluded.values().map(|it| &it.view);
-        let view = self.all.with_address(ip).or_else(|| excluded.find(|it| it.has_address(ip)));
-        view?.locality.as_ref()
+        if let Some(view) = self.all.with_address(ip) {
+            return view.locality.as_ref();
+        }
+        let excluded =
+            self.routing.excluded.values().find(|excluded| excluded.view.has_address(ip))?;
+        excluded.view.locality.as_ref()
     }
 
     /// Returns the view that the service would have with only the instances that `keep` accepts, or
-    /// `None` if there are none. Instances that cannot be encoded have no view to judge, and are dropped.
+    /// `None` if there are none. Instances that cannot be encoded have no view to pass to `keep`,
+    /// and are dropped.
     pub fn filtered(&self, keep: impl Fn(&InstanceView) -> bool) -> Option<Self> {
         let view = self.filter_map(|view| keep(view).then(|| Arc::clone(view)));
         (view.all.registered() > 0).then_some(view)
@@ -125,13 +132,13 @@ impl ServiceView {
         self.routing.ports.contains(lowercase)
     }
 
-    /// Returns the view that was built for this port, if any.
+    /// Returns the cached view for this port, if any.
     pub fn port_view(&self, lowercase: &[u8]) -> Option<Arc<Self>> {
         self.port_views.get(lowercase)
     }
 
     /// Builds the view of the instances that have this port, with it in place of their default
-    /// port, and saves it for as long as this view is current.
+    /// port, and caches it for as long as this view is current.
     pub fn build_port_view(&self, lowercase: &[u8]) -> Arc<Self> {
         let port_view = Arc::new(self.filter_map(|view| {
             let key = (view.node.name.clone(), view.id.clone());
@@ -146,8 +153,10 @@ impl ServiceView {
     /// instances for which that is `None`.
     fn filter_map(&self, map: impl Fn(&Arc<InstanceView>) -> Option<Arc<InstanceView>>) -> Self {
         let routing = self.routing.filter_map(&map);
-        let views = self.all.views();
-        let eligible = views.filter_map(|view| Some((&*view.tags, Ok(map(view)?))));
+        let eligible = self.all.views().filter_map(|view| {
+            let mapped = map(view)?;
+            Some((&*view.tags, Ok(mapped)))
+        });
         let excluded = routing.excluded.values().map(|excluded| {
             let reason = if excluded.is_in_maintenance {
                 Exclusion::Maintenance
@@ -160,13 +169,14 @@ impl ServiceView {
         Self { routing, ..view }
     }
 
-    /// Builds the view of a service from the tags of its `count` instances, but for its routing data.
+    /// Builds the view of a service from the tags and the eligibility of each instance. The routing
+    /// data is left empty. `capacity` is the expected number of instances.
     pub(super) fn build<'a>(
         name: &ServiceName,
-        count: usize,
+        capacity: usize,
         instances: impl Iterator<Item = (&'a [Arc<str>], Eligibility)>,
     ) -> Self {
-        let mut all = Vec::with_capacity(count);
+        let mut all = Vec::with_capacity(capacity);
         let mut by_tag = BTreeMap::<_, Vec<_>>::new();
         for (tags, eligibility) in instances {
             for tag in tag_keys(tags) {
@@ -174,6 +184,7 @@ impl ServiceView {
             }
             all.push(eligibility);
         }
+
         let build_subset = |(tag, members)| (tag, Arc::new(Subset::build(members)));
         Self {
             name: name.clone(),
@@ -204,15 +215,19 @@ impl ServiceView {
         if is_unchanged {
             return Some(false);
         }
+
         // With the same sort position and tags, swap the view in place instead of removing and
         // inserting it.
-        if let (Some((old_service, Ok(old))), Some((new_service, Ok(new)))) = (&old, &new)
-            && old.unreachable == new.unreachable
-            && old.compare(new).is_eq()
+        if let Some((old_service, Ok(old_view))) = &old
+            && let Some((new_service, Ok(new_view))) = &new
+            && old_view.unreachable == new_view.unreachable
+            && old_view.compare(new_view).is_eq()
             && old_service.tags == new_service.tags
         {
-            return self.update_in_place(new_service, new).map(|()| true);
+            self.update_in_place(new_service, new_view)?;
+            return Some(true);
         }
+
         if let Some((service, eligibility)) = old {
             self.remove(service, &eligibility)?;
         }
@@ -270,8 +285,7 @@ fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
 }
 
 fn reversed_lowercase(tag: &str) -> Box<[u8]> {
-    let reversed = tag.bytes().rev();
-    reversed.map(|byte| byte.to_ascii_lowercase()).collect()
+    tag.bytes().rev().map(|byte| byte.to_ascii_lowercase()).collect()
 }
 
 /// Prepends a dot to the suffix `lowercase`, reverses the bytes, and calls `predicate` with the
@@ -282,12 +296,12 @@ pub(super) fn with_reversed_suffix(
 ) -> bool {
     // The buffer is prefilled with dots, so the byte after the reversed suffix is already the
     // separator.
-    let mut reversed = [b'.'; MAX_NAME_BYTES];
-    let Some(reversed_suffix) = reversed.get_mut(..=lowercase.len()) else {
+    let mut buffer = [b'.'; MAX_NAME_BYTES];
+    let Some(reversed_suffix) = buffer.get_mut(..=lowercase.len()) else {
         return false;
     };
-    for (to, from) in reversed_suffix.iter_mut().zip(lowercase.iter().rev()) {
-        *to = *from;
+    for (target, byte) in reversed_suffix.iter_mut().zip(lowercase.iter().rev()) {
+        *target = *byte;
     }
     predicate(reversed_suffix)
 }

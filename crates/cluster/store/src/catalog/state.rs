@@ -30,7 +30,7 @@ use super::service_view::ServiceView;
 use super::size;
 use super::slot::Slot;
 use super::totals::Totals;
-use super::view::{Eligibility, Exclusion, NodeView, instance_view};
+use super::view::{Eligibility, Exclusion, Health, NodeView, instance_view};
 
 /// The catalog at one log index.
 #[derive(Clone, Debug, Default)]
@@ -96,7 +96,7 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
-    /// Returns one of this node's instances as routing needs it.
+    /// Combines one of this node's instances with the node's view and health, for routing.
     pub(super) fn member<'a>(&'a self, instance: &'a Instance) -> Member<'a> {
         let summary = self.check_summary.combine(CheckSummary::from_checks(&instance.checks));
         Member { instance, node: &self.view, is_unreachable: self.unreachable, summary }
@@ -106,38 +106,46 @@ impl NodeEntry {
     /// `Deregistration` only says which of these is meant; nothing is removed. Returns 0 for a
     /// missing entry.
     pub fn entry_bytes(&self, entry: &Deregistration) -> u64 {
-        let with_tags = |instance: &Arc<Instance>| {
-            let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
-            size::of_instance(&instance.service) + tags.sum::<u64>()
+        let instance_bytes = |instance: &Arc<Instance>| {
+            let tag_bytes: u64 = instance.service.tags.iter().map(|tag| tag.len() as u64).sum();
+            size::of_instance(&instance.service) + tag_bytes
+        };
+        // A read of a check also returns the tags of its service, so count those too.
+        let check_bytes = |stored: &Arc<CheckEntry>| {
+            size::of_check(&stored.check) + self.owner_of(stored).map_or(0, instance_bytes)
         };
         match entry {
             Deregistration::Node(_) => size::of_node(&self.node),
-            Deregistration::Service(_, id) => self.instance(id).map_or(0, with_tags),
-            // A read of a check also returns the tags of its service, so count those too.
-            Deregistration::Check(_, id) => self
-                .check(id)
-                .map_or(0, |it| size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)),
+            Deregistration::Service(_, id) => self.instance(id).map_or(0, instance_bytes),
+            Deregistration::Check(_, id) => self.check(id).map_or(0, check_bytes),
         }
     }
 
     /// Returns by how many bytes the entries of `registration` exceed the entries that they
     /// replace. A new check counts only as far as it exceeds `free_bytes`.
     pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
-        let node = (!registration.skip_node_update)
-            .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
+        let mut old_bytes: u64 = 0;
+        let mut new_bytes: u64 = 0;
+        if !registration.skip_node_update {
+            old_bytes += size::of_node(&self.node);
+            new_bytes += size::of_node(&registration.node);
+        }
         // A new instance is skipped: only replacements are compared here.
-        let service = registration.service.iter().filter_map(|new| {
-            let old = &self.instance(&new.id)?.service;
-            Some((size::of_sole_instance(old), size::of_sole_instance(new)))
-        });
-        let checks = registration.checks.iter().map(|new| {
-            let (old, new) = (self.check(&new.id), size::of_check(new));
-            let old = old.map_or(new.min(free_bytes), |it| size::of_check(&it.check));
-            (old, new)
-        });
-        let sizes = node.into_iter().chain(service).chain(checks);
-        let (old, new) = sizes.fold((0, 0), |sums, (old, new)| (sums.0 + old, sums.1 + new));
-        new.saturating_sub(old)
+        if let Some(service) = &registration.service
+            && let Some(stored) = self.instance(&service.id)
+        {
+            old_bytes += size::of_sole_instance(&stored.service);
+            new_bytes += size::of_sole_instance(service);
+        }
+        for check in &registration.checks {
+            let check_bytes = size::of_check(check);
+            old_bytes += match self.check(&check.id) {
+                Some(stored) => size::of_check(&stored.check),
+                None => check_bytes.min(free_bytes),
+            };
+            new_bytes += check_bytes;
+        }
+        new_bytes.saturating_sub(old_bytes)
     }
 
     /// Creates the entry of a node without instances or checks, at `index`.
@@ -180,8 +188,7 @@ impl NodeEntry {
     }
     /// Returns the instance that a check belongs to, or `None` for a node check.
     pub fn owner_of(&self, entry: &CheckEntry) -> Option<&Arc<Instance>> {
-        let service = entry.check.service_id.as_ref();
-        service.and_then(|id| self.instance(id))
+        self.instance(entry.check.service_id.as_ref()?)
     }
     /// Returns whether the node's `serfHealth` check is critical.
     pub fn has_failed(&self) -> bool {
@@ -195,8 +202,9 @@ impl NodeEntry {
     /// Returns the check that best explains why an instance is not passing. This is the node's
     /// worst check, unless one of the instance's own checks is worse.
     pub fn worst_check_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
-        let both = [CheckEntry::worst(&instance.checks), self.worst_check()];
-        both.into_iter().flatten().max_by_key(|it| it.check.status)
+        let candidates = [CheckEntry::worst(&instance.checks), self.worst_check()];
+        // On a tie, `max_by_key` returns the last candidate, which is the node's check.
+        candidates.into_iter().flatten().max_by_key(|entry| entry.check.status)
     }
     /// Returns the check with this ID.
     pub fn check(&self, id: &CheckId) -> Option<&Arc<CheckEntry>> {
@@ -236,21 +244,24 @@ impl ServiceEntry {
         }
     }
 
-    /// Builds the service's DNS view. `node` looks up the node of an instance, and `has_history` is
-    /// as for `Routing::new`.
+    /// Builds the service's DNS view. `is_complete` is as for `Routing::new`.
     pub(super) fn build_view<'a>(
         &self,
-        node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
-        has_history: bool,
+        find_node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+        is_complete: bool,
     ) -> ServiceView {
         // The node of an instance always exists, because `edit` removes a node's instances with it.
-        let eligibility_of = |it: &Instance| Some(eligibility(node(&it.node)?, it));
-        let members = self
-            .instances()
-            .filter_map(|instance| Some((&*instance.service.tags, eligibility_of(instance)?)));
-        let mut view = ServiceView::build(&self.name, self.len(), members);
-        let members = self.instances().filter_map(|it| Some(node(&it.node)?.member(it)));
-        view.routing = Routing::new(&self.name, members, has_history);
+        let tags_and_eligibility = self.instances().filter_map(|instance| {
+            let node = find_node(&instance.node)?;
+            Some((&*instance.service.tags, eligibility(node, instance)))
+        });
+        let mut view = ServiceView::build(&self.name, self.len(), tags_and_eligibility);
+
+        let members = self.instances().filter_map(|instance| {
+            let node = find_node(&instance.node)?;
+            Some(node.member(instance))
+        });
+        view.routing = Routing::new(&self.name, members, is_complete);
         view
     }
 
@@ -270,8 +281,10 @@ impl ServiceEntry {
         // They tend to be the same for all instances of a service.
         let sibling_fields = sibling.and_then(|sibling| sibling.service.passthrough.as_ref());
         PassthroughFields::share(&mut service.passthrough, sibling_fields);
-        let sibling = sibling.filter(|sibling| sibling.service.tags == service.tags);
-        if let Some(sibling) = sibling {
+
+        if let Some(sibling) = sibling
+            && sibling.service.tags == service.tags
+        {
             service.tags = Arc::clone(&sibling.service.tags);
         } else {
             let intern = |tag: &Arc<str>| Arc::clone(self.tags.get_key(tag).unwrap_or(tag));
@@ -308,11 +321,13 @@ impl Catalog {
             WatchKey::Nodes => tables.nodes,
             WatchKey::Services => tables.services,
             WatchKey::Checks => tables.checks,
-            WatchKey::NodeServices(name) => self.node_index(name, |it| it.services_index),
-            WatchKey::NodeChecks(name) => self.node_index(name, |it| it.checks_index),
-            WatchKey::ServiceInstances(name) => self.service_index(name, |it| it.instances_index),
-            WatchKey::ServiceChecks(name) => self.service_index(name, |it| it.checks_index),
-            WatchKey::ServiceHealth(name) => self.service_index(name, |it| it.health_index),
+            WatchKey::NodeServices(name) => self.node_index(name, |node| node.services_index),
+            WatchKey::NodeChecks(name) => self.node_index(name, |node| node.checks_index),
+            WatchKey::ServiceInstances(name) => {
+                self.service_index(name, |entry| entry.instances_index)
+            }
+            WatchKey::ServiceChecks(name) => self.service_index(name, |entry| entry.checks_index),
+            WatchKey::ServiceHealth(name) => self.service_index(name, |entry| entry.health_index),
         };
         // A client treats index 0 as "do not block", so returning it would cause a busy loop.
         index.max(Index(1))
@@ -453,12 +468,15 @@ pub enum AddressOwner {
 pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
     let instance_summary = CheckSummary::from_checks(&instance.checks);
     let summary = node.check_summary.combine(instance_summary);
-    match summary.worst {
-        // Maintenance checks are critical too, so test this first to count them separately.
-        _ if summary.maintenance => Err(Exclusion::Maintenance),
-        Status::Critical => Err(Exclusion::Critical),
-        // The last argument says whether the instance has a warning.
-        Status::Passing => instance_view(&node.view, node.unreachable, &instance.service, false),
-        Status::Warning => instance_view(&node.view, node.unreachable, &instance.service, true),
+    // Maintenance checks are critical too, so test this first to count them separately.
+    if summary.maintenance {
+        return Err(Exclusion::Maintenance);
     }
+    let has_warning = match summary.worst {
+        Status::Passing => false,
+        Status::Warning => true,
+        Status::Critical => return Err(Exclusion::Critical),
+    };
+    let health = Health { has_warning, is_unreachable: node.unreachable };
+    instance_view(&node.view, &instance.service, health)
 }

@@ -83,20 +83,29 @@ impl Subset {
     /// Iterates over the eligible instances, including those on unreachable nodes.
     pub fn views(&self) -> impl Iterator<Item = &Arc<InstanceView>> {
         let groups = [Some(&self.reachable), self.unreachable.as_deref()];
-        groups.into_iter().flatten().flat_map(|it| it.instances.iter())
+        groups.into_iter().flatten().flat_map(|group| group.instances.iter())
     }
 
     /// Finds an instance on a reachable node by the address that it is sorted by.
     pub(super) fn with_address(&self, ip: IpAddr) -> Option<&Arc<InstanceView>> {
         let group = &self.reachable;
-        let sorts_before =
-            |it: &InstanceView| it.v4.map(IpAddr::V4).or(it.v6.map(IpAddr::V6)) < Some(ip);
-        let ranges =
-            [Family::V4, Family::Both, Family::V6].into_iter().cartesian_product([false, true]);
-        let positions = ranges.map(|(family, warning)| {
-            group.partition_point(group.range(family, warning), sorts_before)
-        });
-        positions.filter_map(|it| group.instances.get(it)).find(|it| it.has_address(ip))
+        let sorts_before = |view: &InstanceView| {
+            let sort_address = view.v4.map(IpAddr::V4).or(view.v6.map(IpAddr::V6));
+            sort_address < Some(ip)
+        };
+
+        // Addresses are in order only within the range of one family and warning state.
+        for family in [Family::V4, Family::Both, Family::V6] {
+            for warning in [false, true] {
+                let position = group.partition_point(group.range(family, warning), sorts_before);
+                if let Some(view) = group.instances.get(position)
+                    && view.has_address(ip)
+                {
+                    return Some(view);
+                }
+            }
+        }
+        None
     }
 
     /// Returns the number of instances that are excluded from answers.
@@ -106,8 +115,7 @@ impl Subset {
 
     /// Returns the number of all instances, eligible or not.
     pub fn registered(&self) -> usize {
-        let unreachable = self.unreachable.as_ref();
-        let unreachable = unreachable.map_or(0, |group| group.instances.len());
+        let unreachable = self.unreachable.as_ref().map_or(0, |group| group.instances.len());
         self.reachable.instances.len() + unreachable + self.excluded()
     }
 
@@ -115,7 +123,8 @@ impl Subset {
     /// reason why the instance is excluded from answers.
     pub(super) fn build(members: Vec<Eligibility>) -> Self {
         let mut subset = Self::default();
-        let (mut reachable, mut unreachable) = (Vec::with_capacity(members.len()), Vec::new());
+        let mut reachable = Vec::with_capacity(members.len());
+        let mut unreachable = Vec::new();
         for member in members {
             match member {
                 Ok(view) if view.unreachable => unreachable.push(view),
@@ -123,13 +132,16 @@ impl Subset {
                 Err(exclusion) => *subset.count_of(exclusion) += 1,
             }
         }
+
         subset.reachable = Eligible::build(reachable);
-        subset.unreachable =
-            (!unreachable.is_empty()).then(|| Box::new(Eligible::build(unreachable)));
+        if !unreachable.is_empty() {
+            subset.unreachable = Some(Box::new(Eligible::build(unreachable)));
+        }
         subset
     }
 
-    /// Builds a subset that answers with all `views`, even those on unreachable nodes. It must not be changed.
+    /// Builds a subset that answers with all `views`, even those on unreachable nodes. It must not
+    /// be changed.
     pub(super) fn ungrouped(views: Vec<Arc<InstanceView>>) -> Self {
         Self { reachable: Eligible::build(views), ..Self::default() }
     }
@@ -190,9 +202,8 @@ impl Eligible {
     /// are passing if `warning` is false.
     pub fn range(&self, family: Family, warning: bool) -> Range<usize> {
         let group = group_index(family, warning);
-        let mut counts = self.counts.iter();
-        let start = counts.by_ref().take(group).sum();
-        start..start + counts.next().copied().unwrap_or(0)
+        let start: usize = self.counts[..group].iter().sum();
+        start..start + self.counts[group]
     }
 
     /// Returns how many instances repeat the address, and so possibly a record, of another
@@ -209,9 +220,9 @@ impl Eligible {
         // collide.
         let cross_family = if single_stack_count > 0 { dual_stack_count } else { 0 };
         let repeats: usize = self.repeats.iter().sum();
-        // `repeats` compares dual-stack instances by IPv4 address. The middle term adds their
-        // repeated IPv6 addresses.
-        repeats + (dual_stack_count - self.dual_stack.len()) + cross_family
+        // `repeats` compares dual-stack instances by IPv4 address only.
+        let repeated_v6 = dual_stack_count - self.dual_stack.len();
+        repeats + repeated_v6 + cross_family
     }
 
     /// Returns whether any instance satisfies `matches`.
@@ -237,7 +248,9 @@ impl Eligible {
     fn insert(&mut self, view: Arc<InstanceView>) {
         let position = self.search(&view).unwrap_or_else(|position| position);
         // Look for the address before inserting, or the view would find itself.
-        self.repeats[view.family() as usize] += usize::from(self.has_address(&view, position));
+        if self.has_address(&view, position) {
+            self.repeats[view.family() as usize] += 1;
+        }
         self.add_to_counts(&view);
         self.instances.insert(position, view);
     }
@@ -247,7 +260,9 @@ impl Eligible {
         self.instances.remove(position);
         self.remove_from_counts(view);
         // Look for the address after removing: it was a repeat only if another member still has it.
-        self.repeats[view.family() as usize] -= usize::from(self.has_address(view, position));
+        if self.has_address(view, position) {
+            self.repeats[view.family() as usize] -= 1;
+        }
         Some(())
     }
 
@@ -272,20 +287,23 @@ impl Eligible {
     /// opposite warning state.
     fn has_address(&self, view: &InstanceView, position: usize) -> bool {
         let has_address_at = |range: &Range<usize>, position: usize| {
-            let member = self.instances.get(position);
-            range.contains(&position) && member.is_some_and(|m| m.compare_record(view).is_eq())
+            let candidate = self.instances.get(position);
+            range.contains(&position)
+                && candidate.is_some_and(|member| member.compare_record(view).is_eq())
         };
+
         let same_range = self.range(view.family(), view.warning);
-        let previous = position.checked_sub(1);
-        let adjacent = previous.is_some_and(|previous| has_address_at(&same_range, previous));
-        adjacent || has_address_at(&same_range, position) || {
-            let opposite_range = self.range(view.family(), !view.warning);
-            let sorts_before = |member: &InstanceView| member.compare_record(view).is_lt();
-            has_address_at(
-                &opposite_range,
-                self.partition_point(opposite_range.clone(), sorts_before),
-            )
+        if position > 0 && has_address_at(&same_range, position - 1) {
+            return true;
         }
+        if has_address_at(&same_range, position) {
+            return true;
+        }
+
+        let opposite_range = self.range(view.family(), !view.warning);
+        let sorts_before = |member: &InstanceView| member.compare_record(view).is_lt();
+        let opposite_position = self.partition_point(opposite_range.clone(), sorts_before);
+        has_address_at(&opposite_range, opposite_position)
     }
 
     /// Returns the first position in `range` for which `before` is false.
@@ -313,30 +331,39 @@ impl Eligible {
             let range = self.range(family, warning);
             range.filter_map(|position| self.instances.get(position))
         };
-        in_range(false)
-            .merge_by(in_range(true), |left, right| left.compare_record(right).is_le())
+        let passing = in_range(false);
+        let with_warning = in_range(true);
+        passing
+            .merge_by(with_warning, |left, right| left.compare_record(right).is_le())
             .tuple_windows()
-            .filter(|(last, next)| last.compare_record(next).is_eq())
+            .filter(|(previous, next)| previous.compare_record(next).is_eq())
             .count()
     }
 
     fn add_to_counts(&mut self, view: &InstanceView) {
         self.counts[group_index(view.family(), view.warning)] += 1;
-        if let (Family::Both, Some(v6)) = (view.family(), view.v6) {
+        if let Some(v6) = dual_stack_address(view) {
             *self.dual_stack.entry(v6).or_insert(0) += 1;
         }
     }
 
     fn remove_from_counts(&mut self, view: &InstanceView) {
         self.counts[group_index(view.family(), view.warning)] -= 1;
-        let (Family::Both, Some(v6)) = (view.family(), view.v6) else {
+        let Some(v6) = dual_stack_address(view) else {
             return;
         };
         match self.dual_stack.get_mut(&v6) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.dual_stack.remove(&v6)),
+            _ => {
+                self.dual_stack.remove(&v6);
+            }
         }
     }
+}
+
+/// Returns the IPv6 address of `view` if the instance is dual-stack.
+fn dual_stack_address(view: &InstanceView) -> Option<Ipv6Addr> {
+    if view.family() == Family::Both { view.v6 } else { None }
 }
 
 /// Returns the rank, 0 to 7, of a family and warning state in the order of instances.

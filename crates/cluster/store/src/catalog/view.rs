@@ -107,6 +107,15 @@ pub enum Exclusion {
 /// The view of an instance, or the reason why it is excluded from answers.
 pub type Eligibility = Result<Arc<InstanceView>, Exclusion>;
 
+/// The aspects of an instance's health that its view records.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Health {
+    /// Whether any check of the instance or its node has a warning.
+    pub(super) has_warning: bool,
+    /// Whether its node is marked unreachable.
+    pub(super) is_unreachable: bool,
+}
+
 impl NodeView {
     pub(super) fn new(node: &Node) -> Self {
         let tagged = |label| node.tagged_addresses.get(label);
@@ -134,7 +143,10 @@ impl NodeView {
     /// SRV records point directly at the host name, since their target must not be an alias
     /// (RFC 2782).
     pub fn alias(&self) -> Option<&[u8]> {
-        self.host.as_deref().filter(|_| self.any.is_none())
+        if self.any.is_some() {
+            return None;
+        }
+        self.host.as_deref()
     }
 }
 
@@ -147,7 +159,9 @@ impl InstanceView {
     /// # Errors
     /// [`Exclusion::Unencodable`].
     pub fn for_prepared_query(node: &Node, service: &Service, has_warning: bool) -> Eligibility {
-        let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, has_warning)?;
+        let node_view = Arc::new(NodeView::new(node));
+        let health = Health { has_warning, is_unreachable: false };
+        let mut view = instance_view(&node_view, service, health)?;
         // The view was just created, so it is not shared and this always succeeds.
         if let Some(view) = Arc::get_mut(&mut view) {
             view.warning = false;
@@ -227,16 +241,20 @@ impl InstanceView {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.node, &other.node)
             && self.id.same_spelling(&other.id)
-            && (&self.tags, &self.locality) == (&other.tags, &other.locality)
-            && (self.v4, self.v6, &self.target) == (other.v4, other.v6, &other.target)
-            && (self.port, self.weight) == (other.port, other.weight)
-            && (self.warning, self.unreachable) == (other.warning, other.unreachable)
+            && self.tags == other.tags
+            && self.locality == other.locality
+            && self.v4 == other.v4
+            && self.v6 == other.v6
+            && self.target == other.target
+            && self.port == other.port
+            && self.weight == other.weight
+            && self.warning == other.warning
+            && self.unreachable == other.unreachable
     }
 }
 
 fn lowercase_bytes(host: Option<&[u8]>) -> impl Iterator<Item = u8> {
-    let bytes = host.unwrap_or_default().iter();
-    bytes.map(u8::to_ascii_lowercase)
+    host.unwrap_or_default().iter().map(u8::to_ascii_lowercase)
 }
 
 /// The addresses of a node or service for each query type.
@@ -273,61 +291,59 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
     }
 }
 
-/// Returns the `Locality` of a registration. That is one of its passthrough fields, so that servers of
+/// Returns the `Locality` of a registration. It is among the passthrough fields, so that servers of
 /// earlier releases store it too.
 fn own_locality(service: &Service) -> Option<Locality> {
-    fn locality(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
+    fn read_locality(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
         read_map!(reader {
             b"Region" => region = reader.string()?,
             b"Zone" => zone = reader.string()?,
         });
         Ok(Locality::new(region, zone))
     }
-    fn fields(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
+
+    fn read_fields(reader: &mut Reader<'_>) -> Result<Option<Locality>, ReadError> {
         read_map!(reader {
-            b"Locality" => found = locality(reader)?,
+            b"Locality" => locality = read_locality(reader)?,
         });
-        Ok(found)
+        Ok(locality)
     }
-    fields(&mut Reader::new(service.passthrough.as_ref()?.as_bytes())).ok()?
+
+    let passthrough = service.passthrough.as_ref()?;
+    read_fields(&mut Reader::new(passthrough.as_bytes())).unwrap_or_default()
 }
 
 /// Builds the view of an instance as if it had no critical check.
 pub(super) fn instance_view(
     node: &Arc<NodeView>,
-    unreachable: bool,
     service: &Service,
-    warning: bool,
+    health: Health,
 ) -> Eligibility {
     let tagged = |label| Some(&service.tagged_addresses.as_ref()?.get(label)?.address);
-    let service_addresses =
-        Addresses::new(&service.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
-    let host = service.address.host();
-    let target = match (service_addresses.any, host) {
-        (Some(IpAddr::V4(ip)), _) => Target::V4(ip),
-        (Some(IpAddr::V6(ip)), _) => Target::V6(ip),
-        (None, Some(_)) => {
-            let encoded = service.address.valid_host().and_then(rdata::host);
-            Target::Host(encoded.ok_or(Exclusion::Unencodable)?)
-        }
-        // An SRV target must not be an alias (RFC 2782), so point directly at the node's host name.
-        (None, None) => node.alias().map_or(Target::Node, |host| Target::Host(host.into())),
-    };
+    let addresses = Addresses::new(&service.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
+    let target = srv_target(node, service, addresses.any)?;
+
     // Only a service without an address inherits the node's; one with a host name does not.
-    let inherits_address = service.address.is_none();
+    let Addresses { mut v4, mut v6, .. } = addresses;
+    if service.address.is_none() {
+        v4 = v4.or(node.v4);
+        v6 = v6.or(node.v6);
+    }
+
     let view = InstanceView {
         id: service.id.clone(),
         tags: Arc::clone(&service.tags),
-        v4: service_addresses.v4.or(node.v4.filter(|_| inherits_address)),
-        v6: service_addresses.v6.or(node.v6.filter(|_| inherits_address)),
+        v4,
+        v6,
         target,
         port: service.port,
-        weight: if warning { service.weights.warning } else { service.weights.passing },
-        warning,
-        unreachable,
+        weight: if health.has_warning { service.weights.warning } else { service.weights.passing },
+        warning: health.has_warning,
+        unreachable: health.is_unreachable,
         node: Arc::clone(node),
         locality: own_locality(service).map(Arc::new).or_else(|| node.locality.clone()),
     };
+
     // Exclude only this instance, so that one bad name does not fail the whole answer.
     let without_labels = view.target == Target::Node && node.labels.is_none();
     let without_address = view.family() == Family::Host && view.host().is_none();
@@ -335,4 +351,25 @@ pub(super) fn instance_view(
         return Err(Exclusion::Unencodable);
     }
     Ok(Arc::new(view))
+}
+
+/// Chooses the SRV target of an instance. `own_ip` is the instance's own IP address, if it has one.
+fn srv_target(
+    node: &NodeView,
+    service: &Service,
+    own_ip: Option<IpAddr>,
+) -> Result<Target, Exclusion> {
+    match own_ip {
+        Some(IpAddr::V4(ip)) => Ok(Target::V4(ip)),
+        Some(IpAddr::V6(ip)) => Ok(Target::V6(ip)),
+        None if service.address.host().is_some() => {
+            let encoded = service.address.valid_host().and_then(rdata::host);
+            encoded.map(Target::Host).ok_or(Exclusion::Unencodable)
+        }
+        // An SRV target must not be an alias (RFC 2782), so point directly at the node's host name.
+        None => match node.alias() {
+            Some(host) => Ok(Target::Host(host.into())),
+            None => Ok(Target::Node),
+        },
+    }
 }

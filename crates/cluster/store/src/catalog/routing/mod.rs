@@ -1,8 +1,10 @@
-//! What a service's view needs for a TTL of its own, for the guard and for zone-aware answers: the
-//! hints of its instances, and the instances that are excluded from answers. It also has their named ports.
+//! The routing data of a service's view: the hints of its instances, their named ports, and the
+//! instances that are excluded from answers. It determines the service's own TTL, zone-aware
+//! answers, and the *guard*, which keeps recently failed instances in answers while a service has
+//! fewer healthy ones than its `dns-min-healthy`.
 //!
-//! Unlike the rest of a view, this is never rebuilt, because it remembers when each instance failed.
-//! That time is this agent's own observation, and not part of the replicated state.
+//! Unlike the rest of a view, this data is never rebuilt, because it records when each instance
+//! failed. That time is this agent's own observation, and not part of the replicated state.
 
 mod member;
 mod ports;
@@ -26,11 +28,12 @@ use self::ports::PortIndex;
 pub(super) use self::routes::RouteCache;
 pub use self::routes::{Guard, RouteKey, RoutePolicy, Routes};
 use super::keyed::Multiset;
-use super::view::{InstanceView, instance_view};
+use super::view::{Health, InstanceView, instance_view};
 
-/// When this process opened its catalog. A failure that it has not seen counts from then.
+/// When this process opened its catalog. A failure that it did not observe is dated to this time.
 pub(super) static STARTED: LazyLock<Instant> = LazyLock::new(clock::monotonic);
 
+/// Minimum time between two warnings that the guard is active for a service.
 const LOG_INTERVAL_SECONDS: u64 = 600;
 
 /// The routing data of one service.
@@ -41,10 +44,11 @@ pub struct Routing {
     /// The hints of all instances together, healthy or not.
     pub hints: RoutingHints,
     /// The hints of those instances that have any.
-    stated: Multiset<RoutingHints>,
+    instance_hints: Multiset<RoutingHints>,
     pub(super) excluded: OrdMap<InstanceKey, Excluded>,
     pub(super) ports: PortIndex,
-    /// From when the guard may be logged again, in seconds since [`STARTED`]. Versions of a view share it.
+    /// The earliest time of the next warning about the guard, in seconds since [`STARTED`]. All
+    /// versions of a view share it.
     #[debug(skip)]
     next_log: Arc<AtomicU64>,
 }
@@ -56,7 +60,7 @@ pub(super) struct Excluded {
     pub(super) is_in_maintenance: bool,
     /// Whether the node's agent is dead or unreachable. Its machine is then probably down too.
     is_node_down: bool,
-    /// `None` unless it went from healthy to critical.
+    /// `None` unless the instance went from healthy to critical.
     #[debug(skip)]
     failure: Option<Failure>,
 }
@@ -70,6 +74,7 @@ impl Excluded {
     }
 }
 
+/// The change of an instance from healthy to critical.
 #[derive(Clone, Copy, Debug)]
 struct Failure {
     at: Instant,
@@ -77,71 +82,96 @@ struct Failure {
     had_warning: bool,
 }
 
-fn hints(member: Option<Member<'_>>) -> Option<RoutingHints> {
-    Some(RoutingHints::from_meta(&member?.instance.service.meta))
-        .filter(|it| *it != RoutingHints::default())
+impl Failure {
+    /// Returns the failure of an instance that was `previous` until now, or `None` if it was
+    /// already critical.
+    fn now(previous: Member<'_>) -> Option<Self> {
+        let had_warning = match previous.summary.worst {
+            Status::Passing => false,
+            Status::Warning => true,
+            Status::Critical => return None,
+        };
+        Some(Self { at: clock::monotonic(), had_warning })
+    }
+}
+
+/// Returns the hints of an instance, or `None` if it has none.
+fn hints_of(member: Member<'_>) -> Option<RoutingHints> {
+    let hints = RoutingHints::from_meta(&member.instance.service.meta);
+    if hints == RoutingHints::default() { None } else { Some(hints) }
 }
 
 impl Routing {
-    /// Collects the data of a service that this agent sees for the first time. `has_history` says whether
-    /// this is a server's catalog, and not a cache.
+    /// Collects the data of a service that this agent sees for the first time. `is_complete` says
+    /// whether this is a server's catalog, and not a client agent's cache.
     pub(super) fn new<'a>(
         name: &ServiceName,
         members: impl Iterator<Item = Member<'a>>,
-        has_history: bool,
+        is_complete: bool,
     ) -> Self {
+        // A cache has observed nothing of a service before it fetches it.
+        let observed_since = if is_complete { *STARTED } else { clock::monotonic() };
+        let unobserved_failure = Failure { at: observed_since, had_warning: false };
+
         let mut routing = Self::default();
-        // A cache has seen nothing of a service before it fetches it.
-        let at = if has_history { *STARTED } else { clock::monotonic() };
-        let unseen = Failure { at, had_warning: false };
         for member in members {
-            routing.restate(name, None, hints(Some(member)));
+            routing.replace_hints(name, None, hints_of(member));
             routing.ports.replace(None, Some(member));
-            routing.exclude(member, Some(unseen));
+            routing.exclude_if_critical(member, Some(unobserved_failure));
         }
         routing
     }
 
-    /// Replaces the instance `key`, which is `None` where it does not exist. Returns whether anything has
-    /// changed.
+    /// Replaces the instance `key`. `old` is `None` for an addition, and `new` is `None` for a
+    /// removal. Returns whether anything has changed.
     pub(super) fn replace(
         &mut self,
         name: &ServiceName,
         key: &InstanceKey,
-        [old, new]: [Option<Member<'_>>; 2],
+        old: Option<Member<'_>>,
+        new: Option<Member<'_>>,
     ) -> bool {
-        let has_new_hints = self.restate(name, hints(old), hints(new));
-        let has_new_ports = self.ports.replace(old, new);
-        let before = self.excluded.remove(key);
+        let hints_changed =
+            self.replace_hints(name, old.and_then(hints_of), new.and_then(hints_of));
+        let ports_changed = self.ports.replace(old, new);
+
+        let old_exclusion = self.excluded.remove(key);
         if let Some(member) = new {
-            let status = old.map(|it| it.summary.worst).filter(|it| *it != Status::Critical);
-            let now = || {
-                status.map(|it| Failure {
-                    at: clock::monotonic(),
-                    had_warning: it == Status::Warning,
-                })
+            // An instance that stays excluded keeps the time of its original failure.
+            let failure = match &old_exclusion {
+                Some(excluded) => excluded.failure,
+                None => old.and_then(Failure::now),
             };
-            self.exclude(member, before.as_ref().map_or_else(now, |it| it.failure));
+            self.exclude_if_critical(member, failure);
         }
-        has_new_hints
-            || has_new_ports
-            || match (before, self.excluded.get(key)) {
-                (Some(old), Some(new)) => !old.is_same(new),
-                (old, new) => old.is_some() || new.is_some(),
-            }
+
+        if hints_changed || ports_changed {
+            return true;
+        }
+        match (old_exclusion, self.excluded.get(key)) {
+            (None, None) => false,
+            (Some(before), Some(after)) => !before.is_same(after),
+            (Some(_), None) | (None, Some(_)) => true,
+        }
     }
 
     /// Returns whether the guard may have added an instance with the address `ip`.
     pub fn may_guard(&self, ip: IpAddr) -> bool {
         self.hints.has_guard()
-            && self.excluded.values().any(|it| it.failure.is_some() && it.view.has_address(ip))
+            && self
+                .excluded
+                .values()
+                .any(|excluded| excluded.failure.is_some() && excluded.view.has_address(ip))
     }
 
     /// Logs that the guard is acting, at most once in [`LOG_INTERVAL_SECONDS`].
     pub(super) fn log_guard(&self, name: &ServiceName, reason: GuardReason) {
         let now = (clock::monotonic() - *STARTED).as_secs();
         let postpone = |next| (next <= now).then_some(now + LOG_INTERVAL_SECONDS);
-        if self.next_log.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
+        // If several DNS workers get here at once, the update succeeds for only one of them.
+        let is_due =
+            self.next_log.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok();
+        if is_due {
             tracing::warn!(
                 "service {name}: {reason}, so dns-min-healthy keeps some of them in DNS answers"
             );
@@ -161,29 +191,31 @@ impl Routing {
         Self { excluded: kept.collect(), ..self.clone() }
     }
 
-    /// Adds `member` unless it is healthy.
-    fn exclude(&mut self, member: Member<'_>, failure: Option<Failure>) {
-        let Member { instance, summary, .. } = member;
-        if summary.worst == Status::Critical
-            && let Ok(view) =
-                instance_view(member.node, member.is_unreachable, &instance.service, false)
-        {
-            let key = (instance.node.clone(), instance.service.id.clone());
-            let may_work = !summary.maintenance && !instance.never_healthy;
-            self.excluded.insert(
-                key,
-                Excluded {
-                    view,
-                    is_in_maintenance: summary.maintenance,
-                    is_node_down: summary.agent_failed || member.is_unreachable,
-                    failure: if may_work { failure } else { None },
-                },
-            );
+    /// Adds `member` to the excluded instances if it is critical and can be encoded.
+    fn exclude_if_critical(&mut self, member: Member<'_>, failure: Option<Failure>) {
+        let Member { instance, node, is_unreachable, summary } = member;
+        if summary.worst != Status::Critical {
+            return;
         }
+        let health = Health { has_warning: false, is_unreachable };
+        let Ok(view) = instance_view(node, &instance.service, health) else {
+            return;
+        };
+
+        // The guard only adds instances that have a failure.
+        let may_be_guarded = !summary.maintenance && !instance.never_healthy;
+        let excluded = Excluded {
+            view,
+            is_in_maintenance: summary.maintenance,
+            is_node_down: summary.agent_failed || is_unreachable,
+            failure: if may_be_guarded { failure } else { None },
+        };
+        let key = (instance.node.clone(), instance.service.id.clone());
+        self.excluded.insert(key, excluded);
     }
 
     /// Replaces the hints of one instance. Returns whether they differ.
-    fn restate(
+    fn replace_hints(
         &mut self,
         name: &ServiceName,
         old: Option<RoutingHints>,
@@ -192,17 +224,23 @@ impl Routing {
         if old == new {
             return false;
         }
+
         if let Some(old) = old {
-            self.stated.remove(&old);
+            self.instance_hints.remove(&old);
         }
         if let Some(new) = new {
-            self.stated.add(new);
+            self.instance_hints.add(new);
         }
-        let merged = self.stated.keys().copied().reduce(RoutingHints::merge).unwrap_or_default();
-        let known = std::mem::replace(&mut self.hints, merged);
-        // Many instances usually have the same mistake, so log it for the first one only.
-        for problem in merged.problems().filter(|it| !known.problems().any(|known| known == *it)) {
-            tracing::warn!("service {name}: {problem}");
+        let merged =
+            self.instance_hints.keys().copied().reduce(RoutingHints::merge).unwrap_or_default();
+        let previous = std::mem::replace(&mut self.hints, merged);
+
+        // Many instances usually have the same invalid value, so log it for the first one only.
+        for problem in merged.problems() {
+            let is_logged = previous.problems().any(|logged| logged == problem);
+            if !is_logged {
+                tracing::warn!("service {name}: {problem}");
+            }
         }
         true
     }
@@ -212,7 +250,7 @@ impl Routing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{critical} of {instances} instances are critical")]
 pub struct GuardReason {
-    // Every query resets one of these, so it is small.
+    // Every query resets a value of this type, so the counts are narrow.
     critical: u32,
     instances: u32,
 }
