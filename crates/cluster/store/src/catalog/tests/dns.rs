@@ -58,6 +58,7 @@ fn instances_are_sorted_by_address_family_and_status() {
         let checks = vec![check(id, Some(id), status)];
         catalog.apply_ok([registration(node("n1", "10.0.0.200"), Some(entry), checks)]);
     }
+
     let view = view(&catalog, "web");
     let all = &view.all;
     assert_eq!(ids(all), ["v4-1", "v4-9", "warns", "both", "v6", "host"]);
@@ -68,6 +69,7 @@ fn instances_are_sorted_by_address_family_and_status() {
     assert_eq!(all.eligible(false).range(Family::V6, false), 4..5);
     assert_eq!(all.eligible(false).range(Family::Host, false), 5..6);
     assert_eq!(all.eligible(false).range(Family::Host, true), 6..6);
+
     let weights: Vec<_> = all.eligible(false).instances().iter().map(|view| view.weight).collect();
     // The test services weigh 3 when passing and 2 with a warning.
     assert_eq!(weights, [3, 3, 2, 3, 3, 3]);
@@ -93,18 +95,22 @@ fn excluded_instances_are_counted_once() {
     );
     // This host name cannot be encoded: a label has at most 63 bytes.
     register("long", &"a".repeat(64), vec![]);
+
     let web = view(&catalog, "web");
     for subset in [&web.all, web.tagged(b"x").unwrap()] {
         assert_eq!(ids(subset), ["ok"]);
         // An instance that is both critical and in maintenance counts only as in maintenance.
-        let counts = (subset.critical, subset.maintenance, subset.unencodable);
-        assert_eq!(counts, (1, 1, 1));
+        assert_eq!(subset.critical, 1);
+        assert_eq!(subset.maintenance, 1);
+        assert_eq!(subset.unencodable, 1);
         assert_eq!(subset.registered(), 4);
     }
+
     let node_maintenance = vec![check("_node_maintenance", None, Status::Critical)];
     catalog.apply_ok([register_on("n1", None, node_maintenance)]);
     let all = &view(&catalog, "web").all;
-    assert_eq!((all.maintenance, all.registered()), (4, 4));
+    assert_eq!(all.maintenance, 4);
+    assert_eq!(all.registered(), 4);
 }
 
 #[test]
@@ -113,6 +119,7 @@ fn service_with_only_failing_instances_keeps_its_tags() {
     let entry = Some(service("a", "web", &["Blue"], ""));
     let failing = vec![check("c", Some("a"), Status::Critical)];
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, failing)]);
+
     let view = view(&catalog, "web");
     assert_eq!(view.tagged(b"blue").unwrap().critical, 1);
     assert!(view.tagged(b"red").is_none());
@@ -120,13 +127,14 @@ fn service_with_only_failing_instances_keeps_its_tags() {
     assert!(view.tagged(&[b'x'; 300]).is_none());
 }
 
+/// An empty non-terminal is a DNS name that has no records but has names below it, such as `n1` for
+/// the node `rack.a.n1`.
 #[test]
-// An empty non-terminal is a DNS name that has no records but has names below it, such as `n1` for
-// the node `rack.a.n1`.
 fn dotted_names_have_empty_non_terminals() {
     let mut catalog = TestStore::new();
     let entry = Some(service("a", "web", &["V1.2.b"], ""));
     catalog.apply_ok([registration(node("Rack.A.n1", "10.0.0.1"), entry, vec![])]);
+
     let dns = catalog.reader.dns();
     let web = view(&catalog, "web");
     for (suffix, expected) in [(&b"b"[..], true), (b"2.b", true), (b".b", false)] {
@@ -136,6 +144,7 @@ fn dotted_names_have_empty_non_terminals() {
     assert!(dns.is_node_suffix(b"n1") && dns.is_node_suffix(b"a.n1"));
     assert!(!dns.is_node_suffix(b"rack.a.n1") && !dns.is_node_suffix(b"1"));
     assert!(dns.is_tag(b"v1.2.b") && !dns.is_tag(b"b"));
+
     catalog.apply_ok([deregister_node("rack.a.n1")]);
     let dns = catalog.reader.dns();
     assert!(!dns.is_node_suffix(b"n1") && !dns.is_tag(b"v1.2.b"));
@@ -151,6 +160,7 @@ fn equal_addresses_count_as_duplicates() {
         catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
         view(&catalog, "web").all.eligible(false).duplicates()
     };
+
     assert_eq!(register("a", "10.0.0.5", Status::Passing), 0);
     assert_eq!(register("b", "10.0.0.6", Status::Passing), 0);
     assert_eq!(register("c", "10.0.0.5", Status::Passing), 1);
@@ -170,11 +180,13 @@ fn instance_without_address_uses_node_address() {
     assert_eq!(instance.v4, Some([10, 0, 0, 1].into()));
     // `any` is the address for ANY queries and for the additional records of SRV answers.
     assert_eq!(instance.any(), Some([10, 0, 0, 1].into()));
+
     let web = view(&store_with_instance("", &[], "host.example"), "web");
     let instance = &web.all.eligible(false).instances()[0];
     let host = b"\x04host\x07example\0";
     assert_eq!(instance.target, Target::Host(host[..].into()));
     assert_eq!(instance.host(), Some(&b"\x04host\x07example\0"[..]));
+
     // Neither the instance nor its node has an address.
     let web = view(&store_with_instance("", &[], ""), "web");
     assert_eq!(web.all.unencodable, 1);
@@ -189,6 +201,7 @@ fn tagged_addresses_override_the_address() {
     // The SRV target is `lan_ipv6`, else `lan_ipv4`, else the instance's own address.
     assert_eq!(instance.target, Target::V6("2001:db8::6".parse().unwrap()));
     assert_eq!(instance.v6, Some("2001:db8::6".parse().unwrap()));
+
     // With only `lan_ipv4` tagged, the instance's own IPv6 address remains.
     let web = view(&store_with_instance("2001:db8::1", &tagged[..1], "10.0.0.9"), "web");
     let instance = &web.all.eligible(false).instances()[0];
@@ -208,8 +221,10 @@ fn ipv4_mapped_addresses_count_as_ipv4() {
 fn slot_lives_until_its_name_is_removed() {
     let mut catalog = store_with_instance("", &[], "10.0.0.1");
     let slot = catalog.reader.dns().service(b"web").unwrap();
+
     catalog.apply_ok([register_on("n1", Some(service("b", "WEB", &[], "")), vec![])]);
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 2);
+
     // The service is removed and added again within one command, so readers never see it missing.
     catalog.apply_ok([
         deregister_node("n1"),
@@ -218,9 +233,11 @@ fn slot_lives_until_its_name_is_removed() {
     let current = catalog.reader.dns().service(b"web").unwrap();
     assert!(Arc::ptr_eq(&slot, &current));
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 1);
+
     catalog.apply_ok([deregister_service("n1", "a")]);
     assert!(slot.load().is_none());
     assert!(catalog.reader.dns().service(b"web").is_none());
+
     catalog.apply_ok([register_on("n1", Some(service("a", "web", &[], "")), vec![])]);
     let new_slot = catalog.reader.dns().service(b"web").unwrap();
     assert!(!Arc::ptr_eq(&slot, &new_slot) && slot.load().is_none());
@@ -233,9 +250,11 @@ fn changing_only_the_output_of_a_check_publishes_no_new_view() {
     let entry = Some(service("a", "web", &[], ""));
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), entry, checks)]);
     let before = view(&catalog, "web");
+
     let mut output = check("c", Some("a"), Status::Passing);
     output.output = "other".into();
     catalog.apply_ok([register_on("n1", None, vec![output])]);
+
     assert!(Arc::ptr_eq(&before, &view(&catalog, "web")));
 }
 
@@ -246,6 +265,7 @@ fn node_view_includes_metadata_and_follows_changes_of_the_node() {
     entry.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
     entry.tagged_addresses.insert("lan_ipv6".into(), Address::from_text("2001:db8::1"));
     catalog.apply_ok([registration(entry, Some(service("a", "web", &[], "")), vec![])]);
+
     let slot = catalog.reader.dns().node(b"n1").unwrap();
     let first = slot.load().clone().unwrap();
     assert_eq!(first.labels.as_deref(), Some(&b"\x02N1"[..]));
@@ -253,6 +273,7 @@ fn node_view_includes_metadata_and_follows_changes_of_the_node() {
     // ANY queries get `lan_ipv6`, else `lan_ipv4`, else the node's own address.
     assert_eq!(first.any, Some("2001:db8::1".parse().unwrap()));
     assert_eq!(first.v4, Some([10, 0, 0, 1].into()));
+
     catalog.apply_ok([registration(node("N1", "10.0.0.2"), None, vec![])]);
     let second = slot.load().clone().unwrap();
     assert_eq!(second.v4, Some([10, 0, 0, 2].into()));
@@ -264,9 +285,13 @@ fn node_view_includes_metadata_and_follows_changes_of_the_node() {
 fn lookup_does_not_wait_for_the_writer() {
     let catalog = store_with_instance("", &[], "10.0.0.1");
     let dns = catalog.reader.dns();
-    let (web, n1) = (dns.service(b"web").unwrap(), dns.node(b"n1").unwrap());
+    let web = dns.service(b"web").unwrap();
+    let n1 = dns.node(b"n1").unwrap();
+
     // Hold the locks of the map shards, as the writer does while it adds a name.
-    let _shards = (dns.services.lock_shard(b"web"), dns.nodes.lock_shard(b"n1"));
+    let _service_shard = dns.services.lock_shard(b"web");
+    let _node_shard = dns.nodes.lock_shard(b"n1");
+
     assert!(Arc::ptr_eq(&dns.service(b"web").unwrap(), &web));
     assert!(Arc::ptr_eq(&dns.node(b"n1").unwrap(), &n1));
     assert!(dns.service(b"\xff").is_none() && dns.node(b"").is_none());
@@ -275,9 +300,10 @@ fn lookup_does_not_wait_for_the_writer() {
 #[test]
 fn stable_name_is_found_while_others_churn() {
     let mut catalog = store_with_instance("", &[], "10.0.0.1");
-    let (reader, stop) = (catalog.reader.clone(), Arc::new(AtomicBool::new(false)));
+    let reader = catalog.reader.clone();
+    let stop = Arc::new(AtomicBool::new(false));
     let stopped = Arc::clone(&stop);
-    let lookups = std::thread::spawn(move || {
+    let lookup_thread = std::thread::spawn(move || {
         let mut lookups = 0_u32;
         while !stopped.load(Ordering::Relaxed) || lookups == 0 {
             let web = reader.dns().service(b"web").expect("web is never removed");
@@ -287,14 +313,16 @@ fn stable_name_is_found_while_others_churn() {
         }
         lookups
     });
+
     for number in 0..500 {
         let other = format!("other-{number}");
         let entry = Some(service("b", &other, &[], ""));
         catalog.apply_ok([registration(node(&other, "10.0.0.2"), entry, vec![])]);
         catalog.apply_ok([deregister_node(&other)]);
     }
+
     stop.store(true, Ordering::Relaxed);
-    assert!(lookups.join().unwrap() > 0);
+    assert!(lookup_thread.join().unwrap() > 0);
 }
 
 #[test]
@@ -325,6 +353,7 @@ fn version_of_the_agent_has_no_txt_record() {
     let mut entry = node("n1", "10.0.0.1");
     entry.meta = Meta::from_pairs([("consul-version".to_owned(), "2.1.0".to_owned())]);
     catalog.apply_ok([registration(entry, None, vec![])]);
+
     let slot = catalog.reader.dns().node(b"n1").unwrap();
     let node_view = slot.load().clone().unwrap();
     assert!(node_view.txt.is_empty());

@@ -68,6 +68,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         deregister_service("n3", "none"),
         deregister_node("none"),
     ];
+
     let request = 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff;
     let commands = [
         ("register_full.command", vec![full]),
@@ -76,14 +77,13 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("deregister.command", deregistrations),
         ("locate.command", vec![set_coordinate("n2", 3), set_coordinate("none", 4)]),
     ];
-    let command = |operations| Command { request, operations };
-    let named = commands.into_iter();
-    named.map(|(name, operations)| (name, command(operations))).collect()
+    commands.into_iter().map(|(file, operations)| (file, Command { request, operations })).collect()
 }
 
 /// Like `commands`, for operations that were added to the format later.
 fn later_commands() -> Vec<(&'static str, Command)> {
-    let (mut service, mut check) = (full_service(), full_check());
+    let mut service = full_service();
+    let mut check = full_check();
     // Passthrough fields are registration fields that herald stores without interpreting them.
     // These are the MessagePack encodings of `{"Tags": []}` and `{"Interval": "10s"}`.
     service.passthrough = PassthroughFields::new(*b"\x81\xa4Tags\x90");
@@ -139,7 +139,9 @@ fn golden_snapshot_round_trips() {
     let state = snapshot::read(&mut &bytes[..]).unwrap();
     let expected = catalog();
     let mut restored = TestStore::new();
+
     restored.writer.install(state).unwrap();
+
     let text = |catalog: &TestStore| format!("{:?}", catalog.reader.state());
     assert_eq!(text(&restored), text(&expected));
     assert_eq!(snapshot_bytes(), bytes);
@@ -177,9 +179,10 @@ fn all_golden_files_exist() {
         commands.map(|(file, command)| (file, encode(&command).to_vec())).collect();
     files.push(("catalog_with_health.snapshot", snapshot_bytes()));
     fs::create_dir_all(path("")).unwrap();
-    files.retain(|(file, _)| !path(file).exists());
-    for (file, bytes) in &files {
+
+    let missing: Vec<_> = files.into_iter().filter(|(file, _)| !path(file).exists()).collect();
+    for (file, bytes) in &missing {
         fs::write(path(file), bytes).unwrap();
     }
-    assert!(files.is_empty(), "wrote missing files: commit them");
+    assert!(missing.is_empty(), "wrote missing files: commit them");
 }

@@ -10,9 +10,11 @@ use std::task::{Context, Poll, Waker};
 
 use super::*;
 
+/// The result of `advanced_keys` for an operation that changes nothing.
+const NO_KEYS: [&str; 0] = [];
+
 /// Returns the watch keys under test, each with the label that the tests use for it. A watch key
-/// (`Scope`) identifies the data that one read depends on. The "location" labels stand for network
-/// coordinates.
+/// (`Scope`) identifies the data that one read depends on.
 fn keys() -> Vec<(&'static str, Scope)> {
     vec![
         ("nodes", Scope::Catalog(Key::Nodes)),
@@ -28,9 +30,9 @@ fn keys() -> Vec<(&'static str, Scope)> {
         ("db", Scope::Catalog(Key::ServiceInstances(name("db")))),
         ("checks db", Scope::Catalog(Key::ServiceChecks(name("db")))),
         ("health db", Scope::Catalog(Key::ServiceHealth(name("db")))),
-        ("locations", Scope::from(Coordinates::prefix_scope(""))),
-        ("location n1", Scope::from(Coordinates::scope_of(&name("n1")))),
-        ("location n2", Scope::from(Coordinates::scope_of(&name("n2")))),
+        ("coordinates", Scope::from(Coordinates::prefix_scope(""))),
+        ("coordinate n1", Scope::from(Coordinates::scope_of(&name("n1")))),
+        ("coordinate n2", Scope::from(Coordinates::scope_of(&name("n2")))),
     ]
 }
 
@@ -47,16 +49,19 @@ fn catalog() -> TestStore {
 }
 
 /// Applies `operation` and returns the labels of the keys whose index advanced. Asserts that
-/// exactly the watchers of those keys are woken. The tests write an empty result as `[""; 0]`.
+/// exactly the watchers of those keys are woken.
 fn advanced_keys(catalog: &mut TestStore, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();
     let mut watchers: Vec<_> = keys.iter().map(|(_, key)| catalog.reader.watch(key)).collect();
+
     let index = catalog.apply_ok([operation]);
+
     let after = catalog.reader.state();
     let mut advanced = Vec::new();
     for ((label, key), watcher) in keys.iter().zip(&mut watchers) {
-        let (old, new) = (before.index_of(key), after.index_of(key));
+        let old = before.index_of(key);
+        let new = after.index_of(key);
         assert!(old <= new, "{label} goes backwards");
         assert_eq!(poll(watcher.changed()).is_ready(), old != new, "{label}");
         if old != new {
@@ -79,12 +84,15 @@ fn instance_change_advances_its_service_and_node() {
     let expected = ["services", "node n1", "web", "health web"];
     let mut catalog = catalog();
     assert_eq!(advanced_keys(&mut catalog, new), expected);
+
     let mut changed = service("web2", "web", &[], "");
     changed.port = 81;
     let changed = register_on("n1", Some(changed), vec![]);
     assert_eq!(advanced_keys(&mut catalog, changed.clone()), expected);
+
     // Repeating a registration changes nothing.
-    assert_eq!(advanced_keys(&mut catalog, changed), [""; 0]);
+    assert_eq!(advanced_keys(&mut catalog, changed), NO_KEYS);
+
     let removed = deregister_service("n1", "web2");
     assert_eq!(advanced_keys(&mut catalog, removed), expected);
 }
@@ -95,7 +103,7 @@ fn changing_a_check_advances_indexes_of_its_own_service_only() {
     let expected = ["checks", "checks n1", "checks web", "health web"];
     let change = register_on("n1", None, vec![check("web", Some("web"), Status::Critical)]);
     assert_eq!(advanced_keys(&mut catalog, change.clone()), expected);
-    assert_eq!(advanced_keys(&mut catalog, change), [""; 0]);
+    assert_eq!(advanced_keys(&mut catalog, change), NO_KEYS);
     assert_eq!(advanced_keys(&mut catalog, deregister_check("n1", "web")), expected);
 }
 
@@ -155,13 +163,14 @@ fn node_removal_advances_everything_on_it() {
 #[test]
 fn coordinate_advances_only_coordinate_indexes() {
     let mut catalog = catalog();
-    let expected = ["locations", "location n1"];
+    let expected = ["coordinates", "coordinate n1"];
     assert_eq!(advanced_keys(&mut catalog, set_coordinate("n1", 1)), expected);
     // This is the same coordinate again, because node names are case-insensitive.
-    assert_eq!(advanced_keys(&mut catalog, set_coordinate("N1", 1)), [""; 0]);
+    assert_eq!(advanced_keys(&mut catalog, set_coordinate("N1", 1)), NO_KEYS);
     assert_eq!(advanced_keys(&mut catalog, set_coordinate("n1", 2)), expected);
     // The coordinate of an unknown node is ignored.
-    assert_eq!(advanced_keys(&mut catalog, set_coordinate("n9", 2)), [""; 0]);
+    assert_eq!(advanced_keys(&mut catalog, set_coordinate("n9", 2)), NO_KEYS);
+
     let state = catalog.reader.state();
     let entry = state.catalog.node(&name("n1")).unwrap();
     // The node itself is unchanged since its registration.
@@ -179,6 +188,7 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
     };
     catalog.apply_ok([registration(node_with_id("n1", "10.0.0.1", 1), None, vec![])]);
     catalog.apply_ok([set_coordinate("n1", 3)]);
+
     // The same ID under a new name renames the node.
     let renamed = catalog.apply_ok([registration(node_with_id("n2", "10.0.0.1", 1), None, vec![])]);
     assert_eq!(coordinate(&catalog, "n2"), Some(3.0));
@@ -189,8 +199,10 @@ fn coordinate_is_removed_and_renamed_with_its_node() {
     ] {
         assert_eq!(catalog.index(&key), renamed);
     }
+
     let removed_at = catalog.apply_ok([deregister_node("n2")]);
     assert_eq!(catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))), removed_at);
+
     catalog.apply_ok([registration(node("n2", "10.0.0.1"), None, vec![])]);
     assert_eq!(coordinate(&catalog, "n2"), None);
 }
@@ -200,10 +212,12 @@ fn missing_service_reports_index_of_last_service_removal_or_else_of_services_tab
     let mut catalog = TestStore::new();
     let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
     assert_eq!(catalog.index(&missing), Index(1));
+
     catalog.apply_ok([registration(node("n1", "10.0.0.1"), None, vec![])]);
     catalog.apply_ok([register_on("n1", Some(service("a", "web", &[], "")), vec![])]);
     // No service has been removed yet, so this is the index of the services table.
     assert_eq!(catalog.index(&missing), Index(2));
+
     let removed_at = catalog.apply_ok([deregister_service("n1", "a")]);
     catalog.apply_ok([register_on("n1", Some(service("b", "db", &[], "")), vec![])]);
     assert_eq!(catalog.index(&missing), removed_at);
@@ -213,9 +227,8 @@ fn missing_service_reports_index_of_last_service_removal_or_else_of_services_tab
 #[test]
 fn service_key_ignores_case() {
     let catalog = catalog();
-    let (lower, upper) = (name("web"), name("WEB"));
-    assert_eq!(
-        catalog.index(&Scope::Catalog(Key::ServiceHealth(lower))),
-        catalog.index(&Scope::Catalog(Key::ServiceHealth(upper)))
-    );
+    let lower = Scope::Catalog(Key::ServiceHealth(name("web")));
+    let upper = Scope::Catalog(Key::ServiceHealth(name("WEB")));
+
+    assert_eq!(catalog.index(&lower), catalog.index(&upper));
 }

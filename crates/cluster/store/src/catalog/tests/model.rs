@@ -51,39 +51,47 @@ impl Model {
     /// Returns whether the command was applied.
     fn apply(&mut self, operations: &[Operation]) -> bool {
         let before = self.clone();
-        let applied = operations.iter().all(|operation| match operation {
+        for operation in operations {
+            let is_applied = self.apply_operation(operation);
+            if !is_applied {
+                *self = before;
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns whether the operation was applied. If not, the model may be partly changed.
+    fn apply_operation(&mut self, operation: &Operation) -> bool {
+        match operation {
             Operation::Catalog(Change::Register(registration)) => self.register(registration),
             Operation::Catalog(Change::Deregister(target)) => self.deregister(target),
             Operation::Coordinate(coordinates) => self.set_coordinates(coordinates),
             Operation::Catalog(Change::CheckOwnership(name, id)) => self.owns(*id, name),
             Operation::Catalog(Change::SetUnreachable(name, unreachable)) => {
-                let entry = self.0.get_mut(name);
-                if let Some(entry) = entry {
+                if let Some(entry) = self.0.get_mut(name) {
                     entry.unreachable = *unreachable;
                 }
                 true
             }
             other => unreachable!("the model does not support {other:?}"),
-        });
-        if !applied {
-            *self = before;
         }
-        applied
     }
 
     fn register(&mut self, registration: &Registration) -> bool {
-        let Registration { node, .. } = registration;
+        let node = &registration.node;
         let keeps_node = registration.skip_node_update && self.0.contains_key(&node.name);
         if !keeps_node && !self.put_node(node) {
             return false;
         }
+
         let entry = self.0.get_mut(&node.name).unwrap();
         if let Some(service) = &registration.service {
             entry.services.remove(&service.id);
             entry.services.insert(service.id.clone(), service.clone());
         }
-        registration.checks.iter().all(|check| {
-            let mut check = check.clone();
+
+        for mut check in registration.checks.iter().cloned() {
             if let Some(id) = &mut check.service_id {
                 let Some(service) = entry.services.get(id) else {
                     return false;
@@ -94,42 +102,42 @@ impl Model {
                 check.id = known.clone();
             }
             entry.checks.insert(check.id.clone(), check);
-            true
-        })
+        }
+        true
     }
 
     /// Inserts, updates or renames a node. Returns `false` if its name belongs to another live
     /// node.
     fn put_node(&mut self, node: &Node) -> bool {
         let same_id = |entry: &&ModelNode| node.id.is_some() && entry.node.id == node.id;
-        let by_id = self.0.values().find(same_id).map(|e| e.node.name.clone());
-        let renamed = by_id.filter(|name| *name != node.name);
-        if let (Some(owner), Some(_)) = (self.0.get(&node.name), node.id)
+        let name_by_id = self.0.values().find(same_id).map(|entry| entry.node.name.clone());
+        let renamed = name_by_id.filter(|name| *name != node.name);
+        if let Some(owner) = self.0.get(&node.name)
+            && node.id.is_some()
             && owner.node.id != node.id
             && (owner.node.id.is_some() || renamed.is_some())
+            && !owner.is_dead()
         {
-            let serf_health = owner.checks.get(&name("serfHealth"));
-            if serf_health.is_none_or(|check| check.status != Status::Critical) {
-                return false;
-            }
+            return false;
         }
-        let from = renamed.unwrap_or_else(|| node.name.clone());
-        let existing = self.0.remove(&from);
+
+        let old_name = renamed.unwrap_or_else(|| node.name.clone());
+        let existing = self.0.remove(&old_name);
         self.0.remove(&node.name);
-        let existing = existing.map(|e| (e.services, e.checks, e.location, e.unreachable));
-        let (services, checks, location, unreachable) = existing.unwrap_or_default();
-        let entry = ModelNode { node: node.clone(), services, checks, location, unreachable };
+        let entry = match existing {
+            Some(existing) => ModelNode { node: node.clone(), ..existing },
+            None => ModelNode::new(node.clone()),
+        };
         self.0.insert(node.name.clone(), entry);
         true
     }
 
     /// Returns whether the agent with node ID `id` may use the node name `node`.
     fn owns(&self, id: NodeId, node: &NodeName) -> bool {
-        self.0.get(node).is_none_or(|owner| {
-            let serf_health = owner.checks.get(&name("serfHealth"));
-            let dead = serf_health.is_some_and(|check| check.status == Status::Critical);
-            owner.node.id.is_none_or(|owner| owner == id) || dead
-        })
+        let Some(owner) = self.0.get(node) else {
+            return true;
+        };
+        owner.node.id.is_none_or(|owner_id| owner_id == id) || owner.is_dead()
     }
 
     /// Returns whether registering `node` would rename an existing node to a name that is in use.
@@ -142,7 +150,9 @@ impl Model {
 
     fn deregister(&mut self, target: &Deregistration) -> bool {
         match target {
-            Deregistration::Node(name) => drop(self.0.remove(name)),
+            Deregistration::Node(name) => {
+                self.0.remove(name);
+            }
             Deregistration::Service(name, id) => {
                 if let Some(entry) = self.0.get_mut(name) {
                     entry.services.remove(id);
@@ -178,9 +188,8 @@ impl Model {
 
     /// Returns the name of the first node with this address.
     fn owner_of(&self, ip: IpAddr) -> Option<NodeName> {
-        let nodes = self.0.values();
-        let mut at_address = nodes.filter(|entry| entry.node.address.ip() == Some(ip));
-        at_address.next().map(|entry| entry.node.name.clone())
+        let owner = self.0.values().find(|entry| entry.node.address.ip() == Some(ip))?;
+        Some(owner.node.name.clone())
     }
 
     fn services(&self) -> impl Iterator<Item = &Service> {
@@ -189,52 +198,87 @@ impl Model {
 }
 
 impl ModelNode {
+    fn new(node: Node) -> Self {
+        Self {
+            node,
+            services: BTreeMap::new(),
+            checks: BTreeMap::new(),
+            location: None,
+            unreachable: false,
+        }
+    }
+
+    /// Returns whether the node's `serfHealth` check is critical.
+    fn is_dead(&self) -> bool {
+        let serf_health = self.checks.get(&name("serfHealth"));
+        serf_health.is_some_and(|check| check.status == Status::Critical)
+    }
+
+    fn instances_of(&self, name: &ServiceName) -> Vec<&Service> {
+        self.services.values().filter(|service| service.name == *name).collect()
+    }
+
+    /// Returns the checks of the instance `id`, or the node's own checks for `None`.
+    fn checks_of(&self, id: Option<&ServiceId>) -> Vec<&Check> {
+        self.checks.values().filter(|check| check.service_id.as_ref() == id).collect()
+    }
+
+    /// Renders a check with those fields of its service whose change wakes readers of the check.
+    fn render_check(&self, check: &Check) -> String {
+        let service_fields = check.service_id.as_ref().map(|id| {
+            let service = &self.services[id];
+            // Readers of checks also wake when the endpoint of the service changes.
+            (&service.name, &service.tags, &service.address, service.port, &self.node.address)
+        });
+        format!("{check:?} {service_fields:?}")
+    }
+
     /// Appends this node's part of what a read of `key` returns.
     fn render(&self, key: &Scope, lines: &mut Vec<String>) {
         let mut show = |value: &dyn Debug| lines.push(format!("{} {value:?}", self.node.name));
-        let of_service = |name: &ServiceName| {
-            let name = name.clone();
-            self.services.values().filter(move |s| s.name == name)
-        };
-        let checks_of = |id: Option<&ServiceId>| {
-            let id = id.cloned();
-            self.checks.values().filter(move |c| c.service_id == id)
-        };
-        let labelled = |check: &Check| {
-            let service = check.service_id.as_ref().map(|id| &self.services[id]);
-            // Readers of checks also wake when the endpoint of the service changes.
-            let label = service.map(|s| (&s.name, &s.tags, &s.address, s.port, &self.node.address));
-            format!("{check:?} {label:?}")
-        };
         match key {
+            Scope::Catalog(Key::NodeServices(name) | Key::NodeChecks(name))
+                if *name != self.node.name => {}
             Scope::Catalog(Key::Nodes) => show(&self.node),
-            Scope::Catalog(Key::Services) => self.services.values().for_each(|s| show(s)),
-            Scope::Catalog(Key::Checks) => self.checks.values().for_each(|c| show(&labelled(c))),
-            Scope::Catalog(Key::NodeServices(name)) if *name == self.node.name => {
-                show(&(&self.node, &self.services));
+            Scope::Catalog(Key::NodeServices(_)) => show(&(&self.node, &self.services)),
+            Scope::Catalog(Key::Services) => {
+                for service in self.services.values() {
+                    show(service);
+                }
             }
-            Scope::Catalog(Key::NodeChecks(name)) if *name == self.node.name => {
-                self.checks.values().for_each(|c| show(&labelled(c)));
-            }
-            Scope::Catalog(Key::NodeServices(_) | Key::NodeChecks(_)) => {}
-            Scope::Names(names) => {
-                if [Coordinates::prefix_scope(""), Coordinates::scope_of(&self.node.name)]
-                    .contains(names)
-                {
-                    self.location.iter().for_each(|l| show(l));
+            Scope::Catalog(Key::Checks | Key::NodeChecks(_)) => {
+                for check in self.checks.values() {
+                    show(&self.render_check(check));
                 }
             }
             Scope::Catalog(Key::ServiceInstances(name)) => {
-                of_service(name).for_each(|s| show(&(&self.node, s)));
+                for service in self.instances_of(name) {
+                    show(&(&self.node, service));
+                }
             }
-            Scope::Catalog(Key::ServiceChecks(name)) => of_service(name)
-                .flat_map(|s| checks_of(Some(&s.id)))
-                .for_each(|c| show(&labelled(c))),
-            Scope::Catalog(Key::ServiceHealth(name)) => of_service(name).for_each(|service| {
-                let service_checks: Vec<_> = checks_of(Some(&service.id)).collect();
-                let node_checks: Vec<_> = checks_of(None).collect();
-                show(&(&self.node, self.unreachable, service, service_checks, node_checks));
-            }),
+            Scope::Catalog(Key::ServiceChecks(name)) => {
+                for service in self.instances_of(name) {
+                    for check in self.checks_of(Some(&service.id)) {
+                        show(&self.render_check(check));
+                    }
+                }
+            }
+            Scope::Catalog(Key::ServiceHealth(name)) => {
+                for service in self.instances_of(name) {
+                    let service_checks = self.checks_of(Some(&service.id));
+                    let node_checks = self.checks_of(None);
+                    show(&(&self.node, self.unreachable, service, service_checks, node_checks));
+                }
+            }
+            Scope::Names(names) => {
+                let scopes =
+                    [Coordinates::prefix_scope(""), Coordinates::scope_of(&self.node.name)];
+                if scopes.contains(names)
+                    && let Some(location) = &self.location
+                {
+                    show(location);
+                }
+            }
         }
     }
 }
@@ -280,7 +324,8 @@ fn exists(state: &State, key: &Scope) -> bool {
 fn any_service() -> impl Strategy<Value = Service> {
     let tags = vec(select(&TAGS[..]), 0..4);
     let lan_v6 = prop::option::weighted(0.2, select(&["2001:db8::1", "2001:db8::2"][..]));
-    let (id, service_name) = (select(&IDS[..]), select(&SERVICES[..]));
+    let id = select(&IDS[..]);
+    let service_name = select(&SERVICES[..]);
     let parts = (id, service_name, tags, select(&ADDRESSES[..]), 80..82_u16, lan_v6);
     parts.prop_map(|(id, service_name, tags, address, port, lan_v6)| {
         let mut instance = service(id, service_name, &tags, address);
@@ -312,7 +357,8 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     // Use each check ID only once. With duplicates, each check overwrites the previous one, so
     // repeating the command would count as a change.
     let checks = vec(any_check(), 0..3).prop_map(|checks| {
-        let by_id: BTreeMap<_, _> = checks.into_iter().map(|c| (c.id.clone(), c)).collect();
+        let by_id: BTreeMap<_, _> =
+            checks.into_iter().map(|check| (check.id.clone(), check)).collect();
         by_id.into_values().collect()
     });
     let register = (any_node(), any::<bool>(), service, checks).prop_map(
@@ -325,24 +371,26 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             })))
         },
     );
+
     let target = (select(&NODES[..]), select(&IDS[..]), select(&CHECKS[..]), 0..5);
     let deregister = target.prop_map(|(node, id, check, kind)| match kind {
         0 => deregister_node(node),
         1 | 2 => deregister_service(node, id),
         _ => deregister_check(node, check),
     });
+
     // Use each node only once, for the same reason as with the check IDs.
     let positions = prop::collection::btree_map(select(&NODES[..]).prop_map(name), 0..3_u8, 1..3);
     let set_coordinates = positions.prop_map(|positions| {
-        let positions = positions.into_iter();
-        Operation::Coordinate(
-            positions.map(|(node, position)| coordinate_at(node, position)).collect(),
-        )
+        let coordinates =
+            positions.into_iter().map(|(node, position)| coordinate_at(node, position));
+        Operation::Coordinate(coordinates.collect())
     });
-    let set_unreachable = (select(&NODES[..]), any::<bool>());
-    let set_unreachable = set_unreachable.prop_map(|(node, unreachable)| {
+
+    let set_unreachable = (select(&NODES[..]), any::<bool>()).prop_map(|(node, unreachable)| {
         Operation::Catalog(Change::SetUnreachable(name(node), unreachable))
     });
+
     prop_oneof![8 => register, 2 => deregister, 1 => set_coordinates, 1 => set_unreachable]
 }
 
@@ -359,32 +407,40 @@ fn check_contents(state: &State, model: &Model) {
     for (entry, expected) in state.catalog.nodes().zip(model.0.values()) {
         let text = |value: &dyn Debug| format!("{value:?}");
         assert_eq!(text(&entry.node), text(&expected.node));
-        let services: Vec<_> = entry.instances().map(|i| text(&i.service)).collect();
-        let expected_rows: Vec<_> = expected.services.values().map(|s| text(s)).collect();
+
+        let services: Vec<_> = entry.instances().map(|instance| text(&instance.service)).collect();
+        let expected_rows: Vec<_> =
+            expected.services.values().map(|service| text(service)).collect();
         assert_eq!(services, expected_rows);
-        let checks: Vec<_> = entry.checks().map(|c| text(&c.check)).collect();
-        let expected_rows: Vec<_> = expected.checks.values().map(|c| text(c)).collect();
+
+        let checks: Vec<_> = entry.checks().map(|stored| text(&stored.check)).collect();
+        let expected_rows: Vec<_> = expected.checks.values().map(|check| text(check)).collect();
         assert_eq!(checks, expected_rows);
-        let of_node = entry.node_checks().map(|c| text(&c.check));
-        let expected_rows = expected.checks.values().filter(|c| c.service_id.is_none());
-        assert!(of_node.eq(expected_rows.map(|c| text(c))));
+
+        let node_checks = entry.node_checks().map(|stored| text(&stored.check));
+        let expected_rows = expected.checks.values().filter(|check| check.service_id.is_none());
+        assert!(node_checks.eq(expected_rows.map(|check| text(check))));
+
         let location = state.coordinates.for_node(&entry.node.name).map(|row| &row.value);
         assert_eq!(location.map(|found| found.coordinate), expected.location);
         assert_eq!(entry.unreachable, expected.unreachable);
+
         for instance in entry.instances() {
             assert!(instance.node.same_spelling(&entry.node.name));
             let id = Some(&instance.service.id);
-            let expected_rows = entry.checks().filter(|c| c.check.service_id.as_ref() == id);
+            let expected_rows =
+                entry.checks().filter(|stored| stored.check.service_id.as_ref() == id);
             let actual: Vec<_> = instance.checks.iter().map(Arc::as_ptr).collect();
             assert_eq!(actual, expected_rows.map(Arc::as_ptr).collect::<Vec<_>>());
         }
+
         if let Some(id) = entry.node.id {
             assert!(Arc::ptr_eq(state.catalog.node_by_id(id).unwrap(), entry));
         }
     }
     assert_eq!(
         state.catalog.ids.len(),
-        state.catalog.nodes().filter(|n| n.node.id.is_some()).count()
+        state.catalog.nodes().filter(|entry| entry.node.id.is_some()).count()
     );
 }
 
@@ -406,13 +462,12 @@ fn check_totals(state: &State, model: &Model) {
 /// Sums the sizes of all entries of a state.
 fn total_bytes(state: &State) -> u64 {
     let nodes = state.catalog.nodes().map(|entry| {
-        let instances = entry.instances().map(|it| size::of_instance(&it.service));
-        let checks = entry.checks().map(|it| size::of_check(&it.check));
+        let instances = entry.instances().map(|instance| size::of_instance(&instance.service));
+        let checks = entry.checks().map(|stored| size::of_check(&stored.check));
         size::of_node(&entry.node) + instances.sum::<u64>() + checks.sum::<u64>()
     });
     let services = state.catalog.services().map(|entry| {
-        let tags = entry.tags();
-        let tags = tags.iter().map(|tag| size::of_tag(tag));
+        let tags = entry.tags().into_iter().map(size::of_tag);
         size::of_service(&entry.name) + tags.sum::<u64>()
     });
     nodes.sum::<u64>() + services.sum::<u64>()
@@ -420,58 +475,67 @@ fn total_bytes(state: &State) -> u64 {
 
 /// Checks that each service lists exactly its instances on all nodes, and their tags.
 fn check_services(state: &State, model: &Model) {
-    let names: BTreeSet<_> = model.services().map(|s| s.name.clone()).collect();
-    assert!(state.catalog.services().map(|s| s.name.clone()).eq(names));
+    let names: BTreeSet<_> = model.services().map(|service| service.name.clone()).collect();
+    assert!(state.catalog.services().map(|entry| entry.name.clone()).eq(names));
     for entry in state.catalog.services() {
         let actual: Vec<_> = entry.instances().map(Arc::as_ptr).collect();
         let all = state.catalog.nodes().flat_map(|node| node.instances());
         let expected = all.filter(|instance| instance.service.name == entry.name);
         assert_eq!(actual, expected.map(Arc::as_ptr).collect::<Vec<_>>());
         assert_eq!(actual.len(), entry.len());
-        let tags: BTreeSet<_> = entry.instances().flat_map(|i| i.service.tags.iter()).collect();
+        let tags: BTreeSet<_> =
+            entry.instances().flat_map(|instance| instance.service.tags.iter()).collect();
         assert!(entry.tags().into_iter().eq(tags.into_iter().map(|tag| &**tag)));
     }
 }
 
 /// Checks the lookups of tags, node name suffixes and addresses against the model.
 fn check_index(catalog: &TestStore, model: &Model) {
-    let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
+    let state = catalog.reader.state();
+    let dns = catalog.reader.dns();
+
     for tag in TAGS.map(str::to_ascii_lowercase) {
         let used = model.services().any(|service| service.has_tag(&tag));
         assert_eq!(dns.is_tag(tag.as_bytes()), used);
     }
+
     let dotted = state.catalog.node(&name("a.n1")).is_some();
     assert_eq!(dns.is_node_suffix(b"n1"), dotted);
+
     for ip in ADDRESSES.iter().filter_map(|text| Address::from_text(text).ip()) {
         let has_ip = |service: &&Service| service.address.ip() == Some(ip);
         let owner = state.catalog.owner_of(ip);
         match model.owner_of(ip) {
             Some(node) => assert_eq!(owner, Some(AddressOwner::Node(node))),
-            None => assert_eq!(owner.is_some(), model.services().any(|s| has_ip(&s))),
+            None => assert_eq!(owner.is_some(), model.services().any(|service| has_ip(&service))),
         }
         if let Some(AddressOwner::Service(name)) = owner {
-            assert!(model.services().filter(has_ip).any(|s| s.name == name));
+            assert!(model.services().filter(has_ip).any(|service| service.name == name));
         }
     }
 }
 
 /// Checks that the published DNS views equal views built from scratch.
 pub(super) fn check_views(catalog: &TestStore) {
-    let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
+    let state = catalog.reader.state();
+    let dns = catalog.reader.dns();
     assert_eq!(dns.nodes.len(), state.catalog.nodes().count());
     assert_eq!(dns.services.len(), state.catalog.services().count());
+
     for entry in state.catalog.nodes() {
         let slot = dns.node(&entry.node.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let fresh = NodeView::new(&entry.node);
         assert_eq!(format!("{:?}", slot.load().as_ref().unwrap()), format!("{fresh:?}"));
     }
+
     for entry in state.catalog.services() {
         let slot = dns.service(&entry.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let view = slot.load().clone().unwrap();
         let fresh = entry.build_view(|name| state.catalog.nodes.get(name), true);
         assert_eq!(format!("{view:?}"), format!("{fresh:?}"));
+
         check_subset(&view.all);
         for (_, subset) in view.subsets() {
             check_subset(subset);
@@ -492,22 +556,20 @@ fn check_subset(subset: &Subset) {
     for family in [Family::V4, Family::Both, Family::V6, Family::Host] {
         for warning in [false, true] {
             let range = subset.eligible(false).range(family, warning);
-            let is_in_group = |v: &InstanceView| v.family() == family && v.warning == warning;
+            let is_in_group =
+                |view: &InstanceView| view.family() == family && view.warning == warning;
             for (position, view) in all.iter().enumerate() {
                 assert_eq!(range.contains(&position), is_in_group(view));
             }
         }
     }
-    let share_address = |left: &InstanceView, right: &InstanceView| {
-        let host = |view: &InstanceView| view.host().map(<[u8]>::to_ascii_lowercase);
-        left.v4.is_some() && left.v4 == right.v4
-            || left.v6.is_some() && left.v6 == right.v6
-            || left.family() == Family::Host && host(left) == host(right)
-    };
-    let is_duplicate = |(position, view): &(usize, &&Arc<InstanceView>)| {
-        all.iter().take(*position).any(|before| share_address(before, view))
-    };
-    let duplicates = all.iter().enumerate().filter(is_duplicate).count();
+
+    let mut duplicates = 0;
+    for (position, view) in all.iter().enumerate() {
+        if all[..position].iter().any(|earlier| share_address(earlier, view)) {
+            duplicates += 1;
+        }
+    }
     // With dual-stack instances, `duplicates()` is not exact, but it must be above zero if there
     // are any duplicates.
     assert!(duplicates == 0 || subset.eligible(false).duplicates() > 0);
@@ -516,11 +578,21 @@ fn check_subset(subset: &Subset) {
     }
 }
 
+/// Returns whether two instances have an IP address or a host name in common.
+fn share_address(left: &InstanceView, right: &InstanceView) -> bool {
+    let host = |view: &InstanceView| view.host().map(<[u8]>::to_ascii_lowercase);
+    let same_v4 = left.v4.is_some() && left.v4 == right.v4;
+    let same_v6 = left.v6.is_some() && left.v6 == right.v6;
+    let same_host = left.family() == Family::Host && host(left) == host(right);
+    same_v4 || same_v6 || same_host
+}
+
 /// Applies `operations` as one command, and checks that the Raft index of each watch key advances
 /// when its data changes.
 fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) {
     let keys = keys();
-    let (old, old_model) = (catalog.reader.state(), model.clone());
+    let old = catalog.reader.state();
+    let old_model = model.clone();
     // A command can add an entry and remove it again, which advances indexes without a visible
     // change. So only a command that makes a single change must leave the other indexes alone.
     let is_single_change = match &*operations {
@@ -534,12 +606,15 @@ fn step(catalog: &mut TestStore, model: &mut Model, operations: Vec<Operation>) 
         ] => true,
         _ => false,
     };
+
     let applied = model.apply(&operations);
     let outcome = catalog.apply(operations);
     assert_eq!(matches!(outcome, Outcome::Applied { .. }), applied);
+
     let new = catalog.reader.state();
     for key in keys {
-        let (before, after) = (old.index_of(&key), new.index_of(&key));
+        let before = old.index_of(&key);
+        let after = new.index_of(&key);
         assert!(before <= after, "{key:?} goes backwards");
         if old_model.render(&key) != model.render(&key) {
             assert_eq!(after, new.applied(), "{key:?} changed but its index did not advance");
@@ -554,7 +629,8 @@ proptest! {
 
     #[test]
     fn state_matches_naive_model(log in any_log()) {
-        let (mut catalog, mut model) = (TestStore::new(), Model::default());
+        let mut catalog = TestStore::new();
+        let mut model = Model::default();
         for operations in log {
             step(&mut catalog, &mut model, operations);
             let state = catalog.reader.state();
@@ -567,19 +643,22 @@ proptest! {
     }
 
     #[test]
-    fn state_is_independent_of_batching(log in any_log(), batch in 1..9_usize) {
-        let (mut single_batch, mut batched) = (TestStore::new(), TestStore::new());
+    fn state_is_independent_of_batching(log in any_log(), batch_len in 1..9_usize) {
+        let mut single_batch = TestStore::new();
+        let mut batched = TestStore::new();
         let commands: Vec<_> = log
             .into_iter()
             .zip(1..)
             .map(|(operations, index)| (Index(index), Command { request: 0, operations }))
             .collect();
+
         let outcomes = single_batch.writer.apply(commands.clone()).unwrap();
         let mut batched_outcomes = Vec::new();
-        for batch in commands.chunks(batch) {
+        for batch in commands.chunks(batch_len) {
             batched_outcomes.extend(batched.writer.apply(batch.to_vec()).unwrap());
             check_views(&batched);
         }
+
         check_views(&single_batch);
         prop_assert_eq!(outcomes, batched_outcomes);
         let text = |catalog: &TestStore| format!("{:?}", catalog.reader.state());
@@ -594,7 +673,9 @@ proptest! {
         }
         catalog.apply(vec![last.clone()]);
         let before = catalog.reader.state();
+
         catalog.apply(vec![last]);
+
         let after = catalog.reader.state();
         for key in keys() {
             prop_assert_eq!(before.index_of(&key), after.index_of(&key));
@@ -617,6 +698,7 @@ proptest! {
         };
         let fill: Vec<_> = (0..400).map(|number| put(number, Status::Passing)).collect();
         catalog.apply(fill);
+
         for (number, kind, status) in changes {
             let host = format!("n{}", number % 50);
             let operation = match kind {
@@ -626,6 +708,7 @@ proptest! {
             };
             catalog.apply_ok([operation]);
         }
+
         check_views(&catalog);
     }
 }

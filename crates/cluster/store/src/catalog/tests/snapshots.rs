@@ -14,6 +14,11 @@ use super::*;
 use crate::State;
 use crate::snapshot::{SnapshotError, read, read_single_threaded, write};
 
+// The layout of a snapshot: a file header, then chunks of a header, a payload and a checksum.
+const FILE_HEADER_BYTES: usize = 10;
+const CHUNK_HEADER_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 4;
+
 fn snapshot_bytes(state: &State) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(state, &mut bytes).unwrap();
@@ -34,7 +39,8 @@ fn debug_string(catalog: &TestStore) -> String {
 
 /// Asserts that two catalogs are equal in everything observable.
 fn assert_same(one: &TestStore, other: &TestStore) {
-    let (left, right) = (one.reader.state(), other.reader.state());
+    let left = one.reader.state();
+    let right = other.reader.state();
     for key in keys() {
         assert_eq!(left.index_of(&key), right.index_of(&key), "{key:?}");
     }
@@ -76,6 +82,7 @@ proptest! {
         let mut original = TestStore::new();
         apply_all(&mut original, &log[..cut]);
         let written = snapshot_bytes(&original.reader.state());
+
         // Install once into an empty store, and once into a store that has a prefix of the log.
         for start in [0, lag] {
             let mut other = TestStore::new();
@@ -83,6 +90,7 @@ proptest! {
             other.writer.install(restored(&written)).unwrap();
             assert_same(&original, &other);
             prop_assert_eq!(&snapshot_bytes(&other.reader.state()), &written);
+
             let mut replayed = TestStore::new();
             apply_all(&mut replayed, &log);
             apply_all(&mut other, &log[cut..]);
@@ -101,21 +109,24 @@ proptest! {
         apply_all(&mut original, &log[..cut]);
         let snapshot = restored(&snapshot_bytes(&original.reader.state()));
         apply_all(&mut original, &log[cut..]);
+
         let (writer, reader) = open_server();
         let mut recovery = writer.recover(snapshot).unwrap();
-        for operations in log[cut..].chunks(batch_len) {
+        for commands in log[cut..].chunks(batch_len) {
             let mut index = recovery.applied();
-            let batch = operations.iter().map(|operations| {
+            let mut batch = Vec::new();
+            for operations in commands {
                 index = index.next();
-                let operations = operations.clone();
-                (index, Command { request: 0, operations })
-            });
+                batch.push((index, Command { request: 0, operations: operations.clone() }));
+            }
             recovery.apply(batch).unwrap();
             prop_assert_eq!(reader.applied(), Index::ZERO);
             prop_assert_eq!(reader.catalog().node_count(), 0);
         }
+
         let mut recovered = TestStore { writer: recovery.finish(), reader };
         assert_same(&original, &recovered);
+
         // The recovered store keeps working like any other.
         apply_all(&mut original, &log);
         apply_all(&mut recovered, &log);
@@ -124,14 +135,17 @@ proptest! {
 
     #[test]
     fn any_snapshot_can_replace_any_state(before in any_log(), after in any_log()) {
-        let (mut one, mut other) = (TestStore::new(), TestStore::new());
+        let mut one = TestStore::new();
+        let mut other = TestStore::new();
         apply_all(&mut one, &before);
         apply_all(&mut other, &after);
         // Only a newer snapshot can be installed, so advance the Raft index with empty commands.
         while other.writer.applied() <= one.writer.applied() {
             other.apply(Vec::new());
         }
+
         one.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
+
         assert_same(&other, &one);
     }
 
@@ -143,6 +157,7 @@ proptest! {
         let mut catalog = TestStore::new();
         apply_all(&mut catalog, &log);
         let mut bytes = snapshot_bytes(&catalog.reader.state());
+
         for (position, bit) in positions {
             let position = position.index(bytes.len());
             prop_assert!(read(&mut &bytes[..position]).is_err(), "{} bytes", position);
@@ -167,6 +182,7 @@ proptest! {
             changed[position] = byte;
         }
         fix_checksums(&mut changed);
+
         if let Ok(state) = read(&mut &changed[..]) {
             // A snapshot that is accepted must be consistent.
             let mut other = TestStore::new();
@@ -180,19 +196,22 @@ proptest! {
 
 /// Recomputes the checksums of all complete chunks.
 fn fix_checksums(bytes: &mut [u8]) {
-    // Skip the 10-byte file header. Each chunk has an 8-byte header, a payload and a 4-byte
-    // checksum.
-    let mut offset = 10;
-    while let Some(head) = bytes.get(offset..offset + 8) {
-        let length = u32::from_le_bytes(head[4..].try_into().unwrap());
-        let end = offset + 8 + length as usize;
-        if bytes.len() < end + 4 {
+    let mut offset = FILE_HEADER_BYTES;
+    while let Some(header) = bytes.get(offset..offset + CHUNK_HEADER_BYTES) {
+        let payload_end = offset + CHUNK_HEADER_BYTES + payload_bytes(header);
+        let chunk_end = payload_end + CHECKSUM_BYTES;
+        if bytes.len() < chunk_end {
             return;
         }
-        let checksum = crc32c::crc32c(&bytes[offset..end]).to_le_bytes();
-        bytes[end..end + 4].copy_from_slice(&checksum);
-        offset = end + 4;
+        let checksum = crc32c::crc32c(&bytes[offset..payload_end]).to_le_bytes();
+        bytes[payload_end..chunk_end].copy_from_slice(&checksum);
+        offset = chunk_end;
     }
+}
+
+/// Returns the length of the payload, which is the last field of a chunk's header.
+fn payload_bytes(chunk_header: &[u8]) -> usize {
+    u32::from_le_bytes(*chunk_header.last_chunk().unwrap()) as usize
 }
 
 /// Returns a store with two instances of `Web`: a passing one on n1 and a critical one on n2.
@@ -223,8 +242,10 @@ fn every_truncation_and_changed_byte_is_an_error() {
 fn bytes_after_the_end_are_left_to_the_caller() {
     let mut bytes = snapshot_bytes(&web().reader.state());
     bytes.extend(b"more");
+
     let mut rest = &bytes[..];
     read(&mut rest).unwrap();
+
     assert_eq!(rest, b"more");
 }
 
@@ -232,14 +253,17 @@ fn bytes_after_the_end_are_left_to_the_caller() {
 fn errors_say_what_is_wrong() {
     let original = snapshot_bytes(&web().reader.state());
     let error = |bytes: &[u8]| read(&mut &bytes[..]).unwrap_err();
+
     // This is the start of a ZIP file, and is shorter than the snapshot's magic number.
     assert!(matches!(error(b"PK"), SnapshotError::NotASnapshot));
     assert!(matches!(error(&[b'x'; 100]), SnapshotError::NotASnapshot));
+
     let cut = error(&original[..original.len() - 1]).to_string();
     assert_eq!(cut, format!("the snapshot is cut off after {} bytes", original.len() - 1));
     // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
     let cut = error(&original[..original.len() - 17]);
     assert!(matches!(cut, SnapshotError::Truncated { .. }), "{cut}");
+
     // Returns the error after setting one byte. The format is at byte 8. The first chunk has its
     // section at byte 10, its version at byte 12 and its payload from byte 18.
     let change = |position: usize, byte: u8| {
@@ -254,10 +278,12 @@ fn errors_say_what_is_wrong() {
     assert_eq!(newer, "the snapshot needs a later release of herald: section of the snapshot (7)");
     let newer = change(12, 2).to_string();
     assert_eq!(newer, "the snapshot needs a later release of herald: version of a section (2)");
+
     let mut damaged = original.clone();
     damaged[20] ^= 1;
     let damaged = error(&damaged).to_string();
     assert!(damaged.starts_with("the snapshot is damaged in the chunk at byte 10: "), "{damaged}");
+
     // The last byte before the checksum is the number of checks.
     let wrong_count = change(original.len() - 5, 1).to_string();
     assert_eq!(
@@ -271,6 +297,7 @@ fn oversized_chunk_is_rejected_before_it_is_read() {
     let mut bytes = snapshot_bytes(&web().reader.state());
     // Overwrite the length field of the first chunk, which starts at byte 10.
     bytes[14..18].copy_from_slice(&u32::MAX.to_le_bytes());
+
     let error = read(&mut &bytes[..]).unwrap_err();
     assert!(matches!(error, SnapshotError::Damaged { at: 10, .. }), "{error}");
 }
@@ -283,14 +310,15 @@ fn entries_longer_than_a_chunk_are_split_and_rejoined() {
     catalog.apply_ok([register_on("n1", None, vec![long])]);
     let state = catalog.reader.state();
     let bytes = snapshot_bytes(&state);
-    // Walk the chunks after the 10-byte file header: none may exceed 1 MiB. Each has 12 bytes of
-    // header and checksum.
-    let mut offset = 10;
+
+    // No chunk may have a payload of more than 1 MiB.
+    let mut offset = FILE_HEADER_BYTES;
     while offset < bytes.len() {
-        let length = u32::from_le_bytes(bytes[offset + 4..offset + 8].try_into().unwrap());
+        let length = payload_bytes(&bytes[offset..offset + CHUNK_HEADER_BYTES]);
         assert!(length <= 1 << 20);
-        offset += 12 + length as usize;
+        offset += CHUNK_HEADER_BYTES + length + CHECKSUM_BYTES;
     }
+
     assert_eq!(restored(&bytes).digest(), state.digest());
     assert_eq!(read(&mut ByteByByte(&bytes)).unwrap().digest(), state.digest());
 }
@@ -305,6 +333,7 @@ fn digest_depends_on_letter_case_and_log_index() {
         }
         catalog.reader.state().digest()
     };
+
     assert_eq!(digest("a", false), digest("a", false));
     assert_ne!(digest("a", false), digest("A", false));
     assert_ne!(digest("a", false), digest("a", true));
@@ -323,18 +352,26 @@ fn cached_slots_see_an_installed_snapshot() {
 
     let mut catalog = TestStore::new();
     catalog.writer.install(restored(&old)).unwrap();
-    let (reader, dns) = (catalog.reader.clone(), catalog.reader.dns());
+    let reader = catalog.reader.clone();
+    let dns = catalog.reader.dns();
     let slot = dns.service(b"web").unwrap();
-    let (removed, unchanged) = (dns.node(b"n1").unwrap(), dns.node(b"n2").unwrap());
+    let removed = dns.node(b"n1").unwrap();
+    let unchanged = dns.node(b"n2").unwrap();
     let view = unchanged.load().clone().unwrap();
+
     catalog.writer.install(restored(&new)).unwrap();
 
     // A DNS lookup of `web` still finds the same slot, and that slot holds the new view.
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
     assert!(Arc::ptr_eq(&slot, &reader.catalog().service(&name("web")).unwrap().slot));
     let seen = slot.load().clone().unwrap();
-    let nodes: Vec<_> =
-        seen.all.eligible(false).instances().iter().map(|i| i.node.name.clone()).collect();
+    let nodes: Vec<_> = seen
+        .all
+        .eligible(false)
+        .instances()
+        .iter()
+        .map(|instance| instance.node.name.clone())
+        .collect();
     assert_eq!(nodes, [name::<NodeName>("n2")]);
     // The slot of a removed name is emptied, and lookups no longer find it. An added name gets a
     // slot.
@@ -353,8 +390,10 @@ fn unchanged_service_keeps_its_view() {
     catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
     let slot = catalog.reader.dns().service(b"web").unwrap();
     let view = slot.load().clone().unwrap();
+
     other.apply_ok([registration(node("n9", ""), Some(service("d", "db", &[], "")), Vec::new())]);
     catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
+
     assert!(Arc::ptr_eq(&view, slot.load().as_ref().unwrap()));
     check_views(&catalog);
 }
@@ -366,6 +405,7 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     let mut catalog = TestStore::new();
     catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
     other.apply_ok([deregister_node("n1"), deregister_node("n2")]);
+
     let watch = |key: &Scope| catalog.reader.watch(key);
     let mut vanished = watch(&Scope::Catalog(Key::ServiceHealth(name("web"))));
     // A service that never existed reports the Raft index of the last service removal, so its index
@@ -373,7 +413,9 @@ async fn install_wakes_only_watchers_whose_index_advanced() {
     let mut missing = watch(&Scope::Catalog(Key::ServiceHealth(name("none"))));
     let mut node = watch(&Scope::Catalog(Key::NodeServices(name("n1"))));
     let mut same = watch(&Scope::Catalog(Key::ServiceHealth(name("db"))));
+
     catalog.writer.install(restored(&snapshot_bytes(&other.reader.state()))).unwrap();
+
     vanished.changed().await;
     missing.changed().await;
     node.changed().await;
@@ -396,12 +438,14 @@ fn older_or_conflicting_snapshot_is_rejected() {
     different.apply_ok([registration(node("a", ""), None, Vec::new())]);
     different.apply_ok([registration(node("b", ""), None, Vec::new())]);
     let before = debug_string(&catalog);
+
     for other in [older, different] {
         let state = restored(&snapshot_bytes(&other.reader.state()));
         let corrupt = catalog.writer.install(state).unwrap_err();
         assert_eq!(corrupt.index, other.reader.applied());
         assert_eq!(debug_string(&catalog), before);
     }
+
     // Installing the same state at the same index changes nothing.
     let slot = catalog.reader.dns().service(b"web").unwrap();
     catalog.writer.install(restored(&same)).unwrap();

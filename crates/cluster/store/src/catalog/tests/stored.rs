@@ -60,28 +60,29 @@ fn any_node() -> impl Strategy<Value = Node> {
 }
 
 fn any_service() -> impl Strategy<Value = Service> {
-    let tagged = (any_address(), any::<u16>());
-    let tagged = tagged.prop_map(|(address, port)| TaggedAddress { address, port });
-    let tagged = btree_map(any_boxed(), tagged, 0..3);
+    let tagged_address =
+        (any_address(), any::<u16>()).prop_map(|(address, port)| TaggedAddress { address, port });
+    let tagged_addresses = option::of(btree_map(any_boxed(), tagged_address, 0..3));
+    let weights = prop_oneof![Just((1, 1)), any::<(u16, u16)>()]
+        .prop_map(|(passing, warning)| Weights { passing, warning });
     let names = (any_name(), any_name(), vec(any_text(), 0..4));
-    let weights = prop_oneof![Just((1, 1)), any::<(u16, u16)>()];
-    let rest = (weights, any::<bool>(), option::of(tagged), any_passthrough());
-    (names, any_address(), any::<u16>(), any_meta(), rest).prop_map(
-        // `rest` is ((passing weight, warning weight), tag override, tagged addresses, passthrough
-        // fields).
-        |((id, name, tags), address, port, meta, rest)| Service {
+    let options = (weights, any::<bool>(), tagged_addresses, any_passthrough());
+    let parts = (names, any_address(), any::<u16>(), any_meta(), options);
+    parts.prop_map(|((id, name, tags), address, port, meta, options)| {
+        let (weights, enable_tag_override, tagged_addresses, passthrough) = options;
+        Service {
             id,
             name,
             tags: tags.into_iter().map(Arc::from).collect(),
             address,
             port,
             meta,
-            weights: Weights { passing: rest.0.0, warning: rest.0.1 },
-            enable_tag_override: rest.1,
-            tagged_addresses: rest.2.map(Box::new),
-            passthrough: rest.3,
-        },
-    )
+            weights,
+            enable_tag_override,
+            tagged_addresses: tagged_addresses.map(Box::new),
+            passthrough,
+        }
+    })
 }
 
 fn any_passthrough() -> impl Strategy<Value = Option<PassthroughFields>> {
@@ -93,15 +94,17 @@ fn any_definition() -> impl Strategy<Value = CheckDefinition> {
     let header = vec((any_boxed(), vec(any_boxed(), 0..3)), 0..3);
     let texts = (any_boxed(), any_boxed(), any_boxed());
     let parts = (time(), time(), time(), texts, header, any::<bool>());
-    parts.prop_map(|(interval, timeout, after, texts, header, tls_skip_verify)| CheckDefinition {
-        interval,
-        timeout,
-        deregister_critical_service_after: after,
-        http: texts.0,
-        header,
-        method: texts.1,
-        tls_skip_verify,
-        tcp: texts.2,
+    parts.prop_map(|(interval, timeout, after, (http, method, tcp), header, tls_skip_verify)| {
+        CheckDefinition {
+            interval,
+            timeout,
+            deregister_critical_service_after: after,
+            http,
+            header,
+            method,
+            tls_skip_verify,
+            tcp,
+        }
     })
 }
 
@@ -120,14 +123,14 @@ fn any_check() -> impl Strategy<Value = Check> {
         "alias",
         "maintenance",
     ];
-    let check_type = select(types.to_vec());
-    let check_type = check_type.prop_map(|name| CheckType::from_name(name).unwrap_or_default());
+    let check_type =
+        select(types.to_vec()).prop_map(|name| CheckType::from_name(name).unwrap_or_default());
     let status = select(vec![Status::Passing, Status::Warning, Status::Critical]);
     let texts = (any_boxed(), any_boxed(), any_boxed());
     let definition = option::of(any_definition().prop_map(Box::new));
     let names = (any_name(), option::of(any_name()));
-    let definition = (definition, any_passthrough());
-    (names, texts, status, check_type, definition).prop_map(
+    let details = (definition, any_passthrough());
+    (names, texts, status, check_type, details).prop_map(
         |(
             (id, service_id),
             (name, notes, output),
@@ -232,8 +235,8 @@ proptest! {
     fn truncated_command_is_an_error(command in any_command(), end in any::<prop::sample::Index>()) {
         let bytes = encode(&command);
         let end = end.index(bytes.len());
-        let cut = matches!(decode(&bytes[..end]), Err(StoredError::Malformed { .. }));
-        prop_assert!(cut, "{} bytes", end);
+        let is_malformed = matches!(decode(&bytes[..end]), Err(StoredError::Malformed { .. }));
+        prop_assert!(is_malformed, "{} bytes", end);
     }
 
     #[test]
@@ -273,7 +276,6 @@ proptest! {
             prop_assert_eq!(debug_string(&decode(&encode(&read)).unwrap()), debug_string(&read));
         }
     }
-
 }
 
 /// Returns whether flipping one bit is reported as damage.
@@ -291,6 +293,7 @@ fn every_truncation_and_flipped_bit_is_an_error() {
         request: 7,
         operations: vec![registration(node_with_id("n1", "", 1), Some(instance), checks)],
     });
+
     for position in 0..bytes.len() {
         assert!(decode(&bytes[..position]).is_err(), "{position} bytes");
         for bit in 0..8 {
@@ -326,22 +329,28 @@ fn data_from_a_later_release_is_rejected() {
         Err(StoredError::Newer { what, number }) => (what, number),
         other => panic!("{other:?}"),
     };
+
     // A deregistration of node `a`: variant number 0, then the name with its length. Each case
     // below varies one part of it.
     let plain = body(2, &[0, 1, b'a']);
     assert!(decode(&framed(1, 2, &plain)).is_ok());
+
     let zero = decode(&framed(0, 2, &plain));
     assert!(matches!(zero, Err(StoredError::Malformed { at: 0, .. })));
     assert_eq!(newer(&framed(2, 2, &plain)), ("format of a command", 2));
     assert_eq!(newer(&framed(1, 127, &plain)), ("kind of a command", 127));
+
     let kind = body(127, &[0, 1, b'a']);
     assert_eq!(newer(&framed(1, 3, &kind)), ("kind of an operation", 127));
+
     let variant = body(2, &[3, 1, b'a']);
     assert_eq!(newer(&framed(1, 2, &variant)), ("kind of deregistration", 3));
+
     // Two unknown bytes follow the name.
     let longer = body(2, &[0, 1, b'a', 7, 7]);
     let beyond = "bytes after the last field of an operation";
     assert_eq!(newer(&framed(1, 2, &longer)), (beyond, 2));
+
     // A registration whose node has its name, five empty fields and two unknown bytes.
     let node = body(1, &[9, 1, b'a', 0, 0, 0, 0, 0, 9, 9]);
     let beyond = "bytes after the last field of a node";
@@ -357,6 +366,7 @@ fn declared_lengths_are_not_trusted() {
         let read = decode(&framed(1, 2, &body(2, record)));
         assert!(matches!(read, Err(StoredError::Malformed { .. })), "{read:?}");
     }
+
     // After the request ID, a 10-byte operation of kind 3 whose list claims `u64::MAX` coordinates.
     let mut list = vec![0; 16];
     list.extend([3, 10]);
@@ -370,6 +380,7 @@ fn errors_say_what_and_where() {
     let read = decode(&framed(1, 2, &body(2, &[0, 2, 0xff, 0xfe])));
     let error = read.unwrap_err().to_string();
     assert_eq!(error, "malformed at byte 30: a string is not valid UTF-8");
+
     let mut bytes = framed(1, 2, &body(2, &[0, 1, b'a']));
     // Damage one byte of the body.
     bytes[27] ^= 1;
@@ -381,10 +392,12 @@ fn errors_say_what_and_where() {
 fn downgrade_drops_optional_operations_and_fails_on_required_ones() {
     let mark = Operation::Catalog(Change::SetUnreachable(name("n1"), true));
     let command = Command::new(0, [mark, set_coordinate("n1", 1)]);
+
     // `downgrade_to(n)` adapts a command to servers that know only the kinds up to `n`.
     // `SetUnreachable` is kind 6 and optional. Setting coordinates is kind 3 and required.
     assert_eq!(command.clone().downgrade_to(6).as_ref(), Ok(&command));
     assert_eq!(command.clone().downgrade_to(3).unwrap().operations, [set_coordinate("n1", 1)]);
+
     let error = command.downgrade_to(2).unwrap_err().to_string();
     assert!(error.contains("kind 3") && error.ends_with("up to 2"), "{error}");
 }
