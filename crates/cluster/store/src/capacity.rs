@@ -23,6 +23,10 @@ const MAINTENANCE_BYTES: u64 = 2048;
 /// Length in bytes to which the reason of a maintenance check is truncated if the check does not
 /// fit.
 const REASON_BYTES: usize = 256;
+/// The usage of a table, in tenths of its limit, at which a warning is logged.
+const WARN_AT_TENTHS: u64 = 8;
+/// The usage, in tenths of the limit, below which the warning is rearmed.
+const REARM_BELOW_TENTHS: u64 = 7;
 
 /// A table has no capacity for a new entry. No state changed; a retry succeeds once entries are
 /// removed or the limit is raised. Client agents receive only the message, and recognize this error
@@ -128,8 +132,15 @@ impl Capacity {
 
     /// Returns the sum of the limits in bytes, or `None` if a table has no limit.
     pub fn total_bytes(&self) -> Option<u64> {
-        let limits = [&self.catalog, &self.kv, &self.sessions].map(|it| it.max_bytes());
-        (!limits.contains(&0)).then(|| limits.into_iter().fold(0, u64::saturating_add))
+        let mut total: u64 = 0;
+        for budget in [&self.catalog, &self.kv, &self.sessions] {
+            let limit = budget.max_bytes();
+            if limit == 0 {
+                return None;
+            }
+            total = total.saturating_add(limit);
+        }
+        Some(total)
     }
 
     /// Checks a write against the limits before it is proposed to Raft. The write's bytes stay
@@ -146,11 +157,14 @@ impl Capacity {
         operations: &mut [store::Operation],
     ) -> Result<Vec<CapacityPermit>, TableFullError> {
         // Collect the writes by table, so that each limit is checked against the command's total.
-        let (mut registrations, mut key_operations, mut permits) =
-            (Vec::new(), Vec::new(), Vec::new());
+        let mut registrations = Vec::new();
+        let mut key_operations = Vec::new();
+        let mut permits = Vec::new();
         for operation in operations {
             match operation {
-                store::Operation::Catalog(Operation::Register(it)) => registrations.push(&mut **it),
+                store::Operation::Catalog(Operation::Register(registration)) => {
+                    registrations.push(&mut **registration);
+                }
                 store::Operation::Key(operation) => key_operations.push(&*operation),
                 store::Operation::Transaction(steps) => {
                     for step in steps {
@@ -160,17 +174,25 @@ impl Capacity {
                         }
                     }
                 }
-                store::Operation::Session(session::Operation::Create(it)) => {
-                    permits.push(self.sessions.admit(reader, it.bytes(), "session")?);
+                store::Operation::Session(session::Operation::Create(session)) => {
+                    permits.push(self.sessions.admit(reader, session.bytes(), "session")?);
                 }
                 _ => {}
             }
         }
+
         let state = reader.state();
-        permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
+        if let Some(permit) =
+            self.admit_registrations(reader, &state.catalog, &mut registrations)?
+        {
+            permits.push(permit);
+        }
+
+        let kv_growth: u64 =
+            key_operations.iter().map(|operation| state.kv.growth(operation)).sum();
         // Deletions and updates that add no bytes need no permit, even in a full table.
-        if let bytes @ 1.. = key_operations.iter().map(|it| state.kv.growth(it)).sum::<u64>() {
-            permits.push(self.kv.admit(reader, bytes, "key")?);
+        if kv_growth > 0 {
+            permits.push(self.kv.admit(reader, kv_growth, "key")?);
         }
         Ok(permits)
     }
@@ -183,29 +205,41 @@ impl Capacity {
         registrations: &mut [&mut Registration],
     ) -> Result<Option<CapacityPermit>, TableFullError> {
         // If any entry is new, reserve the full size of all registrations as an upper bound.
-        let new_entry = |it: &&mut Registration| first_new_entry(catalog, it);
-        if let Some(entry) = registrations.iter().find_map(new_entry) {
-            let bytes = registrations.iter().map(|it| it.bytes()).sum();
+        let new_entry =
+            registrations.iter().find_map(|registration| first_new_entry(catalog, registration));
+        if let Some(entry) = new_entry {
+            let bytes = registrations.iter().map(|registration| registration.bytes()).sum();
             return self.catalog.admit(reader, bytes, &entry).map(Some);
         }
-        // An update replaces the stored entry, so only its growth counts.
-        let admit_growth = |registrations: &[&mut Registration]| {
-            let growth = |it: &&mut Registration| {
-                stored_node(catalog, it)
-                    .map_or(0, |node_entry| node_entry.growth(it, MAINTENANCE_BYTES))
-            };
-            let bytes = registrations.iter().map(growth).sum::<u64>();
-            let permit = (bytes > 0).then(|| self.catalog.admit(reader, bytes, "a larger entry"));
-            permit.transpose()
-        };
-        if let Ok(permit) = admit_growth(registrations) {
+
+        if let Ok(permit) = self.admit_updates(reader, catalog, registrations) {
             return Ok(permit);
         }
         // The catalog is full, but status changes must still get through: shrink them and retry.
         for registration in registrations.iter_mut() {
             reduce_to_status(catalog, registration);
         }
-        admit_growth(registrations)
+        self.admit_updates(reader, catalog, registrations)
+    }
+
+    /// Like [`Self::admit_registrations`], for registrations that only update existing entries. An
+    /// update replaces the stored entry, so only its growth counts.
+    fn admit_updates(
+        &self,
+        reader: &Reader,
+        catalog: &Catalog,
+        registrations: &[&mut Registration],
+    ) -> Result<Option<CapacityPermit>, TableFullError> {
+        let mut growth = 0;
+        for registration in registrations {
+            if let Some(node_entry) = stored_node(catalog, registration) {
+                growth += node_entry.growth(registration, MAINTENANCE_BYTES);
+            }
+        }
+        if growth == 0 {
+            return Ok(None);
+        }
+        self.catalog.admit(reader, growth, "a larger entry").map(Some)
     }
 }
 
@@ -240,24 +274,28 @@ impl TableBudget {
         if self.is_disk_low.load(Ordering::Relaxed) {
             return Err(TableFullError::Disk(entry.to_owned()));
         }
+
         let in_flight_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::SeqCst);
         // Create the permit first, so that a rejection releases the reservation by dropping it.
         let permit = CapacityPermit { budget: Arc::clone(self), bytes };
         // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
         // never missed.
         let used_bytes = (self.stored_bytes)(&reader.state());
-        let (table, limit) = (self.table, self.max_bytes());
+
+        let table = self.table;
+        let limit = self.max_bytes();
         if self.should_warn(used_bytes, limit) {
             tracing::warn!(
                 "the {table} table uses {used_bytes} bytes of memory; at {limit} new entries will be rejected \
                  (limits.{table}_max_bytes)"
             );
         }
-        let bytes = used_bytes.saturating_add(in_flight_bytes).saturating_add(bytes);
-        if limit == 0 || bytes <= limit {
+
+        let total_bytes = used_bytes.saturating_add(in_flight_bytes).saturating_add(bytes);
+        if limit == 0 || total_bytes <= limit {
             return Ok(permit);
         }
-        Err(TableFullError::Memory { entry: entry.to_owned(), table, bytes, limit })
+        Err(TableFullError::Memory { entry: entry.to_owned(), table, bytes: total_bytes, limit })
     }
 
     /// Returns whether the table has just reached 80% of its limit. The warning is rearmed once
@@ -265,12 +303,17 @@ impl TableBudget {
     fn should_warn(&self, used_bytes: u64, limit: u64) -> bool {
         let tenth = limit / 10;
         let has_warned = self.has_warned.load(Ordering::Relaxed);
-        if has_warned && (limit == 0 || used_bytes < tenth * 7) {
+        if has_warned && (limit == 0 || used_bytes < tenth * REARM_BELOW_TENTHS) {
             self.has_warned.store(false, Ordering::Relaxed);
         }
-        let is_nearly_full = limit > 0 && used_bytes >= tenth * 8;
+
+        let is_nearly_full = limit > 0 && used_bytes >= tenth * WARN_AT_TENTHS;
+        if has_warned || !is_nearly_full {
+            return false;
+        }
         // Only one of several concurrent writes logs the warning.
-        is_nearly_full && !has_warned && !self.has_warned.swap(true, Ordering::Relaxed)
+        let another_write_warns = self.has_warned.swap(true, Ordering::Relaxed);
+        !another_write_warns
     }
 }
 
@@ -316,10 +359,11 @@ fn first_new_entry(catalog: &Catalog, registration: &Registration) -> Option<Str
     {
         return Some(format!("service {:?}", service.id.as_str()));
     }
-    let mut checks = registration.checks.iter();
-    let new_check =
-        checks.find(|check| node_entry.check(&check.id).is_none() && !is_maintenance(check));
-    new_check.map(|check| format!("check {:?}", check.id.as_str()))
+    let new_check = registration
+        .checks
+        .iter()
+        .find(|check| node_entry.check(&check.id).is_none() && !is_maintenance(check))?;
+    Some(format!("check {:?}", new_check.id.as_str()))
 }
 
 /// Returns whether the check puts its node or service into maintenance. Such a check must be

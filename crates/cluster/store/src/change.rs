@@ -15,24 +15,31 @@ pub struct NameScope {
 }
 
 /// A table number and the length of a prefix in that table.
-pub(super) type PrefixShape = (u16, usize);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PrefixShape {
+    pub(super) table: u16,
+    /// The length of the prefix, in bytes.
+    pub(super) length: usize,
+}
 
 impl NameScope {
     /// Returns the table number and prefix length, or `None` for a single name.
     pub(super) fn shape(&self) -> Option<PrefixShape> {
-        self.is_prefix.then_some((self.table, self.name.len()))
+        self.is_prefix.then_some(PrefixShape { table: self.table, length: self.name.len() })
     }
 
     /// Returns the scopes whose watchers must be woken when the row with this name changes: the
     /// name itself, and its prefixes of the lengths that `shapes` lists for this table. Trying only
     /// the watched prefix lengths keeps the number of lookups small.
     pub(super) fn enclosing(&self, shapes: &[PrefixShape]) -> impl Iterator<Item = Self> {
-        let fits = |(table, length): &&_| *table == self.table && *length <= self.name.len();
-        let prefixes = shapes.iter().filter(fits).map(|&(table, length)| Self {
-            table,
-            name: self.name.slice(..length),
-            is_prefix: true,
-        });
+        let prefixes = shapes
+            .iter()
+            .filter(|shape| shape.table == self.table && shape.length <= self.name.len())
+            .map(|shape| Self {
+                table: shape.table,
+                name: self.name.slice(..shape.length),
+                is_prefix: true,
+            });
         prefixes.chain([self.clone()])
     }
 }

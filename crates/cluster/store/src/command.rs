@@ -40,12 +40,12 @@ impl Command {
     /// Returns whether applying this takes a few milliseconds at most, however large the state is.
     /// Removals do not qualify, because one can take a whole tree or node with it.
     pub fn is_quick(&self) -> bool {
-        let is_quick = |it: &kv::Operation| it.verb != kv::Verb::DeleteTree;
         self.operations.iter().all(|operation| match operation {
-            Operation::Key(operation) => is_quick(operation),
-            Operation::Transaction(steps) => {
-                steps.iter().all(|step| matches!(step, txn::Step::Key(it) if is_quick(it)))
-            }
+            Operation::Key(operation) => operation.verb != kv::Verb::DeleteTree,
+            Operation::Transaction(steps) => steps.iter().all(|step| match step {
+                txn::Step::Key(operation) => operation.verb != kv::Verb::DeleteTree,
+                txn::Step::Catalog(_) => false,
+            }),
             Operation::Catalog(operation) => matches!(operation, catalog::Operation::Register(_)),
             Operation::Time(_) | Operation::Author(_) | Operation::Failover(_) => true,
             _ => false,
@@ -55,15 +55,17 @@ impl Command {
     /// Returns whether the command replaces the whole state, which can take minutes.
     pub fn is_restore(&self) -> bool {
         use crate::cluster::Operation::{Import, Restore};
-        let is_restore =
-            |operation| matches!(operation, &Operation::Cluster(Restore(..) | Import(..)));
-        self.operations.iter().any(is_restore)
+        self.operations
+            .iter()
+            .any(|operation| matches!(operation, Operation::Cluster(Restore(..) | Import(..))))
     }
 
     /// Names the token behind the command, by accessor ID, if the history records the command.
     #[must_use]
     pub fn with_author(mut self, accessor: Option<Arc<str>>) -> Self {
-        if let Some(accessor) = accessor.filter(|_| Operation::is_recorded(self.kind())) {
+        if let Some(accessor) = accessor
+            && Operation::is_recorded(self.kind())
+        {
             self.operations.insert(0, Operation::Author(accessor));
         }
         self
@@ -82,10 +84,11 @@ impl Command {
     /// Fails if the command has an operation of a newer kind that cannot be omitted.
     pub fn downgrade_to(mut self, newest: u16) -> Result<Self, UnknownKind> {
         self.operations.retain_mut(|operation| operation.downgrade_to(newest));
-        match self.kind() {
-            kind if kind > newest => Err(UnknownKind { kind, newest }),
-            _ => Ok(self),
+        let kind = self.kind();
+        if kind > newest {
+            return Err(UnknownKind { kind, newest });
         }
+        Ok(self)
     }
 }
 

@@ -43,17 +43,21 @@ impl Import {
     ) -> Result<(), String> {
         let mut changes = Changes::default();
         changes.catalog.created = Some(created);
-        // Catalog rows are the many, and need no second look.
-        let other = (!matches!(operation, Operation::Catalog(_))).then(|| operation.clone());
-        self.apply_with(modified, vec![operation], changes)?;
-        match other {
-            Some(Operation::Acl(acl::Operation::Put(kind, object, _))) => {
+        // Most rows belong to the catalog, which takes the create index from `changes`.
+        if matches!(operation, Operation::Catalog(_)) {
+            return self.apply_with(modified, vec![operation], changes);
+        }
+
+        // The other tables have their create index corrected afterwards.
+        self.apply_with(modified, vec![operation.clone()], changes)?;
+        match operation {
+            Operation::Acl(acl::Operation::Put(kind, object, _)) => {
                 self.state.acl.backdate(kind, &object.id, created);
             }
-            Some(Operation::Query(query::Operation::Create(query, _))) => {
+            Operation::Query(query::Operation::Create(query, _)) => {
                 self.state.queries.backdate(&query.id, created);
             }
-            Some(Operation::Cluster(cluster::Operation::SetAutopilot(..))) => {
+            Operation::Cluster(cluster::Operation::SetAutopilot(..)) => {
                 self.state.cluster.backdate_autopilot(created);
             }
             _ => {}
@@ -63,7 +67,11 @@ impl Import {
 
     /// Adds a key as it is. It stays locked only if its session has been added.
     pub fn load_key(&mut self, key: &str, mut entry: kv::Entry, modified: Index) {
-        entry.session.take_if(|id| self.state.sessions.find(*id).is_none());
+        if let Some(id) = entry.session
+            && self.state.sessions.find(id).is_none()
+        {
+            entry.session = None;
+        }
         let ctx = &mut ApplyContext { index: modified.max(Index(1)), changed: &mut Vec::new() };
         self.state.kv.replace(key, Some(entry), ctx);
     }

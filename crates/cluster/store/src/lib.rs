@@ -302,7 +302,7 @@ pub enum StoreError {
     Query(#[from] query::PreparedQueryError),
     /// An object of access control cannot be changed.
     Acl(#[from] acl::AclError),
-    /// A decision of an operator stands in the way, or cannot be carried out.
+    /// The operation conflicts with a change that an operator has made, or a restore has failed.
     Cluster(#[from] cluster::ClusterError),
 }
 
@@ -447,9 +447,10 @@ impl State {
         &self,
         origin: &NodeName,
     ) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
-        let coordinate_of =
-            |node: &NodeName| Some(self.coordinates.for_node(node)?.value.coordinate);
-        let origin = coordinate_of(origin)?;
-        Some(move |node: &NodeName| Some(origin.distance(&coordinate_of(node)?)))
+        let origin_coordinate = self.coordinates.for_node(origin)?.value.coordinate;
+        Some(move |node: &NodeName| {
+            let row = self.coordinates.for_node(node)?;
+            Some(origin_coordinate.distance(&row.value.coordinate))
+        })
     }
 }

@@ -19,43 +19,44 @@ pub fn register(reader: &Reader, metrics: &Metrics) {
     };
 
     let help = "Number of nodes in the catalog";
-    catalog_gauge("catalog_nodes", help, |it| it.node_count() as f64);
+    catalog_gauge("catalog_nodes", help, |catalog| catalog.node_count() as f64);
     let help = "Number of nodes that the servers cannot reach but gossip has not declared dead";
-    catalog_gauge("catalog_nodes_unreachable", help, |it| it.unreachable_count() as f64);
+    catalog_gauge("catalog_nodes_unreachable", help, |catalog| catalog.unreachable_count() as f64);
     let help = "Number of service names in the catalog";
-    catalog_gauge("catalog_services", help, |it| it.service_count() as f64);
+    catalog_gauge("catalog_services", help, |catalog| catalog.service_count() as f64);
     let help = "Number of service instances in the catalog";
-    catalog_gauge("catalog_instances", help, |it| it.instance_count() as f64);
-    let (store, help) = (reader.clone(), "Number of checks in the catalog, by status");
+    catalog_gauge("catalog_instances", help, |catalog| catalog.instance_count() as f64);
+    let help = "Number of checks in the catalog, by status";
+    let store = reader.clone();
     metrics.register_gauge_family_fn("catalog_checks", help, "status", move || {
         let catalog = store.catalog();
         [Status::Passing, Status::Warning, Status::Critical]
             .map(|status| (status.as_str(), catalog.check_count(status) as f64))
     });
     let help = "Estimated memory use of the catalog in bytes; the same on every server";
-    catalog_gauge("catalog_bytes", help, |it| it.bytes() as f64);
+    catalog_gauge("catalog_bytes", help, |catalog| catalog.bytes() as f64);
     let help = "Index of the last Raft log entry that is applied and visible to reads";
-    gauge("catalog_index", help, |it| it.applied().0 as f64);
+    gauge("catalog_index", help, |state| state.applied().0 as f64);
 
     let help = "Number of keys in the KV store";
-    gauge("kv_entries", help, |it| it.kv.entries.count() as f64);
+    gauge("kv_entries", help, |state| state.kv.entries.count() as f64);
     let help = "Number of keys that are locked by a session";
-    gauge("kv_locks", help, |it| it.kv.lock_count() as f64);
+    gauge("kv_locks", help, |state| state.kv.lock_count() as f64);
     let help = "Number of keys that cannot be locked until their lock-delay expires";
-    gauge("kv_lock_delays", help, |it| it.kv.delays.count() as f64);
+    gauge("kv_lock_delays", help, |state| state.kv.delays.count() as f64);
     let help = "Estimated memory use of keys and values in bytes; the same on every server";
-    gauge("kv_bytes", help, |it| it.kv.bytes() as f64);
+    gauge("kv_bytes", help, |state| state.kv.bytes() as f64);
 
     let help = "Number of sessions";
-    gauge("sessions", help, |it| it.sessions.count() as f64);
+    gauge("sessions", help, |state| state.sessions.count() as f64);
     let help = "Estimated memory use of sessions in bytes; the same on every server";
-    gauge("session_bytes", help, |it| it.sessions.bytes() as f64);
+    gauge("session_bytes", help, |state| state.sessions.bytes() as f64);
     let help = "Number of entries in the history of catalog and leadership changes";
-    gauge("history_entries", help, |it| it.history.count() as f64);
+    gauge("history_entries", help, |state| state.history.count() as f64);
     let help = "1 while the log holds a snapshot that is being uploaded for a restore, else 0";
-    gauge("restore_staged", help, |it| it.cluster.is_staging().into());
+    gauge("restore_staged", help, |state| state.cluster.is_staging().into());
     let help = "Number of prepared queries";
-    gauge("prepared_queries", help, |it| it.queries.count() as f64);
+    gauge("prepared_queries", help, |state| state.queries.count() as f64);
     let help = "Maximum number of prepared queries";
     gauge("prepared_queries_max", help, |_| query::MAX_QUERIES as f64);
 }

@@ -44,11 +44,11 @@ impl AbsentNames {
     pub fn set(&self, key: &CatalogKey, is_absent: bool) {
         // Copy the set only if it changes, because this runs on every update.
         let names = self.0.load();
-        match (names.contains(key), is_absent) {
-            (false, true) => self.0.store(Arc::new(names.update(key.clone()))),
-            (true, false) => self.0.store(Arc::new(names.without(key))),
-            _ => {}
+        if names.contains(key) == is_absent {
+            return;
         }
+        let updated = if is_absent { names.update(key.clone()) } else { names.without(key) };
+        self.0.store(Arc::new(updated));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Whether a server's state can be taken for the whole truth. It cannot while a new cluster is taking
-//! the place of another one under running agents, and a false "no such service" would be cached.
+//! Whether a server's state is complete. It is not while a new cluster replaces another one whose
+//! agents keep running. Clients would then cache a false "no such service".
 
 /// How complete the state is. Each server decides that for itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -51,9 +51,7 @@ impl Reader {
     pub fn watch(&self, scope: &Scope) -> Watcher {
         self.shared.watches.watch(scope)
     }
-}
 
-impl Reader {
     /// Returns the current phase.
     pub fn phase(&self) -> Phase {
         *self.shared.phase.borrow()
@@ -66,7 +64,11 @@ impl Reader {
 
     /// Sets the phase.
     pub fn set_phase(&self, phase: Phase) {
-        self.shared.phase.send_if_modified(|old| std::mem::replace(old, phase) != phase);
+        self.shared.phase.send_if_modified(|current| {
+            let has_changed = *current != phase;
+            *current = phase;
+            has_changed
+        });
     }
 
     /// Returns whether a read of `scopes` from `state` may wrongly suggest that a service does not

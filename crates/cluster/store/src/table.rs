@@ -156,6 +156,8 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
                 changed.push((Arc::clone(name), index));
             }
         }
+
+        // `get_mut` copies shared tree nodes, so call it only for the rows that change.
         for (name, index) in changed {
             if let Some(row) = self.rows.get_mut(&name) {
                 Arc::make_mut(row).modify_index = index;
@@ -176,14 +178,17 @@ impl<const NUMBER: u16, V: Value, const MAX_TOMBSTONES: usize> Table<NUMBER, V, 
     fn prune_tombstones(&mut self) {
         let mut indexes: Vec<_> = self.tombstones.values().copied().collect();
         // The median removal index becomes the floor for every name without a tombstone.
-        self.last_pruned = *indexes.select_nth_unstable(MAX_TOMBSTONES / 2).1;
+        let (_, median, _) = indexes.select_nth_unstable(MAX_TOMBSTONES / 2);
+        self.last_pruned = *median;
+
         let all = std::mem::take(&mut self.tombstones).into_iter();
         self.tombstones = all.filter(|(_, index)| *index > self.last_pruned).collect();
     }
 
     fn record_change(&mut self, name: Arc<str>, ctx: &mut ApplyContext<'_>) {
         ctx.changed.push(Self::name_scope(&name));
-        (self.last_change, self.last_changed_name) = (ctx.index, Some(name));
+        self.last_change = ctx.index;
+        self.last_changed_name = Some(name);
     }
 }
 
@@ -194,8 +199,11 @@ fn range<'a, V>(
     prefix: &'a str,
 ) -> impl Iterator<Item = (&'a str, &'a V)> {
     let end = prefix_end(prefix);
-    let end = end.as_deref().map_or(Unbounded, Excluded);
-    let rows = map.range::<_, str>((Included(prefix), end));
+    let upper_bound = match &end {
+        Some(end) => Excluded(end.as_str()),
+        None => Unbounded,
+    };
+    let rows = map.range::<_, str>((Included(prefix), upper_bound));
     rows.map(|(name, value)| (&**name, value))
 }
 
@@ -206,7 +214,8 @@ fn prefix_end(prefix: &str) -> Option<String> {
     let mut end = prefix.trim_end_matches(char::MAX).to_owned();
     let last_char = end.pop()?;
     // A range of `char` skips the surrogate gap, which adding 1 would not.
-    end.extend((last_char..=char::MAX).nth(1));
+    let successor = (last_char..=char::MAX).nth(1)?;
+    end.push(successor);
     Some(end)
 }
 
@@ -241,16 +250,19 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
         }
         let name = str::from_utf8(&names.name).unwrap_or_default();
         if !names.is_prefix {
-            let modified = self.get(name).map(|row| row.modify_index);
-            let changed = modified.or_else(|| self.tombstones.get(name).copied());
-            return changed.unwrap_or(self.last_pruned);
+            if let Some(row) = self.get(name) {
+                return row.modify_index;
+            }
+            return self.tombstones.get(name).copied().unwrap_or(self.last_pruned);
         }
+
         // A prefix that covers the last change needs no scan. That is the usual case for a blocking
         // query that has just been woken. If the name is unknown, only the empty prefix is sure to.
         let last_changed_name = self.last_changed_name.as_deref().unwrap_or_default();
         if last_changed_name.starts_with(name) {
             return self.last_change;
         }
+
         // Removals count too, or deleting the newest row would move the index backwards.
         let removals = range(&self.tombstones, name).map(|(_, index)| *index);
         let changes = self.list(name).map(|(_, row)| row.modify_index);
@@ -261,27 +273,33 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
         if self.last_change != Index::ZERO {
             let tombstones: Vec<_> = self.tombstones.clone().into_iter().collect();
             out(&|fields| {
-                fields.required(&(self.last_change, self.last_pruned));
+                fields.required(&self.last_change);
+                fields.required(&self.last_pruned);
                 fields.field(&tombstones);
             })?;
         }
-        self.rows.iter().try_for_each(|(name, row)| {
+        for (name, row) in &self.rows {
             out(&|fields| {
                 fields.required(name);
                 fields.required(&row.value);
                 fields.required(&row.modify_index);
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
         entry.record("bytes after the last field of a row", |fields| {
             // The first entry of a section holds the indexes and tombstones; the rest are rows.
             if self.last_change == Index::ZERO {
-                (self.last_change, self.last_pruned) = fields.required()?;
+                self.last_change = fields.required()?;
+                self.last_pruned = fields.required()?;
                 self.tombstones = fields.field::<Vec<(Arc<str>, Index)>>()?.into();
             } else {
-                self.restore(fields.text()?, fields.required()?, fields.required()?);
+                let name = fields.text()?;
+                let value = fields.required()?;
+                let modify_index = fields.required()?;
+                self.restore(name, value, modify_index);
             }
             Ok(())
         })
@@ -291,13 +309,15 @@ impl<const NUMBER: u16, V: Value + Stored, const MAX_TOMBSTONES: usize> AnyTable
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::change::PrefixShape;
     use crate::stored::Encoder;
 
     type Numbers = Table<16, u64>;
 
     /// Returns a table in which `a/1`, `a/2`, `b` and `a` were written at the indexes 1 to 4.
     fn filled() -> Numbers {
-        let (mut table, changed) = (Numbers::default(), &mut Vec::new());
+        let mut table = Numbers::default();
+        let changed = &mut Vec::new();
         for (number, name) in (1..).zip(["a/1", "a/2", "b", "a"]) {
             let index = Index(number);
             table.put(name, number, &mut ApplyContext { index, changed });
@@ -311,8 +331,9 @@ mod tests {
         table.remove(name, &mut ApplyContext { index: Index(9), changed: &mut changed });
         // The watched prefixes, as (table number, prefix length). Neither table 15 nor a prefix
         // longer than the name may be woken.
-        let shapes = [(15, 1), (16, 0), (16, 1), (16, 2), (16, 3), (16, 4)];
-        changed.iter().flat_map(|it| it.enclosing(&shapes)).collect()
+        let shapes = [(15, 1), (16, 0), (16, 1), (16, 2), (16, 3), (16, 4)]
+            .map(|(table, length)| PrefixShape { table, length });
+        changed.iter().flat_map(|scope| scope.enclosing(&shapes)).collect()
     }
 
     #[test]
@@ -343,10 +364,12 @@ mod tests {
     #[test]
     fn removal_does_not_raise_other_indexes_until_its_tombstone_is_pruned() {
         type WithTombstones = Table<16, u64, 4>;
-        let (mut table, changed) = (WithTombstones::default(), &mut Vec::new());
+        let mut table = WithTombstones::default();
+        let changed = &mut Vec::new();
         let mut seen = Vec::new();
         for number in 1..=8 {
-            let (name, index) = (format!("a/{number}"), Index(number));
+            let name = format!("a/{number}");
+            let index = Index(number);
             table.put(&name, 0, &mut ApplyContext { index, changed });
             table.remove(&name, &mut ApplyContext { index, changed });
             assert_eq!(table.index_of(&WithTombstones::prefix_scope("a/")), index);
@@ -356,7 +379,8 @@ mod tests {
         // the index of the unrelated prefix `b` to that of the newest pruned tombstone.
         assert_eq!(seen, [0, 0, 0, 0, 3, 3, 3, 6]);
         assert_eq!(table.index_of(&WithTombstones::name_scope("a/1")), Index(6));
-        assert_eq!((table.tombstones.len(), table.bytes()), (2, 0));
+        assert_eq!(table.tombstones.len(), 2);
+        assert_eq!(table.bytes(), 0);
     }
 
     proptest::proptest! {
@@ -382,7 +406,8 @@ mod tests {
             prefix in "[ab]{0,3}",
         ) {
             type WithTombstones = Table<16, u64, 2>;
-            let (mut table, scope) = (WithTombstones::default(), WithTombstones::prefix_scope(&prefix));
+            let mut table = WithTombstones::default();
+            let scope = WithTombstones::prefix_scope(&prefix);
             for (number, (name, is_put)) in (2..).zip(changes) {
                 // Every index makes two changes, as a transaction does.
                 let ctx = &mut ApplyContext { index: Index(number / 2), changed: &mut Vec::new() };
@@ -397,22 +422,26 @@ mod tests {
         }
     }
 
+    fn save(table: &Numbers) -> Vec<u8> {
+        let mut out = Encoder::default();
+        table
+            .save(&mut |fill| {
+                out.record(fill);
+                Ok(())
+            })
+            .unwrap();
+        out.into_bytes()
+    }
+
     #[test]
     fn table_round_trips_and_unused_table_saves_nothing() {
-        let save = |table: &Numbers| {
-            let mut out = Encoder::default();
-            table
-                .save(&mut |fill| {
-                    out.record(fill);
-                    Ok(())
-                })
-                .unwrap();
-            out.into_bytes()
-        };
         assert!(save(&Numbers::default()).is_empty());
-        let (mut table, mut loaded) = (filled(), Numbers::default());
+
+        let mut table = filled();
         remove(&mut table, "b");
         let bytes = save(&table);
+
+        let mut loaded = Numbers::default();
         let mut from = Decoder::new(&bytes, 0);
         while !from.is_empty() {
             loaded.load(&mut from).unwrap();

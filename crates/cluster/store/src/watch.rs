@@ -61,7 +61,9 @@ impl Watches {
     pub(super) fn wake_if(&self, key: &Scope, has_changed: impl FnOnce(&Scope) -> bool) {
         // Clone the wait list out of the map, so that the predicate runs without the shard lock.
         let wait_list = self.lists.get(key).map(|entry| Arc::clone(&entry));
-        if let Some(wait_list) = wait_list.filter(|_| has_changed(key)) {
+        if let Some(wait_list) = wait_list
+            && has_changed(key)
+        {
             wait_list.changes.fetch_add(1, Ordering::Release);
             wait_list.changed.notify_waiters();
         }
@@ -125,11 +127,14 @@ impl Drop for Watcher {
             wait_list.watchers.load(Ordering::Relaxed) == 0
         };
         self.watches.lists.remove_if_mut(&self.key, unused);
+
         if let Some(shape) = self.key.shape() {
             let mut shapes = self.watches.shapes.lock();
             // The last watcher of a shape removes it, so that writes stop looking up that prefix
             // length.
-            if let Some(count @ 2..) = shapes.remove(&shape) {
+            if let Some(count) = shapes.remove(&shape)
+                && count > 1
+            {
                 shapes.insert(shape, count - 1);
             }
         }
@@ -176,7 +181,9 @@ mod tests {
     #[tokio::test]
     async fn entry_is_removed_with_its_last_watcher() {
         let watches = Arc::new(Watches::default());
-        let (first, second) = (watches.watch(&key("web")), watches.watch(&key("web")));
+        let first = watches.watch(&key("web"));
+        let second = watches.watch(&key("web"));
+
         drop(first);
         assert_eq!(watches.len(), 1);
         drop(second);

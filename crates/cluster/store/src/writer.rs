@@ -79,13 +79,21 @@ impl Writer {
         batch: impl IntoIterator<Item = (Index, Command)>,
     ) -> Result<Vec<Outcome>, CorruptState> {
         let mut changes = Changes::default();
-        let outcomes =
-            batch.into_iter().map(|(index, command)| self.apply_one(index, command, &mut changes));
-        let outcomes: Result<Vec<_>, _> = outcomes.collect();
-        // Earlier commands of the batch have already modified the working state.
-        let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
+        let mut outcomes = Vec::new();
+        for (index, command) in batch {
+            match self.apply_one(index, command, &mut changes) {
+                Ok(outcome) => outcomes.push(outcome),
+                Err(error) => {
+                    // Earlier commands of the batch have already modified the working state.
+                    self.roll_back();
+                    return Err(error);
+                }
+            }
+        }
+
         if changes.is_restore {
-            return self.publish_replaced().map(|()| outcomes);
+            self.publish_replaced()?;
+            return Ok(outcomes);
         }
         let old_state = self.publish(&changes)?;
         // A watcher that registers after this check loads the state that was just published.
@@ -104,17 +112,21 @@ impl Writer {
     /// [`CorruptState`] if `state` is older than the applied state, or differs from it at the same
     /// index. Nothing changed.
     pub fn install(&mut self, state: State) -> Result<(), CorruptState> {
-        let (index, applied_index) = (state.applied, self.state.applied);
+        let index = state.applied;
+        let applied_index = self.state.applied;
         if index < applied_index {
             let what = InvariantViolation("the snapshot is older than the applied index");
             return Err(corrupt(index, what));
         }
         // There is nothing to install, but a different digest means that the servers have diverged.
         if index == applied_index {
+            if state.digest() == self.state.digest() {
+                return Ok(());
+            }
             let what = InvariantViolation("the snapshot differs from the applied state");
-            let is_equal = state.digest() == self.state.digest();
-            return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
+            return Err(corrupt(index, what));
         }
+
         self.state = state;
         self.publish_replaced()
     }
@@ -160,7 +172,9 @@ impl Writer {
         // A rejected command still consumes its log index.
         self.state.applied = index;
         // Do not let this command inherit the timestamp and author of the previous one.
-        (changes.catalog.time, changes.author) = (Timestamp::default(), Arc::default());
+        changes.catalog.time = Timestamp::default();
+        changes.author = Arc::default();
+
         let published = &self.published;
         let applied = self.state.with_revision(changes, |state, changes| {
             apply_all(state, command.operations, published, changes)
@@ -170,7 +184,8 @@ impl Writer {
 
     /// Publishes the DNS views and then the state. Returns the previously published state.
     fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, CorruptState> {
-        let (old, new) = (&self.published.catalog, &self.state.catalog);
+        let old = &self.published.catalog;
+        let new = &self.state.catalog;
         let dns_index = &self.shared.dns_index;
         if let Err(violation) = dns_index.publish_changes(old, new, &changes.catalog) {
             let error = corrupt(self.state.applied, violation);
@@ -205,9 +220,11 @@ impl Writer {
     /// once each. Indexes are not compared, because computing the index of a prefix requires a
     /// scan.
     fn wake_names(&self, changed: &[NameScope]) {
-        let (watches, mut woken) = (&self.shared.watches, HashSet::new());
+        let watches = &self.shared.watches;
         let shapes = watches.shapes();
+        let mut woken = HashSet::new();
         for names in changed.iter().flat_map(|name| name.enclosing(&shapes)) {
+            // The closure runs only for scopes that have watchers, so no others are cloned.
             watches.wake_if(&names.into(), |scope| woken.insert(scope.clone()));
         }
     }
@@ -260,10 +277,12 @@ pub(super) fn apply_all(
 ) -> Result<Outcome, InvariantViolation> {
     // A single step is rejected before it mutates anything, so only a command with several steps
     // needs a copy of the state to roll back to.
-    let mutating = operations.iter().skip_while(|it| it.is_read_only());
+    let mutating = operations.iter().skip_while(|operation| operation.is_read_only());
     let step_count: usize = mutating.map(Operation::step_count).sum();
     let rollback_state = (step_count > 1).then(|| state.clone());
-    let (old_names_len, mut replies) = (changes.names.len(), Vec::new());
+    let old_names_len = changes.names.len();
+
+    let mut replies = Vec::new();
     for operation in operations {
         match state.apply(operation, published, changes) {
             Ok(reply) => replies.extend(reply),
@@ -279,8 +298,7 @@ pub(super) fn apply_all(
             }
         }
     }
-    let index = state.applied;
-    Ok(Outcome::Applied { index, replies })
+    Ok(Outcome::Applied { index: state.applied, replies })
 }
 
 fn corrupt(index: Index, InvariantViolation(what): InvariantViolation) -> CorruptState {
