@@ -1,12 +1,12 @@
 //! Applies the operations on the cluster itself, which may replace the whole state.
 
-use herald_types::{Index, Service};
+use herald_types::{Index, NodeName, Service, ServiceId};
 
 use super::restore::Source;
-use super::{ClusterError, Operation, key, restore};
+use super::{ClusterError, Operation, RemovedInstance, SINGLE_ROW, instance_key, restore};
 use crate::catalog::{self, Deregistration};
 use crate::change::{ApplyContext, ApplyError, InvariantViolation};
-use crate::table::Table;
+use crate::table::{Row, Table};
 use crate::{Changes, LATEST_KIND, State, StoreError};
 
 pub(crate) fn apply(
@@ -26,44 +26,30 @@ pub(crate) fn apply(
             );
         }
         Operation::SetFormat(format) if format.kind <= cluster.format_kind() => {}
-        Operation::SetFormat(format) => cluster.format.put("", format, ctx),
+        Operation::SetFormat(format) => cluster.format.put(SINGLE_ROW, format, ctx),
         Operation::SetAutopilot(settings, expected) => {
             let stored = cluster.autopilot();
             if stored.map_or(Index::ZERO, |row| row.modify_index) != expected {
                 return Err(ApplyError::rejected(ClusterError::Conflict));
             }
-            let created = stored.map_or(ctx.index, |row| row.value.1);
-            cluster.autopilot.put("", (settings, created), ctx);
+            let created = match stored {
+                Some(Row { value: (_, created), .. }) => *created,
+                None => ctx.index,
+            };
+            cluster.autopilot.put(SINGLE_ROW, (settings, created), ctx);
         }
-        Operation::Remove(node, id) => {
-            // Nothing brings back an instance of a node that never had an agent.
-            let entry = state.catalog.node(&node).filter(|it| restore::has_agent(it));
-            let service = entry.and_then(|it| {
-                Some((Service::clone(&it.instance(&id)?.service), it.node.id?.as_u128()))
-            });
-            // A second removal must not lift the first, as a plain deregistration would.
-            let service =
-                service.or_else(|| Some(cluster.removed.get(&key(&node, &id))?.value.clone()));
-            let deregister =
-                catalog::Operation::Deregister(Deregistration::Service(node.clone(), id));
-            state.apply(deregister.into(), published, changes)?;
-            if let Some(service) = service {
-                let ctx =
-                    &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
-                state.cluster.keep_out(&node, service, ctx);
-            }
-        }
+        Operation::Remove(node, id) => remove_instance(state, &node, id, published, changes)?,
         Operation::Stage(upload, number, chunk) => cluster.stage(upload, number, chunk, ctx),
         Operation::Restore(upload, count) => {
-            *state = restore::restored(state, (upload, count), Source::Backup, published)?;
+            *state = restore::restored(state, upload, count, Source::Backup, published)?;
             changes.is_restore = true;
         }
-        Operation::Import(.., true) if state.catalog.node_count() > 0 => {
-            let reason = "the catalog is no longer empty".to_owned();
-            return Err(ApplyError::rejected(ClusterError::Restore(reason)));
-        }
-        Operation::Import(upload, count, _) => {
-            *state = restore::restored(state, (upload, count), Source::Consul, published)?;
+        Operation::Import(upload, count, needs_empty_catalog) => {
+            if needs_empty_catalog && state.catalog.node_count() > 0 {
+                let reason = "the catalog is no longer empty".to_owned();
+                return Err(ApplyError::rejected(ClusterError::Restore(reason)));
+            }
+            *state = restore::restored(state, upload, count, Source::Consul, published)?;
             changes.is_restore = true;
         }
         Operation::Discard => cluster.staged = Table::default(),
@@ -73,4 +59,40 @@ pub(crate) fn apply(
         Operation::IssueCertificate => {}
     }
     Ok(())
+}
+
+/// Deregisters an instance, and blocks its agent from registering it again.
+fn remove_instance(
+    state: &mut State,
+    node: &NodeName,
+    id: ServiceId,
+    published: &State,
+    changes: &mut Changes,
+) -> Result<(), ApplyError<StoreError>> {
+    let to_block = instance_to_block(state, node, &id);
+
+    let deregister = catalog::Operation::Deregister(Deregistration::Service(node.clone(), id));
+    state.apply(deregister.into(), published, changes)?;
+
+    if let Some(removed) = to_block {
+        let ctx = &mut ApplyContext { index: state.latest_index(), changed: &mut changes.names };
+        state.cluster.block(node, removed, ctx);
+    }
+    Ok(())
+}
+
+/// Returns the registration that must be rejected once the instance has been removed, if any.
+fn instance_to_block(state: &State, node: &NodeName, id: &ServiceId) -> Option<RemovedInstance> {
+    // Only an agent would register the instance again by itself.
+    if let Some(entry) = state.catalog.node(node)
+        && restore::has_agent(entry)
+        && let Some(instance) = entry.instance(id)
+        && let Some(node_id) = entry.node.id
+    {
+        let service = Service::clone(&instance.service);
+        return Some(RemovedInstance { service, node_id: node_id.as_u128() });
+    }
+    // A second removal must not lift the first, as a plain deregistration would.
+    let earlier_removal = state.cluster.removed.get(&instance_key(node, id))?;
+    Some(earlier_removal.value.clone())
 }

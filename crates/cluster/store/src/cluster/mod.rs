@@ -1,6 +1,5 @@
-//! What operators have decided about the cluster itself: its data format, the settings of
-//! autopilot, the instances that must stay away, restores, the planned restarts of agents, and the CA
-//! of client agents.
+//! The state of the cluster itself: its data format, the settings of autopilot, the instances that
+//! operators have removed, restores, the planned restarts of agents, and the CA of client agents.
 //!
 //! **Invariant**: these tables stay empty until the format has been raised to [`KIND`], so a release
 //! that predates them can read the log and the snapshots.
@@ -12,6 +11,8 @@ mod autopilot;
 mod execute;
 mod restart;
 mod restore;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub use self::agent_ca::{AgentCa, AgentRoot};
 pub use self::autopilot::Autopilot;
 pub(super) use self::execute::apply;
 pub use self::restart::{RESTART_GRACE, Restart};
-use crate::catalog::{self, Deregistration};
+use crate::catalog::{self, Deregistration, Registration};
 use crate::change::{ApplyContext, NameScope};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 use crate::table::{AnyTable, Row, Table, Value};
@@ -37,16 +38,21 @@ pub const KIND_RESTART: u16 = 42;
 /// The kind of the operations of the [`AgentCa`], and the number of its table.
 pub const KIND_AGENT_CA: u16 = 43;
 
+/// The name of the row in a table that holds a single value.
+const SINGLE_ROW: &str = "";
 /// The row of `restored` that exists if the last restore was an import.
 const IMPORT_MARKER: &str = "import";
 
 /// The format of a cluster that has never stored one.
 pub const BASE_FORMAT: u16 = KIND - 1;
-/// Maximum number of removed instances that are kept out. A new one evicts the oldest.
+/// Maximum number of removed instances that are blocked. A new one evicts the oldest.
 const MAX_REMOVED: usize = 4_096;
 /// The end of the message of [`ClusterError::Removed`], by which agents recognise it.
 pub const REMOVED_SUFFIX: &str =
     "was removed by an operator and stays away until it is re-registered";
+
+/// The last restore. Its value is what is added to a log index to get a query index.
+type LastRestore = Table<38, u64>;
 
 /// The tables. All but `removed`, `staged` and `restarts` have a single row, whose name is empty.
 #[derive(Clone, Debug, Default)]
@@ -54,17 +60,23 @@ pub struct Cluster {
     format: Table<KIND, Format>,
     /// The settings, and the index at which they were first stored.
     autopilot: Table<35, (Autopilot, Index)>,
-    /// The instances that their agents may not register again unchanged, by node and ID. Each has
-    /// the ID of its node, since a machine that is rebuilt under the same name is another one.
-    removed: Table<36, (Service, u128)>,
+    /// The instances that their agents may not register again unchanged, by node and ID.
+    removed: Table<36, RemovedInstance>,
     /// The chunks of the snapshot that is about to be restored, by upload and position.
     staged: Table<37, Arc<[u8]>>,
-    /// The last restore. Its value is what is added to a log index to get a query index.
-    restored: Table<38, u64>,
+    restored: LastRestore,
     /// The agents that are restarting, by node name in lower case.
     restarts: Table<KIND_RESTART, Restart>,
     /// The CA of client agents with `auto_encrypt`.
     agent_ca: Table<KIND_AGENT_CA, AgentCa>,
+}
+
+/// An instance that an operator has removed.
+#[derive(Clone, Debug)]
+struct RemovedInstance {
+    service: Service,
+    /// The ID of its node, since a machine that is rebuilt under the same name is another one.
+    node_id: u128,
 }
 
 /// The data format: the highest operation kind that servers may write.
@@ -134,12 +146,12 @@ pub enum ClusterError {
 impl Cluster {
     /// Returns the stored format, if there is one.
     pub fn format(&self) -> Option<&Format> {
-        self.format.get("").map(|row| &row.value)
+        self.format.get(SINGLE_ROW).map(|row| &row.value)
     }
 
     /// Returns the highest operation kind that servers may write.
     pub fn format_kind(&self) -> u16 {
-        self.format().map_or(BASE_FORMAT, |it| it.kind)
+        self.format().map_or(BASE_FORMAT, |format| format.kind)
     }
 
     /// Returns the format that a cluster needs to import this state, which was converted from Consul's.
@@ -149,17 +161,20 @@ impl Cluster {
 
     /// Returns what to watch to see a change of the format.
     pub fn format_scope() -> NameScope {
-        Table::<KIND, Format>::name_scope("")
+        Table::<KIND, Format>::name_scope(SINGLE_ROW)
     }
 
     /// Returns the stored settings of autopilot, and the index at which they were first stored.
     pub fn autopilot(&self) -> Option<&Row<(Autopilot, Index)>> {
-        self.autopilot.get("")
+        self.autopilot.get(SINGLE_ROW)
     }
 
     /// Returns the stored settings of autopilot, or else `configured`.
     pub fn autopilot_or(&self, configured: &Autopilot) -> Autopilot {
-        self.autopilot().map_or(configured, |row| &row.value.0).clone()
+        match self.autopilot() {
+            Some(Row { value: (stored, _), .. }) => stored.clone(),
+            None => configured.clone(),
+        }
     }
 
     /// Returns whether chunks of a snapshot are stored.
@@ -180,16 +195,17 @@ impl Cluster {
 
     /// Gives the stored settings of autopilot the index at which another cluster created them.
     pub(super) fn backdate_autopilot(&mut self, created: Index) {
-        self.autopilot.amend("", |value| value.1 = created);
+        self.autopilot.amend(SINGLE_ROW, |(_, create_index)| *create_index = created);
     }
 
     /// Returns what to watch to see a restore.
     pub fn restore_scope() -> NameScope {
-        Table::<38, u64>::name_scope("")
+        LastRestore::name_scope(SINGLE_ROW)
     }
 
+    /// Returns what is added to a log index to get a query index.
     pub(super) fn index_offset(&self) -> u64 {
-        self.restored.get("").map_or(0, |row| row.value)
+        self.restored.get(SINGLE_ROW).map_or(0, |row| row.value)
     }
 
     pub(super) fn tables(&self) -> [&dyn AnyTable; 7] {
@@ -218,13 +234,13 @@ impl Cluster {
 
     /// Rejects the unchanged registration of a removed instance.
     pub(super) fn admit(&self, operation: &catalog::Operation) -> Result<(), ClusterError> {
-        if self.removed.count() > 0
-            && let catalog::Operation::Register(registration) = operation
+        if self.removed.count() == 0 {
+            return Ok(());
+        }
+        if let catalog::Operation::Register(registration) = operation
             && let Some(new) = &registration.service
-            && let Some(Row { value: (old, node_id), .. }) = self.removed.get(&key(&registration.node.name, &new.id))
-            && registration.node.id.is_none_or(|it| it.as_u128() == *node_id)
-            // The other fields can differ between an agent and the catalog, as overridden tags do.
-            && (&old.name, &old.address, old.port) == (&new.name, &new.address, new.port)
+            && let Some(row) = self.removed.get(&instance_key(&registration.node.name, &new.id))
+            && row.value.is_repeated_by(registration, new)
         {
             return Err(ClusterError::Removed(new.id.to_string()));
         }
@@ -234,11 +250,16 @@ impl Cluster {
     /// Returns the row of `removed` that `operation` makes obsolete if it succeeds. An agent that
     /// deregisters an instance has forgotten it, so the next registration is a new one.
     pub(super) fn readmitted_by(&self, operation: &catalog::Operation) -> Option<String> {
+        if self.removed.count() == 0 {
+            return None;
+        }
         match operation {
-            _ if self.removed.count() == 0 => None,
-            catalog::Operation::Register(it) => Some(key(&it.node.name, &it.service.as_ref()?.id)),
+            catalog::Operation::Register(registration) => {
+                let service = registration.service.as_ref()?;
+                Some(instance_key(&registration.node.name, &service.id))
+            }
             catalog::Operation::Deregister(Deregistration::Service(node, id)) => {
-                Some(key(node, id))
+                Some(instance_key(node, id))
             }
             _ => None,
         }
@@ -256,28 +277,53 @@ impl Cluster {
         self.staged.put(&format!("{upload:032x}{number:08x}"), chunk, ctx);
     }
 
-    fn keep_out(&mut self, node: &NodeName, removed: (Service, u128), ctx: &mut ApplyContext<'_>) {
+    /// Makes [`Self::admit`] reject the registration of a removed instance.
+    fn block(&mut self, node: &NodeName, removed: RemovedInstance, ctx: &mut ApplyContext<'_>) {
         if self.removed.count() >= MAX_REMOVED {
             let oldest = self.removed.list("").min_by_key(|(_, row)| row.modify_index);
             if let Some(name) = oldest.map(|(name, _)| name.to_owned()) {
                 self.removed.remove(&name, ctx);
             }
         }
-        self.removed.put(&key(node, &removed.0.id), removed, ctx);
+        self.removed.put(&instance_key(node, &removed.service.id), removed, ctx);
+    }
+}
+
+impl RemovedInstance {
+    /// Returns whether `registration`, whose service is `new`, would bring this instance back.
+    fn is_repeated_by(&self, registration: &Registration, new: &Service) -> bool {
+        let is_same_machine = registration.node.id.is_none_or(|id| id.as_u128() == self.node_id);
+        let old = &self.service;
+        // The other fields can differ between an agent and the catalog, as overridden tags do.
+        is_same_machine
+            && old.name == new.name
+            && old.address == new.address
+            && old.port == new.port
     }
 }
 
 /// Returns the name of an instance's row. The length separates two names that may hold any
 /// character.
-fn key(node: &NodeName, id: &ServiceId) -> String {
+fn instance_key(node: &NodeName, id: &ServiceId) -> String {
     format!("{}:{node}{id}", node.as_str().len()).to_ascii_lowercase()
 }
 
 impl Value for Format {}
 impl Value for (Autopilot, Index) {}
-impl Value for (Service, u128) {}
+impl Value for RemovedInstance {}
 impl Value for u64 {}
 impl Value for Arc<[u8]> {}
+
+impl Stored for RemovedInstance {
+    fn encode(&self, out: &mut Encoder) {
+        self.service.encode(out);
+        self.node_id.encode(out);
+    }
+
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok(Self { service: from.required()?, node_id: from.required()? })
+    }
+}
 
 record!(Format, "bytes after the last field of a format" {
     kind: required,
@@ -291,30 +337,28 @@ numbered!(
     9 = SetAgentCa(new, seen), 10 = IssueCertificate
 );
 
-#[cfg(test)]
-mod tests;
-
 impl Cluster {
     /// Returns the CA of client agents, if the cluster has one.
     pub fn agent_ca(&self) -> Option<&Row<AgentCa>> {
-        self.agent_ca.get("")
+        self.agent_ca.get(SINGLE_ROW)
     }
 
     /// Returns what to watch to see a change of the CA of client agents.
     pub fn agent_ca_scope() -> NameScope {
-        Table::<KIND_AGENT_CA, AgentCa>::name_scope("")
+        Table::<KIND_AGENT_CA, AgentCa>::name_scope(SINGLE_ROW)
     }
 
     fn set_agent_ca(&mut self, new: AgentCa, seen: Index, ctx: &mut ApplyContext<'_>) {
         // Two servers may each create a root. The first wins, and both then sign with it.
-        if self.agent_ca().map_or(Index::ZERO, |row| row.modify_index) == seen {
-            self.agent_ca.put("", new, ctx);
+        let stored_index = self.agent_ca().map_or(Index::ZERO, |row| row.modify_index);
+        if stored_index == seen {
+            self.agent_ca.put(SINGLE_ROW, new, ctx);
         }
     }
 
     /// Removes the CA's key, without recording a change.
     fn remove_agent_ca_key(&mut self) {
-        self.agent_ca.amend("", |authority| {
+        self.agent_ca.amend(SINGLE_ROW, |authority| {
             for root in &mut authority.roots {
                 root.key.clear();
             }
@@ -331,7 +375,7 @@ impl Cluster {
         if let Some(saved) = self.agent_ca() {
             merged.keep_trusting(&saved.value.roots);
         }
-        self.agent_ca.put("", merged, ctx);
+        self.agent_ca.put(SINGLE_ROW, merged, ctx);
     }
 }
 
@@ -365,6 +409,7 @@ impl Cluster {
     }
 }
 
+/// Returns the name of a node's row in `restarts`.
 fn row_name(node: &str) -> String {
     node.to_ascii_lowercase()
 }

@@ -12,20 +12,23 @@
 //! snapshot's cluster has returned, except that of an existing key, which is its modify index. Other
 //! rows keep the indexes that they have in the snapshot.
 
+use std::collections::VecDeque;
 use std::io::{self, Read};
-use std::sync::Arc;
 
 use itertools::chain;
 
 use herald_types::{Check, Index, Node, Service};
 
-use super::{Cluster, ClusterError, IMPORT_MARKER};
+use super::{Cluster, ClusterError, IMPORT_MARKER, SINGLE_ROW};
 use crate::acl::{ANONYMOUS_ID, Acl, Kind};
 use crate::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use crate::change::{ApplyContext, ApplyError};
 use crate::kv::Entries;
 use crate::table::Table;
 use crate::{Changes, State, StoreError, snapshot};
+
+/// The highest query index that a restore may lead to.
+const MAX_RESTORED_INDEX: Index = Index(u64::MAX / 4);
 
 /// Where a snapshot comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,31 +51,29 @@ impl State {
 
 /// Returns whether a node was registered for a gossip member.
 pub(super) fn has_agent(entry: &NodeEntry) -> bool {
-    entry.node.id.is_some() && entry.node_checks().any(|it| it.check.is_serf_health())
+    entry.node.id.is_some() && entry.node_checks().any(|stored| stored.check.is_serf_health())
 }
 
 /// Returns the state that replaces `current` if the `count` chunks of `upload` are restored.
 pub(super) fn restored(
     current: &State,
-    (upload, count): (u128, u32),
+    upload: u128,
+    count: u32,
     source: Source,
     published: &State,
 ) -> Result<State, ApplyError<StoreError>> {
-    let reject = |reason: String| ApplyError::rejected(ClusterError::Restore(reason));
-    let prefix = format!("{upload:032x}");
-    let chunks = current.cluster.staged.list(&prefix);
-    let mut chunks: Vec<&[u8]> = chunks.map(|(_, row)| &*row.value).collect();
-    if u32::try_from(chunks.len()) != Ok(count) {
-        return Err(reject("its upload was interrupted".to_owned()));
-    }
-    chunks.reverse();
-    let mut state = snapshot::read(&mut Chunks(chunks)).map_err(|it| reject(it.to_string()))?;
+    let mut state = read_upload(&current.cluster, upload, count).map_err(ApplyError::rejected)?;
 
     // Raft's index cannot jump ahead to the snapshot's, so query indexes get an offset instead.
-    let index = current.latest_index().max(Index(state.latest_index().0.saturating_add(1)));
-    if index.0 > u64::MAX / 4 {
-        return Err(reject(format!("its index {index} is impossibly high")));
+    let after_snapshot = Index(state.latest_index().0.saturating_add(1));
+    let index = current.latest_index().max(after_snapshot);
+    if index > MAX_RESTORED_INDEX {
+        let reason = format!("its index {index} is impossibly high");
+        return Err(ApplyError::rejected(ClusterError::Restore(reason)));
     }
+    let index_offset = index.0 - current.applied.0;
+
+    // The writer compares the old and the new state after a restore, so these changes are discarded.
     let mut scratch = Changes::default();
     let ctx = &mut ApplyContext { index, changed: &mut scratch.names };
     state.applied = current.applied;
@@ -83,10 +84,11 @@ pub(super) fn restored(
         ..Cluster::default()
     };
     state.cluster.adopt_agent_ca(&current.cluster, ctx);
-    state.cluster.restored.put("", index.0 - current.applied.0, ctx);
+    state.cluster.restored.put(SINGLE_ROW, index_offset, ctx);
     if source == Source::Consul {
         state.cluster.restored.put(IMPORT_MARKER, 0, ctx);
     }
+
     // In a takeover, all readers have their indexes from Consul.
     let is_takeover = source == Source::Consul
         && current.kv.entries.last_change == Index::ZERO
@@ -96,22 +98,44 @@ pub(super) fn restored(
     }
     state.zone.resume_after(&current.zone, ctx);
     state.acl.mark_restored(ctx);
-    // The policies come from the metadata of instances, so they follow those that are adopted.
-    let adopted = current.catalog.nodes().filter(|it| has_agent(it)).flat_map(|it| it.instances());
-    for name in adopted.map(|it| it.service.name.as_str().to_ascii_lowercase()) {
-        if let Some(row) = current.failovers.get(&name) {
-            state.failovers.put(&name, row.value.clone(), ctx);
-        }
-    }
+
+    adopt_failovers(&mut state, current, ctx);
     let knows_tokens = source == Source::Backup && shares_tokens(&current.acl, &state.acl);
     for operation in adopt_agents(&current.catalog, &state.catalog, source, knows_tokens) {
         state.apply(operation.into(), published, &mut scratch)?;
     }
-    // These come last, because the operations above would add to the first and consult the others.
+
+    // These come last, because the operations above would otherwise add to the history, and be
+    // subject to the removed instances and the restarts.
     state.history = current.history.clone();
     state.cluster.removed = current.cluster.removed.clone();
     state.cluster.restarts = current.cluster.restarts.clone();
     Ok(state)
+}
+
+/// Decodes the snapshot that is staged in the `count` chunks of `upload`.
+fn read_upload(cluster: &Cluster, upload: u128, count: u32) -> Result<State, ClusterError> {
+    let prefix = format!("{upload:032x}");
+    let chunks: VecDeque<&[u8]> =
+        cluster.staged.list(&prefix).map(|(_, row)| &*row.value).collect();
+    if u32::try_from(chunks.len()) != Ok(count) {
+        return Err(ClusterError::Restore("its upload was interrupted".to_owned()));
+    }
+    let mut input = Chunks { unread: chunks };
+    snapshot::read(&mut input).map_err(|error| ClusterError::Restore(error.to_string()))
+}
+
+/// Copies from `current` to `saved` the failover policies of the services that agents have
+/// registered. A policy comes from the metadata of instances, so it follows those that are adopted.
+fn adopt_failovers(saved: &mut State, current: &State, ctx: &mut ApplyContext<'_>) {
+    for entry in current.catalog.nodes().filter(|entry| has_agent(entry)) {
+        for instance in entry.instances() {
+            let name = instance.service.name.as_str().to_ascii_lowercase();
+            if let Some(row) = current.failovers.get(&name) {
+                saved.failovers.put(&name, row.value.clone(), ctx);
+            }
+        }
+    }
 }
 
 /// Gives the `saved` keys indexes that wake exactly the readers whose key changes. `index` is that of
@@ -133,9 +157,11 @@ fn shares_tokens(current: &Acl, saved: &Acl) -> bool {
             // Every cluster has the anonymous token.
             .filter(|token| token.is_local == is_local && &*token.id != ANONYMOUS_ID)
             .peekable();
-        // Some have been deleted since the snapshot, so one is enough.
-        tokens.peek().is_none()
-            || tokens.any(|token| current.find(Kind::Token, &token.id).is_some())
+        if tokens.peek().is_none() {
+            return true;
+        }
+        // Some may have been deleted since the snapshot, so one is enough.
+        tokens.any(|token| current.find(Kind::Token, &token.id).is_some())
     })
 }
 
@@ -147,29 +173,23 @@ fn adopt_agents(
     source: Source,
     knows_tokens: bool,
 ) -> Vec<Operation> {
-    let agents = || current.nodes().filter(|it| has_agent(it));
-    let is_same_machine = |one: &Node, other: &Node| one.name == other.name && one.id == other.id;
+    let mut operations = Vec::new();
     // Removals come first, because they free names and IDs.
-    let is_displaced = |entry: &NodeEntry| {
-        let by_id = entry.node.id.and_then(|id| current.node_by_id(id));
-        let rivals = chain(current.node(&entry.node.name), by_id);
-        match rivals.into_iter().find(|it| has_agent(it)) {
-            Some(rival) => !is_same_machine(&rival.node, &entry.node),
-            None => has_agent(entry) && source == Source::Backup,
+    for entry in saved.nodes() {
+        if is_displaced(entry, current, source) {
+            operations.push(Operation::Deregister(Deregistration::Node(entry.node.name.clone())));
         }
-    };
-    let displaced = saved.nodes().filter(|it| is_displaced(it));
-    let remove =
-        |it: &Arc<NodeEntry>| Operation::Deregister(Deregistration::Node(it.node.name.clone()));
-    let mut operations: Vec<_> = displaced.map(remove).collect();
-    for entry in agents() {
-        // What an agent has not been able to register is not absent, so remove nothing.
+    }
+
+    for entry in current.nodes().filter(|entry| has_agent(entry)) {
+        // An agent that has not synced may own more than it has registered, so nothing is removed
+        // from its saved node.
         let has_synced = knows_tokens && entry.node.is_registered_by_agent();
         let old =
-            saved.node(&entry.node.name).filter(|saved| is_same_machine(&saved.node, &entry.node));
+            saved.node(&entry.node.name).filter(|old| is_same_machine(&old.node, &entry.node));
         match old {
             Some(old) if has_synced => adopt_node(&entry.node, entry, Some(old), &mut operations),
-            // The leader's bare node lacks the metadata and the tagged addresses.
+            // A node that only the leader has registered lacks its metadata and tagged addresses.
             Some(old)
                 if !entry.node.is_registered_by_agent()
                     && old.node.address == entry.node.address =>
@@ -182,6 +202,21 @@ fn adopt_agents(
     operations
 }
 
+/// Returns whether a node of the snapshot must be removed: another machine with an agent has its
+/// name or its ID in `current`, or the snapshot is a backup and the node's own agent is gone.
+fn is_displaced(saved: &NodeEntry, current: &Catalog, source: Source) -> bool {
+    let by_name = current.node(&saved.node.name);
+    let by_id = saved.node.id.and_then(|id| current.node_by_id(id));
+    match chain(by_name, by_id).find(|entry| has_agent(entry)) {
+        Some(running) => !is_same_machine(&running.node, &saved.node),
+        None => has_agent(saved) && source == Source::Backup,
+    }
+}
+
+fn is_same_machine(one: &Node, other: &Node) -> bool {
+    one.name == other.name && one.id == other.id
+}
+
 /// Adds the operations that turn the node `old` into `new`, with the fields of `node`.
 fn adopt_node(
     node: &Node,
@@ -189,7 +224,6 @@ fn adopt_node(
     old: Option<&NodeEntry>,
     operations: &mut Vec<Operation>,
 ) {
-    let name = &new.node.name;
     let register = |service: Option<Service>, checks: Vec<Check>| {
         Operation::from(Registration {
             node: node.clone(),
@@ -199,31 +233,55 @@ fn adopt_node(
         })
     };
     operations.push(register(None, Vec::new()));
-    let old_instances = old.into_iter().flat_map(NodeEntry::instances);
-    for id in old_instances.map(|it| &it.service.id).filter(|id| new.instance(id).is_none()) {
-        operations.push(Operation::Deregister(Deregistration::Service(name.clone(), id.clone())));
+    if let Some(old) = old {
+        deregister_missing(old, new, operations);
     }
-    let old_checks = old.into_iter().flat_map(NodeEntry::checks);
-    for id in old_checks.map(|it| &it.check.id).filter(|id| new.check(id).is_none()) {
-        operations.push(Operation::Deregister(Deregistration::Check(name.clone(), id.clone())));
-    }
+
     for instance in new.instances() {
-        let saved = old.and_then(|it| it.instance(&instance.service.id));
-        if !saved.is_some_and(|it| it.is_same(instance)) {
-            let checks = instance.checks.iter().map(|it| it.check.clone());
-            operations.push(register(Some(Service::clone(&instance.service)), checks.collect()));
+        let saved = old.and_then(|entry| entry.instance(&instance.service.id));
+        let is_unchanged = saved.is_some_and(|saved| saved.is_same(instance));
+        if !is_unchanged {
+            let checks = instance.checks.iter().map(|stored| stored.check.clone()).collect();
+            operations.push(register(Some(Service::clone(&instance.service)), checks));
         }
     }
-    operations.push(register(None, new.node_checks().map(|it| it.check.clone()).collect()));
-    operations.push(Operation::SetUnreachable(name.clone(), new.unreachable));
+
+    let node_checks = new.node_checks().map(|stored| stored.check.clone()).collect();
+    operations.push(register(None, node_checks));
+    operations.push(Operation::SetUnreachable(new.node.name.clone(), new.unreachable));
 }
 
-/// Reads byte slices, from the last to the first.
-struct Chunks<'a>(Vec<&'a [u8]>);
+/// Adds the operations that remove those instances and checks of `old` that `new` does not have.
+fn deregister_missing(old: &NodeEntry, new: &NodeEntry, operations: &mut Vec<Operation>) {
+    let name = &new.node.name;
+    for instance in old.instances() {
+        let id = &instance.service.id;
+        if new.instance(id).is_none() {
+            operations
+                .push(Operation::Deregister(Deregistration::Service(name.clone(), id.clone())));
+        }
+    }
+    for stored in old.checks() {
+        let id = &stored.check.id;
+        if new.check(id).is_none() {
+            operations.push(Operation::Deregister(Deregistration::Check(name.clone(), id.clone())));
+        }
+    }
+}
+
+/// Reads a sequence of byte slices as one stream.
+struct Chunks<'a> {
+    unread: VecDeque<&'a [u8]>,
+}
 
 impl Read for Chunks<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.0.pop_if(|it| it.is_empty()).is_some() {}
-        self.0.last_mut().map_or(Ok(0), |chunk| chunk.read(buffer))
+        while let Some(chunk) = self.unread.front_mut() {
+            if !chunk.is_empty() {
+                return chunk.read(buffer);
+            }
+            self.unread.pop_front();
+        }
+        Ok(0)
     }
 }

@@ -8,35 +8,43 @@ use crate::{
     snapshot, stored,
 };
 
+/// The node ID that stands for a node without an agent.
+const NO_AGENT: u128 = 0;
+
 /// A store whose commands pass through the encoding of the log.
-struct Store(Writer, Reader);
+struct Store {
+    writer: Writer,
+    reader: Reader,
+}
 
 impl Store {
     fn new() -> Self {
         let (writer, reader) = open_server();
-        Self(writer, reader)
+        Self { writer, reader }
     }
 
     fn apply(&mut self, operation: impl Into<crate::Operation>) -> Result<(), StoreError> {
         let command = stored::decode(&stored::encode(&Command::new(0, [operation]))).unwrap();
-        let index = Index(self.0.applied().0 + 1);
-        match self.0.apply(vec![(index, command)]).unwrap().remove(0) {
+        let index = self.writer.applied().next();
+        match self.writer.apply(vec![(index, command)]).unwrap().remove(0) {
             Outcome::Applied { .. } => Ok(()),
             Outcome::Refused(error) => Err(error),
         }
     }
 
-    /// Registers `service` on `node`, which has an agent unless `id` is 0.
+    /// Registers `service` on `node`, which has an agent unless `node_id` is [`NO_AGENT`].
     fn register(
         &mut self,
-        (node, id): (&str, u128),
+        node: &str,
+        node_id: u128,
         service: &str,
         port: u16,
     ) -> Result<(), StoreError> {
+        let has_agent = node_id != NO_AGENT;
         let address = std::net::IpAddr::from([10, 0, 0, 1]).into();
         self.apply(catalog::Operation::from(Registration {
             node: Node {
-                id: (id > 0).then(|| NodeId::from_u128(id)),
+                id: has_agent.then(|| NodeId::from_u128(node_id)),
                 meta: Meta::from_pairs([(SEGMENT_KEY.to_owned(), String::new())]),
                 ..Node::new(node.parse().unwrap(), address)
             },
@@ -45,13 +53,13 @@ impl Store {
                 port,
                 ..Service::new(service.parse().unwrap(), service.parse().unwrap())
             }),
-            checks: Vec::from_iter((id > 0).then(serf_health)),
+            checks: if has_agent { vec![serf_health()] } else { Vec::new() },
         }))
     }
 
     fn save(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        snapshot::write(&self.1.state(), &mut bytes).unwrap();
+        snapshot::write(&self.reader.state(), &mut bytes).unwrap();
         bytes
     }
 
@@ -78,7 +86,7 @@ impl Store {
 
     /// Returns the index of a read of an existing key, after checking that it is the modify index.
     fn key_index(&self, key: &str) -> Index {
-        let state = self.1.state();
+        let state = self.reader.state();
         let index = state.index_of(&kv::Entries::name_scope(key).into());
         assert_eq!(state.kv.entries.get(key).unwrap().modify_index, index, "{key}");
         index
@@ -86,18 +94,21 @@ impl Store {
 
     /// Lists the instances as `node/service`, and checks that DNS knows exactly their services.
     fn instances(&self) -> Vec<String> {
-        let catalog = self.1.catalog();
+        let catalog = self.reader.catalog();
         for name in ["db", "new", "old", "web"] {
-            let is_in_dns =
-                self.1.dns().service(name.as_bytes()).is_some_and(|it| it.load().is_some());
+            let is_in_dns = self
+                .reader
+                .dns()
+                .service(name.as_bytes())
+                .is_some_and(|slot| slot.load().is_some());
             assert_eq!(is_in_dns, catalog.service(&name.parse().unwrap()).is_some(), "{name}");
         }
-        let instances = catalog.nodes().flat_map(|it| it.instances());
-        instances.map(|it| format!("{}/{}", it.node, it.service.id)).collect()
+        let instances = catalog.nodes().flat_map(|node| node.instances());
+        instances.map(|instance| format!("{}/{}", instance.node, instance.service.id)).collect()
     }
 
     fn index(&self, service: &str) -> Index {
-        self.1.state().index_of(&health_of(service))
+        self.reader.state().index_of(&health_of(service))
     }
 }
 
@@ -121,24 +132,22 @@ fn health_of(service: &str) -> Scope {
 
 #[test]
 fn restore_replaces_external_nodes_and_keeps_those_of_agents() {
-    let (mut old, mut new) = (Store::new(), Store::new());
-    for (node, service) in [
-        (("external", 0), "db"),
-        (("kept", 1), "old"),
-        (("rebuilt", 2), "old"),
-        (("gone", 3), "old"),
-        (("renamed", 4), "old"),
-    ] {
-        old.register(node, service, 80).unwrap();
-    }
-    for (node, service) in
-        [(("later", 0), "web"), (("kept", 1), "new"), (("rebuilt", 5), "new"), (("z", 4), "new")]
-    {
-        new.register(node, service, 80).unwrap();
-    }
+    let mut old = Store::new();
+    old.register("external", NO_AGENT, "db", 80).unwrap();
+    old.register("kept", 1, "old", 80).unwrap();
+    old.register("rebuilt", 2, "old", 80).unwrap();
+    old.register("gone", 3, "old", 80).unwrap();
+    old.register("renamed", 4, "old", 80).unwrap();
+    let mut new = Store::new();
+    new.register("later", NO_AGENT, "web", 80).unwrap();
+    new.register("kept", 1, "new", 80).unwrap();
+    new.register("rebuilt", 5, "new", 80).unwrap();
+    new.register("z", 4, "new", 80).unwrap();
+
     new.restore(&old.save()).unwrap();
+
     assert_eq!(new.instances(), ["external/db", "kept/new", "rebuilt/new", "z/new"]);
-    assert!(!new.1.state().cluster.is_staging());
+    assert!(!new.reader.state().cluster.is_staging());
 }
 
 #[test]
@@ -152,7 +161,7 @@ fn restore_keeps_the_instances_of_agents_whose_local_tokens_are_unknown() {
     let mut old = Store::new();
     put_token(&mut old, "global");
     put_token(&mut old, "local");
-    old.register(("n1", 1), "old", 80).unwrap();
+    old.register("n1", 1, "old", 80).unwrap();
     for (known_tokens, expected) in [
         (&["global", "local"][..], &["n1/new"][..]),
         // A new secondary datacenter has only what it has replicated.
@@ -162,7 +171,7 @@ fn restore_keeps_the_instances_of_agents_whose_local_tokens_are_unknown() {
         for id in known_tokens {
             put_token(&mut new, id);
         }
-        new.register(("n1", 1), "new", 80).unwrap();
+        new.register("n1", 1, "new", 80).unwrap();
 
         new.restore(&old.save()).unwrap();
 
@@ -173,8 +182,8 @@ fn restore_keeps_the_instances_of_agents_whose_local_tokens_are_unknown() {
 #[test]
 fn restore_keeps_whether_an_instance_was_ever_healthy() {
     let mut old = Store::new();
-    old.register(("external", 0), "db", 80).unwrap();
-    old.register(("external", 0), "web", 80).unwrap();
+    old.register("external", NO_AGENT, "db", 80).unwrap();
+    old.register("external", NO_AGENT, "web", 80).unwrap();
     // `db` fails, and `web` then moves to a port where it has never worked.
     for service in ["db", "web"] {
         let check = Check {
@@ -191,12 +200,12 @@ fn restore_keeps_whether_an_instance_was_ever_healthy() {
         };
         old.apply(catalog::Operation::from(registration)).unwrap();
     }
-    old.register(("external", 0), "web", 81).unwrap();
+    old.register("external", NO_AGENT, "web", 81).unwrap();
     let mut new = Store::new();
 
     new.restore(&old.save()).unwrap();
 
-    let catalog = new.1.catalog();
+    let catalog = new.reader.catalog();
     let instances = catalog.nodes().flat_map(|node| node.instances());
     let never_healthy: Vec<_> = instances
         .filter(|instance| instance.never_healthy)
@@ -207,20 +216,26 @@ fn restore_keeps_whether_an_instance_was_ever_healthy() {
 
 #[test]
 fn indexes_rise_even_if_the_snapshot_is_ahead_of_the_log() {
-    let (mut old, mut new) = (Store::new(), Store::new());
+    let mut old = Store::new();
     for port in 1..=1_000 {
-        old.register(("a", 0), "db", port).unwrap();
+        old.register("a", NO_AGENT, "db", port).unwrap();
     }
+    let mut new = Store::new();
+
     new.restore(&old.save()).unwrap();
-    assert_eq!((new.index("db"), new.index("unknown")), (Index(1_001), Index(1_001)));
-    let catalog = new.1.catalog();
-    let instance = catalog.nodes().flat_map(|it| it.instances()).next();
+    assert_eq!(new.index("db"), Index(1_001));
+    assert_eq!(new.index("unknown"), Index(1_001));
+    let catalog = new.reader.catalog();
+    let instance = catalog.nodes().flat_map(|node| node.instances()).next();
     assert_eq!(instance.unwrap().modify_index, Index(1_000));
-    new.register(("a", 0), "db", 80).unwrap();
+
+    new.register("a", NO_AGENT, "db", 80).unwrap();
     assert_eq!(new.index("db"), Index(1_002));
+
     // The offset survives a restart, and the restore of an older snapshot.
     let read = snapshot::read(&mut &*new.save()).unwrap();
-    assert_eq!((read.latest_index(), read.digest()), (Index(1_002), new.1.state().digest()));
+    assert_eq!(read.latest_index(), Index(1_002));
+    assert_eq!(read.digest(), new.reader.state().digest());
     new.restore(&Store::new().save()).unwrap();
     assert!(new.index("db") > Index(1_002));
 }
@@ -240,10 +255,10 @@ fn restore_gives_a_new_index_to_exactly_the_keys_that_it_changes() {
     store.restore(&saved).unwrap();
 
     assert_eq!(["same", "redone"].map(|key| store.key_index(key)), unchanged);
-    assert_eq!(store.key_index("undone"), store.1.state().latest_index());
+    assert_eq!(store.key_index("undone"), store.reader.state().latest_index());
     let mut empty = Store::new();
     empty.restore(&saved).unwrap();
-    assert_eq!(empty.key_index("same"), empty.1.state().latest_index());
+    assert_eq!(empty.key_index("same"), empty.reader.state().latest_index());
 }
 
 #[test]
@@ -265,16 +280,18 @@ fn restore_wakes_every_watcher_and_raises_the_serial() {
     let zone = Version { serial: Serial(10), settings: Arc::default() };
     store.apply(crate::Operation::Zone(zone)).unwrap();
     let saved = store.save();
-    store.register(("a", 0), "db", 80).unwrap();
+    store.register("a", NO_AGENT, "db", 80).unwrap();
     let scopes =
         [health_of("db"), health_of("unknown"), crate::Table::<16, ()>::prefix_scope("x").into()];
-    let mut watchers = scopes.map(|it| store.1.watch(&it));
+    let mut watchers = scopes.map(|scope| store.reader.watch(&scope));
+
     store.restore(&saved).unwrap();
+
     for watcher in &mut watchers {
         let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
         assert!(std::pin::pin!(watcher.changed()).poll(context).is_ready());
     }
-    let state = store.1.state();
+    let state = store.reader.state();
     assert_eq!(state.zone.version().unwrap().serial, Serial(12));
     assert!(state.zone.since(Serial(11)).is_none());
 }
@@ -283,71 +300,86 @@ fn restore_wakes_every_watcher_and_raises_the_serial() {
 fn damaged_or_incomplete_upload_changes_nothing() {
     let mut store = Store::new();
     let saved = store.save();
-    store.register(("a", 0), "db", 80).unwrap();
+    store.register("a", NO_AGENT, "db", 80).unwrap();
+
     let error = store.restore(&saved[..saved.len() - 1]).unwrap_err();
     assert!(error.to_string().contains("cut off"), "{error}");
+
     store.apply(Operation::Stage(8, 0, saved.into())).unwrap();
     for (upload, count) in [(7, 1), (8, 2)] {
         let error = store.apply(Operation::Restore(upload, count)).unwrap_err();
         assert!(error.to_string().ends_with("was interrupted"), "{error}");
     }
-    assert_eq!((store.instances(), store.index("db")), (vec!["a/db".to_owned()], Index(1)));
+
+    assert_eq!(store.instances(), ["a/db"]);
+    assert_eq!(store.index("db"), Index(1));
 }
 
 #[test]
 fn removed_instance_returns_only_changed_or_after_a_deregistration() {
     let mut store = Store::new();
-    let (node, id) = ("a".parse::<NodeName>().unwrap(), "db".parse::<ServiceId>().unwrap());
+    let node: NodeName = "a".parse().unwrap();
+    let id: ServiceId = "db".parse().unwrap();
     let remove = Operation::Remove(node.clone(), id.clone());
     let rejected = Err(ClusterError::Removed("db".to_owned()).into());
-    store.register(("a", 1), "db", 80).unwrap();
+    store.register("a", 1, "db", 80).unwrap();
+
+    // A second removal does not lift the first.
     for _ in 0..2 {
         store.apply(remove.clone()).unwrap();
-        assert_eq!(store.register(("A", 1), "db", 80), rejected);
+        assert_eq!(store.register("A", 1, "db", 80), rejected);
     }
     assert!(store.instances().is_empty());
-    store.register(("a", 1), "db", 81).unwrap();
-    store.register(("a", 1), "db", 80).unwrap();
+
+    // A changed registration is accepted, and lifts the removal.
+    store.register("a", 1, "db", 81).unwrap();
+    store.register("a", 1, "db", 80).unwrap();
+
+    // A deregistration lifts it too.
     store.apply(remove).unwrap();
     store.apply(catalog::Operation::Deregister(Deregistration::Service(node, id))).unwrap();
-    store.register(("a", 1), "db", 80).unwrap();
+    store.register("a", 1, "db", 80).unwrap();
 }
 
 #[test]
 fn removal_does_not_concern_a_rebuilt_machine() {
-    let (mut store, node) = (Store::new(), "a".parse::<NodeName>().unwrap());
-    store.register(("a", 1), "db", 80).unwrap();
+    let mut store = Store::new();
+    let node: NodeName = "a".parse().unwrap();
+    store.register("a", 1, "db", 80).unwrap();
     store.apply(Operation::Remove(node.clone(), "db".parse().unwrap())).unwrap();
     store.apply(catalog::Operation::Deregister(Deregistration::Node(node))).unwrap();
-    store.register(("a", 1), "db", 80).unwrap_err();
-    store.register(("a", 2), "db", 80).unwrap();
+
+    store.register("a", 1, "db", 80).unwrap_err();
+    store.register("a", 2, "db", 80).unwrap();
 }
 
 #[test]
 fn format_only_rises_and_a_newer_one_stops_the_server() {
     let mut store = Store::new();
     let format = |kind| Operation::SetFormat(Format { kind, release: "1".into() });
-    assert_eq!(store.1.state().cluster.format_kind(), BASE_FORMAT);
+    assert_eq!(store.reader.state().cluster.format_kind(), BASE_FORMAT);
+
     store.apply(format(KIND)).unwrap();
     store.apply(format(BASE_FORMAT)).unwrap();
     store.restore(&Store::new().save()).unwrap();
-    assert_eq!(store.1.state().cluster.format_kind(), KIND);
+    assert_eq!(store.reader.state().cluster.format_kind(), KIND);
+
     let newer = Command::new(0, [format(LATEST_KIND + 1)]);
-    let error = store.0.apply(vec![(Index(1_000), newer)]).unwrap_err();
+    let error = store.writer.apply(vec![(Index(1_000), newer)]).unwrap_err();
     assert!(error.what.contains("later release"), "{error}");
 }
 
 #[test]
 fn node_is_not_marked_unreachable_until_its_latest_restart_has_ended() {
     let mut store = Store::new();
-    store.register(("Agent", 1), "web", 80).unwrap();
+    store.register("Agent", 1, "web", 80).unwrap();
     let backup = store.save();
     let restart =
         |until| Restart { node: "agent".parse().unwrap(), until: herald_types::Timestamp(until) };
     let can_be_marked = |store: &mut Store| {
         let mark = catalog::Operation::SetUnreachable("Agent".parse().unwrap(), true);
         store.apply(mark).unwrap();
-        store.1.catalog().unreachable_count() == 1
+        store.reader.catalog().unreachable_count() == 1
     };
 
     store.apply(Operation::BeginRestart(restart(1))).unwrap();
@@ -377,7 +409,7 @@ fn create_agent_ca(name: &str) -> Operation {
 }
 
 fn agent_roots(store: &Store) -> Vec<AgentRoot> {
-    let state = store.1.state();
+    let state = store.reader.state();
     state.cluster.agent_ca().unwrap().value.roots.clone()
 }
 
@@ -415,7 +447,7 @@ fn backup_has_the_roots_of_the_agent_ca_but_no_key() {
     let mut running = Store::new();
     running.apply(create_agent_ca("running")).unwrap();
     let mut backup = Vec::new();
-    snapshot::write(&running.1.state().for_backup(), &mut backup).unwrap();
+    snapshot::write(&running.reader.state().for_backup(), &mut backup).unwrap();
     assert!(!String::from_utf8_lossy(&backup).contains("secret"));
 
     let mut new = Store::new();
