@@ -34,7 +34,9 @@ impl State {
                 let changes = &mut changes.catalog;
                 let applied = catalog.apply(operation, ctx.index, &published.catalog, changes);
                 applied.map_err(ApplyError::widen)?;
-                readmitted.inspect(|key| self.cluster.readmit(key, ctx));
+                if let Some(key) = readmitted {
+                    self.cluster.readmit(&key, ctx);
+                }
             }
             Operation::Coordinate(coordinates) => {
                 self.coordinates.apply(coordinates, &self.catalog, ctx);
@@ -64,7 +66,8 @@ impl State {
                 return Ok(Some(Reply::Transaction(results)));
             }
             Operation::Cluster(operation) => {
-                return cluster::apply(self, operation, published, changes).map(|()| None);
+                cluster::apply(self, operation, published, changes)?;
+                return Ok(None);
             }
             Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, ctx),
             Operation::Zone(version) => self.zone.publish(version, ctx),
@@ -74,7 +77,7 @@ impl State {
             Operation::Time(time) => changes.catalog.time = time,
             Operation::Author(accessor) => changes.author = accessor,
             Operation::RecordLeader(leader, term) => {
-                self.history.record_leader((leader, term), changes.catalog.time, ctx);
+                self.history.record_leader(&leader, term, changes.catalog.time, ctx);
             }
         }
         // React within the same command, so that a change and its consequences share one log index.
@@ -92,15 +95,16 @@ impl State {
         if self.zone.version().is_none() {
             return command(self, changes);
         }
+
         let old_catalog = Arc::clone(&self.catalog);
         // The dirty set lists the catalog entries that the batch has changed so far. Put it aside,
         // so that the zone sees only the entries that this command changes.
         let batch_dirty = std::mem::take(&mut changes.catalog.dirty);
         let outcome = command(self, changes);
         let command_dirty = std::mem::replace(&mut changes.catalog.dirty, batch_dirty);
+
         let ctx = &mut ApplyContext { index: self.latest_index(), changed: &mut changes.names };
-        let (catalogs, time) = ((&*old_catalog, &*self.catalog), changes.catalog.time);
-        self.zone.revise(catalogs, &command_dirty, time, ctx);
+        self.zone.revise(&old_catalog, &self.catalog, &command_dirty, changes.catalog.time, ctx);
         // The DNS views are rebuilt once per batch and still need this command's dirty entries.
         changes.catalog.dirty.extend(command_dirty);
         outcome
@@ -132,11 +136,13 @@ impl State {
                     session_nodes.insert(to);
                 }
             }
+
             let Some(node) = session_nodes.pop_first() else {
                 return Ok(());
             };
-            let entry = self.catalog.node(&node);
-            if let Some(update) = entry.and_then(|entry| self.sessions.check_update(entry)) {
+            if let Some(entry) = self.catalog.node(&node)
+                && let Some(update) = self.sessions.check_update(entry)
+            {
                 let catalog = Arc::make_mut(&mut self.catalog);
                 let applied =
                     catalog.apply(update, index, &published.catalog, &mut changes.catalog);

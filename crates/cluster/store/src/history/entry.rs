@@ -85,91 +85,103 @@ impl Entry {
     /// still unset.
     pub(super) fn describe(transition: &Transition, mut add: impl FnMut(Self)) {
         match transition {
-            Transition::Node(versions) => Self::for_node(versions).into_iter().for_each(add),
-            Transition::Instance(node, Versions { before, after }) => {
-                let (mut before, after) = (before.as_deref(), after.as_deref());
-                // An instance that changes its service name leaves one service and joins another.
-                if let Some(old) =
-                    before.take_if(|old| after.is_none_or(|new| new.name != old.name))
-                {
-                    let entry = Self::new(Kind::Deregistration, &node.name, Some(old));
-                    add(entry.with_states(&endpoint(node, old), "", ""));
-                }
-                if let Some(new) = after {
-                    let from = before.map(|old| endpoint(node, old)).unwrap_or_default();
-                    let entry = Self::new(Kind::Registration, &node.name, Some(new));
-                    add(entry.with_states(&from, &endpoint(node, new), &new.tags.join(", ")));
+            Transition::Node(versions) => {
+                if let Some(entry) = Self::for_node(versions) {
+                    add(entry);
                 }
             }
+            Transition::Instance(node, versions) => Self::describe_instance(node, versions, add),
             Transition::Check(node, owner, versions) => {
-                let entry = Self::new(Kind::Status, node, owner.as_deref());
-                entry.for_check(versions).into_iter().for_each(add);
+                let blank = Self::new(Kind::Status, node, owner.as_deref());
+                if let Some(entry) = blank.for_check(versions) {
+                    add(entry);
+                }
             }
             Transition::Unreachable(node, unreachable) => {
                 let entry = Self::new(Kind::Membership, node, None);
-                add(if *unreachable {
-                    entry.with_states(REACHABLE, UNREACHABLE, "")
+                if *unreachable {
+                    add(entry.with_states(REACHABLE, UNREACHABLE, ""));
                 } else {
-                    entry.with_states(UNREACHABLE, REACHABLE, "")
-                });
+                    add(entry.with_states(UNREACHABLE, REACHABLE, ""));
+                }
             }
         }
     }
 
-    pub(super) fn for_leader(before: Option<&NodeName>, (leader, term): (NodeName, u64)) -> Self {
-        let before = before.map_or("", NodeName::as_str);
-        let entry = Self::new(Kind::Leadership, &leader, None);
-        entry.with_states(before, leader.as_str(), &format!("term {term}"))
+    /// Passes the entries for a change of an instance to `add`.
+    fn describe_instance(node: &Node, versions: &Versions<Service>, mut add: impl FnMut(Self)) {
+        let after = versions.after.as_deref();
+        let mut from = String::new();
+        if let Some(old) = versions.before.as_deref() {
+            // An instance that changes its service name leaves one service and joins another.
+            let stays_in_service = after.is_some_and(|new| new.name == old.name);
+            if stays_in_service {
+                from = endpoint(node, old);
+            } else {
+                let entry = Self::new(Kind::Deregistration, &node.name, Some(old));
+                add(entry.with_states(&endpoint(node, old), "", ""));
+            }
+        }
+        if let Some(new) = after {
+            let entry = Self::new(Kind::Registration, &node.name, Some(new));
+            add(entry.with_states(&from, &endpoint(node, new), &new.tags.join(", ")));
+        }
+    }
+
+    /// Returns the entry for an election in which `leader` has succeeded `previous`.
+    pub(super) fn for_leader(previous: Option<&NodeName>, leader: &NodeName, term: u64) -> Self {
+        let from = previous.map_or("", NodeName::as_str);
+        let entry = Self::new(Kind::Leadership, leader, None);
+        entry.with_states(from, leader.as_str(), &format!("term {term}"))
     }
 
     /// Returns the entry for a node change. A change of metadata alone gets no entry, since every
     /// agent updates its metadata after joining.
     fn for_node(versions: &Versions<Node>) -> Option<Self> {
-        let (before, after) = (versions.before.as_deref(), versions.after.as_deref());
+        let before = versions.before.as_deref();
+        let after = versions.after.as_deref();
         let node = versions.latest()?;
-        let kind = after.map_or(Kind::Deregistration, |_| Kind::Registration);
-        let [from, to] = [before, after].map(|it| it.map(|node| node.address.to_string()));
-        let output = match before.filter(|old| old.name != node.name) {
-            Some(old) => format!("its name was {}", old.name),
-            // Same name and same address: only metadata changed.
-            None if from == to => return None,
-            None => String::new(),
+
+        let from = before.map(|old| old.address.to_string());
+        let to = after.map(|new| new.address.to_string());
+        let output = match before {
+            Some(old) if old.name != node.name => format!("its name was {}", old.name),
+            // The name and the address are the same, so only metadata has changed.
+            _ if from == to => return None,
+            _ => String::new(),
         };
-        let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
-        Some(Self::new(kind, &node.name, None).with_states(&from, &to, &output))
+
+        let kind = if after.is_some() { Kind::Registration } else { Kind::Deregistration };
+        let entry = Self::new(kind, &node.name, None);
+        Some(entry.with_states(&from.unwrap_or_default(), &to.unwrap_or_default(), &output))
     }
 
     /// Completes this entry for a change of a check. Returns `None` if the change is not worth
     /// recording.
     fn for_check(mut self, versions: &Versions<CheckEntry>) -> Option<Self> {
         let check = &versions.latest()?.check;
-        let [before, after] =
-            [&versions.before, &versions.after].map(|it| it.as_ref().map(|it| &it.check));
+        let before = versions.before.as_ref().map(|stored| &stored.check);
+        let after = versions.after.as_ref().map(|stored| &stored.check);
+
         // `serfHealth` mirrors gossip, so it is shown as membership rather than as a check.
         if check.is_serf_health() {
-            let member_state = |check: &Check| match check.status {
-                Status::Critical => FAILED,
-                Status::Passing | Status::Warning => ALIVE,
-            };
             self.kind = Kind::Membership;
-            return Some(self.with_states(
-                before.map_or("", member_state),
-                after.map_or(LEFT, member_state),
-                "",
-            ));
+            let from = before.map_or("", member_state);
+            let to = after.map_or(LEFT, member_state);
+            return Some(self.with_states(from, to, ""));
         }
+
         // Adding or removing a passing check does not change health.
-        let mut both = before.into_iter().chain(after);
-        if both.all(|check| check.status == Status::Passing) {
+        let is_passing = |check: &Check| check.status == Status::Passing;
+        if before.is_none_or(is_passing) && after.is_none_or(is_passing) {
             return None;
         }
-        let check_state = |check: &Check| match check.status {
-            Status::Critical if check.is_maintenance() => MAINTENANCE,
-            status => status.as_str(),
-        };
+
         self.check = Some(check.id.clone());
-        let (from, to) = (before.map_or("", check_state), after.map_or("", check_state));
-        Some(self.with_states(from, to, after.map_or("", Check::reason)))
+        let from = before.map_or("", check_state);
+        let to = after.map_or("", check_state);
+        let output = after.map_or("", Check::reason);
+        Some(self.with_states(from, to, output))
     }
 
     fn new(kind: Kind, node: &NodeName, service: Option<&Service>) -> Self {
@@ -190,16 +202,32 @@ impl Entry {
 
     fn with_states(mut self, from: &str, to: &str, output: &str) -> Self {
         // Truncating bounds the size of an entry, and so of the whole history.
-        [self.from, self.to, self.output] =
-            [from, to, output].map(|text| truncate_utf8(text, MAX_TEXT_BYTES).into());
+        self.from = truncate_utf8(from, MAX_TEXT_BYTES).into();
+        self.to = truncate_utf8(to, MAX_TEXT_BYTES).into();
+        self.output = truncate_utf8(output, MAX_TEXT_BYTES).into();
         self
+    }
+}
+
+/// Returns the state of the member whose `serfHealth` check this is.
+fn member_state(check: &Check) -> &'static str {
+    match check.status {
+        Status::Critical => FAILED,
+        Status::Passing | Status::Warning => ALIVE,
+    }
+}
+
+/// Returns the check's status, or [`MAINTENANCE`] for an active maintenance check.
+fn check_state(check: &Check) -> &'static str {
+    match check.status {
+        Status::Critical if check.is_maintenance() => MAINTENANCE,
+        status => status.as_str(),
     }
 }
 
 /// Returns the address and port of an instance.
 fn endpoint(node: &Node, service: &Service) -> String {
-    let service_address = Some(&service.address).filter(|address| !address.is_none());
-    let address = service_address.unwrap_or(&node.address);
+    let address = if service.address.is_none() { &node.address } else { &service.address };
     match address.ip() {
         Some(ip) => SocketAddr::new(ip, service.port).to_string(),
         None => format!("{address}:{}", service.port),

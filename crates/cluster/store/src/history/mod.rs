@@ -77,21 +77,29 @@ impl History {
     /// again, nothing is recorded.
     pub(super) fn record_leader(
         &mut self,
-        leader: (NodeName, u64),
+        leader: &NodeName,
+        term: u64,
         time: Timestamp,
         ctx: &mut ApplyContext<'_>,
     ) {
-        if self.leader.as_ref() == Some(&leader) {
+        if let Some((last_leader, last_term)) = &self.leader
+            && last_leader == leader
+            && *last_term == term
+        {
             return;
         }
-        let old_leader = self.leader.replace(leader.clone()).map(|(name, _)| name);
-        self.add(Entry::for_leader(old_leader.as_ref(), leader), time, ctx);
+        let previous = self.leader.as_ref().map(|(name, _)| name);
+        let entry = Entry::for_leader(previous, leader, term);
+        self.leader = Some((leader.clone(), term));
+        self.add(entry, time, ctx);
     }
 
     fn add(&mut self, mut entry: Entry, time: Timestamp, ctx: &mut ApplyContext<'_>) {
         // IDs continue from the newest entry, so they stay unique after evictions.
         entry.id = self.entries.back().map_or(1, |last| last.id + 1);
-        (entry.index, entry.time) = (ctx.index, time);
+        entry.index = ctx.index;
+        entry.time = time;
+
         self.entries.push_back(Arc::new(entry));
         if self.entries.len() > MAX_ENTRIES {
             self.entries.pop_front();
@@ -107,19 +115,23 @@ impl AnyTable for History {
     }
 
     fn index_of(&self, names: &NameScope) -> Index {
-        let last = self.entries.back().filter(|_| names.table == KIND_TIME);
-        last.map_or(Index::ZERO, |entry| entry.index)
+        if names.table != KIND_TIME {
+            return Index::ZERO;
+        }
+        self.entries.back().map_or(Index::ZERO, |entry| entry.index)
     }
 
     fn save(&self, out: &mut EntrySink<'_>) -> io::Result<()> {
-        (1..).zip(&self.entries).try_for_each(|(position, entry)| {
+        for (position, entry) in self.entries.iter().enumerate() {
+            let is_newest = position + 1 == self.entries.len();
             out(&|fields| {
                 fields.required(&**entry);
-                if position == self.entries.len() {
+                if is_newest {
                     fields.field(&self.leader);
                 }
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {

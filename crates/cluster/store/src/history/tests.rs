@@ -9,6 +9,8 @@ use super::*;
 use crate::catalog::{self, Deregistration, Registration};
 use crate::{Command, Operation, Outcome, Reader, Writer, open_server, snapshot, stored};
 
+const NO_ENTRIES: [&str; 0] = [];
+
 struct TestStore {
     writer: Writer,
     reader: Reader,
@@ -34,7 +36,7 @@ impl TestStore {
     fn new_entries(&mut self, operation: Operation) -> Vec<String> {
         self.apply([operation]);
         let state = self.reader.state();
-        let new = state.history.newest_first().take_while(|it| it.id > self.seen);
+        let new = state.history.newest_first().take_while(|entry| entry.id > self.seen);
         let mut lines: Vec<_> = new.map(line).collect();
         lines.reverse();
         self.seen += lines.len() as u64;
@@ -51,9 +53,11 @@ impl TestStore {
 
 /// Formats an entry as `kind node/service/instance from>to output`.
 fn line(entry: &Entry) -> String {
-    let instance = entry.instance.as_ref();
-    let instance = instance.map(|(name, id)| format!("/{name}/{id}"));
-    let (kind, instance) = (<&str>::from(entry.kind), instance.unwrap_or_default());
+    let kind: &str = entry.kind.into();
+    let instance = match &entry.instance {
+        Some((service, id)) => format!("/{service}/{id}"),
+        None => String::new(),
+    };
     let Entry { node, from, to, output, .. } = entry;
     format!("{kind} {node}{instance} {from}>{to} {output}").trim_end().to_owned()
 }
@@ -103,13 +107,12 @@ fn instance_lifecycle_is_recorded_without_no_ops() {
     let first = put(Some(("web", 80)), [check("c", Some("w"), Status::Critical, "")]);
     let registered = ["registration n >10.0.0.1", "registration n/web/w >10.0.0.1:80"];
     assert_eq!(log.new_entries(first.clone()), registered);
-    // `[""; 0]` is an empty list of entries.
-    assert_eq!(log.new_entries(first), [""; 0]);
+    assert_eq!(log.new_entries(first), NO_ENTRIES);
     assert_eq!(
         log.new_entries(report(Status::Passing, "fine\n")),
         ["status n/web/w critical>passing fine"]
     );
-    assert_eq!(log.new_entries(report(Status::Passing, "still fine")), [""; 0]);
+    assert_eq!(log.new_entries(report(Status::Passing, "still fine")), NO_ENTRIES);
     // The status last changed with the third command. New output alone does not count.
     assert_eq!(log.since("c"), 3_000);
 
@@ -183,7 +186,8 @@ fn command_does_not_inherit_previous_timestamp() {
     log.writer.apply(batch).unwrap();
     // The second command has no timestamp, so it leaves no entry and its check's `since` is 0. The
     // two entries are the node and the instance of the first command.
-    assert_eq!((log.reader.state().history.count(), log.since("c")), (2, 0));
+    assert_eq!(log.reader.state().history.count(), 2);
+    assert_eq!(log.since("c"), 0);
 }
 
 #[test]
@@ -206,7 +210,7 @@ fn history_is_bounded_and_survives_a_snapshot() {
     // The first command added three entries, which have been evicted.
     assert!(ids.into_iter().eq((4..=10_003).rev()));
     // The output is truncated to 256 bytes.
-    assert!(state.history.newest_first().all(|it| it.output.len() == 256));
+    assert!(state.history.newest_first().all(|entry| entry.output.len() == 256));
 
     let mut bytes = Vec::new();
     snapshot::write(&state, &mut bytes).unwrap();

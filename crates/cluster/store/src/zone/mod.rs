@@ -35,6 +35,9 @@ const MAX_JOURNAL_AGE_MILLIS: u64 = 10 * 60 * 1_000;
 /// Maximum number of nodes and instances in the journal.
 const MAX_JOURNAL_ENTRIES: usize = 65_536;
 
+/// The name of the only row of [`Versions`].
+const SINGLE_ROW: &str = "";
+
 /// A table with a single row, whose name is empty.
 pub type Versions = Table<KIND, Version>;
 
@@ -83,17 +86,19 @@ impl Serial {
 impl Zone {
     /// Returns the serial and settings, or `None` until a leader has published the zone.
     pub fn version(&self) -> Option<&Version> {
-        self.version.get("").map(|row| &row.value)
+        self.version.get(SINGLE_ROW).map(|row| &row.value)
     }
 
     /// Returns the changes since `serial`, or `None` if the journal does not reach back that far.
     pub fn since(&self, serial: Serial) -> Option<Revision> {
         // Each journal entry corresponds to one serial. If `serial` is ahead of the current one,
         // the subtraction wraps and the count exceeds the journal's length.
-        let serials_behind = self.version()?.serial.0.wrapping_sub(serial.0);
-        let first_position = self.journal.len().checked_sub(serials_behind.try_into().ok()?)?;
+        let current = self.version()?.serial;
+        let serials_behind = usize::try_from(current.0.wrapping_sub(serial.0)).ok()?;
+        let first_position = self.journal.len().checked_sub(serials_behind)?;
+
         let commands = self.journal.skip(first_position);
-        let previous_states = commands.iter().flat_map(|(_, it)| it.iter());
+        let previous_states = commands.iter().flat_map(|(_, states)| states.iter());
         Some(Revision::from_journal(previous_states))
     }
 
@@ -107,8 +112,9 @@ impl Zone {
         if let Some(current) = self.version() {
             version.serial = current.serial.next().later(version.serial);
         }
-        self.version.put("", version, ctx);
-        (self.journal, self.journal_len) = (Vector::new(), 0);
+        self.version.put(SINGLE_ROW, version, ctx);
+        self.journal = Vector::new();
+        self.journal_len = 0;
     }
 
     /// Continues with the settings of `previous`, the zone that a restore replaces, and with a
@@ -124,7 +130,8 @@ impl Zone {
     /// touched) differs between the zones of `old` and `new`.
     pub(super) fn revise(
         &mut self,
-        (old, new): (&Catalog, &Catalog),
+        old: &Catalog,
+        new: &Catalog,
         dirty: &DirtySet,
         time: Timestamp,
         ctx: &mut ApplyContext<'_>,
@@ -137,16 +144,24 @@ impl Zone {
         if changed.is_empty() {
             return;
         }
+
         version.serial = version.serial.next();
-        self.version.put("", version, ctx);
+        self.version.put(SINGLE_ROW, version, ctx);
         self.journal_len += changed.len();
         self.journal.push_back((time, changed.into()));
-        // Measure age by command timestamps, since applying a command must be deterministic and so
-        // must not read a clock.
-        while let Some((oldest_time, oldest)) = self.journal.front()
-            && (self.journal_len > MAX_JOURNAL_ENTRIES
-                || time.0.saturating_sub(oldest_time.0) > MAX_JOURNAL_AGE_MILLIS)
-        {
+        self.trim_journal(time);
+    }
+
+    /// Drops the oldest commands until the journal is within its limits of size and age.
+    ///
+    /// `now` is the timestamp of the latest command, since applying a command must be deterministic
+    /// and so must not read a clock.
+    fn trim_journal(&mut self, now: Timestamp) {
+        while let Some((oldest_time, oldest)) = self.journal.front() {
+            let age_millis = now.0.saturating_sub(oldest_time.0);
+            if self.journal_len <= MAX_JOURNAL_ENTRIES && age_millis <= MAX_JOURNAL_AGE_MILLIS {
+                break;
+            }
             self.journal_len -= oldest.len();
             self.journal.pop_front();
         }

@@ -34,29 +34,26 @@ impl PreviousState {
     ) -> Vec<Self> {
         let mut previous_states = Vec::new();
         for name in &dirty.nodes {
-            let [before, after] = [old, new].map(|catalog| {
-                let view = catalog.node(name).map(|node| node.view());
-                view.filter(|it| settings.shows_node(&it.name))
-            });
-            if before.map(|it| addresses(it)) != after.map(|it| addresses(it)) {
+            let before = settings.find_node(old, name);
+            let after = settings.find_node(new, name);
+            if before.map(|view| addresses(view)) != after.map(|view| addresses(view)) {
                 previous_states.push(Self::Node(name.clone(), before.cloned()));
             }
         }
+
         for (service, instance_keys) in &dirty.instances {
             if settings.max_service_ttl.is_some()
-                && may_change_ttl([old, new], service, instance_keys)
+                && may_change_ttl(old, new, service, instance_keys)
             {
-                let [before, after] = [old, new].map(|it| settings.stated_ttl(it, service));
-                previous_states
-                    .extend((before != after).then(|| Self::Ttl(service.clone(), before)));
+                let before = settings.stated_ttl(old, service);
+                let after = settings.stated_ttl(new, service);
+                if before != after {
+                    previous_states.push(Self::Ttl(service.clone(), before));
+                }
             }
-            for key @ (node, id) in instance_keys {
-                // An instance that moved to another service counts as absent from this one.
-                let [before, after] = [old, new].map(|catalog| {
-                    let instance = catalog.node(node)?.instance(id)?;
-                    let view = settings.view(catalog, instance);
-                    view.filter(|_| instance.service.name == *service)
-                });
+            for key in instance_keys {
+                let before = settings.find_instance(old, service, key);
+                let after = settings.find_instance(new, service, key);
                 if before.as_deref().map(content) != after.as_deref().map(content) {
                     previous_states.push(Self::Instance(service.clone(), key.clone(), before));
                 }
@@ -101,7 +98,7 @@ impl Revision {
 
     /// Iterates over the changed nodes, as they were.
     pub fn nodes(&self) -> impl Iterator<Item = (&NodeName, Option<&NodeView>)> {
-        self.nodes.iter().map(|(name, it)| (name, it.as_deref()))
+        self.nodes.iter().map(|(name, view)| (name, view.as_deref()))
     }
 
     /// Iterates over the changed services.
@@ -120,9 +117,10 @@ impl Revision {
         let Some(changed) = self.services.get(service) else {
             return now.to_vec();
         };
-        let is_unchanged =
-            |it: &&Arc<InstanceView>| !changed.contains_key(&(it.node.name.clone(), it.id.clone()));
-        let unchanged = now.iter().filter(is_unchanged);
+        let unchanged = now.iter().filter(|view| {
+            let key = (view.node.name.clone(), view.id.clone());
+            !changed.contains_key(&key)
+        });
         // Changed instances are replaced by their earlier views. An instance that was not in the
         // zone at the earlier serial has no such view and is omitted.
         let earlier = changed.values().flatten();
@@ -134,30 +132,74 @@ impl Settings {
     /// Returns the shortest `dns-ttl` of a service's instances, healthy or not, within the limit.
     pub fn stated_ttl(&self, catalog: &Catalog, service: &ServiceName) -> Option<u32> {
         let limit = self.max_service_ttl?;
-        let stated = catalog
-            .service(service)?
-            .instances()
-            .filter_map(|it| RoutingHints::from_meta(&it.service.meta).ttl);
-        Some(stated.min()?.min(limit))
+        let instances = catalog.service(service)?.instances();
+        let shortest = instances.filter_map(|instance| ttl_hint(instance)).min()?;
+        Some(shortest.min(limit))
     }
 
     /// Returns the instances of a service that are in the zone.
     pub fn instances(&self, catalog: &Catalog, service: &ServiceName) -> Vec<Arc<InstanceView>> {
-        let entry = catalog.service(service);
-        let all = entry.into_iter().flat_map(|it| it.instances());
-        all.filter_map(|it| self.view(catalog, it)).collect()
+        let Some(entry) = catalog.service(service) else {
+            return Vec::new();
+        };
+        entry.instances().filter_map(|instance| self.view(catalog, instance)).collect()
+    }
+
+    /// Returns the view of a node, or `None` if the node is not in the zone.
+    fn find_node<'a>(&self, catalog: &'a Catalog, name: &NodeName) -> Option<&'a Arc<NodeView>> {
+        let view = catalog.node(name)?.view();
+        self.shows_node(&view.name).then_some(view)
+    }
+
+    /// Returns the view of an instance of `service`, or `None` if the instance is not in the zone.
+    fn find_instance(
+        &self,
+        catalog: &Catalog,
+        service: &ServiceName,
+        key: &InstanceKey,
+    ) -> Option<Arc<InstanceView>> {
+        let instance = instance_of_service(catalog, service, key)?;
+        self.view(catalog, instance)
     }
 
     /// Returns the data that the instance's records are built from, or `None` if it is not in the
     /// zone.
     fn view(&self, catalog: &Catalog, instance: &Instance) -> Option<Arc<InstanceView>> {
-        let view = eligibility(catalog.node(&instance.node)?, instance).ok();
-        let service = instance.service.name.as_str();
-        let is_visible = (self.visibility.as_ref()).is_none_or(|it| it.services.allows(service));
-        view.filter(|view| {
-            is_visible && self.shows_node(&view.node.name) && !(self.only_passing && view.warning)
-        })
+        let node = catalog.node(&instance.node)?;
+        let view = eligibility(node, instance).ok()?;
+
+        if let Some(visibility) = &self.visibility
+            && !visibility.services.allows(instance.service.name.as_str())
+        {
+            return None;
+        }
+        if !self.shows_node(&view.node.name) {
+            return None;
+        }
+        if self.only_passing && view.warning {
+            return None;
+        }
+        Some(view)
     }
+}
+
+/// Finds an instance of `service`. One that has moved to another service counts as absent.
+fn instance_of_service<'a>(
+    catalog: &'a Catalog,
+    service: &ServiceName,
+    key: &InstanceKey,
+) -> Option<&'a Instance> {
+    let (node, id) = key;
+    let instance = catalog.node(node)?.instance(id)?;
+    if instance.service.name != *service {
+        return None;
+    }
+    Some(instance)
+}
+
+/// Returns the `dns-ttl` in the metadata of an instance, in seconds.
+fn ttl_hint(instance: &Instance) -> Option<u32> {
+    RoutingHints::from_meta(&instance.service.meta).ttl
 }
 
 /// Returns the fields of a node that its records are built from.
@@ -175,21 +217,31 @@ fn content(view: &InstanceView) -> impl PartialEq {
 /// Returns whether changes to the instances `keys` may change the shortest `dns-ttl` of `service`. This
 /// spares a rollout of many instances a scan of the service for each.
 fn may_change_ttl(
-    versions: [&Catalog; 2],
+    old: &Catalog,
+    new: &Catalog,
     service: &ServiceName,
     keys: &BTreeSet<InstanceKey>,
 ) -> bool {
-    let ttl = |instance: &Instance| RoutingHints::from_meta(&instance.service.meta).ttl;
-    let stated = |catalog: &Catalog, (node, id): &InstanceKey| {
-        ttl(catalog.node(node)?.instance(id).filter(|it| it.service.name == *service)?)
-    };
-    let changed =
-        keys.iter().map(|key| versions.map(|it| stated(it, key))).filter(|[old, new]| old != new);
-    let Some(shortest) = changed.flatten().flatten().min() else {
+    // For each instance whose TTL has changed, take the shorter of its old and its new TTL.
+    let changed_ttls = keys.iter().filter_map(|key| {
+        let before = instance_of_service(old, service, key).and_then(ttl_hint);
+        let after = instance_of_service(new, service, key).and_then(ttl_hint);
+        if before == after {
+            return None;
+        }
+        before.into_iter().chain(after).min()
+    });
+    let Some(shortest_changed) = changed_ttls.min() else {
         return false;
     };
-    let instances = versions[1].service(service).into_iter().flat_map(|it| it.instances());
-    let mut others =
-        instances.filter(|it| !keys.contains(&(it.node.clone(), it.service.id.clone())));
-    !others.any(|it| ttl(it).is_some_and(|it| it <= shortest))
+    let Some(entry) = new.service(service) else {
+        return true;
+    };
+
+    // An untouched instance whose TTL is at least as short determines the minimum in both catalogs.
+    entry
+        .instances()
+        .filter(|instance| !keys.contains(&(instance.node.clone(), instance.service.id.clone())))
+        .filter_map(|instance| ttl_hint(instance))
+        .all(|ttl| ttl > shortest_changed)
 }

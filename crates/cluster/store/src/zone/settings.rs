@@ -35,7 +35,7 @@ impl Settings {
     /// Returns whether the zone contains the node with this name, if it exists.
     pub fn shows_node(&self, name: &NodeName) -> bool {
         let visibility = self.visibility.as_ref();
-        visibility.is_none_or(|it| it.nodes.allows(name.as_str()))
+        visibility.is_none_or(|visible| visible.nodes.allows(name.as_str()))
     }
 
     /// Encodes the four timers at the end of the SOA RDATA (RFC 1035 §3.3.13).

@@ -8,12 +8,17 @@ use crate::catalog::{self, Deregistration, Registration};
 use crate::{Command, Operation, Writer, open_server, snapshot, stored};
 
 /// Returns an operation that sets the zone's settings and proposes `serial` as its serial.
-fn publish(serial: u32, only_passing: bool) -> Operation {
-    let settings = Settings {
-        only_passing,
-        service_ttl: [("w*".to_owned(), 70_000)].into(),
-        ..Settings::default()
-    };
+fn publish(serial: u32) -> Operation {
+    publish_with(serial, Settings::default())
+}
+
+/// Like [`publish`], with settings that leave out instances with a warning.
+fn publish_only_passing(serial: u32) -> Operation {
+    publish_with(serial, Settings { only_passing: true, ..Settings::default() })
+}
+
+fn publish_with(serial: u32, mut settings: Settings) -> Operation {
+    settings.service_ttl.insert("w*".to_owned(), 70_000);
     Operation::Zone(Version { serial: Serial(serial), settings: Arc::new(settings) })
 }
 
@@ -64,7 +69,7 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
     vec![
         // There is no serial until the zone is published.
         (vec![register(1, Passing, "")], None),
-        (vec![publish(u32::MAX, false)], Some(u32::MAX)),
+        (vec![publish(u32::MAX)], Some(u32::MAX)),
         // The serial wraps around.
         (vec![register(2, Passing, "")], Some(0)),
         (vec![register(2, Passing, "other output")], Some(0)),
@@ -77,10 +82,10 @@ fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
         (vec![register(3, Passing, ""), register(4, Passing, "")], Some(2)),
         // The proposed serial is behind, so the current one is incremented. From here on, instances
         // with a warning are left out.
-        (vec![publish(0, true)], Some(3)),
+        (vec![publish_only_passing(0)], Some(3)),
         (vec![register(4, Warning, "")], Some(4)),
         (vec![remove_node()], Some(5)),
-        (vec![publish(1_000, true)], Some(1_000)),
+        (vec![publish_only_passing(1_000)], Some(1_000)),
     ]
 }
 
@@ -99,8 +104,10 @@ fn serial_is_independent_of_batching() {
         let entries = (1..).zip(log()).take(length);
         let batch = entries.map(|(index, (operations, _))| (Index(index), command(operations, 1)));
         writer.apply(batch).unwrap();
-        let serial = writer.state().zone.version().map(|it| it.serial.0);
-        assert_eq!(serial, log()[length - 1].1);
+
+        let serial = writer.state().zone.version().map(|version| version.serial.0);
+        let (_, expected) = log().remove(length - 1);
+        assert_eq!(serial, expected);
     }
 }
 
@@ -109,9 +116,9 @@ fn journal_covers_ten_minutes_and_is_cleared_by_publishing_again() {
     let (mut writer, _) = open_server();
     let serials_in_journal = |writer: &Writer| -> Vec<u32> {
         let state = writer.state();
-        (0..20).filter(|it| state.zone.since(Serial(*it)).is_some()).collect()
+        (0..20).filter(|serial| state.zone.since(Serial(*serial)).is_some()).collect()
     };
-    apply(&mut writer, vec![publish(10, false)], 1);
+    apply(&mut writer, vec![publish(10)], 1);
     for (port, millis) in [(1, 1), (2, 2), (3, MAX_JOURNAL_AGE_MILLIS + 1)] {
         apply(&mut writer, vec![register(port, Status::Passing, "")], millis);
     }
@@ -119,14 +126,14 @@ fn journal_covers_ten_minutes_and_is_cleared_by_publishing_again() {
     // The change from serial 10 to 11 is now more than ten minutes old.
     apply(&mut writer, vec![remove_node()], MAX_JOURNAL_AGE_MILLIS + 2);
     assert_eq!(serials_in_journal(&writer), [11, 12, 13, 14]);
-    apply(&mut writer, vec![publish(0, false)], MAX_JOURNAL_AGE_MILLIS + 2);
+    apply(&mut writer, vec![publish(0)], MAX_JOURNAL_AGE_MILLIS + 2);
     assert_eq!(serials_in_journal(&writer), [15]);
 }
 
 #[test]
 fn snapshot_has_serial_and_settings_but_no_journal() {
     let (mut writer, _) = open_server();
-    apply(&mut writer, vec![publish(10, true)], 1);
+    apply(&mut writer, vec![publish_only_passing(10)], 1);
     apply(&mut writer, vec![register(1, Status::Passing, "")], 1);
     let state = writer.state();
     let mut bytes = Vec::new();
@@ -134,5 +141,6 @@ fn snapshot_has_serial_and_settings_but_no_journal() {
     let loaded = snapshot::read(&mut &bytes[..]).unwrap();
     assert_eq!(loaded.zone.version(), state.zone.version());
     assert_eq!(loaded.digest(), state.digest());
-    assert!(loaded.zone.since(Serial(10)).is_none() && state.zone.since(Serial(10)).is_some());
+    assert!(state.zone.since(Serial(10)).is_some());
+    assert!(loaded.zone.since(Serial(10)).is_none());
 }
