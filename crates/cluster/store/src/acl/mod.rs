@@ -120,6 +120,7 @@ pub enum AclError {
 }
 
 impl Kind {
+    /// Returns the row name for an ID or a name of this kind, such as `Policy/ID`.
     fn key(self, id: &str) -> String {
         [self.into(), "/", id].concat()
     }
@@ -192,7 +193,7 @@ impl Acl {
 
     /// Gives an object the index at which another cluster created it.
     pub(super) fn backdate(&mut self, kind: Kind, id: &str, created: Index) {
-        self.objects.amend(&kind.key(id), |value| value.1 = created);
+        self.objects.amend(&kind.key(id), |(_, create_index)| *create_index = created);
     }
 
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
@@ -242,14 +243,17 @@ impl Acl {
             (_, Some((old, _))) if *old == object => return Ok(()),
             _ => {}
         }
+
         let method = &object.auth_method;
         if !method.is_empty() && self.find(Kind::AuthMethod, method).is_none() {
             return Err(AclError::Missing(Kind::AuthMethod));
         }
-        let create_index = old.map_or(ctx.index, |(old, create_index)| {
-            self.release_name(kind, &old, ctx);
-            create_index
-        });
+
+        let mut create_index = ctx.index;
+        if let Some((old_object, old_create_index)) = old {
+            self.release_name(kind, &old_object, ctx);
+            create_index = old_create_index;
+        }
         if !object.name.is_empty() {
             let id = Arc::clone(&object.id);
             self.ids.put(&kind.key(&object.name), id, ctx);
@@ -272,23 +276,31 @@ impl Acl {
             Kind::Policy | Kind::Role => self.mark(RULES_MARKER, ctx),
             Kind::Token => self.delete_findings(&format!("{id}/"), ctx),
             Kind::AuthMethod => {
-                for kind in [Kind::BindingRule, Kind::Token] {
-                    let objects = self.all(kind).map(|row| &row.value.0);
-                    let dependents = objects.filter(|it| *it.auth_method == *id);
-                    let ids: Vec<_> = dependents.map(|it| Arc::clone(&it.id)).collect();
-                    for id in ids {
-                        self.delete(kind, &id, ctx);
-                    }
-                }
+                self.delete_by_auth_method(Kind::BindingRule, id, ctx);
+                self.delete_by_auth_method(Kind::Token, id, ctx);
             }
             Kind::BindingRule | Kind::Finding => {}
         }
     }
 
-    fn delete_findings(&mut self, prefix: &str, ctx: &mut ApplyContext<'_>) {
-        let prefix = Kind::Finding.key(prefix);
-        let keys = self.objects.list(&prefix).map(|(key, _)| key.to_owned());
-        for key in keys.collect::<Vec<_>>() {
+    /// Deletes the objects of a kind that belong to the auth method with the ID `method`.
+    fn delete_by_auth_method(&mut self, kind: Kind, method: &str, ctx: &mut ApplyContext<'_>) {
+        let ids: Vec<_> = self
+            .all(kind)
+            .map(|row| &row.value.0)
+            .filter(|object| *object.auth_method == *method)
+            .map(|object| Arc::clone(&object.id))
+            .collect();
+        for id in ids {
+            self.delete(kind, &id, ctx);
+        }
+    }
+
+    /// Deletes the findings whose IDs start with `id_prefix`.
+    fn delete_findings(&mut self, id_prefix: &str, ctx: &mut ApplyContext<'_>) {
+        let prefix = Kind::Finding.key(id_prefix);
+        let keys: Vec<_> = self.objects.list(&prefix).map(|(key, _)| key.to_owned()).collect();
+        for key in keys {
             self.objects.remove(&key, ctx);
         }
     }
@@ -296,11 +308,12 @@ impl Acl {
     /// Frees the name of `object`, unless an overwrite has given it to another object.
     fn release_name(&mut self, kind: Kind, object: &Object, ctx: &mut ApplyContext<'_>) {
         let key = kind.key(&object.name);
-        if self.ids.get(&key).is_some_and(|it| it.value == object.id) {
+        if self.ids.get(&key).is_some_and(|holder| holder.value == object.id) {
             self.ids.remove(&key, ctx);
         }
     }
 
+    /// Writes a marker: a row without content, whose modify index records when something happened.
     fn mark(&mut self, marker: &str, ctx: &mut ApplyContext<'_>) {
         self.objects.put(marker, Default::default(), ctx);
     }
@@ -308,7 +321,8 @@ impl Acl {
 
 impl Value for (Object, Index) {
     fn heap_bytes(&self) -> usize {
-        self.0.id.len() + self.0.name.len() + self.0.body.len()
+        let (object, _) = self;
+        object.id.len() + object.name.len() + object.body.len()
     }
 }
 

@@ -5,8 +5,8 @@ use crate::{Command, stored};
 fn apply(acl: &mut Acl, operation: Operation) -> Result<(), AclError> {
     let command = Command::new(0, [operation.clone()]);
     assert_eq!(stored::decode(&stored::encode(&command)), Ok(command));
-    let (index, changed) = (Index(acl.last_change().0 + 1), &mut Vec::new());
-    acl.apply(operation, &mut ApplyContext { index, changed })
+    let index = acl.last_change().next();
+    acl.apply(operation, &mut ApplyContext { index, changed: &mut Vec::new() })
 }
 
 fn put(kind: Kind, [id, name, auth_method]: [&str; 3], mode: Mode) -> Operation {
@@ -46,6 +46,7 @@ fn overwrites_can_swap_two_names() {
 #[test]
 fn deleting_an_auth_method_deletes_its_rules_tokens_and_their_findings() {
     let acl = &mut Acl::default();
+    // Each object has an ID, a name and an auth method.
     let objects = [
         (Kind::AuthMethod, ["m", "", ""]),
         (Kind::BindingRule, ["r", "", "m"]),

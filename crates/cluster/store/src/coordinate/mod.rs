@@ -64,8 +64,8 @@ impl Coordinates {
             NodeEvent::Removed(node) => self.remove(&key(node), ctx),
             NodeEvent::Renamed { from, to } => {
                 if let Some(row) = self.for_node(from) {
-                    let (node, coordinate) = (to.clone(), row.value.coordinate);
-                    self.put(&key(to), NodeCoordinate { node, coordinate }, ctx);
+                    let coordinate = row.value.coordinate;
+                    self.put(&key(to), NodeCoordinate { node: to.clone(), coordinate }, ctx);
                 }
                 // A change of letter case keeps the same key, which must not be removed.
                 if from != to {
@@ -81,11 +81,13 @@ impl Coordinates {
 /// earlier builds can read a snapshot during an upgrade.
 impl NodeExtension for Coordinates {
     fn encode_header(&self, fields: &mut Record<'_>) {
-        fields.required(&(self.last_change, self.last_pruned));
+        fields.required(&self.last_change);
+        fields.required(&self.last_pruned);
     }
 
     fn decode_header(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
-        (self.last_change, self.last_pruned) = fields.required()?;
+        self.last_change = fields.required()?;
+        self.last_pruned = fields.required()?;
         Ok(())
     }
 

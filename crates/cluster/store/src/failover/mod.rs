@@ -39,9 +39,12 @@ pub struct Operation {
 impl Operation {
     fn from_registration(registration: &Registration) -> Option<Self> {
         let service = registration.service.as_ref()?;
+        // An invalid value is ignored like a missing one, which leaves the row as it is.
+        let Ok(Some(failover)) = Failover::from_meta(&service.meta) else {
+            return None;
+        };
         Some(Self {
-            // An invalid value is ignored like a missing one, which leaves the row as it is.
-            failover: Failover::from_meta(&service.meta).ok()??,
+            failover,
             node: registration.node.name.clone(),
             id: service.id.clone(),
             service: service.name.clone(),
@@ -53,12 +56,14 @@ impl Operation {
     /// instance.
     fn is_repeated(&self, catalog: &Catalog) -> bool {
         let node = catalog.node(&self.node);
-        let existing = node.and_then(|node| node.instance(&self.id));
-        existing.is_some_and(|existing| {
-            existing.service.name == self.service
-                && Failover::from_meta(&existing.service.meta)
-                    .is_ok_and(|it| it.as_ref() == Some(&self.failover))
-        })
+        let Some(existing) = node.and_then(|node| node.instance(&self.id)) else {
+            return false;
+        };
+        if existing.service.name != self.service {
+            return false;
+        }
+        let registered = Failover::from_meta(&existing.service.meta);
+        matches!(registered, Ok(Some(failover)) if failover == self.failover)
     }
 }
 
@@ -90,7 +95,7 @@ impl Failovers {
 
     fn evict_one(&mut self, catalog: &Catalog, ctx: &mut ApplyContext<'_>) {
         let has_instances =
-            |name: &str| name.parse().is_ok_and(|it| catalog.service(&it).is_some());
+            |name: &str| name.parse().is_ok_and(|service| catalog.service(&service).is_some());
         // `false` sorts first, so names without instances are evicted before the others.
         let rows = self.list("");
         let oldest = rows.min_by_key(|(name, row)| (has_instances(name), row.modify_index));

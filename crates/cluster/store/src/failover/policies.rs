@@ -9,24 +9,25 @@ pub fn with_policies(mut command: Command) -> Command {
     let mut policies = Vec::new();
     for operation in &command.operations {
         match operation {
-            AnyOperation::Catalog(catalog::Operation::Register(it)) => {
-                policies.extend(Operation::from_registration(it));
+            AnyOperation::Catalog(catalog::Operation::Register(registration)) => {
+                policies.extend(Operation::from_registration(registration));
             }
             AnyOperation::Transaction(steps) => {
-                policies.extend(steps.iter().filter_map(|step| match step {
-                    txn::Step::Catalog(step) => {
-                        Operation::from_registration(step.registration.as_ref()?)
+                for step in steps {
+                    if let txn::Step::Catalog(step) = step
+                        && let Some(registration) = &step.registration
+                    {
+                        policies.extend(Operation::from_registration(registration));
                     }
-                    txn::Step::Key(_) => None,
-                }));
+                }
             }
             _ => {}
         }
     }
-    let policies = policies.into_iter().map(Box::new);
-    let policies = policies.map(AnyOperation::Failover);
+
+    let operations = policies.into_iter().map(|policy| AnyOperation::Failover(Box::new(policy)));
     // The failover operations must come first, so that they see each instance as it was before this
     // command.
-    command.operations.splice(..0, policies);
+    command.operations.splice(..0, operations);
     command
 }

@@ -13,7 +13,9 @@ use crate::{
 /// in its metadata.
 fn register(id: &str, name: &str, failover: Option<&str>) -> AnyOperation {
     let mut service = Service::new(id.parse().unwrap(), name.parse().unwrap());
-    service.meta = Meta::from_pairs(failover.map(|it| (Failover::KEY.to_owned(), it.to_owned())));
+    if let Some(policy) = failover {
+        service.meta = Meta::from_pairs([(Failover::KEY.to_owned(), policy.to_owned())]);
+    }
     let registration = Registration {
         node: Node::new("n1".parse().unwrap(), Address::from_text("10.0.0.1")),
         skip_node_update: false,
@@ -31,15 +33,16 @@ fn apply(writer: &mut Writer, operation: AnyOperation) {
     // `with_policies` adds an operation on the failover table for each registration that has a
     // policy.
     let command = with_policies(Command::new(0, [operation]));
-    let command = stored::decode(&stored::stamp(stored::encode(&command), Timestamp(1))).unwrap();
+    let stamped = stored::stamp(stored::encode(&command), Timestamp(1));
+    let decoded = stored::decode(&stamped).unwrap();
     let index = writer.applied().next();
-    writer.apply(vec![(index, command)]).unwrap();
+    writer.apply(vec![(index, decoded)]).unwrap();
 }
 
 /// Returns `service=datacenters` for each service that has failover enabled.
 fn enabled_failovers(writer: &Writer) -> Vec<String> {
     let state = writer.state();
-    state.failovers.enabled().map(|(name, it)| format!("{name}={it}")).collect()
+    state.failovers.enabled().map(|(name, policy)| format!("{name}={policy}")).collect()
 }
 
 #[test]
@@ -92,5 +95,6 @@ fn full_table_evicts_services_without_instances_first() {
     }
     let state = writer.state();
     assert_eq!(state.failovers.count(), MAX_ROWS);
-    assert!(state.failovers.get("kept").is_some() && state.failovers.get("s0").is_none());
+    assert!(state.failovers.get("kept").is_some());
+    assert!(state.failovers.get("s0").is_none());
 }

@@ -91,9 +91,11 @@ impl KvStore {
 
     /// Estimates how many bytes `operation` would add to the entries.
     pub fn growth(&self, operation: &Operation) -> u64 {
+        if !operation.verb.sets_value() {
+            return 0;
+        }
         let value_len = operation.value.len();
         match self.entries.get(&operation.key) {
-            _ if !operation.verb.sets_value() => 0,
             Some(row) => value_len.saturating_sub(row.value.value.len()) as u64,
             None => row_bytes(operation.key.len() + value_len),
         }
@@ -113,14 +115,17 @@ impl KvStore {
         sessions: &Sessions,
         ctx: &mut ApplyContext<'_>,
     ) -> Result<(), KvError> {
+        let key = &operation.key;
         // A malformed session ID is treated like an unknown session.
-        let (key, session) = (&operation.key, operation.session.parse().ok());
+        let session: Option<SessionId> = operation.session.parse().ok();
         let old = self.entries.get(key);
         // A missing key has modify index 0, so `cas=0` creates a key only if it does not exist.
         let current_index = old.map_or(Index::ZERO, |row| row.modify_index);
         let holder = old.and_then(|row| row.value.session);
         let lock_index = old.map_or(0, |row| row.value.lock_index);
-        let (session, lock_index) = match operation.verb {
+        let is_holder = holder.is_some() && holder == session;
+
+        let (new_holder, new_lock_index) = match operation.verb {
             Verb::Cas if current_index != operation.index => {
                 return Err(KvError::StaleSet(key.clone()));
             }
@@ -130,9 +135,8 @@ impl KvStore {
                 return Err(KvError::InvalidSession(operation.session));
             }
             // The holder locks again or unlocks. Neither counts as a new acquisition.
-            Verb::Lock | Verb::Unlock if holder.is_some() && holder == session => {
-                (holder.filter(|_| operation.verb == Verb::Lock), lock_index)
-            }
+            Verb::Lock if is_holder => (holder, lock_index),
+            Verb::Unlock if is_holder => (None, lock_index),
             Verb::Lock if holder.is_some() => return Err(KvError::Held(key.clone())),
             Verb::Lock if self.delays.get(key).is_some() => {
                 return Err(KvError::Delayed(key.clone()));
@@ -155,14 +159,15 @@ impl KvStore {
                 return Ok(());
             }
             // The remaining verbs only read.
-            _ => return check_condition(&operation, old).map_err(KvError::Unexpected),
+            _ => return check_condition(&operation, old),
         };
+
         let entry = Entry {
             create_index: old.map_or(ctx.index, |row| row.value.create_index),
             value: operation.value,
             flags: operation.flags,
-            lock_index,
-            session,
+            lock_index: new_lock_index,
+            session: new_holder,
         };
         self.replace(key, Some(entry), ctx);
         Ok(())
@@ -174,9 +179,12 @@ impl KvStore {
         // Iterate over a cheap clone, because `replace` removes rows from `locks`.
         for (name, _) in self.locks.clone().list(&id) {
             let key = &name[id.len()..];
-            let retained = self.entries.get(key);
-            let retained = retained.filter(|_| session.behavior == Behavior::Release);
-            let released = retained.map(|row| Entry { session: None, ..row.value.clone() });
+            let released = match session.behavior {
+                Behavior::Release => {
+                    self.entries.get(key).map(|row| Entry { session: None, ..row.value.clone() })
+                }
+                Behavior::Delete => None,
+            };
             self.replace(key, released, ctx);
             // The delay gives the former holder time to notice that it has lost the lock. It
             // applies to deleted keys too.
@@ -207,13 +215,18 @@ impl KvStore {
         if old == new.as_ref() {
             return;
         }
-        let [old_holder, new_holder] = [old, new.as_ref()].map(|entry| entry?.session);
-        if let Some(id) = old_holder.filter(|_| old_holder != new_holder) {
-            self.locks.remove(&format!("{id}{key}"), ctx);
+
+        let old_holder = old.and_then(|entry| entry.session);
+        let new_holder = new.as_ref().and_then(|entry| entry.session);
+        if old_holder != new_holder {
+            if let Some(id) = old_holder {
+                self.locks.remove(&format!("{id}{key}"), ctx);
+            }
+            if let Some(id) = new_holder {
+                self.locks.put(&format!("{id}{key}"), (), ctx);
+            }
         }
-        if let Some(id) = new_holder.filter(|_| old_holder != new_holder) {
-            self.locks.put(&format!("{id}{key}"), (), ctx);
-        }
+
         match new {
             Some(entry) => self.entries.put(key, entry, ctx),
             None => self.entries.remove(key, ctx),
@@ -222,11 +235,13 @@ impl KvStore {
 }
 
 /// Checks the condition of a read-only verb against the key's current entry.
-fn check_condition(operation: &Operation, current_row: Option<&Row<Entry>>) -> Result<(), String> {
+fn check_condition(operation: &Operation, current_row: Option<&Row<Entry>>) -> Result<(), KvError> {
     let Operation { key, index, .. } = operation;
-    let holder = current_row.and_then(|row| row.value.session);
-    let holder = holder.map(|id| id.to_string()).unwrap_or_default();
-    Err(match (operation.verb, current_row) {
+    let holder = match current_row.and_then(|row| row.value.session) {
+        Some(id) => id.to_string(),
+        None => String::new(),
+    };
+    let reason = match (operation.verb, current_row) {
         (Verb::Get, None) => format!("key {key:?} doesn't exist"),
         (Verb::CheckIndex, None) => format!("failed to check index, key {key:?} doesn't exist"),
         (Verb::CheckSession, None) => format!("failed to check session, key {key:?} doesn't exist"),
@@ -242,7 +257,8 @@ fn check_condition(operation: &Operation, current_row: Option<&Row<Entry>>) -> R
             )
         }
         _ => return Ok(()),
-    })
+    };
+    Err(KvError::Unexpected(reason))
 }
 
 // This list defines the stored encoding. A `required` field is always written, and a `field` may be

@@ -98,8 +98,8 @@ fn create(number: u8) -> session::Operation {
         id: id(number),
         node: "N".parse().unwrap(),
         name: "name".into(),
-        lock_delay: Duration::from_secs((number == 3).into()),
-        behavior: [Behavior::Release, Behavior::Delete][usize::from(number == 2)],
+        lock_delay: if number == 3 { Duration::from_secs(1) } else { Duration::ZERO },
+        behavior: if number == 2 { Behavior::Delete } else { Behavior::Release },
         ttl: (Duration::from_secs(10), "10.0s".into()),
         checks: Vec::new(),
         node_checks: vec!["C".parse().unwrap()],
@@ -156,7 +156,7 @@ fn lock_transitions_match_consul() {
         let step = format!("{verb:?} by {session}");
         assert_eq!(store.accepts(kv_op(verb, "k", session)), accepted, "{step}");
         let row = store.entry("k");
-        assert_eq!(row.as_ref().map(|it| it.modify_index) != before, advances, "{step}");
+        assert_eq!(row.as_ref().map(|row| row.modify_index) != before, advances, "{step}");
         let found = row.map(|row| (row.value.session, row.value.lock_index));
         assert_eq!(found, after.map(|(holder, count)| (holder.map(id), count)), "{step}");
     }
@@ -164,7 +164,8 @@ fn lock_transitions_match_consul() {
 
 #[test]
 fn sessions_are_invalidated_with_their_check_or_node() {
-    let [name, check] = ["n", "c"];
+    let name = "n";
+    let check = "c";
     // A rename is a known node ID under a new name, so the node needs an ID first.
     let mut renamed = node(Status::Passing);
     renamed.node.id = Some(herald_types::NodeId::random());
@@ -180,7 +181,10 @@ fn sessions_are_invalidated_with_their_check_or_node() {
         (remove(Deregistration::Check(name.parse().unwrap(), check.parse().unwrap())), true),
     ] {
         let mut store = store_with_locks();
-        assert!(store.accepts(assign_node_id.clone()) && store.accepts(cause.clone()));
+        assert!(store.accepts(assign_node_id.clone()));
+
+        assert!(store.accepts(cause.clone()));
+
         let state = store.reader.state();
         let counts = [state.sessions.count(), state.kv.lock_count(), state.kv.entries.count()];
         // Invalidation releases all three locks. Session 2 also deletes its key, which leaves two
@@ -219,7 +223,8 @@ fn snapshot_preserves_locks_and_lock_delays() {
     // Failing the check invalidates the restored sessions: session 2 deletes key `3`, and session 1
     // releases key `1`.
     restored.apply(catalog::Operation::from(node(Status::Critical)));
-    assert!(restored.entry("3").is_none() && restored.entry("1").unwrap().value.session.is_none());
+    assert!(restored.entry("3").is_none());
+    assert!(restored.entry("1").unwrap().value.session.is_none());
 }
 
 #[test]
@@ -263,7 +268,8 @@ fn failed_transaction_rolls_back_catalog_and_sessions() {
     let outcome = store.apply(store::Operation::Transaction(steps));
     assert_eq!(outcome, Outcome::Refused(error.into()));
     let state = store.reader.state();
-    assert_eq!((state.catalog.node_count(), state.sessions.count()), (1, 3));
+    assert_eq!(state.catalog.node_count(), 1);
+    assert_eq!(state.sessions.count(), 3);
     assert_eq!(store.entry("2").unwrap().value.session, Some(id(2)));
 }
 
@@ -272,18 +278,37 @@ const KEYS: [&str; 5] = ["a", "a/", "a/b", "ab", "b"];
 /// A naive model of the key-value store.
 #[derive(Clone, Debug, Default)]
 struct Model {
-    /// Maps each key to (value, holding session, lock index, `[create index, modify index]`).
-    keys: BTreeMap<String, (u8, Option<u8>, u64, [u64; 2])>,
+    keys: BTreeMap<String, ModelEntry>,
     sessions: Vec<u8>,
     /// The keys with an active lock-delay.
     delayed: Vec<String>,
 }
 
+/// A key of the model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ModelEntry {
+    value: u8,
+    /// The number of the session that holds the lock.
+    holder: Option<u8>,
+    lock_index: u64,
+    create_index: u64,
+    modify_index: u64,
+}
+
+/// A generated step of a transaction.
+#[derive(Clone, Copy, Debug)]
+struct ModelStep {
+    verb: Verb,
+    key: &'static str,
+    session: u8,
+    /// Whether the step supplies the current modify index of its key, rather than index 1.
+    has_current_index: bool,
+}
+
 #[derive(Clone, Debug)]
 enum Action {
-    /// A transaction. Each step has a verb, a key, a session, and a flag. If the flag is set, the
-    /// step supplies the current modify index of its key; otherwise it supplies index 1.
-    Steps(Vec<(Verb, &'static str, u8, bool)>),
+    /// A transaction.
+    Steps(Vec<ModelStep>),
     Create(u8),
     Invalidate(u8),
     ExpireDelays,
@@ -294,89 +319,125 @@ enum Action {
 impl Model {
     /// Returns the modify index of `key`, or 0 if it does not exist.
     fn index(&self, key: &str) -> u64 {
-        self.keys.get(key).map_or(0, |it| it.3[1])
+        self.keys.get(key).map_or(0, |entry| entry.modify_index)
     }
 
     /// Applies one step of a transaction at log index `now`. Returns the values that the step
     /// reads, or `None` if it fails.
     fn step(&mut self, operation: &Operation, now: u64) -> Option<Vec<u8>> {
-        let (key, session_number) = (&*operation.key, operation.value[0]);
+        let key = &*operation.key;
+        // `kv_op` makes the number of the session the value.
+        let session = operation.value[0];
         let old = self.keys.get(key).copied();
-        let (holder, lock_index) = old.map_or((None, 0), |it| (it.1, it.2));
+        let holder = old.and_then(|entry| entry.holder);
+        let lock_index = old.map_or(0, |entry| entry.lock_index);
         let is_current = self.index(key) == operation.index.0;
-        let may_lock =
-            self.sessions.contains(&session_number) && !self.delayed.iter().any(|it| it == key);
-        let require = |holds: bool| holds.then(Vec::new);
-        let (holder, lock_index) = match operation.verb {
-            Verb::Set => (holder, 0),
-            Verb::Cas => is_current.then_some((holder, 0))?,
-            Verb::Lock if holder == Some(session_number) => (holder, lock_index),
-            Verb::Lock => {
-                (holder.is_none() && may_lock).then_some((Some(session_number), lock_index + 1))?
+        let is_holder = holder == Some(session);
+        let is_delayed = self.delayed.iter().any(|delayed| delayed == key);
+        let may_lock = holder.is_none() && self.sessions.contains(&session) && !is_delayed;
+
+        let unlocked = ModelEntry {
+            value: session,
+            holder: None,
+            lock_index,
+            create_index: old.map_or(now, |entry| entry.create_index),
+            modify_index: now,
+        };
+        match operation.verb {
+            Verb::Cas if !is_current => return None,
+            Verb::Set | Verb::Cas => {
+                self.write(key, ModelEntry { holder, lock_index: 0, ..unlocked });
             }
-            Verb::Unlock => (holder == Some(session_number)).then_some((None, lock_index))?,
+            Verb::Lock if is_holder => self.write(key, ModelEntry { holder, ..unlocked }),
+            Verb::Lock if may_lock => {
+                let locked =
+                    ModelEntry { holder: Some(session), lock_index: lock_index + 1, ..unlocked };
+                self.write(key, locked);
+            }
+            Verb::Unlock if is_holder => self.write(key, unlocked),
             Verb::DeleteCas if old.is_some() && !is_current => return None,
-            Verb::Delete | Verb::DeleteCas | Verb::DeleteTree => {
-                let is_tree = operation.verb == Verb::DeleteTree;
-                (self.keys).retain(|name, _| name != key && !(is_tree && name.starts_with(key)));
-                return require(true);
+            Verb::Delete | Verb::DeleteCas => {
+                self.keys.remove(key);
             }
-            Verb::Get => return Some(vec![old?.0]),
-            Verb::GetOrEmpty => return Some(Vec::from_iter(old.map(|it| it.0))),
+            Verb::DeleteTree => self.keys.retain(|name, _| !name.starts_with(key)),
+            Verb::Get => return Some(vec![old?.value]),
+            Verb::GetOrEmpty => return Some(old.iter().map(|entry| entry.value).collect()),
             Verb::GetTree => {
                 let below = self.keys.iter().filter(|(name, _)| name.starts_with(key));
-                return Some(below.map(|(_, it)| it.0).collect());
+                return Some(below.map(|(_, entry)| entry.value).collect());
             }
-            Verb::CheckIndex => return require(old.is_some() && is_current),
-            Verb::CheckSession => return require(holder == Some(session_number)),
-            Verb::CheckNotExists => return require(old.is_none()),
-        };
-        if old.is_none_or(|old| (old.0, old.1, old.2) != (session_number, holder, lock_index)) {
-            let indexes = [old.map_or(now, |it| it.3[0]), now];
-            self.keys.insert(key.to_owned(), (session_number, holder, lock_index, indexes));
+            Verb::CheckIndex if old.is_some() && is_current => {}
+            Verb::CheckSession if is_holder => {}
+            Verb::CheckNotExists if old.is_none() => {}
+            // The verb's condition does not hold.
+            Verb::Lock
+            | Verb::Unlock
+            | Verb::CheckIndex
+            | Verb::CheckSession
+            | Verb::CheckNotExists => return None,
         }
-        require(true)
+        Some(Vec::new())
+    }
+
+    /// Writes a key, unless that would change nothing but its modify index.
+    fn write(&mut self, key: &str, new: ModelEntry) {
+        let unchanged = ModelEntry { modify_index: self.index(key), ..new };
+        if self.keys.get(key) != Some(&unchanged) {
+            self.keys.insert(key.to_owned(), new);
+        }
     }
 
     /// Invalidates a session. As in `create`, session 2 deletes its keys and session 3 has a
     /// lock-delay.
     fn invalidate(&mut self, number: u8, now: u64) {
-        self.sessions.retain(|it| *it != number);
-        self.keys.retain(|key, entry| {
-            let is_held = entry.1 == Some(number);
-            if is_held {
-                (entry.1, entry.3[1]) = (None, now);
-                self.delayed.extend((number == 3).then(|| key.clone()));
+        self.sessions.retain(|session| *session != number);
+        if number == 2 {
+            self.keys.retain(|_, entry| entry.holder != Some(number));
+            return;
+        }
+        for (key, entry) in &mut self.keys {
+            if entry.holder == Some(number) {
+                entry.holder = None;
+                entry.modify_index = now;
+                if number == 3 {
+                    self.delayed.push(key.clone());
+                }
             }
-            !(is_held && number == 2)
-        });
+        }
     }
 
     /// Applies the steps to the model and to `store`, and compares the failures and the values
     /// read.
-    fn transact(&mut self, steps: &[(Verb, &str, u8, bool)], store: &mut TestStore) {
-        let (mut new_model, now) = (self.clone(), store.writer.applied().next().0);
-        let (mut operations, mut failed, mut read) = (Vec::new(), Vec::new(), Vec::new());
-        for (position, &(verb, key, session, is_current)) in steps.iter().enumerate() {
-            let mut operation = kv_op(verb, key, session);
-            operation.index = Index(if is_current { new_model.index(key) } else { 1 });
+    fn transact(&mut self, steps: &[ModelStep], store: &mut TestStore) {
+        let now = store.writer.applied().next().0;
+        let mut new_model = self.clone();
+        let mut operations = Vec::new();
+        let mut failed = Vec::new();
+        let mut read = Vec::new();
+        for (position, step) in steps.iter().enumerate() {
+            let mut operation = kv_op(step.verb, step.key, step.session);
+            let index = if step.has_current_index { new_model.index(step.key) } else { 1 };
+            operation.index = Index(index);
             match new_model.step(&operation, now) {
                 Some(values) => read.extend(values),
                 None => failed.push(position),
             }
             operations.push(Step::Key(operation));
         }
+
         match store.apply(store::Operation::Transaction(operations)) {
             Outcome::Applied { mut replies, .. } => {
                 let Some(Reply::Transaction(results)) = replies.pop() else {
                     panic!("the transaction returned no results");
                 };
                 let values = results.found.unwrap().into_iter().flat_map(values_of);
-                assert_eq!((failed, read), (Vec::new(), values.collect()));
+                assert!(failed.is_empty(), "the steps {failed:?} should have failed");
+                assert_eq!(read, values.collect::<Vec<_>>());
                 *self = new_model;
             }
             Outcome::Refused(store::StoreError::Transaction(txn::TxnFailures(failures))) => {
-                assert_eq!(failed, failures.iter().map(|it| it.0).collect::<Vec<_>>());
+                let positions: Vec<_> = failures.iter().map(|(position, _)| *position).collect();
+                assert_eq!(failed, positions);
             }
             Outcome::Refused(other) => panic!("{other}"),
         }
@@ -396,8 +457,8 @@ impl Model {
             }
             Action::ExpireDelays => {
                 let state = store.reader.state();
-                let delays = state.kv.delays.list("");
-                let delays = delays.map(|(key, row)| (key.into(), row.modify_index));
+                let rows = state.kv.delays.list("");
+                let delays = rows.map(|(key, row)| (key.into(), row.modify_index));
                 store.apply(store::Operation::ExpireLockDelays(delays.collect()));
                 self.delayed.clear();
             }
@@ -416,9 +477,58 @@ fn values_of(found: StepResult) -> Vec<u8> {
     }
 }
 
+/// Converts the entries of a store to the form of the model.
+fn keys_of(entries: &Entries) -> BTreeMap<String, ModelEntry> {
+    let mut keys = BTreeMap::new();
+    for (key, row) in entries.list("") {
+        let stored = &row.value;
+        let entry = ModelEntry {
+            value: stored.value[0],
+            holder: (1..=3).find(|number| stored.session == Some(id(*number))),
+            lock_index: stored.lock_index,
+            create_index: stored.create_index.0,
+            modify_index: row.modify_index.0,
+        };
+        keys.insert(key.to_owned(), entry);
+    }
+    keys
+}
+
+/// What a blocking query watches: a key, or all keys with a prefix.
+#[derive(Clone, Copy, Debug)]
+enum Watched {
+    Key(&'static str),
+    Prefix(&'static str),
+}
+
+impl Watched {
+    fn scope(self) -> store::Scope {
+        match self {
+            Self::Key(key) => Entries::name_scope(key).into(),
+            Self::Prefix(prefix) => Entries::prefix_scope(prefix).into(),
+        }
+    }
+
+    /// Returns the entries of `model` that the query sees.
+    fn select(self, model: &Model) -> BTreeMap<String, ModelEntry> {
+        let mut keys = model.keys.clone();
+        keys.retain(|name, _| match self {
+            Self::Key(key) => name == key,
+            Self::Prefix(prefix) => name.starts_with(prefix),
+        });
+        keys
+    }
+}
+
 fn any_action() -> impl Strategy<Value = Action> {
     let verb = prop_oneof![2 => prop::sample::select(Verb::VARIANTS), 1 => Just(Verb::Lock)];
-    let step = (verb, prop::sample::select(&KEYS[..]), 1..=3_u8, prop::bool::weighted(0.8));
+    let fields = (verb, prop::sample::select(&KEYS[..]), 1..=3_u8, prop::bool::weighted(0.8));
+    let step = fields.prop_map(|(verb, key, session, has_current_index)| ModelStep {
+        verb,
+        key,
+        session,
+        has_current_index,
+    });
     prop_oneof![
         12 => vec(step, 0..4).prop_map(Action::Steps),
         4 => (1..=3_u8).prop_map(Action::Create),
@@ -435,34 +545,35 @@ proptest! {
     /// index of its key or prefix advances.
     #[test]
     fn keys_behave_as_a_plain_map(actions in vec(any_action(), 1..60)) {
-        let (mut model, mut store) = (Model::default(), TestStore::new());
-        let scopes = KEYS.iter().flat_map(|key| [Entries::name_scope(key), Entries::prefix_scope(key)]);
-        let scopes: Vec<store::Scope> = scopes.map(Into::into).collect();
+        let mut model = Model::default();
+        let mut store = TestStore::new();
+        let all_watched = [KEYS.map(Watched::Key), KEYS.map(Watched::Prefix)].concat();
         for action in actions {
-            let (before, keys_before) = (store.reader.state(), model.keys.clone());
-            let mut watchers: Vec<_> = scopes.iter().map(|it| store.reader.watch(it)).collect();
-            let is_single = !matches!(&action, Action::Steps(steps) if steps.len() > 1);
+            let old_state = store.reader.state();
+            let old_model = model.clone();
+            let mut watchers: Vec<_> =
+                all_watched.iter().map(|watched| store.reader.watch(&watched.scope())).collect();
+            let has_several_steps = matches!(&action, Action::Steps(steps) if steps.len() > 1);
+
             model.act(action, &mut store);
 
             let state = store.reader.state();
-            let rows = state.kv.entries.list("").map(|(key, Row { value, modify_index })| {
-                let holder = (1..=3).find(|it| value.session == Some(id(*it)));
-                let indexes = [value.create_index.0, modify_index.0];
-                (key.to_owned(), (value.value[0], holder, value.lock_index, indexes))
-            });
-            prop_assert_eq!(&rows.collect::<BTreeMap<_, _>>(), &model.keys);
-            let held = model.keys.values().filter(|it| it.1.is_some());
+            prop_assert_eq!(&keys_of(&state.kv.entries), &model.keys);
+            let held = model.keys.values().filter(|entry| entry.holder.is_some());
             prop_assert_eq!(state.kv.lock_count(), held.count());
-            for (position, (scope, watcher)) in scopes.iter().zip(&mut watchers).enumerate() {
-                let (old, new) = (before.index_of(scope), state.index_of(scope));
-                prop_assert!(old <= new);
-                prop_assert_eq!(watcher.changed().now_or_never().is_some(), old < new);
-                // `scopes` has two entries for each key: the key itself, then the key as a prefix.
-                let key = KEYS[position / 2];
-                let is_in_scope = |(name, _): &(&String, _)| *name == key || position % 2 == 1 && name.starts_with(key);
-                let differs = keys_before.iter().filter(is_in_scope).ne(model.keys.iter().filter(is_in_scope));
-                // Several steps may create a key and delete it again.
-                prop_assert!(differs == (old < new) || !is_single && !differs, "{:?}", scope);
+
+            for (target, watcher) in all_watched.iter().zip(&mut watchers) {
+                let old_index = old_state.index_of(&target.scope());
+                let new_index = state.index_of(&target.scope());
+                prop_assert!(old_index <= new_index);
+                let has_advanced = old_index < new_index;
+                prop_assert_eq!(watcher.changed().now_or_never().is_some(), has_advanced);
+
+                let has_changed = target.select(&old_model) != target.select(&model);
+                // Several steps may create a key and delete it again, which advances the index too.
+                if has_changed || !has_several_steps {
+                    prop_assert_eq!(has_advanced, has_changed, "{:?}", target);
+                }
             }
         }
     }

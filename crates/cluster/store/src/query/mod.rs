@@ -134,16 +134,24 @@ impl Queries {
             return None;
         }
         let name = name.to_ascii_lowercase();
-        // Longest prefix first. A length that splits a character is skipped.
-        (0..=name.len()).rev().find_map(|length| {
-            let row = self.by_id.get(&self.ids.get(name.get(..length)?)?.value)?;
-            (length == name.len() || row.value.0.is_template).then_some(row)
-        })
+        // Try the longest prefix first, and skip the lengths that would split a character.
+        let prefixes = (0..=name.len()).rev().filter_map(|length| name.get(..length));
+        for prefix in prefixes {
+            if let Some(id) = self.ids.get(prefix)
+                && let Some(row) = self.by_id.get(&id.value)
+            {
+                let (query, _) = &row.value;
+                if query.is_template || prefix.len() == name.len() {
+                    return Some(row);
+                }
+            }
+        }
+        None
     }
 
     /// Gives a query the index at which another cluster created it.
     pub(super) fn backdate(&mut self, id: &str, created: Index) {
-        self.by_id.amend(id, |value| value.1 = created);
+        self.by_id.amend(id, |(_, create_index)| *create_index = created);
     }
 
     pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
@@ -160,27 +168,28 @@ impl Queries {
         sessions: &Sessions,
         ctx: &mut ApplyContext<'_>,
     ) -> Result<(), PreparedQueryError> {
-        let existing = |id: &Arc<str>| match self.by_id.get(id) {
-            Some(row) => Ok(row.value.clone()),
-            None => Err(PreparedQueryError::Missing(Arc::clone(id))),
-        };
         let (query, create_index) = match operation {
             Operation::Create(_, limit) if self.count() as u64 >= limit => {
                 return Err(PreparedQueryError::Full(limit));
             }
             Operation::Create(query, _) => (query, ctx.index),
             Operation::Update(mut query) => {
-                let (old, create_index) = existing(&query.id)?;
+                let (old, create_index) = &self.existing(&query.id)?.value;
                 query.creator = Arc::clone(&old.creator);
                 // An identical update must not wake blocking queries.
-                if old == query {
+                if *old == query {
                     return Ok(());
                 }
-                (query, create_index)
+                (query, *create_index)
             }
-            Operation::Delete(id) => return existing(&id).map(|_| self.remove(&id, ctx)),
+            Operation::Delete(id) => {
+                self.existing(&id)?;
+                self.remove(&id, ctx);
+                return Ok(());
+            }
         };
         self.validate(&query, sessions)?;
+
         let id = Arc::clone(&query.id);
         // An update may give the query another name.
         self.remove(&id, ctx);
@@ -200,6 +209,11 @@ impl Queries {
         for id in ids {
             self.remove(&id, ctx);
         }
+    }
+
+    /// Returns the query that an update or a deletion refers to.
+    fn existing(&self, id: &Arc<str>) -> Result<&QueryRow, PreparedQueryError> {
+        self.by_id.get(id).ok_or_else(|| PreparedQueryError::Missing(Arc::clone(id)))
     }
 
     fn validate(&self, query: &Query, sessions: &Sessions) -> Result<(), PreparedQueryError> {
@@ -256,16 +270,19 @@ impl Operation {
         if kind == DELETE {
             return fields.required().map(Self::Delete);
         }
-        Ok(match (fields.required()?, fields.field()?) {
-            (query, Some(limit)) => Self::Create(query, limit),
-            (query, None) => Self::Update(query),
-        })
+        let query = fields.required()?;
+        let limit: Option<u64> = fields.field()?;
+        match limit {
+            Some(limit) => Ok(Self::Create(query, limit)),
+            None => Ok(Self::Update(query)),
+        }
     }
 }
 
 impl Value for (Query, Index) {
     fn heap_bytes(&self) -> usize {
-        self.0.name.len() + self.0.definition.len()
+        let (query, _) = self;
+        query.name.len() + query.definition.len()
     }
 }
 

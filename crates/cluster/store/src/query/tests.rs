@@ -100,17 +100,20 @@ fn update_frees_old_name_and_advances_index_only_on_change() {
     }
     let state = writer.state();
     let row = state.queries.find("4").unwrap();
-    // Check the create index and the modify index.
-    assert_eq!((row.value.1, row.modify_index), (Index(4), Index(5)));
+    let (_, create_index) = &row.value;
+    assert_eq!(*create_index, Index(4));
+    assert_eq!(row.modify_index, Index(5));
     assert_eq!(state.index_of(&Queries::scope().into()), Index(5));
     assert_eq!([id_of(&state, "db"), id_of(&state, "geo-db")], ["4", "2"]);
 }
 
 #[test]
 fn query_requires_its_session_and_is_deleted_with_it() {
-    let (mut writer, id) = (store_with_queries(), SessionId::random());
+    let mut writer = store_with_queries();
+    let id = SessionId::random();
     let bound = Query { session: Some(id), ..query("5", "mine") };
     assert_eq!(apply(&mut writer, create(bound.clone())), format!("invalid session \"{id}\""));
+
     let node = Node::new("n1".parse().unwrap(), Address::from_text("10.0.0.1"));
     let session = Session {
         id,
@@ -130,20 +133,25 @@ fn query_requires_its_session_and_is_deleted_with_it() {
     apply(&mut writer, catalog::Operation::from(registration));
     apply(&mut writer, session::Operation::Create(session.into()));
     assert_eq!(apply(&mut writer, create(bound)), "");
+
     apply(&mut writer, session::Operation::Invalidate(id));
     let state = writer.state();
+    assert_eq!(state.queries.count(), 4);
     // With the query gone, its name resolves to the template with the empty prefix, which matches
     // every name.
-    assert_eq!((state.queries.count(), id_of(&state, "mine")), (4, "1"));
+    assert_eq!(id_of(&state, "mine"), "1");
 }
 
 #[test]
 fn queries_survive_a_snapshot() {
     let mut writer = store_with_queries();
     apply(&mut writer, Operation::Delete("3".into()));
-    let (state, mut bytes) = (writer.state(), Vec::new());
+    let state = writer.state();
+
+    let mut bytes = Vec::new();
     snapshot::write(&state, &mut bytes).unwrap();
     let read = snapshot::read(&mut &bytes[..]).unwrap();
+
     assert_eq!(format!("{:?}", read.queries), format!("{:?}", state.queries));
     assert_eq!(id_of(&read, "geo-eu-db"), "2");
 }

@@ -143,7 +143,8 @@ impl Value for Session {
     fn heap_bytes(&self) -> usize {
         let check_bytes = |id: &CheckId| size_of::<u128>() + id.as_str().len();
         let checks = self.all_checks().map(check_bytes);
-        self.name.len() + self.ttl.1.len() + checks.sum::<usize>()
+        let (_, ttl_text) = &self.ttl;
+        self.name.len() + ttl_text.len() + checks.sum::<usize>()
     }
 }
 
@@ -151,7 +152,10 @@ impl Sessions {
     /// Returns what a blocking query must watch to see changes of one session, or of all sessions
     /// if `id` is `None`.
     pub fn scope_of(id: Option<SessionId>) -> NameScope {
-        id.map_or_else(|| ById::prefix_scope(""), |id| ById::name_scope(&id.to_string()))
+        match id {
+            Some(id) => ById::name_scope(&id.to_string()),
+            None => ById::prefix_scope(""),
+        }
     }
 
     /// Returns what a blocking query must watch to see changes of a node's sessions.
@@ -200,8 +204,7 @@ impl Sessions {
         catalog: &Catalog,
         ctx: &mut ApplyContext<'_>,
     ) -> Result<(), SessionError> {
-        let node = catalog.node(&session.node);
-        let node = node.ok_or(SessionError::MissingNode)?;
+        let node = catalog.node(&session.node).ok_or(SessionError::MissingNode)?;
         for id in session.all_checks() {
             let Some(entry) = node.check(id) else {
                 return Err(SessionError::MissingCheck(id.to_string()));
@@ -210,6 +213,7 @@ impl Sessions {
                 return Err(SessionError::CriticalCheck(id.to_string()));
             }
         }
+
         for name in session.dependencies() {
             self.dependents.put(&name, (), ctx);
         }
@@ -228,9 +232,11 @@ impl Sessions {
 
     /// Returns the sessions that a catalog event invalidates.
     pub(super) fn invalidated_by(&self, event: &NodeEvent) -> Vec<SessionId> {
+        // Fast path: skip building a prefix for each event when there are no sessions.
+        if self.count() == 0 {
+            return Vec::new();
+        }
         match event {
-            // Fast path: skip building a prefix for each event when there are no sessions.
-            _ if self.count() == 0 => Vec::new(),
             // Names compare case-insensitively, so this rename only changed the letter case.
             NodeEvent::Renamed { from, to } if from == to => Vec::new(),
             NodeEvent::Removed(node) | NodeEvent::Renamed { from: node, .. } => {
@@ -243,8 +249,7 @@ impl Sessions {
     fn depending_on(&self, node: &NodeName, check: &str) -> Vec<SessionId> {
         let prefix = dependency_prefix(node, check);
         let rows = self.dependents.list(&prefix);
-        let ids = rows.filter_map(|(name, _)| name[prefix.len()..].parse().ok());
-        ids.collect()
+        rows.filter_map(|(name, _)| name[prefix.len()..].parse().ok()).collect()
     }
 }
 
@@ -252,8 +257,9 @@ impl Sessions {
 /// An empty `check` stands for the node itself.
 fn dependency_prefix(node: &NodeName, check: &str) -> String {
     // Including the lengths ensures that no pair of names is a prefix of another pair.
-    let lengths = (node.as_str().len(), check.len());
-    format!("{}:{}:{node}{check}", lengths.0, lengths.1).to_ascii_lowercase()
+    let node_len = node.as_str().len();
+    let check_len = check.len();
+    format!("{node_len}:{check_len}:{node}{check}").to_ascii_lowercase()
 }
 
 // These macros define the stored encoding: `stored_as!` stores a type as another one, `numbered!`

@@ -40,7 +40,8 @@ pub(crate) fn apply(
     published: &State,
     changes: &mut Changes,
 ) -> Result<TxnResults, ApplyError<TxnFailures>> {
-    let (mut results, mut failures) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut failures = Vec::new();
     for (position, step) in steps.into_iter().enumerate() {
         let applied = match operation_of(&step, state) {
             Ok(Some(operation)) => state.apply(operation, published, changes),
@@ -59,11 +60,11 @@ pub(crate) fn apply(
             Err(ApplyError::Invariant(violation)) => return Err(violation.into()),
         }
     }
-    if failures.is_empty() {
-        let found = Some(results);
-        return Ok(TxnResults { found });
+
+    if !failures.is_empty() {
+        return Err(ApplyError::Rejected(TxnFailures(failures)));
     }
-    Err(ApplyError::Rejected(TxnFailures(failures)))
+    Ok(TxnResults { found: Some(results) })
 }
 
 /// Checks a step's condition and returns the operation to apply, if any. KV operations check their
@@ -76,6 +77,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
         }
         Step::Catalog(step) => step,
     };
+
     let node = state.catalog.node(step.entry.node());
     let current_index = node.and_then(|node| modify_index(&step.entry, node));
     let what = || describe(&step.entry);
@@ -91,7 +93,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
             return Err(format!("failed to delete {}, index is stale", what()));
         }
         // The step would otherwise create the missing node, without an address.
-        (_, Some(it)) if it.skip_node_update && node.is_none() => {
+        (_, Some(registration)) if registration.skip_node_update && node.is_none() => {
             return Err(crate::session::SessionError::MissingNode.to_string());
         }
         (_, Some(registration)) => registration.clone().into(),
@@ -115,14 +117,15 @@ fn result_of(step: Step, state: &State) -> Option<StepResult> {
             return Some(StepResult::Catalog(step.entry, Arc::clone(node)));
         }
     };
-    let row = match (verb, entries.get(&key).cloned()) {
+
+    let row = match verb {
         // Cloning the whole table is cheap. The keys with the prefix are listed only when the
         // response is encoded.
-        (Verb::GetTree, _) => return Some(StepResult::Tree(key, entries.clone())),
-        (Verb::Get | Verb::GetOrEmpty, row) => row.unwrap_or_default(),
+        Verb::GetTree => return Some(StepResult::Tree(key, entries.clone())),
+        Verb::Get | Verb::GetOrEmpty => entries.get(&key).cloned().unwrap_or_default(),
         // As in Consul, only reads return the value.
-        (_, row) => {
-            let mut row = row?;
+        _ => {
+            let mut row = entries.get(&key)?.clone();
             row.value.value = Arc::default();
             row
         }
