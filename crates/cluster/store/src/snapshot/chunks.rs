@@ -89,9 +89,11 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     fn write_chunk(&mut self, count: usize) -> io::Result<()> {
         let bytes = self.pending.drain(count);
         let length = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
-        let (section, version) = (self.section.to_le_bytes(), VERSION.to_le_bytes());
+        let section = self.section.to_le_bytes();
+        let version = VERSION.to_le_bytes();
         let header = [&section[..], &version[..], &length.to_le_bytes()[..]].concat();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), &bytes);
+
         self.out.write_all(&header)?;
         self.out.write_all(&bytes)?;
         self.out.write_all(&checksum.to_le_bytes())
@@ -124,7 +126,9 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         if format == 0 {
             return Err(SnapshotError::NotASnapshot);
         }
-        reject_if_unknown("format of the snapshot", format, format > FORMAT)?;
+        if format > FORMAT {
+            return Err(newer("format of the snapshot", format));
+        }
         Ok(reader)
     }
 
@@ -141,13 +145,14 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         let header: [u8; HEADER_BYTES] = self.array()?;
         let number = u16::from_le_bytes([header[0], header[1]]);
         let version = u16::from_le_bytes([header[2], header[3]]);
-        let length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
+        let declared_length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
         // The checksum cannot be verified yet, so bound the length before reading that much.
-        let length = usize::try_from(length).unwrap_or(usize::MAX);
+        let length = usize::try_from(declared_length).unwrap_or(usize::MAX);
         if length > MAX_CHUNK_BYTES {
-            let (what, at) = ("a chunk is longer than 1 MiB", HEADER_BYTES);
-            return Err(self.chunk_error(StoredError::Malformed { what, at }));
+            let what = "a chunk is longer than 1 MiB";
+            return Err(self.chunk_error(StoredError::Malformed { what, at: HEADER_BYTES }));
         }
+
         let carried_len = pending.len();
         self.read_into(length, pending)?;
         let expected = u32::from_le_bytes(self.array::<CHECKSUM_BYTES>()?);
@@ -156,13 +161,19 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         if found != expected {
             return Err(self.chunk_error(StoredError::Checksum { expected, found }));
         }
+
         // An unknown section or version means that a later release wrote the snapshot. Check for
         // those after the checksum, so that damage is not mistaken for a later release.
+        if !is_known(number) {
+            return Err(newer("section of the snapshot", number));
+        }
+        if version != VERSION {
+            return Err(newer("version of a section", version));
+        }
 
-        reject_if_unknown("section of the snapshot", number, !is_known(number))?;
-        reject_if_unknown("version of a section", version, version != VERSION)?;
         // Sections only ascend, and a new one must not start while an entry is incomplete.
-        if number == section || number > section && carried_len == 0 {
+        let starts_next_section = number > section && carried_len == 0;
+        if number == section || starts_next_section {
             return Ok(number);
         }
         let what = "a section ends within an entry or is out of order";
@@ -173,21 +184,17 @@ impl<'a, R: Read> ChunkReader<'a, R> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
         let mut bytes = Vec::with_capacity(N);
         self.read_into(N, &mut bytes)?;
-        let bytes = bytes.try_into();
-        bytes.map_err(|_| SnapshotError::Truncated { bytes: self.bytes_read })
+        bytes.try_into().map_err(|_| SnapshotError::Truncated { bytes: self.bytes_read })
     }
 
     /// Appends `count` bytes to the buffer, which grows with the bytes received and not with the
     /// declared length.
     fn read_into(&mut self, count: usize, buffer: &mut Vec<u8>) -> Result<(), SnapshotError> {
-        let count = u64::try_from(count).unwrap_or(u64::MAX);
-        let mut part = self.input.take(count);
+        let mut part = self.input.take(u64::try_from(count).unwrap_or(u64::MAX));
         let read_len = part.read_to_end(buffer).map_err(SnapshotError::Read)?;
-        let read_len = u64::try_from(read_len).unwrap_or(u64::MAX);
-        self.bytes_read += read_len;
+        self.bytes_read += u64::try_from(read_len).unwrap_or(u64::MAX);
         if read_len < count {
-            let bytes = self.bytes_read;
-            return Err(SnapshotError::Truncated { bytes });
+            return Err(SnapshotError::Truncated { bytes: self.bytes_read });
         }
         Ok(())
     }
@@ -201,10 +208,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
     }
 }
 
-fn reject_if_unknown(what: &'static str, number: u16, unknown: bool) -> Result<(), SnapshotError> {
-    if unknown {
-        let number = number.into();
-        return Err(SnapshotError::Newer { what, number });
-    }
-    Ok(())
+/// Returns the error for a number that only a later release knows.
+fn newer(what: &'static str, number: u16) -> SnapshotError {
+    SnapshotError::Newer { what, number: number.into() }
 }

@@ -67,15 +67,20 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
             .name("herald-decode".to_owned())
             .spawn_scoped(scope, move || decode(from, |batch| sender.send(batch).is_ok()))
             .ok()?;
+
         let mut builder = StateBuilder::default();
         let built = queue.iter().try_for_each(|batch| builder.add(batch));
         // Dropping the queue stops the decoder after an error.
         drop(queue);
         let decoded = decoder_thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+
         // An error of the builder takes precedence, because it makes the decoder stop early.
-        let decoded = built.map_err(SnapshotError::from).and(decoded);
+        if let Err(error) = built {
+            return Some(Err(SnapshotError::from(error)));
+        }
         Some(decoded.and_then(|generic| builder.finish(generic)))
     });
+    // There is no result if the thread could not be spawned.
     threaded_result.unwrap_or_else(|| read_single_threaded(input))
 }
 
@@ -118,17 +123,19 @@ fn decode(
     let mut chunks = ChunkReader::start(input)?;
     let mut entry_decoder = EntryDecoder::default();
     let mut pending = Vec::new();
-    let (mut section, mut generic) = (0, State::default());
+    let mut section = 0;
+    let mut generic = State::default();
     loop {
         section = chunks.read_chunk(&mut pending, section, |number| {
             catalog_sections::reads_section(number)
                 || generic.tables().any(|table| table.number() == number)
         })?;
+
         let chunk_error = |cause| chunks.chunk_error(cause);
         let mut from = Decoder::new(&pending, 0);
         while let Some(mut entry) = from.next_complete_record().map_err(chunk_error)? {
             if section >= FIRST_TABLE_SECTION
-                && let Some(table) = generic.tables_mut().find(|it| it.number() == section)
+                && let Some(table) = generic.tables_mut().find(|table| table.number() == section)
             {
                 table.load(&mut entry).map_err(chunk_error)?;
             }
@@ -143,6 +150,7 @@ fn decode(
         // Retain a partial entry: it continues in the next chunk.
         let consumed = pending.len() - from.len();
         pending.drain(..consumed);
+
         let should_continue = consume(std::mem::take(&mut entry_decoder.batch));
         if section == END && !pending.is_empty() {
             return Err(InvariantViolation(COUNT_MISMATCH).into());
@@ -175,16 +183,18 @@ struct Digest(u64);
 impl Digest {
     /// The initial value that FNV-1a specifies.
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    /// The multiplier that FNV-1a specifies.
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
 }
 
 impl io::Write for Digest {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         for byte in bytes {
-            // The multiplier is the 64-bit FNV prime.
-            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(Self::PRIME);
         }
         Ok(bytes.len())
     }
+
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

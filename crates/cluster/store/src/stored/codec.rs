@@ -19,6 +19,10 @@ use super::StoredError;
 
 /// Maximum length of a varint.
 const MAX_VARINT_BYTES: usize = 10;
+/// The bits of a varint's byte that hold part of the number.
+const PAYLOAD_MASK: u8 = 0x7f;
+/// The bit of a varint's byte that is set if another byte follows.
+const CONTINUATION_BIT: u8 = 0x80;
 
 /// A value that has a stored encoding.
 pub trait Stored: Sized {
@@ -135,9 +139,7 @@ impl Encoder {
         let end = record.end;
         // Drop trailing default fields, then insert the length, which is only known now.
         self.bytes.truncate(end);
-        let (length, count) = encode_varint(to_u64(end - start));
-        let length = length.into_iter().take(count);
-        self.bytes.splice(start..start, length);
+        self.bytes.splice(start..start, encode_varint(to_u64(end - start)));
     }
 
     /// Writes the length of a list whose elements follow.
@@ -163,21 +165,21 @@ fn to_u64(count: usize) -> u64 {
     u64::try_from(count).expect("a length fits in u64")
 }
 
-/// Returns a buffer that starts with the varint, and the varint's length in bytes.
-fn encode_varint(mut number: u64) -> ([u8; MAX_VARINT_BYTES], usize) {
+/// Returns the bytes of `number` as a varint.
+fn encode_varint(mut number: u64) -> impl ExactSizeIterator<Item = u8> {
     let mut bytes = [0; MAX_VARINT_BYTES];
     let mut count = 0;
     for byte in &mut bytes {
         let [low, ..] = number.to_le_bytes();
         number >>= 7;
         count += 1;
-        *byte = low & 0x7f;
+        *byte = low & PAYLOAD_MASK;
         if number == 0 {
             break;
         }
-        *byte |= 0x80;
+        *byte |= CONTINUATION_BIT;
     }
-    (bytes, count)
+    bytes.into_iter().take(count)
 }
 
 /// A record that is being written.
@@ -282,19 +284,21 @@ impl<'a> Decoder<'a> {
     pub(crate) fn next_complete_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
         // The input arrives in chunks, so even the length prefix may be incomplete, which is not an
         // error.
-        let head = self.rest.iter().take(MAX_VARINT_BYTES);
-        let has_length =
-            head.len() == MAX_VARINT_BYTES || head.clone().any(|byte| byte & 0x80 == 0);
+        let has_length = self.rest.len() >= MAX_VARINT_BYTES
+            || self.rest.iter().any(|byte| byte & CONTINUATION_BIT == 0);
         if !has_length {
             return Ok(None);
         }
+
         // Peek with a copy, so that an incomplete record stays unread.
         let mut lookahead = Decoder::new(self.rest, self.offset);
-        let length = usize::try_from(u64::decode(&mut lookahead)?).ok();
-        let total_len = length.and_then(|length| length.checked_add(self.len() - lookahead.len()));
-        let Some(total_len) = total_len.filter(|total_len| *total_len <= self.len()) else {
+        let body_len = usize::try_from(u64::decode(&mut lookahead)?).unwrap_or(usize::MAX);
+        if body_len > lookahead.len() {
             return Ok(None);
-        };
+        }
+
+        let prefix_len = self.len() - lookahead.len();
+        let total_len = prefix_len + body_len;
         let at = self.offset;
         Ok(Some(Decoder::new(self.bytes(total_len)?, at)))
     }
@@ -330,9 +334,10 @@ impl<'a> Decoder<'a> {
     /// # Errors
     /// [`StoredError::Malformed`].
     pub fn length(&mut self) -> Result<usize, StoredError> {
-        let length = usize::try_from(u64::decode(self)?).ok();
-        let length = length.filter(|length| *length <= self.len());
-        length.ok_or_else(|| self.malformed("a length exceeds the remaining input"))
+        match usize::try_from(u64::decode(self)?) {
+            Ok(length) if length <= self.len() => Ok(length),
+            _ => Err(self.malformed("a length exceeds the remaining input")),
+        }
     }
 
     /// Reads a length-prefixed string.
@@ -348,22 +353,24 @@ impl<'a> Decoder<'a> {
 
 impl Stored for u64 {
     fn encode(&self, out: &mut Encoder) {
-        let (bytes, count) = encode_varint(*self);
-        out.bytes.extend(bytes.into_iter().take(count));
+        out.bytes.extend(encode_varint(*self));
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let mut number = 0_u64;
         for shift in (0..).step_by(7).take(MAX_VARINT_BYTES) {
             let [byte] = from.array()?;
-            let bits = u64::from(byte & 0x7f);
+            let bits = u64::from(byte & PAYLOAD_MASK);
             let shifted = bits << shift;
             // Reject overflow and redundant zero bytes, so that each number has exactly one
             // encoding.
-            if shifted >> shift != bits || (byte == 0 && shift > 0) {
+            let overflows = shifted >> shift != bits;
+            let is_redundant = byte == 0 && shift > 0;
+            if overflows || is_redundant {
                 break;
             }
             number |= shifted;
-            if byte & 0x80 == 0 {
+            if byte & CONTINUATION_BIT == 0 {
                 return Ok(number);
             }
         }
@@ -379,6 +386,7 @@ macro_rules! narrow {
             fn encode(&self, out: &mut Encoder) {
                 u64::from(*self).encode(out);
             }
+
             fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
                 u64::decode(from)?.try_into().map_err(|_| from.malformed($range_error))
             }
@@ -398,8 +406,8 @@ impl<const N: usize> Stored for [u8; N] {
     }
 }
 
-stored_as!(u128, [u8; 16], |it| it.to_le_bytes(), Self::from_le_bytes);
-stored_as!(f64, [u8; 8], |it| it.to_le_bytes(), Self::from_le_bytes);
+stored_as!(u128, [u8; 16], |number| number.to_le_bytes(), Self::from_le_bytes);
+stored_as!(f64, [u8; 8], |number| number.to_le_bytes(), Self::from_le_bytes);
 stored_as!(Index, u64, |index| index.0, Self);
 stored_as!(Timestamp, u64, |time| time.0, Self);
 
@@ -428,6 +436,7 @@ impl Stored for bool {
     fn encode(&self, out: &mut Encoder) {
         out.raw(&[u8::from(*self)]);
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match from.array()? {
             [0] => Ok(false),
@@ -442,8 +451,10 @@ impl Stored for Duration {
         self.as_secs().encode(out);
         u64::from(self.subsec_nanos()).encode(out);
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let (seconds, nanos) = (u64::decode(from)?, u64::decode(from)?);
+        let seconds = u64::decode(from)?;
+        let nanos = u64::decode(from)?;
         match u32::try_from(nanos) {
             // `Duration::new` would carry larger values into the seconds, and could panic.
             Ok(nanos @ ..1_000_000_000) => Ok(Self::new(seconds, nanos)),
@@ -459,6 +470,7 @@ macro_rules! text {
             fn encode(&self, out: &mut Encoder) {
                 out.text(self);
             }
+
             fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
                 from.text().map(Self::from)
             }
@@ -474,8 +486,10 @@ impl<T: Stored> Stored for Option<T> {
             value.encode(out);
         }
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        bool::decode(from)?.then(|| T::decode(from)).transpose()
+        let is_some = bool::decode(from)?;
+        if is_some { T::decode(from).map(Some) } else { Ok(None) }
     }
 }
 
@@ -483,6 +497,7 @@ impl<T: Stored> Stored for Box<T> {
     fn encode(&self, out: &mut Encoder) {
         T::encode(self, out);
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         T::decode(from).map(Self::new)
     }
@@ -493,6 +508,7 @@ impl<A: Stored, B: Stored> Stored for (A, B) {
         self.0.encode(out);
         self.1.encode(out);
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         Ok((A::decode(from)?, B::decode(from)?))
     }
@@ -502,6 +518,7 @@ impl<T: Stored> Stored for Vec<T> {
     fn encode(&self, out: &mut Encoder) {
         out.list(self);
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let count = from.length()?;
         (0..count).map(|_| T::decode(from)).collect()
@@ -512,6 +529,7 @@ impl Stored for Arc<[Arc<str>]> {
     fn encode(&self, out: &mut Encoder) {
         out.list(self);
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         Vec::decode(from).map(Self::from)
     }
@@ -525,6 +543,7 @@ impl<K: Stored + Ord, V: Stored> Stored for BTreeMap<K, V> {
             value.encode(out);
         }
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let count = from.length()?;
         (0..count).map(|_| <(K, V)>::decode(from)).collect()

@@ -31,10 +31,23 @@ pub use error::StoredError;
 
 /// The version of the command frame.
 const FORMAT: u16 = 1;
+/// Offset of the kind in the header.
+const KIND_OFFSET: usize = 2;
+/// Offset of the length in the header.
+const LENGTH_OFFSET: usize = 4;
 /// Size of the header: format, kind and length.
 const HEADER_BYTES: usize = 8;
 /// Size of the checksum after the body.
 const CHECKSUM_BYTES: usize = 4;
+/// Size of the request ID at the start of the body.
+const REQUEST_ID_BYTES: usize = size_of::<u128>();
+
+/// The content of a frame that has been verified.
+struct Frame<'a> {
+    /// The highest kind among the operations in the body.
+    kind: u16,
+    body: &'a [u8],
+}
 
 /// Encodes a command.
 ///
@@ -54,13 +67,16 @@ pub fn encode(command: &Command) -> Bytes {
 ///
 /// The operations are not decoded. Input that is not a valid command is returned unchanged.
 pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
-    let parsed = parse_frame(&command).ok();
-    let parts = parsed
-        .filter(|(kind, _)| Operation::is_recorded(*kind))
-        .and_then(|(kind, body)| Some((kind, body.split_at_checked(size_of::<u128>())?)));
-    let Some((kind, (request, operations))) = parts else {
+    let Ok(Frame { kind, body }) = parse_frame(&command) else {
         return command;
     };
+    if !Operation::is_recorded(kind) {
+        return command;
+    }
+    let Some((request, operations)) = body.split_at_checked(REQUEST_ID_BYTES) else {
+        return command;
+    };
+
     let time = Operation::Time(time);
     // The header must name the highest kind, which may now be that of the timestamp.
     frame(kind.max(time.kind()), |out| {
@@ -78,12 +94,14 @@ fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
     // A placeholder for the length, which is only known once the body is written.
     out.raw(&[0; 4]);
     fill(&mut out);
+
     let mut bytes = out.into_bytes();
-    let length = u32::try_from(bytes.len() - HEADER_BYTES);
-    let length = length.expect("request limits keep commands far below 4 GiB");
-    if let Some(length_field) = bytes.get_mut(4..HEADER_BYTES) {
+    let body_len = bytes.len() - HEADER_BYTES;
+    let length = u32::try_from(body_len).expect("request limits keep commands far below 4 GiB");
+    if let Some(length_field) = bytes.get_mut(LENGTH_OFFSET..HEADER_BYTES) {
         length_field.copy_from_slice(&length.to_le_bytes());
     }
+
     let checksum = crc32c::crc32c(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes.into()
@@ -94,17 +112,18 @@ fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
 /// # Errors
 /// [`StoredError`].
 pub fn decode(bytes: &[u8]) -> Result<Command, StoredError> {
-    let (kind, body) = parse_frame(bytes)?;
+    let Frame { kind, body } = parse_frame(bytes)?;
     let mut from = Decoder::new(body, HEADER_BYTES);
     let request = u128::decode(&mut from)?;
     let mut operations = Vec::new();
     while !from.is_empty() {
         operations.push(Operation::decode(&mut from)?);
     }
+
     let command = Command { request, operations };
     if command.kind() != kind {
         let what = "the frame's kind does not match its operations";
-        return Err(StoredError::Malformed { what, at: 2 });
+        return Err(StoredError::Malformed { what, at: KIND_OFFSET });
     }
     Ok(command)
 }
@@ -121,24 +140,26 @@ pub fn verify(bytes: &[u8]) -> Result<(), StoredError> {
     }
 }
 
-/// Verifies a frame's length, checksum, format and kind, and returns its kind and body.
-fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
+/// Verifies a frame's length, checksum, format and kind.
+fn parse_frame(bytes: &[u8]) -> Result<Frame<'_>, StoredError> {
     let mut from = Decoder::new(bytes, 0);
-    let [format, kind] = [from.array()?, from.array()?].map(u16::from_le_bytes);
+    let format = u16::from_le_bytes(from.array()?);
+    let kind = u16::from_le_bytes(from.array()?);
     let length = u32::from_le_bytes(from.array()?);
-    let frame_len = usize::try_from(length).ok();
-    let frame_len = frame_len.and_then(|length| length.checked_add(HEADER_BYTES + CHECKSUM_BYTES));
-    if frame_len != Some(bytes.len()) {
+    let body_len = usize::try_from(length).unwrap_or(usize::MAX);
+    if body_len.checked_add(HEADER_BYTES + CHECKSUM_BYTES) != Some(bytes.len()) {
         let what = "the declared length does not match the input";
-        return Err(StoredError::Malformed { what, at: 4 });
+        return Err(StoredError::Malformed { what, at: LENGTH_OFFSET });
     }
-    let body = from.bytes(bytes.len() - HEADER_BYTES - CHECKSUM_BYTES)?;
+
+    let header = bytes.get(..HEADER_BYTES).unwrap_or_default();
+    let body = from.bytes(body_len)?;
     let expected = u32::from_le_bytes(from.array()?);
-    let found = crc32c::crc32c(bytes.get(..HEADER_BYTES).unwrap_or_default());
-    let found = crc32c::crc32c_append(found, body);
+    let found = crc32c::crc32c_append(crc32c::crc32c(header), body);
     if found != expected {
         return Err(StoredError::Checksum { expected, found });
     }
+
     if format == 0 {
         let what = "format 0 is invalid";
         return Err(StoredError::Malformed { what, at: 0 });
@@ -147,7 +168,7 @@ fn parse_frame(bytes: &[u8]) -> Result<(u16, &[u8]), StoredError> {
     // the checksum, so that damage is not mistaken for a later release.
     ensure_known("format of a command", format, FORMAT)?;
     ensure_known("kind of a command", kind, LATEST_KIND)?;
-    Ok((kind, body))
+    Ok(Frame { kind, body })
 }
 
 /// Fails if `number` is above `newest`, the highest that this release knows.

@@ -26,6 +26,7 @@ macro_rules! name {
             fn encode(&self, out: &mut Encoder) {
                 out.text(self.as_str());
             }
+
             fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
                 let name = from.text()?.parse();
                 name.map_err(|_| from.malformed($error))
@@ -61,6 +62,7 @@ impl Stored for Meta {
             out.text(value);
         }
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         Vec::<(String, String)>::decode(from).map(Self::from_pairs)
     }
@@ -72,6 +74,7 @@ impl Stored for PassthroughFields {
         out.length(self.as_bytes().len());
         out.raw(self.as_bytes());
     }
+
     fn decode(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let length = from.length()?;
         let fields = Self::new(from.bytes(length)?);
