@@ -15,7 +15,7 @@ use data_encoding::HEXLOWER;
 use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
-use ring::digest::{Context, SHA256, digest};
+use ring::digest::{Context, Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use herald_runtime::clock;
@@ -31,6 +31,8 @@ const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
 /// The unit in which tar stores files.
 const TAR_BLOCK_BYTES: u64 = 512;
 const BUFFER_BYTES: usize = 64 << 10;
+/// The permissions of the files in an archive: only their owner may read and write them.
+const FILE_MODE: u32 = 0o600;
 /// The size of the largest state that can be restored.
 pub const MAX_STATE_BYTES: u64 = 4 << 30;
 
@@ -135,11 +137,14 @@ fn describe(error: &io::Error) -> String {
 /// # Errors
 /// Any error of `out`.
 pub fn write(state: &State, term: u64, out: impl Write) -> io::Result<Meta> {
+    let state = state.for_backup();
     // The size and the checksum come from a first pass. Encoding twice is cheaper than holding the
     // result, and equal states encode to equal bytes.
-    let (state, mut measure) = (state.for_backup(), Measure(0, Context::new(&SHA256)));
+    let mut measure = Measure { size: 0, checksum: Context::new(&SHA256) };
     snapshot::write(&state, &mut measure)?;
-    let (Measure(size, checksum), index) = (measure, state.latest_index().0);
+    let Measure { size, checksum } = measure;
+
+    let index = state.latest_index().0;
     let meta = Meta {
         id: format!("{term}-{index}-{}", clock::timestamp().0),
         size,
@@ -150,13 +155,21 @@ pub fn write(state: &State, term: u64, out: impl Write) -> io::Result<Meta> {
         format: state.cluster.format_kind(),
     };
     let meta_json = serde_json::to_vec(&meta)?;
-    let sums = [(META, digest(&SHA256, &meta_json)), (STATE, checksum.finish())];
-    let sums = sums.map(|(name, sum)| format!("{}  {name}\n", HEXLOWER.encode(sum.as_ref())));
+    let meta_line = checksum_line(META, &digest(&SHA256, &meta_json));
+    let state_line = checksum_line(STATE, &checksum.finish());
+    let sums = format!("{meta_line}\n{state_line}\n");
+
     let mut builder = Builder::new(out);
     builder.add(META, &meta_json)?;
     builder.add_with(STATE, size, |mut out| snapshot::write(&state, &mut out))?;
-    builder.add(SUMS, sums.concat().as_bytes())?;
-    builder.finish().map(|()| meta)
+    builder.add(SUMS, sums.as_bytes())?;
+    builder.finish()?;
+    Ok(meta)
+}
+
+/// Returns the line of `SHA256SUMS` for a file, without the line break.
+fn checksum_line(name: &str, checksum: &Digest) -> String {
+    format!("{}  {name}", HEXLOWER.encode(checksum.as_ref()))
 }
 
 /// Reads an archive to its end, and verifies its checksums.
@@ -167,42 +180,79 @@ pub fn read(input: impl Read, max_state_bytes: u64) -> Result<Contents, ArchiveE
     let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
     match input.fill_buf()? {
         [] => return Err(ArchiveError::NotGzip("EOF")),
-        // RFC 1952 §2.3.1
+        // This is gzip's magic number (RFC 1952 §2.3.1). The first read may return only one byte.
         [0x1f] | [0x1f, 0x8b, ..] => {}
         _ => return Err(ArchiveError::NotGzip("gzip: invalid header")),
     }
-    // tar reads the names of its files into memory, however long they are.
+
+    // tar reads the names of its files into memory, however long they are, so limit the whole stream.
     let max_bytes = max_state_bytes.saturating_add(4 * MAX_SMALL_FILE_BYTES);
     let mut tar = tar::Archive::new(GzDecoder::new(input).take(max_bytes));
-    let mut files = [META, STATE, SUMS].map(|name| (name, None));
-    for entry in tar.entries()?.raw(true) {
-        let mut entry = entry?;
-        let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let slot = files.iter_mut().find(|(name, content)| *name == path && content.is_none());
-        let (name, content) = slot.ok_or(ArchiveError::UnexpectedFile(path))?;
-        let limit = if *name == STATE { max_state_bytes } else { MAX_SMALL_FILE_BYTES };
-        if entry.size() > limit {
-            return Err(ArchiveError::TooLarge(name, entry.size(), limit));
-        }
-        entry.read_to_end(content.insert(Vec::new()))?;
-    }
+    let files = read_files(&mut tar, max_state_bytes)?;
+
     // gzip has its own checksum at the very end, after tar's padding.
     let mut rest = tar.into_inner();
     io::copy(&mut rest, &mut io::sink())?;
-    if !rest.into_inner().into_inner().fill_buf()?.is_empty() {
+    let mut after_gzip = rest.into_inner().into_inner();
+    if !after_gzip.fill_buf()?.is_empty() {
         return Err(io::Error::other("there are bytes after the end of the archive").into());
     }
-    let [meta, state, sums] =
-        files.map(|(name, it)| it.ok_or(ArchiveError::Integrity("file missing", name)));
-    let (meta, state, sums) = (meta?, state?, sums?);
-    for (name, content) in [(META, &meta), (STATE, &state)] {
-        let line = format!("{}  {name}", HEXLOWER.encode(digest(&SHA256, content).as_ref()));
-        if !String::from_utf8_lossy(&sums).lines().any(|it| it == line) {
-            return Err(ArchiveError::Integrity("hash check failed", name));
-        }
-    }
-    let meta = serde_json::from_slice(&meta).map_err(io::Error::other)?;
+
+    let meta_json = files.meta.ok_or(ArchiveError::Integrity("file missing", META))?;
+    let state = files.state.ok_or(ArchiveError::Integrity("file missing", STATE))?;
+    let sums = files.sums.ok_or(ArchiveError::Integrity("file missing", SUMS))?;
+    verify_checksum(META, &meta_json, &sums)?;
+    verify_checksum(STATE, &state, &sums)?;
+
+    let meta = serde_json::from_slice(&meta_json).map_err(io::Error::other)?;
     Ok(Contents { meta, state })
+}
+
+/// The content of each file of an archive, or `None` if the file is missing.
+#[derive(Default)]
+struct Files {
+    meta: Option<Vec<u8>>,
+    state: Option<Vec<u8>>,
+    sums: Option<Vec<u8>>,
+}
+
+/// Reads the files of an archive into memory. Rejects unknown, repeated and oversized files.
+fn read_files(
+    tar: &mut tar::Archive<impl Read>,
+    max_state_bytes: u64,
+) -> Result<Files, ArchiveError> {
+    let mut files = Files::default();
+    for entry in tar.entries()?.raw(true) {
+        let mut entry = entry?;
+        let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        let (name, content) = match path.as_str() {
+            META => (META, &mut files.meta),
+            STATE => (STATE, &mut files.state),
+            SUMS => (SUMS, &mut files.sums),
+            _ => return Err(ArchiveError::UnexpectedFile(path)),
+        };
+        if content.is_some() {
+            return Err(ArchiveError::UnexpectedFile(path));
+        }
+
+        let limit = if name == STATE { max_state_bytes } else { MAX_SMALL_FILE_BYTES };
+        if entry.size() > limit {
+            return Err(ArchiveError::TooLarge(name, entry.size(), limit));
+        }
+        let mut bytes = Vec::new();
+        entry.read_to_end(&mut bytes)?;
+        *content = Some(bytes);
+    }
+    Ok(files)
+}
+
+/// Checks that `sums`, the content of `SHA256SUMS`, has the checksum of `content` under `name`.
+fn verify_checksum(name: &'static str, content: &[u8], sums: &[u8]) -> Result<(), ArchiveError> {
+    let expected = checksum_line(name, &digest(&SHA256, content));
+    if String::from_utf8_lossy(sums).lines().any(|line| line == expected) {
+        return Ok(());
+    }
+    Err(ArchiveError::Integrity("hash check failed", name))
 }
 
 /// Checks that an archive is complete and matches gzip's checksum, without holding it in memory.
@@ -259,9 +309,10 @@ impl<W: Write> Builder<W> {
         header.set_path(name)?;
         header.set_entry_type(tar::EntryType::Regular);
         header.set_size(size);
-        header.set_mode(0o600);
+        header.set_mode(FILE_MODE);
         header.set_mtime(clock::since_epoch().as_secs());
         header.set_cksum();
+
         let out = self.0.get_mut();
         out.write_all(header.as_bytes())?;
         fill(out)?;
@@ -274,17 +325,23 @@ impl<W: Write> Builder<W> {
     /// # Errors
     /// Any error of the output.
     pub fn finish(self) -> io::Result<()> {
-        self.0.into_inner()?.finish()?.flush()
+        let compressor = self.0.into_inner()?;
+        let mut out = compressor.finish()?;
+        out.flush()
     }
 }
 
 /// Counts and hashes what is written to it.
-struct Measure(u64, Context);
+struct Measure {
+    /// The number of bytes.
+    size: u64,
+    checksum: Context,
+}
 
 impl Write for Measure {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0 += bytes.len() as u64;
-        self.1.update(bytes);
+        self.size += bytes.len() as u64;
+        self.checksum.update(bytes);
         Ok(bytes.len())
     }
 
@@ -304,7 +361,7 @@ pub fn spawn<T: Send + 'static>(
     let (sender, result) = tokio::sync::oneshot::channel();
     // A pooled thread would not do, because only root can raise a priority again.
     std::thread::Builder::new().name("herald-archive".to_owned()).spawn(move || {
-        // Only on Linux does this concern the thread, and not the whole process.
+        // On Linux, `nice` affects only this thread. Elsewhere it would affect the whole process.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::nice(10);
         drop(sender.send(work()));

@@ -6,29 +6,38 @@ fn saved() -> Vec<u8> {
     bytes
 }
 
-/// Builds an archive of `files`. With `with_sums`, their correct checksums are added.
-fn archive(files: &[(&str, &[u8])], with_sums: bool) -> Vec<u8> {
-    let (mut bytes, mut sums) = (Vec::new(), Vec::new());
+/// Builds an archive of exactly these files, each given as its name and content.
+fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut bytes = Vec::new();
     let mut builder = Builder::new(&mut bytes);
     for (name, content) in files {
         builder.add(name, content).unwrap();
-        writeln!(sums, "{}  {name}", HEXLOWER.encode(digest(&SHA256, content).as_ref())).unwrap();
-    }
-    if with_sums {
-        builder.add(SUMS, &sums).unwrap();
     }
     builder.finish().unwrap();
     bytes
 }
 
+/// Builds an archive of `files`, followed by a file with their correct checksums.
+fn archive_with_sums(files: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut sums = Vec::new();
+    for (name, content) in files {
+        writeln!(sums, "{}  {name}", HEXLOWER.encode(digest(&SHA256, content).as_ref())).unwrap();
+    }
+    let mut all_files = files.to_vec();
+    all_files.push((SUMS, sums.as_slice()));
+    archive(&all_files)
+}
+
+/// Returns the message of the error with which reading or decoding the archive fails.
 fn error(bytes: &[u8]) -> String {
-    read(bytes, 1_000).and_then(|it| it.decode()).unwrap_err().to_string()
+    read(bytes, 1_000).and_then(|contents| contents.decode()).unwrap_err().to_string()
 }
 
 #[test]
 fn archive_round_trips() {
     let contents = read(&*saved(), 1_000).unwrap();
-    assert_eq!((contents.meta.term, contents.meta.size), (3, contents.state.len() as u64));
+    assert_eq!(contents.meta.term, 3);
+    assert_eq!(contents.meta.size, contents.state.len() as u64);
     assert_eq!(contents.decode().unwrap().digest(), State::default().digest());
 }
 
@@ -50,7 +59,8 @@ fn flipped_bit_is_detected_or_harmless() {
         damaged[bit / 8] ^= 1 << (bit % 8);
         // Some fields of the gzip header, such as its time, have no checksum.
         if let Ok(contents) = read(&*damaged, 1_000) {
-            assert_eq!((&contents.meta, &contents.state), (&original.meta, &original.state));
+            assert_eq!(contents.meta, original.meta);
+            assert_eq!(contents.state, original.state);
         }
     }
 }
@@ -58,19 +68,20 @@ fn flipped_bit_is_detected_or_harmless() {
 #[test]
 fn unusable_archive_is_rejected_with_the_reason() {
     let state = read(&*saved(), 1_000).unwrap().state;
-    let (meta, good) = ((META, &b"{}"[..]), (STATE, &*state));
+    let meta = (META, &b"{}"[..]);
+    let good = (STATE, &*state);
     let newer = br#"{"Format": 60000, "Release": "9.1.0"}"#;
     for (bytes, reason) in [
         (Vec::new(), "failed to decompress snapshot: EOF"),
         (b"garbage".to_vec(), "gzip: invalid header"),
-        (archive(&[meta, good], false), r#"file missing for "SHA256SUMS""#),
-        (archive(&[meta, good, (SUMS, b"")], false), r#"hash check failed for "meta.json""#),
-        (archive(&[meta, good, ("extra", b"")], true), r#"unexpected file "extra""#),
-        (archive(&[meta, good, good], true), r#"unexpected file "state.bin""#),
-        (archive(&[meta, (STATE, &[0; 1_001])], true), "has 1001 bytes, but the limit is 1000"),
-        (archive(&[meta, (STATE, b"another program's state")], true), "not saved by herald"),
-        (archive(&[(META, newer), good], true), "needs herald 9.1.0 or later"),
-        (archive(&[meta, (STATE, &state[..state.len() - 1])], true), "cut off"),
+        (archive(&[meta, good]), r#"file missing for "SHA256SUMS""#),
+        (archive(&[meta, good, (SUMS, b"")]), r#"hash check failed for "meta.json""#),
+        (archive_with_sums(&[meta, good, ("extra", b"")]), r#"unexpected file "extra""#),
+        (archive_with_sums(&[meta, good, good]), r#"unexpected file "state.bin""#),
+        (archive_with_sums(&[meta, (STATE, &[0; 1_001])]), "has 1001 bytes, but the limit is 1000"),
+        (archive_with_sums(&[meta, (STATE, b"another program's state")]), "not saved by herald"),
+        (archive_with_sums(&[(META, newer), good]), "needs herald 9.1.0 or later"),
+        (archive_with_sums(&[meta, (STATE, &state[..state.len() - 1])]), "cut off"),
     ] {
         assert!(error(&bytes).contains(reason), "{reason}: {}", error(&bytes));
     }
@@ -116,7 +127,7 @@ fn meta_file_describes_the_state() {
 #[test]
 fn meta_file_of_consul_is_read() {
     let json = br#"{"Version": 1, "ID": "2-47-9", "Index": 47, "Term": 2, "Peers": "", "Size": 1}"#;
-    let bytes = archive(&[(STATE, b"x"), (META, json)], true);
+    let bytes = archive_with_sums(&[(STATE, b"x"), (META, json)]);
     let id = "2-47-9".to_owned();
     let expected = Meta { id, size: 1, index: 47, term: 2, version: 1, ..Meta::default() };
     assert_eq!(read(&*bytes, 1_000).unwrap().meta, expected);
@@ -139,7 +150,7 @@ fn files_have_consuls_names_and_are_private() {
 fn state_of_any_size_up_to_the_limit_is_read() {
     for size in [0, 1, 511, 512, 513, 1_000] {
         let state = vec![7; size];
-        let bytes = archive(&[(META, b"{}"), (STATE, &state)], true);
+        let bytes = archive_with_sums(&[(META, b"{}"), (STATE, &state)]);
         assert_eq!(read(&*bytes, 1_000).unwrap().state, state);
     }
 }
@@ -148,16 +159,16 @@ fn state_of_any_size_up_to_the_limit_is_read() {
 fn meta_file_has_at_most_one_mebibyte() {
     let mut json = b"{}".to_vec();
     json.resize(1_048_576, b' ');
-    read(&*archive(&[(META, &json), (STATE, b"")], true), 0).unwrap();
+    read(&*archive_with_sums(&[(META, &json), (STATE, b"")]), 0).unwrap();
     json.push(b' ');
-    let result = read(&*archive(&[(META, &json)], false), MAX_STATE_BYTES);
+    let result = read(&*archive(&[(META, &json)]), MAX_STATE_BYTES);
     assert!(matches!(result, Err(ArchiveError::TooLarge(META, 1_048_577, 1_048_576))));
 }
 
 #[test]
 fn missing_file_is_named() {
     for (present, missing) in [(META, STATE), (STATE, META)] {
-        let bytes = archive(&[(present, b"{}")], true);
+        let bytes = archive_with_sums(&[(present, b"{}")]);
         assert!(error(&bytes).ends_with(&format!("file missing for {missing:?}")));
     }
 }
@@ -166,13 +177,13 @@ fn missing_file_is_named() {
 fn state_must_match_the_checksum_under_its_own_name() {
     let sum = HEXLOWER.encode(digest(&SHA256, b"{}").as_ref());
     let sums = format!("{sum}  {META}\n");
-    let bytes = archive(&[(META, b"{}"), (STATE, b"{}"), (SUMS, sums.as_bytes())], false);
+    let bytes = archive(&[(META, b"{}"), (STATE, b"{}"), (SUMS, sums.as_bytes())]);
     assert!(error(&bytes).ends_with(r#"hash check failed for "state.bin""#));
 }
 
 #[test]
 fn meta_file_must_be_json() {
-    let bytes = archive(&[(META, b"text"), (STATE, b"")], true);
+    let bytes = archive_with_sums(&[(META, b"text"), (STATE, b"")]);
     assert!(matches!(read(&*bytes, 1_000), Err(ArchiveError::Read(_))));
 }
 
