@@ -59,7 +59,8 @@ impl Condition {
     fn evaluate_value(&self, value: Value<'_>) -> bool {
         let selected = self.target.part.extract(value);
         // A missing map key fails every comparison, so it satisfies every negated comparison.
-        selected.is_some_and(|value| self.comparison.evaluate(&value)) != self.negated
+        let holds = selected.is_some_and(|value| self.comparison.evaluate(&value));
+        if self.negated { !holds } else { holds }
     }
 }
 

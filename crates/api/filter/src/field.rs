@@ -211,8 +211,7 @@ impl Row for HealthRow<'_> {
     fn value(&self, field: Field) -> Value<'_> {
         match field {
             Field::Node(_) => {
-                let (node, datacenter) = (&*self.node.node, self.datacenter);
-                NodeRow { node, datacenter }.value_of(field)
+                NodeRow { node: &self.node.node, datacenter: self.datacenter }.value_of(field)
             }
             Field::Checks => {
                 // The node's checks count for each of its instances.
@@ -283,42 +282,49 @@ impl SelectorTarget {
     /// Looks up `selector` in the given kind of row.
     pub(super) fn find(row_kind: RowKind, selector: &Selector) -> Option<Self> {
         let checks_column = [("Checks", Field::Checks, FieldType::List)];
-        let columns = [
+        let columns_by_row = [
             NodeRow::COLUMNS,
             ServiceRow::COLUMNS,
             CheckRow::COLUMNS,
             MemberRow::COLUMNS,
             ClaimsRow::COLUMNS,
         ];
-        let mut columns = columns.into_iter().flatten().chain(&checks_column);
+        let mut columns = columns_by_row.into_iter().flatten().chain(&checks_column);
+
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
         columns.find_map(|&(name, field, kind)| {
-            let name = row_kind.selector(field, name)?;
-            let name: Vec<&str> = name.split('.').collect();
-            // The rest of the selector, after the field's name, must be empty, a map key, or a map
-            // key followed by `Address` or `Port`.
-            let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
-                (_, []) => (FieldPart::Whole, kind),
-                (FieldType::StringMap, &[key]) => (FieldPart::Key(key.into()), FieldType::String),
-                (FieldType::ListMap, &[key]) => (FieldPart::Key(key.into()), FieldType::StringList),
-                (FieldType::AddressMap, &[key]) => {
-                    (FieldPart::Key(key.into()), FieldType::AddressEntry)
-                }
-                (FieldType::AddressMap, &[key, "Address"]) => {
-                    (FieldPart::KeyAddress(key.into()), FieldType::String)
-                }
-                (FieldType::AddressMap, &[key, "Port"]) => {
-                    (FieldPart::KeyPort(key.into()), FieldType::Number)
-                }
-                _ => return None,
-            };
-            Some(Self {
-                field,
-                part,
-                kind,
-                // Only a health row has several checks.
-                repeated: row_kind == RowKind::Health && matches!(field, Field::Check(_)),
-            })
+            let field_selector = row_kind.selector(field, name)?;
+            let field_parts: Vec<&str> = field_selector.split('.').collect();
+            let rest = parts.strip_prefix(field_parts.as_slice())?;
+            Self::within_field(row_kind, field, kind, rest)
         })
+    }
+
+    /// Resolves `rest`, which follows the name of `field` in a selector. It must be empty, a map
+    /// key, or a map key followed by `Address` or `Port`.
+    fn within_field(
+        row_kind: RowKind,
+        field: Field,
+        field_type: FieldType,
+        rest: &[&str],
+    ) -> Option<Self> {
+        let (part, kind) = match (field_type, rest) {
+            (_, []) => (FieldPart::Whole, field_type),
+            (FieldType::StringMap, &[key]) => (FieldPart::Key(key.into()), FieldType::String),
+            (FieldType::ListMap, &[key]) => (FieldPart::Key(key.into()), FieldType::StringList),
+            (FieldType::AddressMap, &[key]) => {
+                (FieldPart::Key(key.into()), FieldType::AddressEntry)
+            }
+            (FieldType::AddressMap, &[key, "Address"]) => {
+                (FieldPart::KeyAddress(key.into()), FieldType::String)
+            }
+            (FieldType::AddressMap, &[key, "Port"]) => {
+                (FieldPart::KeyPort(key.into()), FieldType::Number)
+            }
+            _ => return None,
+        };
+        // Only a health row has several checks.
+        let repeated = row_kind == RowKind::Health && matches!(field, Field::Check(_));
+        Some(Self { field, part, kind, repeated })
     }
 }

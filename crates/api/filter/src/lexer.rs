@@ -222,6 +222,7 @@ impl<'a> Lexer<'a> {
                 return Err(SyntaxError::other(position, text));
             }
         };
+
         let mut code = 0_u32;
         for _ in 0..digit_count {
             let Some(digit) = self.peek().and_then(|ch| ch.to_digit(16)) else {
@@ -230,9 +231,13 @@ impl<'a> Lexer<'a> {
             self.bump();
             code = (code << 4) | digit;
         }
-        // A byte escape of 0x80 or above would be only part of a UTF-8 character.
-        let decoded = char::from_u32(code).filter(|_| digit_count > 2 || code < 0x80);
-        decoded.ok_or_else(|| SyntaxError::other(position, "the escape is not a valid character"))
+
+        // `\x` gives a byte, and one outside ASCII would be only part of a UTF-8 character.
+        let is_byte_escape = digit_count == 2;
+        match char::from_u32(code) {
+            Some(ch) if ch.is_ascii() || !is_byte_escape => Ok(ch),
+            _ => Err(SyntaxError::other(position, "the escape is not a valid character")),
+        }
     }
 
     /// Consumes `ch`, or fails with an error that lists `tokens` as the expected input.

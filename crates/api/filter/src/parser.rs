@@ -111,7 +111,8 @@ impl Parser<'_> {
     /// path uses brackets.
     fn parse_after_path(&mut self, parts: Vec<String>, indexed: bool) -> Result<Condition> {
         if matches!(self.token, Token::Equal | Token::NotEqual) {
-            let negated = self.advance()? == Token::NotEqual;
+            let negated = self.token == Token::NotEqual;
+            self.advance()?;
             let operator = Operator::Equal(self.parse_value()?);
             return Ok(condition(parts, operator, negated));
         }
@@ -211,10 +212,10 @@ impl Parser<'_> {
 
 /// Returns the only part as is, or else combines the parts with `join`.
 fn join_unless_single(
-    parts: Vec<Expression>,
+    mut parts: Vec<Expression>,
     join: fn(Vec<Expression>) -> Expression,
 ) -> Expression {
-    <[_; 1]>::try_from(parts).map_or_else(join, |[only]| only)
+    if parts.len() == 1 { parts.remove(0) } else { join(parts) }
 }
 
 fn condition(parts: Vec<String>, operator: Operator, negated: bool) -> Condition {

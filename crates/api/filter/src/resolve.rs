@@ -15,8 +15,7 @@ use super::{Filter, FilterError, MAX_REGEXES, parser};
 /// # Errors
 /// [`FilterError`] for the first condition that is invalid for this kind of row.
 pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Filter, FilterError> {
-    let regex_count = 0;
-    let mut resolver = Resolver { kind, regex_count };
+    let mut resolver = Resolver { kind, regex_count: 0 };
     let predicate = resolver.resolve_expression(expression)?;
     let expensive = resolver.regex_count > 0;
     Ok(Filter { kind, predicate, expensive })
@@ -41,8 +40,7 @@ impl Resolver {
     }
 
     fn resolve_all(&mut self, parts: &[Expression]) -> Result<Vec<Predicate>, FilterError> {
-        let predicates = parts.iter().map(|part| self.resolve_expression(part));
-        predicates.collect()
+        parts.iter().map(|part| self.resolve_expression(part)).collect()
     }
 
     fn resolve_condition(
@@ -50,18 +48,14 @@ impl Resolver {
         condition: &syntax::Condition,
     ) -> Result<Condition, FilterError> {
         let selector = || condition.selector.0.join(".");
-        let target = SelectorTarget::find(self.kind, &condition.selector);
-        let target = target.ok_or_else(|| FilterError::Selector(selector()))?;
-        let invalid_operator = || FilterError::Operator {
-            operator: condition.operator.name(condition.negated),
-            selector: selector(),
+        let Some(target) = SelectorTarget::find(self.kind, &condition.selector) else {
+            return Err(FilterError::Selector(selector()));
         };
-        let coerce = |value: &str, comparison: Result<Comparison, String>| {
-            comparison.map_err(|reason| FilterError::Value {
-                value: value.to_owned(),
-                selector: selector(),
-                reason,
-            })
+
+        let invalid_value = |value: &str, error: ValueError| FilterError::Value {
+            value: value.to_owned(),
+            selector: selector(),
+            reason: error.to_string(),
         };
         let is_collection = matches!(
             target.kind,
@@ -76,10 +70,12 @@ impl Resolver {
                 Comparison::String(value.as_str().into())
             }
             (Operator::Equal(value), FieldType::Number) => {
-                coerce(value, parse_int(value).map(Comparison::Number))?
+                let number = parse_int(value).map_err(|error| invalid_value(value, error))?;
+                Comparison::Number(number)
             }
             (Operator::Equal(value), FieldType::Bool) => {
-                coerce(value, parse_bool(value).map(Comparison::Bool))?
+                let flag = parse_bool(value).map_err(|error| invalid_value(value, error))?;
+                Comparison::Bool(flag)
             }
             (Operator::Matches(expression), FieldType::String) => {
                 Comparison::Matches(self.compile(expression)?)
@@ -90,7 +86,10 @@ impl Resolver {
             (Operator::Empty, kind) if is_collection || kind == FieldType::List => {
                 Comparison::Empty
             }
-            _ => return Err(invalid_operator()),
+            _ => {
+                let operator = condition.operator.name(condition.negated);
+                return Err(FilterError::Operator { operator, selector: selector() });
+            }
         };
         Ok(Condition { target, comparison, negated: condition.negated })
     }
@@ -105,40 +104,51 @@ impl Resolver {
     }
 }
 
+/// Why a value cannot be converted to the type of its field. The messages match Go's.
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("strconv.ParseInt: parsing {0:?}: invalid syntax")]
+    NotAnInteger(String),
+    #[error("strconv.ParseInt: parsing {0:?}: value out of range")]
+    OutOfRange(String),
+    #[error("strconv.ParseBool: parsing {0:?}: invalid syntax")]
+    NotABoolean(String),
+}
+
 /// Parses an integer in Go's syntax, with an optional sign and base prefix.
-fn parse_int(text: &str) -> Result<i64, String> {
-    let (sign, digits) = match text.as_bytes().first() {
+fn parse_int(text: &str) -> Result<i64, ValueError> {
+    let (sign, unsigned) = match text.as_bytes().first() {
         Some(b'+' | b'-') => text.split_at(1),
         _ => ("", text),
     };
-    let (base, digits) = match digits.as_bytes() {
-        [b'0', b'x' | b'X', ..] => (16, &digits[2..]),
-        [b'0', b'b' | b'B', ..] => (2, &digits[2..]),
-        [b'0', b'o' | b'O', ..] => (8, &digits[2..]),
+    let (base, digits) = match unsigned.as_bytes() {
+        [b'0', b'x' | b'X', ..] => (16, &unsigned[2..]),
+        [b'0', b'b' | b'B', ..] => (2, &unsigned[2..]),
+        [b'0', b'o' | b'O', ..] => (8, &unsigned[2..]),
         // As in Go, a bare leading zero means octal.
-        [b'0', _, ..] => (8, &digits[1..]),
-        _ => (10, digits),
+        [b'0', _, ..] => (8, &unsigned[1..]),
+        _ => (10, unsigned),
     };
-    let error_message = |reason: &str| format!("strconv.ParseInt: parsing {text:?}: {reason}");
+
     // `from_str_radix` would accept a sign in this position.
     if digits.starts_with(['+', '-']) {
-        return Err(error_message("invalid syntax"));
+        return Err(ValueError::NotAnInteger(text.to_owned()));
     }
     // Parse with the sign attached, or `i64::MIN` would overflow.
     i64::from_str_radix(&format!("{sign}{digits}"), base).map_err(|error| match error.kind() {
         IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => {
-            error_message("value out of range")
+            ValueError::OutOfRange(text.to_owned())
         }
-        _ => error_message("invalid syntax"),
+        _ => ValueError::NotAnInteger(text.to_owned()),
     })
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn parse_bool(text: &str) -> Result<bool, String> {
+fn parse_bool(text: &str) -> Result<bool, ValueError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {text:?}: invalid syntax")),
+        _ => Err(ValueError::NotABoolean(text.to_owned())),
     }
 }
 

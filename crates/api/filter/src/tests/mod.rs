@@ -84,8 +84,8 @@ fn filter_matches_with_checks(checks: Vec<Check>, text: &str) -> bool {
     let datacenter: Datacenter = "dc1".parse().unwrap();
     let node = catalog.nodes().next().unwrap();
     let instance = node.instances().next().unwrap();
-    let filter = Filter::parse(text, RowKind::Health);
-    let filter = filter.unwrap_or_else(|error| panic!("{text}: {error}"));
+    let filter =
+        Filter::parse(text, RowKind::Health).unwrap_or_else(|error| panic!("{text}: {error}"));
     filter.matches(&HealthRow { node, instance, datacenter: &datacenter })
 }
 
@@ -122,7 +122,8 @@ mod grammar {
 
     #[test]
     fn logical_operators_have_the_usual_precedence() {
-        let (yes, no) = ("Node.Node == n1", "Node.Node == n2");
+        let yes = "Node.Node == n1";
+        let no = "Node.Node == n2";
         for (text, expected) in [
             (format!("{yes} or {no} and {no}"), true),
             (format!("({yes} or {no}) and {no}"), false),
@@ -697,8 +698,11 @@ mod properties {
 
         #[test]
         fn negation_inverts_the_result(valid in valid_filter(), tokens in token_sequence()) {
-            let parsable = Filter::parse(&tokens, RowKind::Health).is_ok().then_some(tokens);
-            for expression in std::iter::once(valid).chain(parsable) {
+            let mut expressions = vec![valid];
+            if Filter::parse(&tokens, RowKind::Health).is_ok() {
+                expressions.push(tokens);
+            }
+            for expression in expressions {
                 let plain = filter_matches(&[Status::Warning], &expression);
                 let negated = format!("not ({expression})");
                 prop_assert_eq!(filter_matches(&[Status::Warning], &negated), !plain);
