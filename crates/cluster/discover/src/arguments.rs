@@ -95,13 +95,15 @@ impl Arguments {
 fn take_text(rest: &mut &str) -> Option<String> {
     let input = *rest;
     if input.starts_with('"') {
-        // JSON's strings have the escapes of Go's that an argument needs.
+        // Parse it as a JSON string, which supports those of Go's escapes that an argument needs.
         let mut strings = serde_json::Deserializer::from_str(input).into_iter::<String>();
         let text = strings.next()?.ok()?;
         *rest = input.get(strings.byte_offset()..)?.trim_start();
         return Some(text);
     }
-    let (text, after) = input.split_at(input.find([' ', '=']).unwrap_or(input.len()));
+
+    let end = input.find([' ', '=']).unwrap_or(input.len());
+    let (text, after) = input.split_at(end);
     if text.is_empty() {
         return None;
     }

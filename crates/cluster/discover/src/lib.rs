@@ -79,6 +79,7 @@ impl Source {
         if !entry.contains("provider=") {
             return Ok(None);
         }
+
         let arguments = Arguments::parse(entry)?;
         let provider = arguments.get("provider").ok_or(ParseError::NoProvider)?;
         if provider == "k8s" {

@@ -9,10 +9,10 @@ use tokio::process::Command;
 use crate::arguments::Arguments;
 
 /// Maximum size of the output, which is enough for some thousand addresses.
-const MAX_OUTPUT_BYTES: u64 = 64 << 10;
+const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
 
 /// Maximum size of a captured log, which may have several lines for each address.
-const MAX_LOG_BYTES: u64 = 4 << 20;
+const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Why a program gave no addresses.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +92,7 @@ async fn read_pipe(
 ) -> Result<Vec<u8>, ProgramError> {
     let mut bytes = Vec::new();
     if let Some(pipe) = pipe {
+        // Read one byte more than the limit, to detect that it is exceeded.
         pipe.take(max_bytes + 1).read_to_end(&mut bytes).await?;
     }
     if bytes.len() as u64 > max_bytes {

@@ -37,8 +37,11 @@ pub(super) async fn region(environment: &Arguments) -> Result<String, AwsError> 
         let request = Request::new(Method::GET, &format!("{base}/task"))?;
         let text = fetch(request).await?;
         let task: Task = serde_json::from_str(&text).map_err(|_| malformed())?;
-        return task.arn.split(':').nth(3).map(str::to_owned).ok_or_else(malformed);
+        // The region is the fourth field of an ARN.
+        let region = task.arn.split(':').nth(3).ok_or_else(malformed)?;
+        return Ok(region.to_owned());
     }
+
     let instance = Instance::connect(environment).await?;
     let text = instance.get("dynamic/instance-identity/document").await?;
     let identity: InstanceIdentity = serde_json::from_str(&text).map_err(|_| malformed())?;
@@ -68,6 +71,7 @@ fn container_request(environment: &Arguments) -> Result<Option<Request>, AwsErro
     } else {
         return Ok(None);
     };
+
     let mut request = Request::new(Method::GET, &url)?;
     if let Some(path) = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") {
         let token = std::fs::read_to_string(path).map_err(AwsError::TokenFile)?;
@@ -98,6 +102,7 @@ impl Instance {
             None => INSTANCE_ENDPOINT,
         };
         let base = format!("{endpoint}/latest");
+
         let mut request = Request::new(Method::PUT, &format!("{base}/api/token"))?;
         request.headers.push(("x-aws-ec2-metadata-token-ttl-seconds", "60".to_owned()));
         // With the default hop limit, the token does not reach a container. Like AWS's own clients,

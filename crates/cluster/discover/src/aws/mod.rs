@@ -41,7 +41,8 @@ const KNOWN_ARGUMENTS: [&str; 10] = [
     "session_token",
 ];
 
-/// Returns what is ignored or missing in `arguments`. Consul starts with all of that.
+/// Returns a warning for each argument that is ignored or missing. These are not errors, because
+/// Consul starts despite them.
 pub(crate) fn warnings(arguments: &Arguments) -> Vec<String> {
     let mut warnings = Vec::new();
     for name in arguments.names() {
@@ -76,13 +77,15 @@ pub(crate) async fn addresses(
     let region = region(arguments, environment).await?;
     let credentials = credentials(arguments, environment).await?;
     let endpoint = endpoint(arguments, environment, &region);
+
     let mut addresses = Vec::new();
     let mut next_token: Option<String> = None;
     for _ in 0..MAX_PAGES {
         let mut request = Request::new(Method::POST, &endpoint)?;
         request.headers.push(("content-type", "application/x-www-form-urlencoded".to_owned()));
-        request.body = form(arguments, next_token.as_deref());
+        request.body = request_body(arguments, next_token.as_deref());
         sign(&mut request, &credentials, &region, "ec2", clock::since_epoch());
+
         let response = request.send(TIMEOUT).await?;
         let page = Page::parse(&response, arguments.get("addr_type"))?;
         addresses.extend(page.addresses.iter().map(IpAddr::to_string));
@@ -105,6 +108,7 @@ async fn region(arguments: &Arguments, environment: &Arguments) -> Result<String
             .await
             .map_err(|error| AwsError::NoRegion(Box::new(error)))?,
     };
+
     // The region becomes part of the host name to which the credentials are presented.
     if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
         return Err(AwsError::Region);
@@ -116,15 +120,12 @@ async fn credentials(
     arguments: &Arguments,
     environment: &Arguments,
 ) -> Result<Credentials, AwsError> {
-    let configured =
-        read_credentials(arguments, ["access_key_id", "secret_access_key", "session_token"])
-            .or_else(|| {
-                read_credentials(
-                    environment,
-                    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"],
-                )
-            });
-    if let Some(credentials) = configured {
+    let argument_names = ["access_key_id", "secret_access_key", "session_token"];
+    if let Some(credentials) = read_credentials(arguments, argument_names) {
+        return Ok(credentials);
+    }
+    let variable_names = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+    if let Some(credentials) = read_credentials(environment, variable_names) {
         return Ok(credentials);
     }
     metadata::credentials(environment)
@@ -160,7 +161,7 @@ fn endpoint(arguments: &Arguments, environment: &Arguments, region: &str) -> Str
 }
 
 /// Encodes the request for the page that `next_token` names, or else for the first.
-fn form(arguments: &Arguments, next_token: Option<&str>) -> String {
+fn request_body(arguments: &Arguments, next_token: Option<&str>) -> String {
     let tag = format!("tag:{}", arguments.get("tag_key").unwrap_or_default());
     let mut form = form_urlencoded::Serializer::new(String::new());
     form.append_pair("Action", "DescribeInstances")
@@ -190,16 +191,13 @@ impl Page {
         let root = document.as_ref().map(Document::root_element);
         if response.status != StatusCode::OK {
             // The message is left out, because for a wrong signature it repeats the session token.
-            let code =
-                root.and_then(|root| root.descendants().find(|node| node.has_tag_name("Code")));
-            return Err(AwsError::Refused {
-                status: response.status,
-                code: code.and_then(|node| node.text()).unwrap_or("no error code").to_owned(),
-            });
+            let code = root.and_then(error_code).unwrap_or_else(|| "no error code".to_owned());
+            return Err(AwsError::Refused { status: response.status, code });
         }
         let root = root
             .filter(|root| root.has_tag_name("DescribeInstancesResponse"))
             .ok_or(AwsError::Malformed("the instances"))?;
+
         let within_instance = match address_type {
             Some("public_v4") => "ipAddress",
             Some("public_v6") => "networkInterfaceSet/item/ipv6AddressesSet/item/ipv6Address",
@@ -212,6 +210,12 @@ impl Page {
             next_token: texts(root, "nextToken").pop(),
         })
     }
+}
+
+/// Returns the code in an error response, such as `AuthFailure`.
+fn error_code(root: Node<'_, '_>) -> Option<String> {
+    let element = root.descendants().find(|node| node.has_tag_name("Code"))?;
+    element.text().map(str::to_owned)
 }
 
 /// Returns the texts of the non-empty elements at `path`, whose names are separated by `/`.

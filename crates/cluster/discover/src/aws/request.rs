@@ -101,12 +101,14 @@ impl Request {
             _ => return Err(AwsError::Endpoint),
         };
         client.max_body_bytes = MAX_RESPONSE_BYTES;
-        let host = HeaderValue::from_str(self.host()).map_err(|_| AwsError::Endpoint)?;
-        client.headers.insert(HOST, host);
+
+        let host_header = HeaderValue::from_str(self.host()).map_err(|_| AwsError::Endpoint)?;
+        client.headers.insert(HOST, host_header);
         for (name, value) in self.headers {
             let value = HeaderValue::from_str(&value).map_err(|_| AwsError::Header(name))?;
             client.headers.insert(HeaderName::from_static(name), value);
         }
+
         let path = &self.url[Position::BeforePath..Position::AfterQuery];
         let response = client.send(self.method, path, self.body.into()).await;
         response.map_err(|error| AwsError::Request(Box::new(error)))

@@ -31,8 +31,9 @@ pub(super) fn sign(
     service: &str,
     now: Duration,
 ) {
-    let time =
-        Utc::new(Duration::from_secs(now.as_secs())).to_exact_string(0).replace(['-', ':'], "");
+    // The time has the form `20150830T123600Z`.
+    let whole_seconds = Duration::from_secs(now.as_secs());
+    let time = Utc::new(whole_seconds).to_exact_string(0).replace(['-', ':'], "");
     let date = time.split('T').next().unwrap_or_default();
     request.headers.push(("x-amz-date", time.clone()));
     if let Some(token) = &credentials.token {
@@ -43,38 +44,40 @@ pub(super) fn sign(
     headers.push(("host", request.host().to_owned()));
     headers.sort();
     let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
-    let names = names.join(";");
+    let signed_headers = names.join(";");
     let lines: Vec<String> =
         headers.iter().map(|(name, value)| format!("{name}:{value}")).collect();
     // The empty line after the path is the query string.
-    let canonical = format!(
-        "{}\n{}\n\n{}\n\n{names}\n{}",
+    let canonical_request = format!(
+        "{}\n{}\n\n{}\n\n{signed_headers}\n{}",
         request.method,
         request.url.path(),
         lines.join("\n"),
-        sha256(&request.body)
+        sha256_hex(&request.body)
     );
 
-    let scope = [date, region, service, "aws4_request"];
-    let mut key = format!("AWS4{}", credentials.secret_access_key).into_bytes();
-    for part in scope {
-        key = authenticate(&key, part);
+    let scope_parts = [date, region, service, "aws4_request"];
+    let mut signing_key = format!("AWS4{}", credentials.secret_access_key).into_bytes();
+    for part in scope_parts {
+        signing_key = hmac_sha256(&signing_key, part);
     }
-    let scope = scope.join("/");
-    let statement = format!("{ALGORITHM}\n{time}\n{scope}\n{}", sha256(&canonical));
+
+    let scope = scope_parts.join("/");
+    let string_to_sign =
+        format!("{ALGORITHM}\n{time}\n{scope}\n{}", sha256_hex(&canonical_request));
     let authorization = format!(
-        "{ALGORITHM} Credential={}/{scope}, SignedHeaders={names}, Signature={}",
+        "{ALGORITHM} Credential={}/{scope}, SignedHeaders={signed_headers}, Signature={}",
         credentials.access_key_id,
-        HEXLOWER.encode(&authenticate(&key, &statement))
+        HEXLOWER.encode(&hmac_sha256(&signing_key, &string_to_sign))
     );
     request.headers.push(("authorization", authorization));
 }
 
-fn sha256(text: &str) -> String {
+fn sha256_hex(text: &str) -> String {
     HEXLOWER.encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref())
 }
 
-fn authenticate(key: &[u8], text: &str) -> Vec<u8> {
+fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }

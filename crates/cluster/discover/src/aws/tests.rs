@@ -5,13 +5,13 @@ use std::thread::JoinHandle;
 use super::*;
 
 /// A server that sends one scripted response on each connection.
-struct Script {
+struct ScriptedServer {
     url: String,
     /// Returns the requests, once all responses are sent.
     requests: JoinHandle<Vec<String>>,
 }
 
-impl Script {
+impl ScriptedServer {
     fn start(status: u16, bodies: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -29,10 +29,12 @@ fn respond(listener: &TcpListener, status: u16, body: &str) -> String {
     while !request.ends_with("\r\n\r\n") {
         assert_ne!(stream.read_line(&mut request).unwrap(), 0);
     }
+
     let lower_case = request.to_lowercase();
-    let length = lower_case.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let length: u64 = length.map_or(0, |text| text.parse().unwrap());
-    stream.by_ref().take(length).read_to_string(&mut request).unwrap();
+    let content_length = lower_case.lines().find_map(|line| line.strip_prefix("content-length: "));
+    let body_bytes: u64 = content_length.unwrap_or("0").parse().unwrap();
+    stream.by_ref().take(body_bytes).read_to_string(&mut request).unwrap();
+
     let response = format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.get_mut().write_all(response.as_bytes()).unwrap();
     request
@@ -66,7 +68,7 @@ async fn every_page_gives_the_addresses_of_the_chosen_type() {
         ("public_v4", ["192.0.2.1", "192.0.2.2"]),
         ("public_v6", ["fd00::1", "fd00::2"]),
     ] {
-        let ec2 = Script::start(200, vec![page(1, "a+b"), page(2, "")]);
+        let ec2 = ScriptedServer::start(200, vec![page(1, "a+b"), page(2, "")]);
         let arguments = values(&format!(
             "tag_key=role tag_value=server addr_type={address_type} access_key_id=own secret_access_key=s"
         ));
@@ -87,6 +89,7 @@ async fn every_page_gives_the_addresses_of_the_chosen_type() {
 
 #[tokio::test]
 async fn instance_provides_the_region_and_its_role() {
+    // The lookups of the region and of the credentials each begin by requesting a token.
     let bodies = [
         "first",
         r#"{"region": "eu-north-1"}"#,
@@ -94,8 +97,8 @@ async fn instance_provides_the_region_and_its_role() {
         "joiner",
         r#"{"AccessKeyId": "temporary", "SecretAccessKey": "s", "Token": "session"}"#,
     ];
-    let instance = Script::start(200, bodies.map(str::to_owned).into());
-    let ec2 = Script::start(200, vec![page(1, "")]);
+    let instance = ScriptedServer::start(200, bodies.map(str::to_owned).into());
+    let ec2 = ScriptedServer::start(200, vec![page(1, "")]);
     let arguments = values(&format!("endpoint={}", ec2.url));
     let environment = values(&format!("AWS_EC2_METADATA_SERVICE_ENDPOINT={}/", instance.url));
 
@@ -114,7 +117,7 @@ async fn instance_provides_the_region_and_its_role() {
 #[tokio::test]
 async fn refusal_gives_the_code_but_not_the_message() {
     let body = "<Response><Errors><Error><Code>AuthFailure</Code><Message>session</Message></Error></Errors></Response>";
-    let ec2 = Script::start(401, vec![body.to_owned()]);
+    let ec2 = ScriptedServer::start(401, vec![body.to_owned()]);
     let arguments =
         values(&format!("region=r access_key_id=a secret_access_key=s endpoint={}", ec2.url));
 
