@@ -23,7 +23,7 @@ use herald_runtime::clock;
 use herald_store::Reader;
 
 use self::observations::{ContactHistory, ProbeCache};
-use self::plan::plan;
+use self::plan::{Decision, plan};
 use super::duty::Duty;
 use super::members::changed;
 use super::{LocalServer, MemberSource};
@@ -43,6 +43,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// refuses) that are logged per minute. The limit is needed because any gossip member can announce
 /// many servers with invented names.
 const MAX_REJECTIONS_PER_MINUTE: usize = 10;
+/// The window in which [`MAX_REJECTIONS_PER_MINUTE`] applies.
+const REJECTION_WINDOW: Duration = Duration::from_secs(60);
 /// Interval at which a rejection that still applies is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -56,10 +58,13 @@ pub(super) struct VoterReconciler<M> {
 
 impl<M: MemberSource> Duty for VoterReconciler<M> {
     async fn lead(&mut self) {
-        let (mut local, members, raft) = (self.local.clone(), &self.members, &self.raft);
-        let mut changes = members.members_changed();
-        let (mut history, mut probes) = (ContactHistory::default(), ProbeCache::default());
-        let (mut rejections, mut backoff) = (RejectionLog::default(), MIN_CHANGE_INTERVAL);
+        let raft = &self.raft;
+        let mut local = self.local.clone();
+        let mut changes = self.members.members_changed();
+        let mut history = ContactHistory::default();
+        let mut probes = ProbeCache::default();
+        let mut rejections = RejectionLog::default();
+        let mut backoff = MIN_CHANGE_INTERVAL;
         loop {
             changes.borrow_and_update();
             let status = raft.status();
@@ -72,23 +77,25 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
                 tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
                 continue;
             }
+
             let now = clock::now();
             let ids = servers.iter().map(|server| server.id);
             let mut observations = history.update(ids, &raft.contacts(), status.last_log, now);
             for server in servers {
-                if members.was_forced_out(server.peer.name.as_str()) {
+                if self.members.was_forced_out(server.peer.name.as_str()) {
                     observations.entry(server.id).or_default().is_forced_out = true;
                 }
             }
             let probe_results = probes.fresh_results(now);
-            let gossip = members.members();
+            let gossip = self.members.members();
             self.reader.peek(|state| {
                 local.autopilot = state.cluster.autopilot_or(&self.local.autopilot);
                 local.format = state.cluster.format().cloned();
             });
+
             let plan = plan(&local, &gossip, servers, &observations, &probe_results);
             rejections.log(plan.rejected, now);
-            if let Some((change, reason)) = plan.change {
+            if let Some(Decision { change, reason }) = plan.decision {
                 let committed = apply_change(raft, change, &reason).await;
                 backoff =
                     if committed { MIN_CHANGE_INTERVAL } else { (backoff * 2).min(MAX_BACKOFF) };
@@ -102,6 +109,7 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
                 tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
                 continue;
             }
+
             let interval = if plan.recheck_soon { FAST_POLL_INTERVAL } else { POLL_INTERVAL };
             // Always wait the minimum, so that a burst of gossip is handled in one round.
             tokio::time::sleep(MIN_CHANGE_INTERVAL).await;
@@ -117,8 +125,10 @@ impl<M: MemberSource> Duty for VoterReconciler<M> {
 #[derive(Debug, Default)]
 struct RejectionLog {
     last_logged: BTreeMap<String, Instant>,
-    /// The start of the current one-minute window, and the number of rejections in it.
-    window: Option<(Instant, usize)>,
+    /// The start of the current one-minute window.
+    window_start: Option<Instant>,
+    /// The number of rejections in that window.
+    window_count: usize,
 }
 
 impl RejectionLog {
@@ -130,17 +140,14 @@ impl RejectionLog {
             if self.last_logged.contains_key(&text) {
                 continue;
             }
-            match self.count(now) {
-                1..=MAX_REJECTIONS_PER_MINUTE => {
-                    tracing::warn!("servers: {text}");
-                    self.last_logged.insert(text, now);
-                }
+            let count = self.count(now);
+            if count <= MAX_REJECTIONS_PER_MINUTE {
+                tracing::warn!("servers: {text}");
+                self.last_logged.insert(text, now);
+            } else if count == MAX_REJECTIONS_PER_MINUTE + 1 {
                 // Announce the suppression once per window. Suppressed rejections are not added to
                 // `last_logged`, so they are logged in a later window.
-                count if count == MAX_REJECTIONS_PER_MINUTE + 1 => {
-                    tracing::warn!("servers: more were rejected; they will be logged next minute");
-                }
-                _ => {}
+                tracing::warn!("servers: more were rejected; they will be logged next minute");
             }
         }
         self.last_logged.len() - logged_before
@@ -148,11 +155,12 @@ impl RejectionLog {
 
     /// Counts a rejection, and returns its number within the current minute.
     fn count(&mut self, now: Instant) -> usize {
-        let minute = Duration::from_secs(60);
-        let recent = self.window.filter(|(from, _)| now < *from + minute);
-        let (from, count) = recent.unwrap_or((now, 0));
-        self.window = Some((from, count + 1));
-        count + 1
+        if self.window_start.is_none_or(|start| start + REJECTION_WINDOW <= now) {
+            self.window_start = Some(now);
+            self.window_count = 0;
+        }
+        self.window_count += 1;
+        self.window_count
     }
 }
 
@@ -160,7 +168,7 @@ impl RejectionLog {
 async fn apply_change(raft: &Raft, change: MembershipChange, reason: &str) -> bool {
     let is_removal = matches!(change, MembershipChange::Remove(_));
     match tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(change)).await {
-        // A cluster that shrinks unnoticed fails at a death that it was meant to survive.
+        // Warn, because the smaller cluster may tolerate fewer failures than the operator expects.
         Ok(Ok(())) if is_removal => {
             tracing::warn!("servers: {reason}");
             true

@@ -24,8 +24,10 @@ const MAX_CONCURRENT_PROBES: usize = 16;
 const MAX_ENDPOINTS: usize = 1_024;
 /// How long a response stays valid.
 const RESPONSE_TTL: Duration = Duration::from_secs(2);
-/// Initial and maximum backoff before a silent endpoint is probed again.
-const PROBE_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
+/// Initial backoff before a silent endpoint is probed again.
+const MIN_PROBE_BACKOFF: Duration = Duration::from_millis(500);
+/// Maximum backoff before a silent endpoint is probed again.
+const MAX_PROBE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Tracks how long each server has been silent or caught up, as seen by this leader.
 #[derive(Debug, Default)]
@@ -37,40 +39,70 @@ pub(super) struct ContactHistory {
 
 impl ContactHistory {
     /// Updates the history from the current Raft contacts, and returns an observation for each
-    /// server. `last` is the index of the leader's last log entry.
+    /// server. `last_log` is the index of the leader's last log entry.
     pub(super) fn update(
         &mut self,
         servers: impl Iterator<Item = ServerId>,
         contacts: &BTreeMap<ServerId, Contact>,
-        last: Index,
+        last_log: Index,
         now: Instant,
     ) -> BTreeMap<ServerId, Observation> {
         let servers: BTreeSet<_> = servers.collect();
         self.first_seen.retain(|id, _| servers.contains(id));
         self.caught_up_since.retain(|id, _| servers.contains(id));
-        let observe = |id| {
-            let first_seen = *self.first_seen.entry(id).or_insert(now);
+
+        let mut observations = BTreeMap::new();
+        for id in servers {
             let contact = contacts.get(&id);
-            let responsive = contact.filter(|contact| contact.responsive);
-            let matched = responsive.and_then(|contact| contact.matched);
-            let mut observation = Observation::default();
-            if matched.is_some_and(|index| last.0.saturating_sub(index.0) <= MAX_LAG) {
-                let since = *self.caught_up_since.entry(id).or_insert(now);
-                observation.caught_up_for = now.saturating_duration_since(since);
-            } else {
-                // A server must be caught up without a break before it is promoted, so any lag or
-                // silence restarts the time.
-                self.caught_up_since.remove(&id);
-            }
-            if responsive.is_none() {
-                // This leader knows nothing about the time before it took over.
-                let observed_for = now.saturating_duration_since(first_seen);
-                let since_response = contact.and_then(|contact| contact.since_response);
-                observation.silent_for = since_response.unwrap_or(observed_for).min(observed_for);
-            }
-            (id, observation)
-        };
-        servers.iter().copied().map(observe).collect()
+            let observation = Observation {
+                silent_for: self.update_silence(id, contact, now),
+                caught_up_for: self.update_caught_up(id, contact, last_log, now),
+                is_forced_out: false,
+            };
+            observations.insert(id, observation);
+        }
+        observations
+    }
+
+    /// Returns how long this leader has had no response from a server.
+    fn update_silence(
+        &mut self,
+        id: ServerId,
+        contact: Option<&Contact>,
+        now: Instant,
+    ) -> Duration {
+        let first_seen = *self.first_seen.entry(id).or_insert(now);
+        if contact.is_some_and(|contact| contact.responsive) {
+            return Duration::ZERO;
+        }
+        // This leader knows nothing about the time before it took over.
+        let observed_for = now.saturating_duration_since(first_seen);
+        match contact.and_then(|contact| contact.since_response) {
+            Some(since_response) => since_response.min(observed_for),
+            None => observed_for,
+        }
+    }
+
+    /// Returns how long a server has been caught up with the leader's log.
+    fn update_caught_up(
+        &mut self,
+        id: ServerId,
+        contact: Option<&Contact>,
+        last_log: Index,
+        now: Instant,
+    ) -> Duration {
+        if let Some(contact) = contact
+            && contact.responsive
+            && let Some(matched) = contact.matched
+            && last_log.0.saturating_sub(matched.0) <= MAX_LAG
+        {
+            let since = *self.caught_up_since.entry(id).or_insert(now);
+            return now.saturating_duration_since(since);
+        }
+        // A server must be caught up without a break before it is promoted, so any lag or silence
+        // restarts the time.
+        self.caught_up_since.remove(&id);
+        Duration::ZERO
     }
 }
 
@@ -112,32 +144,33 @@ impl ProbeCache {
             (failures, rand::random::<u32>())
         });
         endpoints.truncate(MAX_CONCURRENT_PROBES);
+
         let probe = |endpoint: Endpoint| async move {
-            let identity = raft.identify(endpoint.0, endpoint.1);
-            let identity = tokio::time::timeout(PROBE_TIMEOUT, identity).await;
-            (endpoint, identity.ok().and_then(Result::ok))
+            let (id, address) = endpoint;
+            let response = tokio::time::timeout(PROBE_TIMEOUT, raft.identify(id, address)).await;
+            (endpoint, response.ok().and_then(Result::ok))
         };
         let answers = join_all(endpoints.into_iter().map(probe)).await;
+
         let now = clock::now();
         // Retain expired entries for a while, since their failure count drives the backoff.
-        self.0.retain(|_, probe| now < probe.expires_at + PROBE_BACKOFF[1]);
+        self.0.retain(|_, probe| now < probe.expires_at + MAX_PROBE_BACKOFF);
         for (endpoint, answer) in answers {
             self.record(endpoint, answer, now);
         }
     }
 
-    fn record(&mut self, endpoint: Endpoint, result: Option<Identity>, now: Instant) {
+    fn record(&mut self, endpoint: Endpoint, identity: Option<Identity>, now: Instant) {
         let failures = self.0.remove(&endpoint).map_or(0, |probe| probe.failures());
         // Any member can advertise new endpoints, so the cache needs a bound.
         if self.0.len() >= MAX_ENDPOINTS {
             self.0.pop_first();
         }
-        let (result, valid_for) = if let Some(identity) = result {
+        let (result, valid_for) = if let Some(identity) = identity {
             (ProbeResult::Identity(identity), RESPONSE_TTL)
         } else {
-            let backoff = PROBE_BACKOFF[0] * 2_u32.saturating_pow(failures.min(10));
-            let backoff = backoff.min(PROBE_BACKOFF[1]);
-            (ProbeResult::NoResponse(failures + 1), backoff)
+            let backoff = MIN_PROBE_BACKOFF * 2_u32.saturating_pow(failures.min(10));
+            (ProbeResult::NoResponse(failures + 1), backoff.min(MAX_PROBE_BACKOFF))
         };
         let expires_at = now + valid_for;
         self.0.insert(endpoint, CachedProbe { result, expires_at });
@@ -164,14 +197,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn learner_is_caught_up_while_responding_with_small_lag() {
-        let (mut history, start) = (ContactHistory::default(), clock::now());
+        let mut history = ContactHistory::default();
+        let start = clock::now();
         // Returns for how many seconds the server has been caught up. `last` is the leader's last
         // log index, and `second` the current time.
         let mut caught_up = |contact, last, second| {
             let now = start + Duration::from_secs(second);
-            let records = history.update([ID].into_iter(), &contact, Index(last), now);
-            records[&ID].caught_up_for.as_secs()
+            let observations = history.update([ID].into_iter(), &contact, Index(last), now);
+            observations[&ID].caught_up_for.as_secs()
         };
+
         // A lag of 1,001 entries is too much, so the time counts only from second 2.
         assert_eq!(caught_up(contact(Some(4_000), Some(0)), 5_001, 1), 0);
         assert_eq!(caught_up(contact(Some(5_000), Some(0)), 5_001, 2), 0);
@@ -185,13 +220,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_is_capped_at_leadership_duration() {
-        let (mut history, start) = (ContactHistory::default(), clock::now());
+        let mut history = ContactHistory::default();
+        let start = clock::now();
         // Returns for how many seconds the server counts as silent at the time `second`.
         let mut silent = |contacts, second| {
             let now = start + Duration::from_secs(second);
-            let records = history.update([ID].into_iter(), &contacts, Index(1), now);
-            records[&ID].silent_for.as_secs()
+            let observations = history.update([ID].into_iter(), &contacts, Index(1), now);
+            observations[&ID].silent_for.as_secs()
         };
+
         // The 90 s of silence before this leadership do not count.
         assert_eq!(silent(contact(None, Some(90)), 0), 0);
         assert_eq!(silent(BTreeMap::new(), 7), 7);
@@ -201,7 +238,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_endpoint_is_probed_with_growing_backoff() {
-        let (mut probes, endpoint) = (ProbeCache::default(), (ID, ([127, 0, 0, 1], 1).into()));
+        let mut probes = ProbeCache::default();
+        let endpoint: Endpoint = (ID, ([127, 0, 0, 1], 1).into());
         let mut backoffs = Vec::new();
         for failures in 1..=8 {
             let now = clock::now();

@@ -60,11 +60,18 @@ pub(super) enum ProbeResult {
 /// The probe results that are still valid, by endpoint.
 pub(super) type ProbeResults = BTreeMap<Endpoint, ProbeResult>;
 
+/// A membership change, and its reason for the log.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Decision {
+    pub(super) change: MembershipChange,
+    pub(super) reason: String,
+}
+
 /// The next steps of the leader.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
-    /// The next change, and its reason.
-    pub(super) change: Option<(MembershipChange, String)>,
+    /// The next change to the Raft configuration.
+    pub(super) decision: Option<Decision>,
     /// Explanations for changes that gossip calls for but that are rejected.
     pub(super) rejected: Vec<String>,
     /// The endpoints to probe before more can be decided.
@@ -108,19 +115,15 @@ pub(super) fn plan(
     };
     let mut plan = Plan::default();
     // At most one change per round; the order is the priority.
-    let change = planner
+    let decision = planner
         .update_moved(&mut plan)
         .or_else(|| planner.remove_left(&mut plan))
         .or_else(|| planner.remove_dead(&mut plan))
         .or_else(|| planner.remove_silent_learner())
         .or_else(|| planner.add_learner(&mut plan))
         .or_else(|| planner.promote_learners(&mut plan));
-    Plan { change, ..plan }
+    Plan { decision, ..plan }
 }
-
-/// A membership change and its reason, or `None` if one of the planner's steps finds nothing to
-/// change.
-type Decision = Option<(MembershipChange, String)>;
 
 struct Planner<'a> {
     local: &'a LocalServer,
@@ -132,19 +135,19 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn alive(&self) -> impl Iterator<Item = &GossipServer> {
-        let alive = |member: &&GossipServer| member.status == MemberStatus::Alive;
-        self.gossip.iter().filter(alive)
+        self.gossip.iter().filter(|member| member.status == MemberStatus::Alive)
     }
 
     fn silent_for(&self, id: ServerId) -> Duration {
-        let record = self.observations.get(&id).filter(|_| id != self.local.id);
-        record.map_or(Duration::ZERO, |record| record.silent_for)
+        if id == self.local.id {
+            return Duration::ZERO;
+        }
+        self.observations.get(&id).map_or(Duration::ZERO, |observation| observation.silent_for)
     }
 
     /// Returns whether gossip lists a member with this ID and status.
     fn has_status(&self, id: ServerId, status: MemberStatus) -> bool {
-        let is_match = |member: &GossipServer| member.id == id && member.status == status;
-        self.gossip.iter().any(is_match)
+        self.gossip.iter().any(|member| member.id == id && member.status == status)
     }
 
     /// Returns whether the leader has lost contact with the server and gossip lists it as neither
@@ -159,22 +162,26 @@ impl Planner<'_> {
         self.servers.iter().filter(|server| server.voter)
     }
 
+    fn dead_voters(&self) -> impl Iterator<Item = &Server> {
+        self.voters().filter(|voter| self.is_dead(voter))
+    }
+
     /// Returns the identity that a probe found at an endpoint, if any. If the endpoint has no probe
     /// result yet, adds a probe to `plan`.
     fn identity_at(&self, endpoint: Endpoint, plan: &mut Plan) -> Option<&Identity> {
-        let result = self.probe_results.get(&endpoint);
-        if result.is_none() {
-            plan.probes.insert(endpoint);
-        }
-        if let Some(ProbeResult::Identity(identity)) = result {
-            return Some(identity);
+        match self.probe_results.get(&endpoint) {
+            Some(ProbeResult::Identity(identity)) => return Some(identity),
+            Some(ProbeResult::NoResponse(_)) => {}
+            None => {
+                plan.probes.insert(endpoint);
+            }
         }
         plan.recheck_soon = true;
         None
     }
 
     /// Updates a server whose address or name has changed.
-    fn update_moved(&self, plan: &mut Plan) -> Decision {
+    fn update_moved(&self, plan: &mut Plan) -> Option<Decision> {
         for server in self.servers {
             let id = server.id;
             let entries = || self.alive().filter(move |member| member.id == id);
@@ -184,39 +191,47 @@ impl Planner<'_> {
                 continue;
             }
             for member in entries() {
-                let Peer { name, address } = &member.peer;
-                let old_address = &server.peer.address;
-                // The leader needs no proof of its own address.
-                if member.id != self.local.id {
-                    let Some(identity) = self.identity_at((member.id, *address), plan) else {
-                        continue;
-                    };
-                    let is_proven = identity.relation == ClusterRelation::SameCluster
-                        && identity.peer == member.peer;
-                    // A learner that never received any of the log cannot prove its identity, so it
-                    // may move without proof.
-                    let is_empty_learner =
-                        identity.relation == ClusterRelation::NoCluster && !server.voter;
-                    if !(is_proven || is_empty_learner) {
-                        plan.rejected.push(format!(
-                            "{name} stays at {old_address}: the server at {address} cannot \
-                             prove that it is this server. If its log is lost, remove it with \
-                             `herald operator raft remove-peer -id={}`; it then joins as a new server",
-                            member.id
-                        ));
-                        continue;
-                    }
+                if self.may_move(server, member, plan) {
+                    let reason = describe_update(&server.peer, &member.peer);
+                    let change = MembershipChange::Update(server.id, member.peer.clone());
+                    return Some(Decision { change, reason });
                 }
-                let text = describe_update(&server.peer, &member.peer);
-                let change = MembershipChange::Update(server.id, member.peer.clone());
-                return Some((change, text));
             }
         }
         None
     }
 
+    /// Returns whether `server` may take the name and address that gossip lists for it in `member`.
+    fn may_move(&self, server: &Server, member: &GossipServer, plan: &mut Plan) -> bool {
+        // The leader needs no proof of its own address.
+        if member.id == self.local.id {
+            return true;
+        }
+        let Peer { name, address } = &member.peer;
+        let Some(identity) = self.identity_at((member.id, *address), plan) else {
+            return false;
+        };
+        let is_proven =
+            identity.relation == ClusterRelation::SameCluster && identity.peer == member.peer;
+        // A learner that never received any of the log cannot prove its identity, so it may move
+        // without proof.
+        let is_empty_learner = identity.relation == ClusterRelation::NoCluster && !server.voter;
+        if is_proven || is_empty_learner {
+            return true;
+        }
+
+        let old_address = &server.peer.address;
+        plan.rejected.push(format!(
+            "{name} stays at {old_address}: the server at {address} cannot \
+             prove that it is this server. If its log is lost, remove it with \
+             `herald operator raft remove-peer -id={}`; it then joins as a new server",
+            member.id
+        ));
+        false
+    }
+
     /// Removes a server that has left. If it still responds, it must confirm the leave.
-    fn remove_left(&self, plan: &mut Plan) -> Decision {
+    fn remove_left(&self, plan: &mut Plan) -> Option<Decision> {
         for server in self.servers {
             let has_status = |status| self.has_status(server.id, status);
             let observation = self.observations.get(&server.id);
@@ -227,18 +242,21 @@ impl Planner<'_> {
             if !has_left || has_status(MemberStatus::Alive) {
                 continue;
             }
+
             let name = &server.peer.name;
             // Any member can gossip a leave, so confirm with the server itself unless it is already
             // silent.
             if self.silent_for(server.id) < DEAD_AFTER {
                 plan.recheck_soon = true;
                 let identity = self.identity_at((server.id, server.peer.address), plan);
-                let confirms_leave =
-                    |it: &Identity| it.relation == ClusterRelation::SameCluster && it.leaving;
-                if !identity.is_some_and(confirms_leave) {
+                let confirms_leave = identity.is_some_and(|identity| {
+                    identity.relation == ClusterRelation::SameCluster && identity.leaving
+                });
+                if !confirms_leave {
                     continue;
                 }
             }
+
             let mut removed = BTreeSet::from([server.id]);
             if server.voter
                 && !self.has_majority_without(&removed)
@@ -246,7 +264,7 @@ impl Planner<'_> {
             {
                 // The remaining voters would have no majority. The leaving server's vote still
                 // counts for this change, so use it to remove the dead voters too.
-                removed.extend(self.voters().filter(|it| self.is_dead(it)).map(|it| it.id));
+                removed.extend(self.dead_voters().map(|voter| voter.id));
             }
             if server.voter && !self.has_majority_without(&removed) {
                 plan.rejected.push(format!(
@@ -255,8 +273,8 @@ impl Planner<'_> {
                 ));
                 continue;
             }
-            let text = format!("{name} is removed: it has left");
-            return Some((MembershipChange::Remove(removed), text));
+            let reason = format!("{name} is removed: it has left");
+            return Some(Decision { change: MembershipChange::Remove(removed), reason });
         }
         None
     }
@@ -272,12 +290,14 @@ impl Planner<'_> {
     /// Removes dead voters if that lowers the quorum. That takes one removal from an even number of
     /// voters, and two from an odd number. Any other dead voter is kept: it does not raise the
     /// quorum, and it can vote again as soon as it returns.
-    fn remove_dead(&self, plan: &mut Plan) -> Decision {
-        let voter_count = self.voters().count();
-        let mut dead: Vec<_> = self.voters().filter(|it| self.is_dead(it)).collect();
-        let is_dying = |it: &Server| !self.is_dead(it) && self.silent_for(it.id) > Duration::ZERO;
+    fn remove_dead(&self, plan: &mut Plan) -> Option<Decision> {
         // A silent voter becomes dead by time alone, without any gossip event.
-        plan.recheck_soon |= self.voters().any(is_dying);
+        if self.voters().any(|voter| !self.is_dead(voter) && !self.silent_for(voter.id).is_zero()) {
+            plan.recheck_soon = true;
+        }
+
+        let voter_count = self.voters().count();
+        let mut dead: Vec<_> = self.dead_voters().collect();
         let removals_needed = if voter_count.is_multiple_of(2) { 1 } else { 2 };
         let autopilot = &self.local.autopilot;
         if !autopilot.cleanup_dead_servers
@@ -286,18 +306,19 @@ impl Planner<'_> {
         {
             return None;
         }
+
         // Prefer servers whose machine was replaced, then those silent the longest.
         dead.sort_by_key(|server| (!self.is_replaced(server), Reverse(self.silent_for(server.id))));
         dead.truncate(removals_needed);
-        let names = dead.iter().map(|it| self.display_name(it)).join(" and ");
-        let (verb, remaining) =
-            (if removals_needed == 1 { "is" } else { "are" }, voter_count - removals_needed);
-        let text = format!(
+        let names = dead.iter().map(|server| self.display_name(server)).join(" and ");
+        let verb = if removals_needed == 1 { "is" } else { "are" };
+        let remaining = voter_count - removals_needed;
+        let reason = format!(
             "{names} {verb} dead and removed: {remaining} voters remain, of which {} must be alive",
             remaining / 2 + 1
         );
         let ids = dead.iter().map(|server| server.id);
-        Some((MembershipChange::Remove(ids.collect()), text))
+        Some(Decision { change: MembershipChange::Remove(ids.collect()), reason })
     }
 
     /// Returns a dead server's name for log messages. An alive server may now have the same name.
@@ -308,96 +329,106 @@ impl Planner<'_> {
 
     /// Returns whether another machine has the server's name.
     fn is_replaced(&self, server: &Server) -> bool {
-        let mut alive = self.alive();
-        alive.any(|member| member.id != server.id && same_name(&member.peer, &server.peer))
+        self.alive().any(|member| member.id != server.id && same_name(&member.peer, &server.peer))
     }
 
     /// Removes a learner that does not respond, to make way for others.
-    fn remove_silent_learner(&self) -> Decision {
+    fn remove_silent_learner(&self) -> Option<Decision> {
         let mut learners = self.servers.iter().filter(|server| !server.voter);
-        let server = learners.find(|it| self.silent_for(it.id) >= LEARNER_TIMEOUT)?;
+        let server = learners.find(|learner| self.silent_for(learner.id) >= LEARNER_TIMEOUT)?;
         let Peer { name, address } = &server.peer;
-        let text = format!("{name} is removed: it has not responded at {address} for a minute");
-        Some((MembershipChange::Remove([server.id].into()), text))
+        let reason = format!("{name} is removed: it has not responded at {address} for a minute");
+        Some(Decision { change: MembershipChange::Remove([server.id].into()), reason })
     }
 
     /// Adds a server that is in the pool but not in the cluster, once it responds at its advertised
     /// address.
-    fn add_learner(&self, plan: &mut Plan) -> Decision {
+    fn add_learner(&self, plan: &mut Plan) -> Option<Decision> {
         for member in self.alive() {
             if self.servers.iter().any(|server| server.id == member.id) {
                 continue;
             }
+            if !self.may_add(member, plan) {
+                continue;
+            }
             let Peer { name, address } = &member.peer;
-            if self.local.bootstrap && member.bootstrap {
-                plan.rejected.push(format!(
-                    "{name} is not added: it has bootstrap set, like this server, so each \
-                     leads its own cluster; set it on only one server"
-                ));
-                continue;
-            }
-            if let (Some(format), Some(kind)) = (&self.local.format, member.newest_kind)
-                && kind < format.kind
-            {
-                plan.rejected.push(format!(
-                    "{name} is not added: it reads formats up to {kind}, but the cluster has format \
-                     {}; it needs herald {} or later",
-                    format.kind, format.release
-                ));
-                continue;
-            }
-            // A rebuilt machine has a new ID under the old name. Wait until the old server is dead.
-            let holds_name = |it: &&Server| same_name(&it.peer, &member.peer) && !self.is_dead(it);
-            if let Some(old) = self.servers.iter().find(holds_name) {
-                plan.recheck_soon = true;
-                if self.silent_for(old.id).is_zero() {
-                    plan.rejected.push(format!(
-                        "{name} at {address} is not added: the server with id {} has its name, \
-                         and responds at {}",
-                        old.id, old.peer.address
-                    ));
-                }
-                continue;
-            }
-            let endpoint = (member.id, *address);
-            let Some(identity) = self.identity_at(endpoint, plan) else {
-                let result = self.probe_results.get(&endpoint);
-                if let Some(ProbeResult::NoResponse(WARN_AFTER_FAILED_PROBES..)) = result {
-                    plan.rejected.push(format!(
-                        "{name} is not added: it does not respond at {address}; is that TCP port \
-                         open?"
-                    ));
-                }
-                continue;
-            };
-            // A server that was removed from this cluster still has its log, and may return with
-            // it.
-            let is_returning =
-                identity.relation == ClusterRelation::SameCluster && identity.peer == member.peer;
-            if !is_returning && identity.relation != ClusterRelation::NoCluster {
-                plan.rejected.push(format!(
-                    "{name} at {address} is not added: it has the log of another cluster. To add \
-                     it to this one, stop it, move `raft` out of its data \
-                     directory, and start it again"
-                ));
-                continue;
-            }
-            let text = format!("{name} at {address} is added as a learner");
+            let reason = format!("{name} at {address} is added as a learner");
             let change = MembershipChange::AddLearner(member.id, member.peer.clone());
-            return Some((change, text));
+            return Some(Decision { change, reason });
         }
         None
+    }
+
+    /// Returns whether `member` may join the cluster now. Adds any rejection or probe to `plan`.
+    fn may_add(&self, member: &GossipServer, plan: &mut Plan) -> bool {
+        let Peer { name, address } = &member.peer;
+        if self.local.bootstrap && member.bootstrap {
+            plan.rejected.push(format!(
+                "{name} is not added: it has bootstrap set, like this server, so each \
+                 leads its own cluster; set it on only one server"
+            ));
+            return false;
+        }
+        if let Some(format) = &self.local.format
+            && let Some(kind) = member.newest_kind
+            && kind < format.kind
+        {
+            plan.rejected.push(format!(
+                "{name} is not added: it reads formats up to {kind}, but the cluster has format \
+                 {}; it needs herald {} or later",
+                format.kind, format.release
+            ));
+            return false;
+        }
+
+        // A rebuilt machine has a new ID under the old name. Wait until the old server is dead.
+        let holds_name =
+            |server: &&Server| same_name(&server.peer, &member.peer) && !self.is_dead(server);
+        if let Some(old) = self.servers.iter().find(holds_name) {
+            plan.recheck_soon = true;
+            if self.silent_for(old.id).is_zero() {
+                plan.rejected.push(format!(
+                    "{name} at {address} is not added: the server with id {} has its name, \
+                     and responds at {}",
+                    old.id, old.peer.address
+                ));
+            }
+            return false;
+        }
+
+        let endpoint = (member.id, *address);
+        let Some(identity) = self.identity_at(endpoint, plan) else {
+            let result = self.probe_results.get(&endpoint);
+            if let Some(ProbeResult::NoResponse(WARN_AFTER_FAILED_PROBES..)) = result {
+                plan.rejected.push(format!(
+                    "{name} is not added: it does not respond at {address}; is that TCP port \
+                     open?"
+                ));
+            }
+            return false;
+        };
+        // A server that was removed from this cluster still has its log, and may return with
+        // it.
+        let is_returning =
+            identity.relation == ClusterRelation::SameCluster && identity.peer == member.peer;
+        if !is_returning && identity.relation != ClusterRelation::NoCluster {
+            plan.rejected.push(format!(
+                "{name} at {address} is not added: it has the log of another cluster. To add \
+                 it to this one, stop it, move `raft` out of its data \
+                 directory, and start it again"
+            ));
+            return false;
+        }
+        true
     }
 
     /// Promotes stable learners (those that have been caught up for `stabilization_time`) if that
     /// raises the fault tolerance: one if the number of alive voters is even, otherwise two
     /// together.
-    fn promote_learners(&self, plan: &mut Plan) -> Decision {
-        let may_vote = |server: &&Server| {
-            let mut alive = self.alive();
-            !server.voter && alive.any(|member| member.id == server.id && member.may_vote)
-        };
-        let learners: Vec<_> = self.servers.iter().filter(may_vote).collect();
+    fn promote_learners(&self, plan: &mut Plan) -> Option<Decision> {
+        let may_vote = |id| self.alive().any(|member| member.id == id && member.may_vote);
+        let learners: Vec<_> =
+            self.servers.iter().filter(|server| !server.voter && may_vote(server.id)).collect();
         let live_voters = self.voters().filter(|server| !self.is_dead(server)).count();
         // An even number of voters tolerates no more failures than the odd number below it, but
         // needs a larger quorum.
@@ -405,23 +436,27 @@ impl Planner<'_> {
         if learners.len() < promotions_needed {
             return None;
         }
+
         // Learners become stable by time alone, without any gossip event.
         plan.recheck_soon = true;
-        let stable = learners.iter().filter(|server| {
-            let record = self.observations.get(&server.id);
-            record.is_some_and(|record| {
-                record.caught_up_for >= self.local.autopilot.stabilization_time
-            })
-        });
-        let stable: Vec<_> = stable.take(promotions_needed).collect();
+        let stable: Vec<_> = learners
+            .iter()
+            .filter(|learner| self.is_stable(learner.id))
+            .take(promotions_needed)
+            .collect();
         if stable.len() < promotions_needed {
             return None;
         }
         let names = stable.iter().map(|server| &*server.peer.name).join(" and ");
         let verb = if promotions_needed == 1 { "has" } else { "have" };
-        let text = format!("{names} {verb} caught up: promoted to voter");
+        let reason = format!("{names} {verb} caught up: promoted to voter");
         let ids = stable.iter().map(|server| server.id);
-        Some((MembershipChange::Promote(ids.collect()), text))
+        Some(Decision { change: MembershipChange::Promote(ids.collect()), reason })
+    }
+
+    fn is_stable(&self, id: ServerId) -> bool {
+        let required = self.local.autopilot.stabilization_time;
+        self.observations.get(&id).is_some_and(|observation| observation.caught_up_for >= required)
     }
 }
 

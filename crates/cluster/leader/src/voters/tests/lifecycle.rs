@@ -27,38 +27,44 @@ impl Cluster {
         running.any(|(number, _)| id(*number) == server.id)
     }
 
-    /// Returns the number of all voters and the number of running voters.
-    fn voter_counts(&self) -> (usize, usize) {
-        let voters = || self.servers.iter().filter(|server| server.voter);
-        (voters().count(), voters().filter(|it| self.is_running(it)).count())
+    fn voter_count(&self) -> usize {
+        self.servers.iter().filter(|server| server.voter).count()
+    }
+
+    fn running_voter_count(&self) -> usize {
+        self.servers.iter().filter(|server| server.voter && self.is_running(server)).count()
     }
 
     fn has_majority(&self) -> bool {
-        let (all, running) = self.voter_counts();
-        running > all / 2
+        self.running_voter_count() > self.voter_count() / 2
     }
 
     /// Returns the leader's next membership change, assuming that no machine has started or stopped
     /// for a long time.
     fn next_change(&self) -> Option<MembershipChange> {
-        let leader = self.servers.iter().find(|it| it.voter && self.is_running(it))?;
-        let mut local = local_server(1, 0);
-        (local.id, local.peer) = (leader.id, leader.peer.clone());
-        local.autopilot.clone_from(&self.autopilot);
+        let leader = self.servers.iter().find(|server| server.voter && self.is_running(server))?;
+        let local = LocalServer {
+            id: leader.id,
+            peer: leader.peer.clone(),
+            autopilot: self.autopilot.clone(),
+            ..local_server(1, 0)
+        };
+
         let mut scenario = Scenario { servers: self.servers.clone(), ..Scenario::default() };
         for (number, is_up) in &self.machines {
             let status = if *is_up { MemberStatus::Alive } else { MemberStatus::Failed };
             scenario.members.push(with_status(server(*number, 0), status));
-            scenario =
-                scenario.responds_as(*number, peer(*number), ClusterRelation::NoCluster, false);
+            scenario = scenario.responds_as(*number, peer(*number), ClusterRelation::NoCluster);
             scenario = if *is_up {
                 scenario.caught_up(*number, LONG)
             } else {
                 scenario.silent(*number, 2 * LONG)
             };
         }
+
         let Scenario { members, servers, observations, probe_results } = &scenario;
-        plan(&local, members, servers, observations, probe_results).change.map(|it| it.0)
+        let decision = plan(&local, members, servers, observations, probe_results).decision?;
+        Some(decision.change)
     }
 
     /// Applies the leader's membership changes until it proposes no more or the majority is lost.
@@ -80,12 +86,16 @@ impl Cluster {
                 self.servers.push(Server { id, peer, voter: false });
             }
             MembershipChange::Promote(ids) => {
-                let promoted = self.servers.iter_mut().filter(|it| ids.contains(&it.id));
-                promoted.for_each(|server| server.voter = true);
+                for server in &mut self.servers {
+                    if ids.contains(&server.id) {
+                        server.voter = true;
+                    }
+                }
             }
             MembershipChange::Remove(ids) => {
-                let mut removed = self.servers.iter().filter(|it| ids.contains(&it.id));
-                assert!(!removed.any(|it| self.is_running(it)), "a running server was removed");
+                for server in self.servers.iter().filter(|server| ids.contains(&server.id)) {
+                    assert!(!self.is_running(server), "a running server was removed");
+                }
                 self.servers.retain(|server| !ids.contains(&server.id));
             }
             other => panic!("{other:?}"),
@@ -99,7 +109,7 @@ impl Cluster {
             self.machines.insert(*number, false);
         }
         self.settle();
-        self.voter_counts().0
+        self.voter_count()
     }
 
     /// Starts a new machine or restarts a killed one. Returns the number of voters once the cluster
@@ -107,7 +117,7 @@ impl Cluster {
     fn start(&mut self, number: u8) -> usize {
         self.machines.insert(number, true);
         self.settle();
-        self.voter_counts().0
+        self.voter_count()
     }
 }
 
@@ -143,14 +153,10 @@ fn dead_voters_stay_if_configured() {
         cluster.autopilot.cleanup_dead_servers = cleanup_dead_servers;
         cluster.kill(&[5, 4])
     };
-    assert_eq!(
-        [
-            voters_after_two_failures(3, true),
-            voters_after_two_failures(5, true),
-            voters_after_two_failures(3, false)
-        ],
-        [3, 5, 5]
-    );
+
+    assert_eq!(voters_after_two_failures(3, true), 3);
+    assert_eq!(voters_after_two_failures(5, true), 5);
+    assert_eq!(voters_after_two_failures(3, false), 5);
 }
 
 #[test]
@@ -158,9 +164,12 @@ fn majority_survives_replacement_then_another_failure() {
     let mut cluster = Cluster::new(3);
     cluster.kill(&[3]);
     assert_eq!(cluster.start(4), 3, "the dead voter is removed once the new server is promoted");
-    assert_eq!(cluster.voter_counts(), (3, 3));
+    assert_eq!(cluster.voter_count(), 3);
+    assert_eq!(cluster.running_voter_count(), 3);
+
     cluster.kill(&[2]);
     assert!(cluster.has_majority());
+
     cluster.start(5);
     cluster.kill(&[1]);
     assert!(cluster.has_majority());
@@ -191,7 +200,7 @@ proptest! {
             if starts {
                 cluster.start(number);
             } else if cluster.machines.contains_key(&number) {
-                let (before, _) = cluster.voter_counts();
+                let before = cluster.voter_count();
                 let after = cluster.kill(&[number]);
                 prop_assert!(after >= before.min(3), "{before} voters became {after}");
             }
@@ -199,7 +208,8 @@ proptest! {
                 return Ok(());
             }
             // At most one running server may be waiting for promotion; all others vote.
-            let (all, running) = cluster.voter_counts();
+            let all = cluster.voter_count();
+            let running = cluster.running_voter_count();
             let machines = cluster.machines.values().filter(|is_up| **is_up).count();
             prop_assert!(running + 1 >= machines, "{running} of {machines} vote");
             // No dead voter remains whose removal would lower the quorum.

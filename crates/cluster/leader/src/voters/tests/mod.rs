@@ -57,16 +57,17 @@ impl Scenario {
     }
 
     /// Records that a probe of server `number` at `peer.address` was answered with this identity.
-    /// `leaving` is whether the server says that it is leaving the cluster.
-    fn responds_as(
-        mut self,
-        number: u8,
-        peer: Peer,
-        relation: ClusterRelation,
-        leaving: bool,
-    ) -> Self {
-        let endpoint = (id(number), peer.address);
-        let identity = Identity { peer, relation, leaving };
+    fn responds_as(self, number: u8, peer: Peer, relation: ClusterRelation) -> Self {
+        self.responds_with(number, Identity { peer, relation, leaving: false })
+    }
+
+    /// Like `responds_as`, for a server that says that it is leaving the cluster.
+    fn responds_as_leaving(self, number: u8, peer: Peer, relation: ClusterRelation) -> Self {
+        self.responds_with(number, Identity { peer, relation, leaving: true })
+    }
+
+    fn responds_with(mut self, number: u8, identity: Identity) -> Self {
+        let endpoint = (id(number), identity.peer.address);
         self.probe_results.insert(endpoint, ProbeResult::Identity(identity));
         self
     }
@@ -77,18 +78,18 @@ impl Scenario {
     }
 
     fn change(&self) -> Option<MembershipChange> {
-        self.plan().change.map(|(change, _)| change)
+        self.plan().decision.map(|decision| decision.change)
     }
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "the result is compared with `Plan::change`")]
+#[expect(clippy::unnecessary_wraps, reason = "the result is compared with `Scenario::change`")]
 fn remove(numbers: &[u8]) -> Option<MembershipChange> {
-    Some(MembershipChange::Remove(numbers.iter().map(|it| id(*it)).collect()))
+    Some(MembershipChange::Remove(numbers.iter().map(|number| id(*number)).collect()))
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "the result is compared with `Plan::change`")]
+#[expect(clippy::unnecessary_wraps, reason = "the result is compared with `Scenario::change`")]
 fn promote(numbers: &[u8]) -> Option<MembershipChange> {
-    Some(MembershipChange::Promote(numbers.iter().map(|it| id(*it)).collect()))
+    Some(MembershipChange::Promote(numbers.iter().map(|number| id(*number)).collect()))
 }
 
 /// Returns these servers as alive gossip members.
@@ -104,9 +105,10 @@ fn voters(numbers: std::ops::RangeInclusive<u8>) -> Vec<Server> {
 fn new_server_is_probed_then_added_as_learner() {
     let scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
     let plan = scenario.plan();
-    assert_eq!(plan.change, None);
+    assert_eq!(plan.decision, None);
     assert_eq!(plan.probes, BTreeSet::from([(id(2), peer(2).address)]));
-    let scenario = scenario.responds_as(2, peer(2), ClusterRelation::NoCluster, false);
+
+    let scenario = scenario.responds_as(2, peer(2), ClusterRelation::NoCluster);
     assert_eq!(scenario.change(), Some(MembershipChange::AddLearner(id(2), peer(2))));
 }
 
@@ -131,10 +133,11 @@ fn unresponsive_server_is_not_added() {
         let endpoint = (id(2), peer(2).address);
         scenario.probe_results.insert(endpoint, ProbeResult::NoResponse(failed_probes));
         let plan = scenario.plan();
-        assert_eq!(plan.change, None);
+        assert_eq!(plan.decision, None);
         assert!(plan.recheck_soon && plan.probes.is_empty());
         plan.rejected
     };
+
     // One failed probe is not reported, since the server may still be starting.
     assert_eq!(rejections_after(1), Vec::<String>::new());
     assert!(
@@ -145,8 +148,8 @@ fn unresponsive_server_is_not_added() {
 #[test]
 fn server_with_foreign_log_is_rejected_with_advice() {
     let scenario = Scenario::new(&alive(1..=2), &voters(1..=1));
-    let plan = scenario.responds_as(2, peer(2), ClusterRelation::OtherCluster, false).plan();
-    assert_eq!(plan.change, None);
+    let plan = scenario.responds_as(2, peer(2), ClusterRelation::OtherCluster).plan();
+    assert_eq!(plan.decision, None);
     assert!(plan.rejected[0].contains("the log of another cluster"));
 }
 
@@ -155,11 +158,12 @@ fn single_voter_does_not_promote_a_lone_learner() {
     let servers = [voter(1), learner(2)];
     let scenario = Scenario::new(&alive(1..=2), &servers).caught_up(2, LONG);
     assert_eq!(scenario.plan(), Plan::default());
+
     // With a third server, both learners are promoted together, once both have caught up.
     let servers = [voter(1), learner(2), learner(3)];
     let scenario = Scenario::new(&alive(1..=3), &servers).caught_up(2, LONG);
     let plan = scenario.plan();
-    assert!(plan.recheck_soon && plan.change.is_none());
+    assert!(plan.recheck_soon && plan.decision.is_none());
     assert_eq!(scenario.caught_up(3, LONG).change(), promote(&[2, 3]));
 }
 
@@ -171,6 +175,7 @@ fn stable_learner_is_promoted_if_that_makes_the_voter_count_odd() {
     let scenario = Scenario::new(&alive(1..=3), &servers).caught_up(3, early);
     assert!(scenario.plan().recheck_soon);
     assert_eq!(scenario.change(), None);
+
     let scenario = scenario.caught_up(3, Duration::from_secs(10));
     assert_eq!(scenario.change(), promote(&[3]));
 }
@@ -180,6 +185,7 @@ fn silent_learner_is_removed_after_a_minute() {
     let servers = [voter(1), learner(2)];
     let scenario = Scenario::new(&alive(1..=2), &servers).silent(2, LONG);
     assert_eq!(scenario.change(), None);
+
     let scenario = scenario.silent(2, Duration::from_secs(60));
     assert_eq!(scenario.change(), remove(&[2]));
 }
@@ -193,8 +199,11 @@ fn ineligible_members_are_ignored() {
         with_status(server(2, 0), MemberStatus::Failed),
         with_status(server(2, 0), MemberStatus::Leaving),
     ] {
-        let scenario = Scenario::new(&[server(1, 0), other], &voters(1..=1));
-        let scenario = scenario.responds_as(2, peer(2), ClusterRelation::NoCluster, false);
+        let scenario = Scenario::new(&[server(1, 0), other], &voters(1..=1)).responds_as(
+            2,
+            peer(2),
+            ClusterRelation::NoCluster,
+        );
         assert_eq!(scenario.plan(), Plan::default());
     }
 }
@@ -214,10 +223,12 @@ fn voter_is_removed_only_if_failed_in_gossip_and_silent_to_the_leader() {
     // Gossip reports s4 as failed, but s4 still responds to the leader.
     let scenario = Scenario::new(&members, &voters(1..=4));
     assert_eq!(scenario.change(), None);
+
     let briefly_silent = scenario.silent(4, DEAD_AFTER / 2);
     assert_eq!(briefly_silent.change(), None);
     assert!(briefly_silent.plan().recheck_soon);
     assert_eq!(briefly_silent.silent(4, DEAD_AFTER).change(), remove(&[4]));
+
     // s4 does not respond to the leader, but gossip reports it as alive.
     let scenario = Scenario::new(&alive(1..=4), &voters(1..=4)).silent(4, LONG);
     assert_eq!(scenario.change(), None);
@@ -229,13 +240,16 @@ fn server_that_has_left_is_removed_once_it_confirms_or_is_silent() {
     members[2].status = MemberStatus::Left;
     let scenario = || Scenario::new(&members, &voters(1..=3));
     let plan = scenario().plan();
-    assert_eq!(plan.change, None);
+    assert_eq!(plan.decision, None);
     assert_eq!(plan.probes, BTreeSet::from([(id(3), peer(3).address)]));
-    let denies = scenario().responds_as(3, peer(3), ClusterRelation::SameCluster, false);
+
+    let denies = scenario().responds_as(3, peer(3), ClusterRelation::SameCluster);
     assert_eq!(denies.change(), None);
-    let impostor = scenario().responds_as(3, peer(3), ClusterRelation::OtherCluster, true);
+
+    let impostor = scenario().responds_as_leaving(3, peer(3), ClusterRelation::OtherCluster);
     assert_eq!(impostor.change(), None);
-    let confirms = scenario().responds_as(3, peer(3), ClusterRelation::SameCluster, true);
+
+    let confirms = scenario().responds_as_leaving(3, peer(3), ClusterRelation::SameCluster);
     assert_eq!(confirms.change(), remove(&[3]));
     assert_eq!(scenario().silent(3, DEAD_AFTER).change(), remove(&[3]));
 }
@@ -247,8 +261,11 @@ fn dead_voter_is_removed_with_a_leaving_voter_to_keep_a_majority() {
         with_status(server(2, 0), MemberStatus::Left),
         with_status(server(3, 0), MemberStatus::Failed),
     ];
-    let scenario = Scenario::new(&members, &voters(1..=3)).silent(3, LONG);
-    let scenario = scenario.responds_as(2, peer(2), ClusterRelation::SameCluster, true);
+    let scenario = Scenario::new(&members, &voters(1..=3)).silent(3, LONG).responds_as_leaving(
+        2,
+        peer(2),
+        ClusterRelation::SameCluster,
+    );
     assert_eq!(scenario.change(), remove(&[2, 3]));
 }
 
@@ -261,8 +278,9 @@ fn voter_that_has_left_stays_if_its_removal_would_lose_the_majority() {
     ];
     let scenario = Scenario::new(&members, &voters(1..=3)).silent(2, LONG);
     let plan = scenario.plan();
-    assert_eq!(plan.change, None);
+    assert_eq!(plan.decision, None);
     assert!(plan.rejected[0].contains("s2 stays a voter"), "{plan:?}");
+
     // A learner does not count towards the majority.
     let servers = [voter(1), learner(2), voter(3)];
     let scenario = Scenario::new(&members, &servers).silent(2, LONG);
@@ -273,26 +291,32 @@ fn voter_that_has_left_stays_if_its_removal_would_lose_the_majority() {
 fn rebuilt_machine_joins_as_a_new_server_and_replaces_the_dead_one() {
     // The rebuilt machine has the new ID 9. Server names are case-insensitive, so `S3` is `s3`.
     let rebuilt = Member { name: "S3".to_owned(), ..server(9, 0) };
-    let endpoint = Peer { name: "S3".to_owned(), ..peer(9) };
+    let rebuilt_peer = Peer { name: "S3".to_owned(), ..peer(9) };
     let members = [server(1, 0), server(2, 0), rebuilt];
+
     // The old s3 still responds to the leader, so the new machine is rejected for using its name.
-    let scenario = Scenario::new(&members, &voters(1..=3));
-    let scenario = scenario.responds_as(9, endpoint.clone(), ClusterRelation::NoCluster, false);
+    let scenario = Scenario::new(&members, &voters(1..=3)).responds_as(
+        9,
+        rebuilt_peer.clone(),
+        ClusterRelation::NoCluster,
+    );
     let plan = scenario.plan();
-    assert_eq!(plan.change, None);
+    assert_eq!(plan.decision, None);
     assert!(plan.rejected[0].contains("has its name"), "{plan:?}");
+
     let scenario = scenario.silent(3, DEAD_AFTER);
-    assert_eq!(scenario.change(), Some(MembershipChange::AddLearner(id(9), endpoint.clone())));
+    assert_eq!(scenario.change(), Some(MembershipChange::AddLearner(id(9), rebuilt_peer.clone())));
+
     // The new server is promoted first, so there are never only two voters.
     let with_new_as_voter = |voter| {
-        let new = Server { id: id(9), peer: endpoint.clone(), voter };
+        let new = Server { id: id(9), peer: rebuilt_peer.clone(), voter };
         let servers = [voters(1..=3), vec![new]].concat();
         Scenario::new(&members, &servers).silent(3, LONG).caught_up(9, LONG)
     };
     assert_eq!(with_new_as_voter(false).change(), promote(&[9]));
-    let (change, why) = with_new_as_voter(true).plan().change.unwrap();
+    let Decision { change, reason } = with_new_as_voter(true).plan().decision.unwrap();
     assert_eq!(Some(change), remove(&[3]));
-    assert!(why.starts_with("the former s3 is dead and removed: "), "{why}");
+    assert!(reason.starts_with("the former s3 is dead and removed: "), "{reason}");
 }
 
 #[test]
@@ -301,14 +325,16 @@ fn voter_moves_after_proving_identity_at_new_address() {
     let moved = Member { address: new_peer.address.ip(), ..server(2, 0) };
     let scenario = || Scenario::new(&[server(1, 0), moved.clone()], &voters(1..=2));
     let plan = scenario().plan();
-    assert_eq!(plan.change, None);
+    assert_eq!(plan.decision, None);
     assert_eq!(plan.probes, BTreeSet::from([(id(2), new_peer.address)]));
+
     for relation in [ClusterRelation::OtherCluster, ClusterRelation::NoCluster] {
-        let scenario = scenario().responds_as(2, new_peer.clone(), relation, false);
+        let scenario = scenario().responds_as(2, new_peer.clone(), relation);
         let plan = scenario.plan();
-        assert_eq!(plan.change, None, "{relation:?}");
+        assert_eq!(plan.decision, None, "{relation:?}");
         assert!(plan.rejected[0].contains("s2 stays at"), "{plan:?}");
     }
+
     // The new address only relays to the real server, which still reports its old address.
     let mut relayed = scenario();
     let identity =
@@ -316,7 +342,8 @@ fn voter_moves_after_proving_identity_at_new_address() {
     let endpoint = (id(2), new_peer.address);
     relayed.probe_results.insert(endpoint, ProbeResult::Identity(identity));
     assert_eq!(relayed.change(), None);
-    let scenario = scenario().responds_as(2, new_peer.clone(), ClusterRelation::SameCluster, false);
+
+    let scenario = scenario().responds_as(2, new_peer.clone(), ClusterRelation::SameCluster);
     assert_eq!(scenario.change(), Some(MembershipChange::Update(id(2), new_peer)));
 }
 
@@ -337,6 +364,7 @@ fn local_address_comes_from_the_agent_configuration_not_from_gossip() {
     let elsewhere = Member { address: [10, 9, 9, 9].into(), ..server(1, 0) };
     let scenario = Scenario::new(&[elsewhere], &voters(1..=1));
     assert_eq!(scenario.plan(), Plan::default());
+
     // The Raft configuration has an outdated name and address for the local server.
     let before = Server { peer: peer(9), ..voter(1) };
     let scenario = Scenario::new(&alive(1..=1), &[before]);
@@ -348,15 +376,17 @@ fn two_bootstrap_servers_are_not_merged() {
     let local = LocalServer { bootstrap: true, ..local_server(1, 0) };
     let members = [server(1, 0), with_tag(server(2, 0), "bootstrap", "1")];
     let plan = plan(&local, &members, &[voter(1)], &BTreeMap::new(), &ProbeResults::new());
-    assert_eq!(plan.change, None);
+    assert_eq!(plan.decision, None);
     assert!(plan.rejected[0].contains("s2 is not added"), "{plan:?}");
 }
 
-#[tokio::test(start_paused = true)]
 /// `log` takes the current rejection messages, and returns how many of them it logged.
+#[tokio::test(start_paused = true)]
 async fn rejections_are_deduplicated_and_rate_limited_in_the_log() {
-    let (mut rejections, start) = (RejectionLog::default(), clock::now());
+    let mut rejections = RejectionLog::default();
+    let start = clock::now();
     let names = |names: std::ops::Range<u32>| names.map(|name| name.to_string()).collect();
+
     assert_eq!(rejections.log(names(0..3), start), 3);
     assert_eq!(rejections.log(names(0..3), start), 0);
     // At most ten rejections are logged per minute, and the first call has used three of them.
