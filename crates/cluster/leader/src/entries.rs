@@ -8,13 +8,17 @@ use herald_types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE,
 /// registered.
 const RAFT_VERSION: &str = "raft_version";
 
-/// Builds the `serfHealth` check that every member has.
-pub(super) fn serf_health_check(alive: bool) -> Check {
-    let (status, output) = if alive {
-        (Status::Passing, "Agent alive and reachable")
-    } else {
-        (Status::Critical, "Agent not live or unreachable")
-    };
+/// Builds the `serfHealth` check of an alive member.
+pub(super) fn passing_serf_health() -> Check {
+    serf_health(Status::Passing, "Agent alive and reachable")
+}
+
+/// Builds the `serfHealth` check of a failed member.
+pub(super) fn critical_serf_health() -> Check {
+    serf_health(Status::Critical, "Agent not live or unreachable")
+}
+
+fn serf_health(status: Status, output: &str) -> Check {
     Check {
         id: SERF_HEALTH.parse().expect("the constant is a valid check ID"),
         name: "Serf Health Status".into(),

@@ -1,8 +1,8 @@
 //! Decides which nodes gossip may change while ACLs are enabled.
 //!
-//! Gossip has no tokens, so any member can claim any name and node ID. A member therefore speaks
-//! only for the node that its agent has registered with a token, or that the leader has created for
-//! it. Everything else, such as a rename, is left to the agent and its token.
+//! Gossip has no tokens, so any member can claim any name and node ID. Gossip about a member
+//! therefore changes only the node that its agent has registered with a token, or that the leader
+//! has created for it. Everything else, such as a rename, is left to the agent and its token.
 
 use herald_gossip::tags;
 use herald_store::catalog::NodeEntry;
@@ -12,10 +12,11 @@ use crate::entries::is_servers_service;
 
 /// Returns whether `entry` is the node of `member`.
 pub(crate) fn is_node_of(entry: &NodeEntry, member: &Member) -> bool {
-    // Gossip and tokens tell spellings apart that the catalog takes for one name.
+    // Names are case-sensitive in gossip and in tokens, but not in the catalog.
     if entry.node.name.as_str() != member.name {
         return false;
     }
+
     // Every member knows the IDs of all others, so the ID alone proves nothing.
     let address = entry.node.address.ip().map(|ip| ip.to_canonical());
     let is_same_machine =
@@ -30,8 +31,10 @@ pub(crate) fn is_node_of(entry: &NodeEntry, member: &Member) -> bool {
 
 /// Returns whether `entry` is the node of any member, present or former.
 pub(crate) fn is_node_of_a_member(entry: &NodeEntry) -> bool {
-    entry.node.is_registered_by_agent()
-        || is_created_by_leader(entry) && (entry.node.id.is_some() || !has_services(entry))
+    if entry.node.is_registered_by_agent() {
+        return true;
+    }
+    is_created_by_leader(entry) && (entry.node.id.is_some() || !has_services(entry))
 }
 
 fn is_created_by_leader(entry: &NodeEntry) -> bool {

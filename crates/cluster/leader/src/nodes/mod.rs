@@ -84,8 +84,10 @@ pub(super) struct Reconciler<M> {
     unproven: Vec<String>,
     isolation: Isolation,
     verifier: Verifier,
-    /// The index of the last import from Consul, and when this server noticed it.
-    import: (Index, Instant),
+    /// The index of the last import from Consul.
+    import_index: Index,
+    /// When this server noticed that import.
+    import_noticed_at: Instant,
     /// Members that gossip reports as failed or left, but whose absence this leader has not
     /// confirmed, and members that have not proven to be the servers that they claim to be.
     unconfirmed: HashSet<String>,
@@ -108,9 +110,12 @@ impl Isolation {
         let now = clock::now();
         if is_silent {
             self.until = Some(now + REJOIN_GRACE);
+        } else if self.until.is_some_and(|until| until <= now) {
+            self.until = None;
         }
-        self.until = self.until.filter(|until| now < *until);
-        !std::mem::replace(&mut self.is_silent, is_silent) && is_silent
+        let has_started = is_silent && !self.is_silent;
+        self.is_silent = is_silent;
+        has_started
     }
 
     fn is_active(&self) -> bool {
@@ -120,8 +125,10 @@ impl Isolation {
 
 impl<M: MemberSource> Duty for Reconciler<M> {
     async fn lead(&mut self) {
-        // An import needs an empty catalog. The reader keeps the sender alive, so this cannot fail.
-        drop(self.reader.subscribe_phase().wait_for(|it| *it != Phase::Importing).await);
+        // An import needs an empty catalog, so wait until it has ended. The wait cannot fail,
+        // because the reader keeps the sender alive.
+        drop(self.reader.subscribe_phase().wait_for(|phase| *phase != Phase::Importing).await);
+
         let mut changes = self.members.members_changed();
         // Do not reap (remove) the nodes of former members right away: this server may have just
         // started, and may not know all members yet.
@@ -131,22 +138,17 @@ impl<M: MemberSource> Duty for Reconciler<M> {
         // Failures and leaves that were gossiped before this leadership may stem from a partition,
         // so verify them more strictly.
         self.verifier.distrust(&self.members.members());
+
         loop {
             // Mark the current members as seen first, so that a change during the round triggers
             // another round.
             changes.borrow_and_update();
             let mut restarts = self.reader.watch(&Cluster::restarts_scope().into());
-            let (min_delay, max_delay) = match self.reconcile(clock::now() >= reap_from).await {
+            let reap = clock::now() >= reap_from;
+            let (min_delay, max_delay) = match self.reconcile(reap).await {
                 Ok(removed_a_node) => {
                     backoff = MIN_BACKOFF;
-                    let max_delay = match (self.isolation.is_active(), removed_a_node) {
-                        _ if !self.unconfirmed.is_empty() => VERIFY_INTERVAL,
-                        _ if !self.unproven.is_empty() => UNPROVEN_INTERVAL,
-                        (true, _) => ISOLATED_INTERVAL,
-                        (_, true) => RECHECK_AFTER_REMOVAL,
-                        _ => self.config.interval,
-                    };
-                    (MIN_ROUND_INTERVAL, max_delay.min(self.config.interval))
+                    (MIN_ROUND_INTERVAL, self.round_interval(removed_a_node))
                 }
                 Err(error) => {
                     let delay = backoff;
@@ -157,6 +159,7 @@ impl<M: MemberSource> Duty for Reconciler<M> {
                     (MIN_BACKOFF, delay)
                 }
             };
+
             let next_round_at = clock::now() + max_delay;
             // Always wait the minimum, so that a burst of changes is handled in one round.
             tokio::time::sleep(min_delay).await;
@@ -180,9 +183,26 @@ impl<M: MemberSource> Reconciler<M> {
             unproven: Vec::new(),
             isolation: Isolation::default(),
             verifier: Verifier::default(),
-            import: (Index::ZERO, clock::now()),
+            import_index: Index::ZERO,
+            import_noticed_at: clock::now(),
             unconfirmed: HashSet::new(),
         }
+    }
+
+    /// Returns the time from a successful round to the next one, unless the members change first.
+    fn round_interval(&self, removed_a_node: bool) -> Duration {
+        let interval = if !self.unconfirmed.is_empty() {
+            VERIFY_INTERVAL
+        } else if !self.unproven.is_empty() {
+            UNPROVEN_INTERVAL
+        } else if self.isolation.is_active() {
+            ISOLATED_INTERVAL
+        } else if removed_a_node {
+            RECHECK_AFTER_REMOVAL
+        } else {
+            self.config.interval
+        };
+        interval.min(self.config.interval)
     }
 
     /// Returns the members. One that has failed during its planned restart gets
@@ -190,12 +210,12 @@ impl<M: MemberSource> Reconciler<M> {
     fn members_with_grace(&self) -> Arc<[Member]> {
         let mut members = self.members.members();
         let state = self.reader.state();
-        let is_excused = |member: &Member| {
+        let is_in_grace_period = |member: &Member| {
             member.status == MemberStatus::Failed && state.cluster.is_restarting(&member.name)
         };
-        if members.iter().any(is_excused) {
+        if members.iter().any(is_in_grace_period) {
             for member in Arc::make_mut(&mut members) {
-                if is_excused(member) {
+                if is_in_grace_period(member) {
                     member.status = MemberStatus::None;
                 }
             }
@@ -207,28 +227,22 @@ impl<M: MemberSource> Reconciler<M> {
     /// gets `MemberStatus::None`, which leaves its node unchanged.
     async fn verified_members(&mut self) -> Arc<[Member]> {
         let mut members = self.members_with_grace();
-        let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
-        if self.verifier.ping(&self.members, &unconfirmed).await {
+        let to_ping = self.verifier.unconfirmed(&members, &self.reader.catalog());
+        let has_pinged = self.verifier.ping(&self.members, &to_ping).await;
+        if has_pinged {
             // The pings took up to a second, so read the members again.
             members = self.members_with_grace();
         }
+
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
-        self.unconfirmed = unconfirmed.iter().map(|it| it.name.clone()).collect();
+        self.unconfirmed = unconfirmed.iter().map(|member| member.name.clone()).collect();
         if self.config.verifies_servers {
             // Without this, an impostor would get the `consul` service, and with it the requests
             // of programs that look up the servers in DNS.
-            let status = self.raft.status();
-            let is_in_raft = |claim: &tags::Server| {
-                let mut peers = status.servers.iter().map(|server| &server.peer);
-                peers.any(|peer| peer.name == claim.name && peer.address == claim.address)
-            };
-            let claims = members.iter().filter_map(tags::Server::from_member);
-            // One that has stood down no longer makes the claim, and must lose the service.
-            let unproven = claims.filter(|claim| {
-                claim.status == MemberStatus::Alive && !claim.is_left_out && !is_in_raft(claim)
-            });
-            self.unconfirmed.extend(unproven.map(|it| it.name));
+            let unverified = self.unverified_servers(&members);
+            self.unconfirmed.extend(unverified);
         }
+
         if !self.unconfirmed.is_empty() {
             for member in Arc::make_mut(&mut members) {
                 if self.unconfirmed.contains(&member.name) {
@@ -239,49 +253,81 @@ impl<M: MemberSource> Reconciler<M> {
         members
     }
 
-    /// Returns the index of the last import from Consul once its agents have had an interval to join,
-    /// and otherwise 0.
-    fn settled_import(&mut self) -> Index {
-        let index = self.reader.peek(|state| state.cluster.imported_at());
-        if index != self.import.0 {
-            self.import = (index, clock::now());
-        }
-        if clock::now() < self.import.1 + self.config.interval { Index::ZERO } else { index }
+    /// Returns the names of the alive members that claim to be servers, but are not in the Raft
+    /// configuration.
+    fn unverified_servers(&self, members: &[Member]) -> Vec<String> {
+        let status = self.raft.status();
+        let is_in_raft = |claim: &tags::Server| {
+            let mut peers = status.servers.iter().map(|server| &server.peer);
+            peers.any(|peer| peer.name == claim.name && peer.address == claim.address)
+        };
+        members
+            .iter()
+            .filter_map(tags::Server::from_member)
+            // A server that a recovery has left out no longer claims to be one, and must lose the
+            // service `consul`.
+            .filter(|claim| claim.status == MemberStatus::Alive && !claim.is_left_out)
+            .filter(|claim| !is_in_raft(claim))
+            .map(|claim| claim.name)
+            .collect()
     }
 
-    /// Runs one round and proposes the differences. With `reap`, the nodes of former members are
-    /// removed too. Returns whether a node was removed.
-    async fn reconcile(&mut self, reap: bool) -> Result<bool, RoundError> {
-        let mut members = self.verified_members().await;
-        let state = self.reader.catalog();
+    /// Updates `isolation`, and logs a warning when this server becomes isolated.
+    fn observe_isolation(&mut self) {
         // A leader with other voters is in Raft contact with at least one of them. If it hears no
         // member through gossip, its gossip traffic must be blocked.
         let status = self.raft.status();
-        let voters = status.servers.iter().filter(|server| server.voter);
-        let is_silent = voters.count() > 1 && self.members.is_isolated();
+        let voter_count = status.servers.iter().filter(|server| server.voter).count();
+        let is_silent = voter_count > 1 && self.members.is_isolated();
         let just_isolated = self.isolation.observe(is_silent);
-        // Drop the failed members from the list, so that their nodes stay as they are.
-        if self.isolation.is_active() {
-            let not_failed = members.iter();
-            let not_failed = not_failed.filter(|member| member.status != MemberStatus::Failed);
-            members = not_failed.cloned().collect();
-        }
         if just_isolated {
             tracing::warn!(
                 "this server is the leader but hears no member of the LAN pool: until it does, none is marked \
                  as failed (is the gossip port open for TCP and UDP?)"
             );
         }
+    }
+
+    /// Returns the index of the last import from Consul once its agents have had an interval to join,
+    /// and otherwise 0.
+    fn settled_import(&mut self) -> Index {
+        let index = self.reader.peek(|state| state.cluster.imported_at());
+        if index != self.import_index {
+            self.import_index = index;
+            self.import_noticed_at = clock::now();
+        }
+        let settles_at = self.import_noticed_at + self.config.interval;
+        if clock::now() < settles_at { Index::ZERO } else { index }
+    }
+
+    /// Runs one round and proposes the differences. With `reap`, the nodes of former members are
+    /// removed too. Returns whether a node was removed.
+    async fn reconcile(&mut self, reap: bool) -> Result<bool, RoundError> {
+        let mut members = self.verified_members().await;
+        let catalog = self.reader.catalog();
+
+        self.observe_isolation();
+        // Drop the failed members from the list, so that their nodes stay as they are.
+        if self.isolation.is_active() {
+            members = members
+                .iter()
+                .filter(|member| member.status != MemberStatus::Failed)
+                .cloned()
+                .collect();
+        }
         // While this server is isolated, its member list is incomplete, so a missing member proves
         // nothing.
         let reap = reap && !self.isolation.is_active();
+
         let imported_at = self.settled_import();
         let is_imported = |name: &NodeName| {
-            state.node(name).is_some_and(|it| it.node.id.is_some() && it.create_index < imported_at)
+            catalog
+                .node(name)
+                .is_some_and(|entry| entry.node.id.is_some() && entry.create_index < imported_at)
         };
         let was_member =
             |name: &NodeName| reap && (self.members.was_member(name.as_str()) || is_imported(name));
-        let plan = plan::plan(&self.config, &members, &state, &was_member);
+        let plan = plan::plan(&self.config, &members, &catalog, &was_member);
         for name in replace_and_diff(&mut self.invalid_names, plan.invalid_names) {
             tracing::warn!("member {name:?} gets no node: its name is not a valid node name");
         }
@@ -291,9 +337,10 @@ impl<M: MemberSource> Reconciler<M> {
                  registered with a token for that node (acl.tokens.agent)"
             );
         }
-        let removed = removals(&plan.operations, &state);
+
+        let removed = removals(&plan.operations, &catalog);
         // Release the snapshot before waiting for the commit.
-        drop(state);
+        drop(catalog);
         self.propose(&plan.operations).await?;
         for entry in &removed {
             tracing::info!(
@@ -312,7 +359,8 @@ impl<M: MemberSource> Reconciler<M> {
         let mut rejected = 0;
         let mut last_reason = None;
         for batch in batches(operations) {
-            if self.write(batch).await?.is_none() {
+            let rejection = self.write(batch).await?;
+            if rejection.is_none() {
                 continue;
             }
             for node_operations in batch.chunk_by(same_node) {
@@ -322,9 +370,10 @@ impl<M: MemberSource> Reconciler<M> {
                 }
             }
         }
-        last_reason.map_or(Ok(()), |reason| {
-            Err(RoundError::Rejected { rejected, total: operations.len(), reason })
-        })
+        match last_reason {
+            Some(reason) => Err(RoundError::Rejected { rejected, total: operations.len(), reason }),
+            None => Ok(()),
+        }
     }
 
     /// Proposes one command. Returns the catalog's reason if it was rejected.
@@ -340,27 +389,30 @@ impl<M: MemberSource> Reconciler<M> {
 }
 
 /// Returns the nodes that `operations` remove, except those whose name is reused by a registration.
-fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
-    let registered: BTreeSet<_> = (operations.iter())
-        .filter_map(|operation| match operation {
-            Operation::Register(registration) => Some(&registration.node.name),
-            _ => None,
-        })
-        .collect();
-    let removed = operations.iter().filter_map(|operation| match operation {
-        Operation::Deregister(Deregistration::Node(name)) if !registered.contains(name) => {
-            state.node(name).cloned()
+fn removals(operations: &[Operation], catalog: &Catalog) -> Vec<Arc<NodeEntry>> {
+    let mut registered = BTreeSet::new();
+    for operation in operations {
+        if let Operation::Register(registration) = operation {
+            registered.insert(&registration.node.name);
         }
-        _ => None,
-    });
-    removed.collect()
+    }
+
+    let mut removed = Vec::new();
+    for operation in operations {
+        if let Operation::Deregister(Deregistration::Node(name)) = operation
+            && !registered.contains(name)
+            && let Some(entry) = catalog.node(name)
+        {
+            removed.push(Arc::clone(entry));
+        }
+    }
+    removed
 }
 
 /// Replaces `known` with `current`, and returns the names that are new.
 fn replace_and_diff(known: &mut Vec<String>, current: Vec<String>) -> Vec<String> {
     let previous: BTreeSet<String> = std::mem::replace(known, current).into_iter().collect();
-    let new = known.iter().filter(|name| !previous.contains(*name));
-    new.cloned().collect()
+    known.iter().filter(|name| !previous.contains(*name)).cloned().collect()
 }
 
 /// Splits operations into commands, never separating those of one node.

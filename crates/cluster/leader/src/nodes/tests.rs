@@ -1,3 +1,5 @@
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -21,25 +23,28 @@ const NEVER: Duration = Duration::from_secs(3600);
 /// A gossip pool whose members the test sets. Only members whose names start with `living` answer
 /// pings. Every name counts as that of a former member, unless it starts with `copied`.
 #[derive(Clone)]
-struct FakePool(Arc<Mutex<Arc<[Member]>>>, watch::Sender<u64>);
+struct FakePool {
+    members: Arc<Mutex<Arc<[Member]>>>,
+    changes: watch::Sender<u64>,
+}
 
 impl FakePool {
     fn new(members: &[Member]) -> Self {
-        Self(Arc::new(Mutex::new(members.into())), watch::channel(0).0)
+        Self { members: Arc::new(Mutex::new(members.into())), changes: watch::Sender::new(0) }
     }
 
     fn set_members(&self, members: &[Member]) {
-        *self.0.lock() = members.into();
-        self.1.send_modify(|changes| *changes += 1);
+        *self.members.lock() = members.into();
+        self.changes.send_modify(|changes| *changes += 1);
     }
 }
 
 impl MemberSource for FakePool {
     fn members(&self) -> Arc<[Member]> {
-        Arc::clone(&self.0.lock())
+        Arc::clone(&self.members.lock())
     }
     fn members_changed(&self) -> watch::Receiver<u64> {
-        self.1.subscribe()
+        self.changes.subscribe()
     }
     fn was_member(&self, name: &str) -> bool {
         !name.starts_with("copied")
@@ -97,10 +102,9 @@ struct TestLeader {
 async fn start_leader(interval: Duration, pool: &FakePool) -> TestLeader {
     let tasks = Tasks::new();
     let (writer, reader) = store::open_server();
-    let proposer = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
-    let (members, config) = (pool.clone(), config(interval));
-    start(config, members, reader.clone(), &proposer, &tasks);
-    TestLeader { reader, raft: proposer, tasks }
+    let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
+    start(config(interval), pool.clone(), reader.clone(), &raft, &tasks);
+    TestLeader { reader, raft, tasks }
 }
 
 impl TestLeader {
@@ -140,13 +144,16 @@ async fn catalog_follows_member_changes() {
     let member = client("c1");
     let pool = FakePool::new(&[]);
     let leader = start_leader(NEVER, &pool).await;
+
     pool.set_members(std::slice::from_ref(&member));
     let passing = |leader: &TestLeader| leader.status("c1") == Some(Status::Passing);
     leader.eventually(passing).await;
+
     let failed = Member { status: MemberStatus::Failed, ..member.clone() };
     pool.set_members(&[failed]);
     let critical = |leader: &TestLeader| leader.status("c1") == Some(Status::Critical);
     leader.eventually(critical).await;
+
     let left = Member { status: MemberStatus::Left, ..member };
     pool.set_members(&[left]);
     leader.eventually(|leader| leader.node("c1").is_none()).await;
@@ -155,9 +162,11 @@ async fn catalog_follows_member_changes() {
 
 /// Returns copies of `members`, each with the status at the same position in `statuses`.
 fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
-    let change =
-        |(member, status): (&Member, &MemberStatus)| Member { status: *status, ..member.clone() };
-    members.iter().zip(statuses).map(change).collect()
+    members
+        .iter()
+        .zip(statuses)
+        .map(|(member, status)| Member { status: *status, ..member.clone() })
+        .collect()
 }
 
 #[tokio::test]
@@ -165,9 +174,11 @@ async fn gossiped_failure_is_ignored_while_member_responds() {
     let members = ["living", "dead"].map(client);
     let pool = FakePool::new(&members);
     let leader = start_leader(NEVER, &pool).await;
-    leader.eventually(|it| it.node("dead").is_some()).await;
+    leader.eventually(|leader| leader.node("dead").is_some()).await;
+
     pool.set_members(&with_status(&members, &[MemberStatus::Failed; 2]));
-    let critical = |it: &TestLeader| it.status("dead") == Some(Status::Critical);
+
+    let critical = |leader: &TestLeader| leader.status("dead") == Some(Status::Critical);
     leader.eventually(critical).await;
     assert_eq!(leader.status("living"), Some(Status::Passing));
     leader.stop().await;
@@ -178,14 +189,18 @@ async fn new_leader_verifies_absences_that_were_gossiped_before_its_term() {
     use MemberStatus::{Failed, Left};
     let members = ["living1", "living2", "dead", "gone"].map(client);
     let leader = start_leader(NEVER, &FakePool::new(&members)).await;
-    leader.eventually(|it| it.node("gone").is_some()).await;
+    leader.eventually(|leader| leader.node("gone").is_some()).await;
+
     // Start a second reconciler, as a new leader would, whose pool already reports all four as
     // absent. Only the `living…` members answer its pings.
     let outdated = FakePool::new(&with_status(&members, &[Failed, Left, Failed, Left]));
-    let (reader, started) = (leader.reader.clone(), clock::now());
-    start(config(NEVER), outdated, reader, &leader.raft, &leader.tasks);
+    let started = clock::now();
+    start(config(NEVER), outdated, leader.reader.clone(), &leader.raft, &leader.tasks);
+
     leader
-        .eventually(|it| it.status("dead") == Some(Status::Critical) && it.node("gone").is_none())
+        .eventually(|leader| {
+            leader.status("dead") == Some(Status::Critical) && leader.node("gone").is_none()
+        })
         .await;
     // Confirming such an absence takes five missed pings, one second apart.
     assert!(started.elapsed() >= Duration::from_secs(4));
@@ -200,6 +215,7 @@ async fn periodic_reconciliation_restores_a_deregistered_node() {
     let pool = FakePool::new(&[client("c1")]);
     let leader = start_leader(Duration::from_millis(20), &pool).await;
     leader.eventually(|leader| leader.node("c1").is_some()).await;
+
     let command = Command::new(0, vec![deregistration("c1")]);
     let context = RequestContext::default();
     leader.raft.propose(&context, command).await.unwrap();
@@ -226,12 +242,14 @@ async fn unchanged_members_cause_no_writes() {
     let leader = start_leader(NEVER, &pool).await;
     leader.eventually(|leader| leader.node("c1").is_some()).await;
     let applied = leader.reader.state().latest_index();
+
     // Announce the same members again, then add `c2`. Once `c2` has a node, both notifications have
     // been handled, and only `c2` may have caused a write.
     let members = pool.members();
     pool.set_members(&members);
     let more: Vec<_> = members.iter().cloned().chain([client("c2")]).collect();
     pool.set_members(&more);
+
     leader.eventually(|leader| leader.node("c2").is_some()).await;
     assert_eq!(leader.reader.state().latest_index(), applied.next());
     leader.stop().await;
@@ -248,7 +266,7 @@ async fn rejection_for_one_node_does_not_block_others() {
     let node = |name: &str, check: Option<&str>| {
         let service_check = check.map(|service| herald_types::Check {
             service_id: Some(service.parse().unwrap()),
-            ..entries::serf_health_check(true)
+            ..entries::passing_serf_health()
         });
         Operation::Register(Box::new(catalog::Registration {
             node: Node { name: name.parse().unwrap(), ..config(NEVER).node },
@@ -258,7 +276,9 @@ async fn rejection_for_one_node_does_not_block_others() {
         }))
     };
     let operations = [node("a", None), node("b", Some("missing")), node("c", None)];
+
     let error = reconciler.propose(&operations).await.unwrap_err();
+
     assert_eq!(
         error.to_string(),
         "1 of 3 operations were rejected, the last one because: \
@@ -278,29 +298,34 @@ async fn failed_write_is_retried_with_backoff() {
     let proposer = raft::start_single_node(writer, &metrics, &raft_tasks).await;
     // Stop Raft, so that no command can commit.
     assert!(raft_tasks.stop(Duration::from_secs(10)).await);
-    let counted = CountingPool(pool, Arc::default());
-    let reads = Arc::clone(&counted.1);
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counted = CountingPool { pool, reads: Arc::clone(&reads) };
     let tasks = Tasks::new();
     let mut reconciler = Reconciler::new(config(NEVER), counted, reader, proposer);
+
     // Act as a server that has not yet noticed that it lost leadership.
     tasks.spawn(async move { reconciler.lead().await });
+
     // The backoff starts at 100 ms and doubles, so there are eight attempts, the last at 12.7 s.
     // Each attempt reads the members, and they are read once more when leadership starts.
     tokio::time::sleep(Duration::from_secs(13)).await;
-    assert_eq!(reads.load(std::sync::atomic::Ordering::Relaxed), 1 + 8);
+    assert_eq!(reads.load(Ordering::Relaxed), 1 + 8);
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 
 /// Counts how often the members were read.
-struct CountingPool(FakePool, Arc<std::sync::atomic::AtomicUsize>);
+struct CountingPool {
+    pool: FakePool,
+    reads: Arc<AtomicUsize>,
+}
 
 impl MemberSource for CountingPool {
     fn members(&self) -> Arc<[Member]> {
-        self.1.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        self.0.members()
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.pool.members()
     }
     fn members_changed(&self) -> watch::Receiver<u64> {
-        self.0.members_changed()
+        self.pool.members_changed()
     }
 }
 
@@ -310,15 +335,22 @@ async fn unknown_nodes_are_reaped_only_after_grace_period() {
     leader.eventually(|leader| leader.node("c1").is_some()).await;
     // A second reconciler sees an empty pool, so `c1` is unknown to it. It reaps (removes) such
     // nodes only after a grace period of one interval.
-    let (members, config) = (FakePool::new(&[]), config(Duration::from_millis(20)));
-    let (reader, proposer) = (leader.reader.clone(), leader.raft.clone());
-    let mut reconciler =
-        Reconciler::new(config.clone(), members.clone(), reader.clone(), proposer.clone());
-    // `false` disables reaping, as during the grace period.
-    reconciler.reconcile(false).await.unwrap();
+    let empty_pool = FakePool::new(&[]);
+    let config = config(Duration::from_millis(20));
+    let mut reconciler = Reconciler::new(
+        config.clone(),
+        empty_pool.clone(),
+        leader.reader.clone(),
+        leader.raft.clone(),
+    );
+
+    // Reaping is disabled during the grace period.
+    let reap = false;
+    reconciler.reconcile(reap).await.unwrap();
     assert!(leader.node("c1").is_some());
+
     // A reconciler that runs in the background reaps `c1` once its interval of 20 ms has passed.
-    start(config, members, reader, &proposer, &leader.tasks);
+    start(config, empty_pool, leader.reader.clone(), &leader.raft, &leader.tasks);
     leader.eventually(|leader| leader.node("c1").is_none()).await;
     leader.stop().await;
 }
@@ -334,9 +366,10 @@ async fn only_former_members_are_reaped() {
             node: Node { name: name.parse().unwrap(), ..config(NEVER).node },
             skip_node_update: false,
             service: None,
-            checks: vec![entries::serf_health_check(true)],
+            checks: vec![entries::passing_serf_health()],
         }))
     };
+
     let command = Command::new(0, vec![node("copied"), node("c1")]);
     let context = RequestContext::default();
     leader.raft.propose(&context, command).await.unwrap();
@@ -366,7 +399,7 @@ fn batches_are_bounded_but_keep_operations_on_one_node_together() {
     };
     assert_eq!(lengths(&[]), [0; 0]);
     assert_eq!(lengths(&many("a", 2)), [2]);
-    let singles: Vec<_> = (0..300).map(|n| deregistration(&format!("n{n}"))).collect();
+    let singles: Vec<_> = (0..300).map(|number| deregistration(&format!("n{number}"))).collect();
     assert_eq!(lengths(&singles), [128, 128, 44]);
     // The two operations on `a` would straddle the limit of 128, so both go into the second batch.
     let pair_at_the_edge = [&singles[..127], &many("a", 2), &singles[..1]].concat();
@@ -374,15 +407,19 @@ fn batches_are_bounded_but_keep_operations_on_one_node_together() {
     assert_eq!(lengths(&many("a", 200)), [200]);
 }
 
-#[tokio::test(start_paused = true)]
 /// A leader that hears no gossip considers itself isolated, and still does for a grace period after
 /// gossip resumes. `observe(is_silent)` returns whether the silence has just started.
+#[tokio::test(start_paused = true)]
 async fn isolation_lasts_for_a_grace_period_after_gossip_resumes() {
     let mut isolation = Isolation::default();
-    assert!(!isolation.observe(false) && !isolation.is_active());
-    assert!(isolation.observe(true) && !isolation.observe(true));
+    assert!(!isolation.observe(false));
+    assert!(!isolation.is_active());
+
+    assert!(isolation.observe(true));
+    assert!(!isolation.observe(true));
     tokio::time::advance(Duration::from_secs(600)).await;
     assert!(!isolation.observe(true));
+
     // The clock advances by each step in turn. The grace period ends 35 s after the last silent
     // observation.
     for (seconds, is_isolated) in [(0, true), (34, true), (1, false), (60, false)] {
@@ -390,7 +427,9 @@ async fn isolation_lasts_for_a_grace_period_after_gossip_resumes() {
         assert!(!isolation.observe(false));
         assert_eq!(isolation.is_active(), is_isolated);
     }
-    assert!(isolation.observe(true) && isolation.is_active());
+
+    assert!(isolation.observe(true));
+    assert!(isolation.is_active());
 }
 
 #[tokio::test]

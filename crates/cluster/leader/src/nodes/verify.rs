@@ -32,16 +32,21 @@ pub(super) struct Verifier {
     /// Members whose failed or left status is distrusted. Either they had that status before this
     /// server became leader, or they have responded to a ping despite it.
     distrusted: HashSet<String>,
-    /// For each member being verified, the time of the last ping and the number of consecutive
-    /// missed pings.
-    pings: HashMap<String, (Instant, u32)>,
+    /// The pings of each member that is being verified.
+    pings: HashMap<String, PingHistory>,
+}
+
+#[derive(Debug)]
+struct PingHistory {
+    last_sent_at: Instant,
+    consecutive_misses: u32,
 }
 
 impl Verifier {
     /// Distrusts the gossip status of those `members` that are currently absent.
     pub(super) fn distrust(&mut self, members: &[Member]) {
         let absent = members.iter().filter(|member| is_absent(member));
-        self.distrusted.extend(absent.map(|it| it.name.clone()));
+        self.distrusted.extend(absent.map(|member| member.name.clone()));
     }
 
     /// Returns the members whose absence would change the catalog and is not confirmed yet.
@@ -52,31 +57,34 @@ impl Verifier {
     ) -> Vec<&'a Member> {
         let absent = members.iter().filter(|member| is_absent(member));
         // Forget members that have come back.
-        let names: HashSet<_> = absent.clone().map(|it| it.name.as_str()).collect();
+        let names: HashSet<_> = absent.clone().map(|member| member.name.as_str()).collect();
         self.distrusted.retain(|name| names.contains(name.as_str()));
         self.pings.retain(|name, _| names.contains(name.as_str()));
-        let missed_pings = |member: &Member| self.pings.get(&member.name).map_or(0, |ping| ping.1);
-        absent.filter(|member| missed_pings(member) < self.misses_needed(member, catalog)).collect()
+
+        absent.filter(|member| self.misses(member) < self.misses_needed(member, catalog)).collect()
     }
 
     /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.
     pub(super) async fn ping(&mut self, pool: &impl MemberSource, members: &[&Member]) -> bool {
         let now = clock::now();
-        let last_ping = |member: &Member| self.pings.get(&member.name).map(|ping| ping.0);
-        let due: Vec<_> = (members.iter().copied())
+        let due: Vec<_> = members
+            .iter()
+            .copied()
             .filter(|member| {
-                last_ping(member).is_none_or(|last_ping| last_ping + PING_INTERVAL <= now)
+                self.last_ping(member).is_none_or(|sent_at| sent_at + PING_INTERVAL <= now)
             })
             // `None` sorts first, so members that were never pinged take priority.
-            .k_smallest_by_key(MAX_PINGS, |member| last_ping(member))
+            .k_smallest_by_key(MAX_PINGS, |member| self.last_ping(member))
             .collect();
+
         let mut pings = Vec::new();
         for member in &due {
             pings.push(pool.answers_ping(member));
         }
         for (member, responded) in due.iter().zip(join_all(pings).await) {
-            let ping = self.pings.entry(member.name.clone()).or_insert((now, 0));
-            *ping = (now, if responded { 0 } else { ping.1 + 1 });
+            let consecutive_misses = if responded { 0 } else { self.misses(member) + 1 };
+            let history = PingHistory { last_sent_at: now, consecutive_misses };
+            self.pings.insert(member.name.clone(), history);
             // Gossip was wrong about this member, so a single missed ping is no longer enough to
             // confirm its absence.
             if responded {
@@ -86,25 +94,36 @@ impl Verifier {
         !due.is_empty()
     }
 
+    fn last_ping(&self, member: &Member) -> Option<Instant> {
+        self.pings.get(&member.name).map(|history| history.last_sent_at)
+    }
+
+    /// Returns how many consecutive pings `member` has missed.
+    fn misses(&self, member: &Member) -> u32 {
+        self.pings.get(&member.name).map_or(0, |history| history.consecutive_misses)
+    }
+
     /// Returns how many consecutive pings `member` must miss before its absence is confirmed.
     fn misses_needed(&self, member: &Member, catalog: &Catalog) -> u32 {
         // Without a node, the absence changes nothing in the catalog.
-        let Some(entry) = member.name.parse().ok().and_then(|it| catalog.node(&it)) else {
+        let Some(entry) = member.name.parse().ok().and_then(|name| catalog.node(&name)) else {
             return 0;
         };
         let has_left = member.status == MemberStatus::Left;
         // The node's `serfHealth` check is already critical, so there is nothing to confirm.
         if !has_left && entry.has_failed() {
-            0
-        } else if self.distrusted.contains(&member.name) {
-            DISTRUSTED_MISSES
-        } else {
-            // A leave needs no ping, because it is announced by the member itself. A node that the
-            // catalog already marks as unreachable needs none either: it has missed the pings of a
-            // majority of the servers, and all the leader's pings since then. Any other failure
-            // needs one missed ping.
-            u32::from(!has_left && !entry.unreachable)
+            return 0;
         }
+        if self.distrusted.contains(&member.name) {
+            return DISTRUSTED_MISSES;
+        }
+        // A leave needs no ping, because it is announced by the member itself. A node that the
+        // catalog already marks as unreachable needs none either: it has missed the pings of a
+        // majority of the servers, and all the leader's pings since then.
+        if has_left || entry.unreachable {
+            return 0;
+        }
+        1
     }
 }
 

@@ -1,11 +1,10 @@
 //! Computes the changes that make the catalog's nodes match the members of the LAN gossip pool.
 //!
-//! Without ACLs, the pool is authoritative. A node name belongs to the member with that name, whatever node ID
-//! the catalog has for it. A node ID belongs to the member that advertises it. With ACLs, that
-//! holds only for servers, and the module `ownership` limits the other members.
+//! Without ACLs, the pool is authoritative. A node name belongs to the member with that name,
+//! whatever node ID the catalog has for it. A node ID belongs to the member that advertises it.
+//! With ACLs, that holds only for servers, and the module `ownership` limits the other members.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
 use herald_gossip::tags::{self, Role, Server};
 use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
@@ -83,24 +82,25 @@ pub(super) fn plan(
             presences.insert(name, presence);
         }
     }
-    let own_name = config.node.name.clone();
+
     // An entry for the leader's own name keeps its node from being removed for having no member.
-    presences.entry(own_name).or_insert(Presence::Untouched);
+    presences.entry(config.node.name.clone()).or_insert(Presence::Untouched);
     let planner = Planner {
         config,
         catalog,
         owners: id_owners(&presences, catalog),
         presences,
-        alive: entries::serf_health_check(true),
-        failed: entries::serf_health_check(false),
+        passing_check: entries::passing_serf_health(),
+        critical_check: entries::critical_serf_health(),
     };
-    planner.plan_false_servers(&mut plan.operations);
+    planner.plan_false_server_instances(&mut plan.operations);
     planner.plan_absent(was_member, &mut plan.operations);
     planner.plan_alive(&mut plan);
     plan
 }
 
-/// Returns whether the node `name` has the exact name of another member than `member`.
+/// Returns whether the catalog spells `name` exactly as another member does, whose name differs
+/// from that of `member` only by case.
 fn is_spelling_of_another(
     member: &Member,
     name: &NodeName,
@@ -123,14 +123,18 @@ fn classify<'a>(config: &ReconcilerConfig, member: &'a Member) -> Option<Presenc
     if !is_self && (same_ignoring_case || tags::is_non_herald_server(&member.tags)) {
         return None;
     }
+
     let has_node = match Role::from_tags(&member.tags) {
         Role::Server => Server::from_member(member).is_some_and(|server| server.is_herald()),
         Role::Client => true,
         Role::Unknown => false,
     };
     let is_local_dc = member.tags.get("dc").map(String::as_str) == Some(config.datacenter.as_str());
+    if !has_node || !is_local_dc {
+        return Some(Presence::Untouched);
+    }
+
     Some(match member.status {
-        _ if !(has_node && is_local_dc) => Presence::Untouched,
         MemberStatus::Alive if is_self => Presence::Alive(member, config.node.id),
         MemberStatus::Alive => Presence::Alive(member, tags::node_id(member)),
         // Gossip that the leader itself has failed or left is ignored.
@@ -168,22 +172,22 @@ struct Planner<'a> {
     /// For each ID that an alive member advertises, the name that gets it.
     owners: HashMap<NodeId, NodeName>,
     /// The passing `serfHealth` check.
-    alive: Check,
+    passing_check: Check,
     /// The critical `serfHealth` check.
-    failed: Check,
+    critical_check: Check,
 }
 
 impl Planner<'_> {
     /// Removes the instances of the service `consul` that no leader has registered. They can come
     /// from a snapshot.
-    fn plan_false_servers(&self, operations: &mut Vec<Operation>) {
+    fn plan_false_server_instances(&self, operations: &mut Vec<Operation>) {
         let name = SERVERS_SERVICE.parse().expect("the constant is a valid service name");
         let Some(service) = self.catalog.service(&name) else {
             return;
         };
         for instance in service.instances() {
             let node = self.catalog.node(&instance.node);
-            let has_agent = node.is_some_and(|entry| entry.check(&self.alive.id).is_some());
+            let has_agent = node.is_some_and(|entry| entry.check(&self.passing_check.id).is_some());
             if !(has_agent && entries::is_servers_service(&instance.service)) {
                 let target =
                     Deregistration::Service(instance.node.clone(), instance.service.id.clone());
@@ -196,12 +200,14 @@ impl Planner<'_> {
     /// still returns the instances of those members.
     fn plan_absent(&self, was_member: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
         for (name, presence) in &self.presences {
-            let entry = self.catalog.node(name);
-            // When a machine is renamed, its old name fails or leaves. Skip that node, because
-            // `plan_alive` renames it instead.
-            let Some(entry) = entry.filter(|entry| !self.is_renamed(entry)) else {
+            let Some(entry) = self.catalog.node(name) else {
                 continue;
             };
+            // When a machine is renamed, its old name fails or leaves. Skip that node, because
+            // `plan_alive` renames it instead.
+            if self.is_renamed(entry) {
+                continue;
+            }
             match presence {
                 Presence::Left(member) if self.may_change(entry, member) => {
                     operations.push(deregister(entry));
@@ -215,19 +221,22 @@ impl Planner<'_> {
                 _ => {}
             }
         }
-        let is_former_member = |entry: &&Arc<NodeEntry>| {
-            let name = &entry.node.name;
-            // A node without `serfHealth` is an external one (it has no agent), and is never
-            // removed here.
-            let has_serf_health = entry.check(&self.alive.id).is_some();
-            has_serf_health
-                && !self.presences.contains_key(name)
-                && !self.is_renamed(entry)
-                && (!self.config.has_acls || ownership::is_node_of_a_member(entry))
-                && was_member(name)
-        };
-        let former_members = self.catalog.nodes().filter(is_former_member);
-        operations.extend(former_members.map(|entry| deregister(entry)));
+
+        for entry in self.catalog.nodes() {
+            if self.has_lost_its_member(entry) && was_member(&entry.node.name) {
+                operations.push(deregister(entry));
+            }
+        }
+    }
+
+    /// Returns whether `entry` is the node of an agent that the pool no longer lists.
+    fn has_lost_its_member(&self, entry: &NodeEntry) -> bool {
+        // A node without `serfHealth` is an external one: it has no agent.
+        let has_serf_health = entry.check(&self.passing_check.id).is_some();
+        has_serf_health
+            && !self.presences.contains_key(&entry.node.name)
+            && !self.is_renamed(entry)
+            && (!self.config.has_acls || ownership::is_node_of_a_member(entry))
     }
 
     /// Plans the changes for alive members. Renames come first, so that the old name is free for
@@ -264,6 +273,7 @@ impl Planner<'_> {
                 Some(entry) => to_update.push((entry, *member, id)),
             }
         }
+
         for (entry, member, id) in to_update {
             self.update(entry, member, id, operations);
         }
@@ -282,23 +292,25 @@ impl Planner<'_> {
         let by_id = id.and_then(|id| self.catalog.node_by_id(id));
         let renamed = by_id.filter(|entry| entry.node.name != *name);
         let by_name = self.catalog.node(name);
-        // A server holds every token anyway. But its name and ID are mere gossip, so it renames only a
-        // server's node, and gets no external one.
-        if service(member).is_some() {
-            let is_of_a_server = |entry: &NodeEntry| {
-                entry.instances().any(|instance| entries::is_servers_service(&instance.service))
-            };
-            return renamed.is_none_or(|entry| is_of_a_server(entry))
-                && by_name.is_none_or(|entry| {
-                    is_of_a_server(entry) || ownership::is_node_of_a_member(entry)
-                });
+        if consul_service(member).is_none() {
+            return renamed.is_none() && by_name.is_none_or(|entry| self.may_change(entry, member));
         }
-        renamed.is_none() && by_name.is_none_or(|entry| self.may_change(entry, member))
+
+        // A server holds every token anyway. But its name and ID come only from gossip, so it
+        // renames only a server's node, and gets no external one.
+        let may_take_id = renamed.is_none_or(|entry| is_server_node(entry));
+        let may_take_name = by_name
+            .is_none_or(|entry| is_server_node(entry) || ownership::is_node_of_a_member(entry));
+        may_take_id && may_take_name
     }
 
-    /// Returns the operation that makes the `serfHealth` of a node critical, unless it is.
+    /// Returns the operation that makes the `serfHealth` of a node critical, unless it
+    /// already is.
     fn mark_failed(&self, entry: &NodeEntry) -> Option<Operation> {
-        (!has_check(entry, &self.failed)).then(|| set_check(entry, &self.failed))
+        if has_check(entry, &self.critical_check) {
+            return None;
+        }
+        Some(set_check(entry, &self.critical_check))
     }
 
     /// Adds a node, or renames the node that has this ID.
@@ -306,8 +318,8 @@ impl Planner<'_> {
         Operation::from(Registration {
             node: self.node(name, member, id),
             skip_node_update: true,
-            service: service(member),
-            checks: vec![self.alive.clone()],
+            service: consul_service(member),
+            checks: vec![self.passing_check.clone()],
         })
     }
 
@@ -321,25 +333,26 @@ impl Planner<'_> {
     ) {
         let name = &entry.node.name;
         if is_taken_over(entry, id) {
-            operations.extend(self.take_over(entry, member, id));
+            self.take_over(entry, member, id, operations);
             return;
         }
-        let desired_service = service(member);
+
+        let desired_service = consul_service(member);
         let service_id = SERVERS_SERVICE.parse().expect("the constant is a valid service ID");
-        let stored_service =
-            entry.instance(&service_id).map(|stored_service| &*stored_service.service);
+        let stored_service = entry.instance(&service_id).map(|instance| &*instance.service);
         // If the member is no longer a server, remove its `consul` service.
         if desired_service.is_none() && stored_service.is_some_and(entries::is_servers_service) {
             let service = Deregistration::Service(name.clone(), service_id);
             operations.push(Operation::Deregister(service));
         }
+
         let is_server = desired_service.is_some();
-        let service =
-            desired_service.filter(|desired_service| stored_service != Some(desired_service));
-        let is_outdated = service.is_some() || !has_check(entry, &self.alive);
+        let changed_service = desired_service.filter(|service| stored_service != Some(service));
+        let is_outdated = changed_service.is_some() || !has_check(entry, &self.passing_check);
         let node = self.node(name, member, id);
-        // Until the node's agent has registered the node itself, use the address from gossip. So does a server
-        // that returns to DNS, since a caller may have changed its node in the meantime.
+        // Until the node's agent has registered the node itself, use the address from gossip. Also
+        // use it for a server that returns to DNS, since a caller may have changed its node in the
+        // meantime.
         let uses_gossip =
             (is_leader_created(entry) && entry.node.id == node.id) || (is_server && is_outdated);
         let has_moved = uses_gossip && entry.node.address != node.address;
@@ -347,8 +360,8 @@ impl Planner<'_> {
             operations.push(Operation::from(Registration {
                 node,
                 skip_node_update: !has_moved,
-                service,
-                checks: vec![self.alive.clone()],
+                service: changed_service,
+                checks: vec![self.passing_check.clone()],
             }));
         }
     }
@@ -360,17 +373,17 @@ impl Planner<'_> {
         entry: &NodeEntry,
         member: &Member,
         id: Option<NodeId>,
-    ) -> impl Iterator<Item = Operation> {
+        operations: &mut Vec<Operation>,
+    ) {
         // The catalog reassigns a name only from a dead node, so mark the old node as failed first.
         // It is known to be dead, because the pool's only member with that name is another machine.
-        let mark_failed = self.mark_failed(entry);
-        let reassign = Operation::from(Registration {
+        operations.extend(self.mark_failed(entry));
+        operations.push(Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
             skip_node_update: false,
-            service: service(member),
-            checks: vec![self.alive.clone()],
-        });
-        mark_failed.into_iter().chain([reassign])
+            service: consul_service(member),
+            checks: vec![self.passing_check.clone()],
+        }));
     }
 
     /// Returns whether `entry` is a placeholder: a node that was created without an ID because a
@@ -378,10 +391,9 @@ impl Planner<'_> {
     /// keeps its services.
     fn is_placeholder(&self, entry: &NodeEntry, id: Option<NodeId>) -> bool {
         let id_holder = id.and_then(|id| self.catalog.node_by_id(id));
-        let mut instances = entry.instances();
         id_holder.is_some()
             && entry.node.id.is_none()
-            && instances.all(|instance| entries::is_servers_service(&instance.service))
+            && entry.instances().all(|instance| entries::is_servers_service(&instance.service))
     }
 
     /// Returns whether an alive member now uses this node's ID under another name.
@@ -420,8 +432,12 @@ fn is_leader_created(entry: &NodeEntry) -> bool {
     node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()
 }
 
+fn is_server_node(entry: &NodeEntry) -> bool {
+    entry.instances().any(|instance| entries::is_servers_service(&instance.service))
+}
+
 /// Returns the `consul` service of a member that is a server.
-fn service(member: &Member) -> Option<Service> {
+fn consul_service(member: &Member) -> Option<Service> {
     // The agent of a server that a recovery has left out is alive, but must not be used as a server.
     let server = Server::from_member(member).filter(|server| !server.is_left_out)?;
     Some(entries::servers_service(member, &server))

@@ -4,6 +4,8 @@
 //! This file is long because each test lists the members before and after a change, and all share
 //! one fixture.
 
+use std::sync::Arc;
+
 use herald_gossip::tags::{AgentTags, ServerTags};
 use herald_store as store;
 use herald_store::{Command, Outcome, Reader, Writer};
@@ -20,15 +22,7 @@ fn id(number: u8) -> NodeId {
 }
 
 /// Returns an alive member whose node ID and IP address both end in `number`.
-fn member(name: &str, number: u8, server: bool) -> Member {
-    let server = server.then_some(ServerTags {
-        port: 8300,
-        wan_join_port: None,
-        bootstrap: false,
-        expect: 3,
-        tls: false,
-        max_command_kind: 3,
-    });
+fn member(name: &str, number: u8, server: Option<ServerTags>) -> Member {
     // A member name need not be a valid node name.
     let agent = AgentTags {
         node: "any".parse().unwrap(),
@@ -50,22 +44,30 @@ fn member(name: &str, number: u8, server: bool) -> Member {
 }
 
 fn client(name: &str, number: u8) -> Member {
-    member(name, number, false)
+    member(name, number, None)
 }
 
 fn server(name: &str, number: u8) -> Member {
-    member(name, number, true)
+    let tags = ServerTags {
+        port: 8300,
+        wan_join_port: None,
+        bootstrap: false,
+        expect: 3,
+        tls: false,
+        max_command_kind: 3,
+    };
+    member(name, number, Some(tags))
 }
 
 fn consul_server(name: &str, number: u8) -> Member {
     // Only herald agents have the `impl` tag.
     let mut member = server(name, number);
-    std::sync::Arc::make_mut(&mut member.tags).remove("impl");
+    Arc::make_mut(&mut member.tags).remove("impl");
     member
 }
 
 fn with_tag(mut member: Member, name: &str, value: &str) -> Member {
-    std::sync::Arc::make_mut(&mut member.tags).insert(name.into(), value.into());
+    Arc::make_mut(&mut member.tags).insert(name.into(), value.into());
     member
 }
 
@@ -101,17 +103,22 @@ impl Leader {
         Self { config, writer, reader, last: Index(1) }
     }
 
-    /// Returns the plan for `members`. If `reap` is true, every node that is missing from `members`
-    /// counts as a former member, and so may be removed.
-    fn plan(&self, members: &[Member], reap: bool) -> Plan {
-        plan(&self.config, members, &self.reader.catalog(), &|_| reap)
+    /// Returns the plan for `members`. Every node that is missing from `members` counts as a former
+    /// member, and so may be removed.
+    fn plan(&self, members: &[Member]) -> Plan {
+        plan(&self.config, members, &self.reader.catalog(), &|_| true)
+    }
+
+    /// Returns the plan for `members`. No node counts as a former member.
+    fn plan_without_reaping(&self, members: &[Member]) -> Plan {
+        plan(&self.config, members, &self.reader.catalog(), &|_| false)
     }
 
     /// Applies the plan, and asserts that a second plan is empty.
     fn reconcile(&mut self, members: &[Member]) {
-        let operations = self.plan(members, true).operations;
+        let operations = self.plan(members).operations;
         self.apply(operations);
-        assert_eq!(self.plan(members, true).operations, []);
+        assert_eq!(self.plan(members).operations, []);
     }
 
     fn apply(&mut self, operations: Vec<Operation>) {
@@ -119,8 +126,7 @@ impl Leader {
             self.last = self.last.next();
             let command = Command::new(0, vec![operation]);
             let outcomes = self.writer.apply(vec![(self.last, command)]).unwrap();
-            let index = self.last;
-            assert_eq!(outcomes, [Outcome::applied(index)]);
+            assert_eq!(outcomes, [Outcome::applied(self.last)]);
         }
     }
 
@@ -138,6 +144,16 @@ impl Leader {
         let entry = self.entry(name)?;
         let stored = entry.check(&"serfHealth".parse().unwrap())?;
         Some((stored.check.status, stored.check.output.to_string()))
+    }
+
+    /// Registers or updates a node, as its agent or a user would.
+    fn register_node(&mut self, node: Node) {
+        self.apply(vec![Operation::from(Registration {
+            node,
+            skip_node_update: false,
+            service: None,
+            checks: Vec::new(),
+        })]);
     }
 
     /// Registers a service without checks, as the node's agent would.
@@ -158,14 +174,15 @@ impl Leader {
     }
 
     fn service_ids(&self, name: &str) -> Vec<String> {
-        let entry = self.entry(name);
-        let entry = entry.iter().flat_map(|entry| entry.instances());
-        entry.map(|instance| instance.service.id.to_string()).collect()
+        let Some(entry) = self.entry(name) else {
+            return Vec::new();
+        };
+        entry.instances().map(|instance| instance.service.id.to_string()).collect()
     }
 }
 
 fn service_of_a_server() -> Service {
-    service(&server("any", 9)).unwrap()
+    consul_service(&server("any", 9)).unwrap()
 }
 
 const ALIVE: &str = "Agent alive and reachable";
@@ -214,6 +231,7 @@ fn consul_service_follows_changes_of_gossip_tags() {
     leader.reconcile(&[server("s1", 1), with_tag(server("s2", 2), "port", "8400")]);
     let entry = leader.entry("s2").unwrap();
     assert_eq!(entry.instances().next().unwrap().service.port, 8400);
+
     // The member is no longer a server.
     leader.register_service("s2", "web");
     leader.reconcile(&[server("s1", 1), client("s2", 2)]);
@@ -240,12 +258,7 @@ fn node_fields_that_the_agent_registered_are_preserved() {
         meta: Meta::from_pairs([("rack".into(), "9".into())]),
         ..Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.77"))
     };
-    leader.apply(vec![Operation::from(Registration {
-        node: registered.clone(),
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    })]);
+    leader.register_node(registered.clone());
     leader.reconcile(&[server("s1", 1), with_status(client("c1", 2), MemberStatus::Failed)]);
     leader.reconcile(&members);
     assert_eq!(*leader.entry("c1").unwrap().node, registered);
@@ -260,23 +273,20 @@ fn node_address_follows_member_until_agent_registers() {
         [server("s1", 1), member]
     };
     let address = |leader: &Leader| leader.entry("c1").unwrap().node.address.clone();
+
     leader.reconcile(&members_with_host(1));
     leader.register_service("c1", "web");
     leader.reconcile(&members_with_host(2));
     assert_eq!(address(&leader), Address::from_text("10.0.9.2"));
     assert_eq!(leader.service_ids("c1"), ["web"]);
+
     // An explicitly registered address is preserved.
     let named = Node {
         id: Some(id(2)),
         tagged_addresses: [("lan".into(), Address::from_text("192.0.2.7"))].into(),
         ..Node::new("c1".parse().unwrap(), Address::from_text("192.0.2.7"))
     };
-    leader.apply(vec![Operation::from(Registration {
-        node: named,
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    })]);
+    leader.register_node(named);
     leader.reconcile(&members_with_host(3));
     assert_eq!(address(&leader), Address::from_text("192.0.2.7"));
 }
@@ -286,6 +296,7 @@ fn failed_member_gets_new_address_on_return() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     leader.reconcile(&[server("s1", 1), with_status(client("c1", 2), MemberStatus::Failed)]);
+
     let mut back = client("c1", 2);
     back.address = "2001:db8::7".parse().unwrap();
     leader.reconcile(&[server("s1", 1), back]);
@@ -300,6 +311,7 @@ fn a_member_that_fails_turns_critical_and_recovers() {
     let members = [server("s1", 1), client("c1", 2)];
     leader.reconcile(&members);
     leader.register_service("c1", "web");
+
     let [leader_member, other] = members.clone();
     leader.reconcile(&[leader_member, with_status(other, MemberStatus::Failed)]);
     assert_eq!(leader.health("c1"), Some((Status::Critical, FAILED.into())));
@@ -322,11 +334,13 @@ fn left_member_is_removed_but_leaving_member_stays() {
     let mut leader = Leader::new();
     let all = [server("s1", 1), client("c1", 2), server("s2", 3)];
     leader.reconcile(&all);
-    let status = |status| all.clone().map(|member| with_status(member, status));
-    leader.reconcile(&status(MemberStatus::Leaving));
-    leader.reconcile(&status(MemberStatus::None));
+    let all_with_status = |status| all.clone().map(|member| with_status(member, status));
+
+    leader.reconcile(&all_with_status(MemberStatus::Leaving));
+    leader.reconcile(&all_with_status(MemberStatus::None));
     assert_eq!(leader.names(), ["c1", "s1", "s2"]);
-    leader.reconcile(&status(MemberStatus::Left));
+
+    leader.reconcile(&all_with_status(MemberStatus::Left));
     assert_eq!(leader.names(), ["s1"]);
 }
 
@@ -350,15 +364,11 @@ fn unknown_nodes_are_removed_if_they_were_members() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     let outside = Node::new("outside".parse().unwrap(), Address::from_text("192.0.2.1"));
-    leader.apply(vec![Operation::from(Registration {
-        node: outside,
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    })]);
-    // With `reap` off, as just after a start when the member list may be incomplete, nothing is
+    leader.register_node(outside);
+
+    // Without reaping, as just after a start when the member list may be incomplete, nothing is
     // removed.
-    assert_eq!(leader.plan(&[server("s1", 1)], false).operations, []);
+    assert_eq!(leader.plan_without_reaping(&[server("s1", 1)]).operations, []);
     leader.reconcile(&[server("s1", 1)]);
     assert_eq!(leader.names(), ["outside", "s1"]);
 }
@@ -367,7 +377,7 @@ fn unknown_nodes_are_removed_if_they_were_members() {
 fn only_agents_of_this_datacenter_have_nodes() {
     let mut leader = Leader::new();
     let mut plain = client("p1", 2);
-    std::sync::Arc::make_mut(&mut plain.tags).clear();
+    Arc::make_mut(&mut plain.tags).clear();
     // None of these gets a node: an agent without tags, an unknown role, another datacenter, a
     // server with an invalid version tag, and a Consul server.
     leader.reconcile(&[
@@ -406,6 +416,7 @@ fn rebuilt_machine_takes_over_its_name_immediately() {
         leader.register_service("c1", "web");
         let [leader_member, old] = members;
         leader.reconcile(&[leader_member.clone(), with_status(old, status)]);
+
         leader.reconcile(&[leader_member, client("c1", 3)]);
         let node = &leader.entry("c1").unwrap().node;
         assert_eq!((node.id, &node.address), (Some(id(3)), &Address::from_text("10.0.0.3")));
@@ -421,8 +432,10 @@ fn renamed_machine_keeps_node_and_services() {
         let mut leader = Leader::new();
         leader.reconcile(&[server("s1", 1), client("old", 2)]);
         leader.register_service("old", "web");
+
         let before = with_status(client("old", 2), status);
         leader.reconcile(&[server("s1", 1), before, client("new", 2)]);
+
         assert_eq!(leader.names(), ["new", "s1"]);
         assert_eq!(leader.service_ids("new"), ["web"]);
         assert_eq!(leader.health("new"), Some((Status::Passing, ALIVE.into())));
@@ -434,8 +447,9 @@ fn machines_can_swap_names() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("a", 2), client("b", 3)]);
     leader.reconcile(&[server("s1", 1), client("a", 3), client("b", 2)]);
-    let stored = |name| leader.entry(name).unwrap().node.id;
-    assert_eq!((stored("a"), stored("b")), (Some(id(3)), Some(id(2))));
+    let stored_id = |name| leader.entry(name).unwrap().node.id;
+    assert_eq!((stored_id("a"), stored_id("b")), (Some(id(3)), Some(id(2))));
+
     // Then `a` gets its first ID back, and the other machine is renamed to `c`.
     leader.reconcile(&[server("s1", 1), client("a", 2), client("c", 3)]);
     assert_eq!(leader.names(), ["a", "c", "s1"]);
@@ -445,11 +459,12 @@ fn machines_can_swap_names() {
 fn chained_renames_converge() {
     let mut leader = Leader::new();
     leader.reconcile(&[server("s1", 1), client("a", 2), client("c", 4)]);
+
     // Machine 2 is renamed from `a` to `b`, and machine 4 takes the name `a`.
     leader.reconcile(&[server("s1", 1), client("b", 2), client("a", 4)]);
-    let stored = |name| leader.entry(name).unwrap().node.id;
+    let stored_id = |name| leader.entry(name).unwrap().node.id;
     assert_eq!(leader.names(), ["a", "b", "s1"]);
-    assert_eq!((stored("a"), stored("b")), (Some(id(4)), Some(id(2))));
+    assert_eq!((stored_id("a"), stored_id("b")), (Some(id(4)), Some(id(2))));
 }
 
 #[test]
@@ -458,20 +473,15 @@ fn duplicate_id_does_not_flap_between_members() {
     leader.reconcile(&[server("s1", 1), client("b", 2)]);
     leader.reconcile(&[server("s1", 1), client("a", 2), client("b", 2)]);
     assert_eq!(leader.names(), ["a", "b", "s1"]);
-    let stored = |name| leader.entry(name).unwrap().node.id;
-    assert_eq!((stored("a"), stored("b")), (None, Some(id(2))));
+    let stored_id = |name| leader.entry(name).unwrap().node.id;
+    assert_eq!((stored_id("a"), stored_id("b")), (None, Some(id(2))));
 }
 
 #[test]
 fn node_without_id_belongs_to_member_with_its_name() {
     let mut leader = Leader::new();
     let existing = Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.2"));
-    leader.apply(vec![Operation::from(Registration {
-        node: existing.clone(),
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    })]);
+    leader.register_node(existing.clone());
     leader.reconcile(&[server("s1", 1), client("c1", 2)]);
     assert_eq!(*leader.entry("c1").unwrap().node, existing);
     assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
@@ -507,12 +517,15 @@ fn leader_node_is_unaffected_by_a_member_whose_name_differs_only_in_case() {
 #[test]
 fn rename_keeps_services_if_new_name_joins_before_old_name_fails() {
     let mut leader = Leader::new();
-    let (leader_member, old) = (server("s1", 1), client("old", 2));
+    let leader_member = server("s1", 1);
+    let old = client("old", 2);
     leader.reconcile(&[leader_member.clone(), old.clone()]);
     leader.register_service("old", "web");
+
     let new = client("new", 2);
     leader.reconcile(&[leader_member.clone(), old.clone(), new.clone()]);
     assert_eq!(leader.entry("new").unwrap().node.id, None);
+
     leader.reconcile(&[leader_member, with_status(old, MemberStatus::Failed), new]);
     assert_eq!(leader.entry("new").unwrap().node.id, Some(id(2)));
     assert_eq!(leader.service_ids("new"), ["web"]);
@@ -524,16 +537,13 @@ fn invalid_node_names_are_reported() {
     let leader = Leader::new();
     // This name is too long for a node name.
     let long = "n".repeat(181);
-    let plan = leader.plan(
-        &[
-            client("a..b", 2),
-            client(&long, 3),
-            client("c1", 4),
-            // This member gets no node anyway, so its name is not reported.
-            with_tag(client("x..y", 5), "role", "web"),
-        ],
-        true,
-    );
+    let plan = leader.plan(&[
+        client("a..b", 2),
+        client(&long, 3),
+        client("c1", 4),
+        // This member gets no node anyway, so its name is not reported.
+        with_tag(client("x..y", 5), "role", "web"),
+    ]);
     assert_eq!(plan.invalid_names, ["a..b".to_owned(), long]);
     assert_eq!(plan.operations.len(), 1);
 }

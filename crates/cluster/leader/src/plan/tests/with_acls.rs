@@ -9,18 +9,9 @@ fn leader_with(node: Node) -> Leader {
     let mut leader = Leader::new();
     leader.config.has_acls = true;
     leader.reconcile(&[server("s1", 1)]);
-    register(&mut leader, node);
+    leader.register_node(node);
     leader.register_service("db", "postgres");
     leader
-}
-
-fn register(leader: &mut Leader, node: Node) {
-    leader.apply(vec![Operation::from(Registration {
-        node,
-        skip_node_update: false,
-        service: None,
-        checks: Vec::new(),
-    })]);
 }
 
 /// Returns the node `db` as a user registers it.
@@ -87,8 +78,8 @@ fn another_machine_gets_a_node_only_by_registering_it() {
 
     assert_eq!(*leader.entry("db").unwrap().node, agents_node(2));
     assert_eq!(health_of_db(&leader), Some(Status::Critical));
-    assert_eq!(leader.plan(&members, true).unproven, ["db"]);
-    register(&mut leader, agents_node(3));
+    assert_eq!(leader.plan(&members).unproven, ["db"]);
+    leader.register_node(agents_node(3));
     leader.reconcile(&members);
     assert_eq!(health_of_db(&leader), Some(Status::Passing));
 }
@@ -107,7 +98,7 @@ fn member_at_another_address_neither_revives_nor_removes_a_node() {
 
     // An agent that has really moved registers its new address.
     let node = Node { address: Address::from_text("10.0.0.3"), ..agents_node(2) };
-    register(&mut leader, node);
+    leader.register_node(node);
     leader.reconcile(&[server("s1", 1), moved]);
     assert_eq!(health_of_db(&leader), Some(Status::Passing));
 }
@@ -157,7 +148,7 @@ fn server_gets_its_instance_back_only_at_its_own_address() {
         address: Address::from_text("10.9.9.9"),
         ..agents_node(3)
     };
-    register(&mut leader, forged);
+    leader.register_node(forged);
 
     leader.reconcile(&[server("s1", 1), server("s2", 3)]);
 
