@@ -15,11 +15,11 @@ pub(super) const MAX_OPERATIONS: usize = 128;
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Commits an operation only if this server is still the leader. The operation is never forwarded
-/// to a later leader. Returns `None` on failure.
-pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
+/// to a later leader. Returns whether it was committed.
+pub(super) async fn propose(raft: &Raft, operation: Operation) -> bool {
     let context = RequestContext { leader_only: true, ..RequestContext::own(None) };
     let command = Command::new(rand::random(), [operation]);
-    raft.propose(&context, command).await.ok().map(drop)
+    raft.propose(&context, command).await.is_ok()
 }
 
 /// A task that runs only on the leader.

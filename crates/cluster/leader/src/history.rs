@@ -23,29 +23,39 @@ pub fn start_history(members: impl MemberSource, reader: Reader, raft: &Raft, ta
         // leader.
         reader.state().history.count() > 0 || all_can_apply(KIND_LEAD, status, &members.members())
     });
-    Announcer(raft.clone()).start(raft, tasks);
+    let announcer = Announcer { raft: raft.clone() };
+    announcer.start(raft, tasks);
 }
 
 /// The duty that records this server's leadership in the history.
-struct Announcer(Raft);
+struct Announcer {
+    raft: Raft,
+}
 
 impl Duty for Announcer {
     async fn lead(&mut self) {
-        while self.announce().await.is_none() {
+        while !self.announce().await {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 impl Announcer {
-    /// Records this server's leadership. Returns `None` if that must be retried, for example
+    /// Records this server's leadership. Returns `false` if that must be retried, for example
     /// because timestamps are not enabled yet.
-    async fn announce(&self) -> Option<()> {
-        let (raft, status) = (&self.0, self.0.status());
-        raft.timestamps_enabled().then_some(())?;
-        let local_server = status.servers.iter().find(|it| it.id == raft.id())?;
-        let name: NodeName = local_server.peer.name.parse().ok()?;
-        propose(raft, Operation::RecordLeader(name, status.term)).await
+    async fn announce(&self) -> bool {
+        let status = self.raft.status();
+        if !self.raft.timestamps_enabled() {
+            return false;
+        }
+        let local_id = self.raft.id();
+        let Some(local_server) = status.servers.iter().find(|server| server.id == local_id) else {
+            return false;
+        };
+        let Ok(name) = local_server.peer.name.parse::<NodeName>() else {
+            return false;
+        };
+        propose(&self.raft, Operation::RecordLeader(name, status.term)).await
     }
 }
 
@@ -62,6 +72,7 @@ mod tests {
         // The `cmd` tag advertises the newest operation kind that a server can apply.
         // `server(number, 0)` is a member that advertises an older kind than `KIND_LEAD`.
         let upgraded = |number| with_tag(server(number, 0), "cmd", &KIND_LEAD.to_string());
+
         assert!(all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2)]));
         // Server 2 is not upgraded.
         assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), server(2, 0)]));
@@ -69,11 +80,13 @@ mod tests {
         assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(3)]));
         // An older server is about to be added to the cluster.
         assert!(!all_can_apply(KIND_LEAD, &status, &[upgraded(1), upgraded(2), server(3, 0)]));
+
         // Ordinary writes ignore such a server, since its claim is unverified.
         let newest = |members: &[_]| crate::newest_kind(&"dc1".parse().unwrap(), &status, members);
         let old = |number| with_tag(server(number, 0), "cmd", "1");
         assert_eq!(newest(&[upgraded(1), upgraded(2), old(3)]), KIND_LEAD);
         assert_eq!(newest(&[upgraded(1), old(2)]), 1);
+
         // There is no cluster yet.
         assert!(!all_can_apply(KIND_LEAD, &Status::default(), &[upgraded(1)]));
     }

@@ -79,32 +79,43 @@ impl MemberSource for Arc<[Member]> {
 /// number of an operation type in the Raft log; later releases add higher numbers. Failed servers
 /// are included, since they may come back.
 pub fn newest_kind(datacenter: &Datacenter, status: &Status, members: &[Member]) -> u16 {
-    // Any holder of the gossip key can claim to be an old server. That must not block writes, such
-    // as the deletion of a token.
-    let is_in_cluster = |server: &tags::Server| {
-        let (id, mut servers) = (server.id.map(ServerId::from), status.servers.iter());
-        !status.is_initialized()
-            || servers.any(|it| Some(it.id) == id && it.peer.name == server.name)
-    };
-    let servers = members.iter().filter_map(tags::Server::from_member);
-    let servers = servers
-        .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
-    let kinds = servers.filter(is_in_cluster).filter_map(|server| server.max_command_kind);
-    kinds.min().unwrap_or(store::LATEST_KIND)
+    members
+        .iter()
+        .filter_map(tags::Server::from_member)
+        .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left)
+        // Any holder of the gossip key can claim to be an old server. That must not block writes,
+        // such as the deletion of a token.
+        .filter(|server| !status.is_initialized() || is_in_cluster(server, status))
+        .filter_map(|server| server.max_command_kind)
+        .min()
+        .unwrap_or(store::LATEST_KIND)
+}
+
+/// Returns whether the Raft configuration has a server with the ID and the name in `claim`.
+fn is_in_cluster(claim: &tags::Server, status: &Status) -> bool {
+    status.servers.iter().any(|server| has_id(claim, server.id) && server.peer.name == claim.name)
+}
+
+fn has_id(server: &tags::Server, id: ServerId) -> bool {
+    server.id.map(ServerId::from) == Some(id)
 }
 
 /// Returns whether every server in the cluster is known to support operations of this kind. A
 /// server that gossip does not list is assumed not to support them, because gossip lists no members
 /// just after startup.
 pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
-    let servers = members.iter().filter_map(tags::Server::from_member);
-    let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
-    let (capable, older): (Vec<_>, Vec<_>) =
-        servers.partition(|it| it.max_command_kind >= Some(kind));
-    let has_id = |server: &tags::Server, id| server.id.map(ServerId::from) == Some(id);
-    let is_capable = |id| capable.iter().any(|server| has_id(server, id));
+    let (capable, older): (Vec<_>, Vec<_>) = members
+        .iter()
+        .filter_map(tags::Server::from_member)
+        .filter(|server| server.is_herald() && server.status != MemberStatus::Left)
+        .partition(|server| server.max_command_kind >= Some(kind));
     // An older server that is not in the cluster yet counts too, because the leader will add it.
-    older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_capable(it.id))
+    if !older.is_empty() {
+        return false;
+    }
+
+    let is_capable = |id| capable.iter().any(|server| has_id(server, id));
+    status.is_initialized() && status.servers.iter().all(|server| is_capable(server.id))
 }
 
 /// Waits for a change. Never completes once the sender is gone.
@@ -138,8 +149,12 @@ pub(super) fn other_servers(
     let peers =
         servers.filter(|server| server.is_herald() && server.datacenter == local.datacenter);
     peers.filter_map(|server| {
+        let id = ServerId::from(server.id?);
+        if id == local.id {
+            return None;
+        }
         Some(GossipServer {
-            id: server.id.map(ServerId::from).filter(|id| *id != local.id)?,
+            id,
             peer: Peer { name: server.name, address: server.address },
             expect: server.expect,
             bootstrap: server.bootstrap,

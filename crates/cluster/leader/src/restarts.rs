@@ -31,13 +31,13 @@ impl Duty for RestartExpiry {
             // Subscribe before reading the state, or a change between the two would be missed.
             let mut watcher = self.reader.watch(&scope);
             deadlines = self.current_deadlines(&deadlines);
-            let Some(first) = deadlines.values().min().copied() else {
+            let Some(earliest) = deadlines.values().min().copied() else {
                 watcher.changed().await;
                 continue;
             };
             tokio::select! {
                 () = watcher.changed() => {}
-                () = tokio::time::sleep_until(first) => self.end_overdue(&deadlines).await,
+                () = tokio::time::sleep_until(earliest) => self.end_overdue(&deadlines).await,
             }
         }
     }
@@ -72,7 +72,8 @@ impl RestartExpiry {
 
     async fn end(&self, restart: &Restart) {
         let operation = Operation::EndRestart(restart.clone());
-        if propose(&self.raft, operation.into()).await.is_none() {
+        let is_committed = propose(&self.raft, operation.into()).await;
+        if !is_committed {
             tokio::time::sleep(RETRY_DELAY).await;
             return;
         }

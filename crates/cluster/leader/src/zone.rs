@@ -71,10 +71,11 @@ impl Duty for Publisher {
         loop {
             let config = self.config.borrow_and_update().clone();
             let delay = match config {
-                Some(config) => self
-                    .poll_and_publish(&config, &mut known_secondaries)
-                    .await
-                    .map_or(RETRY_DELAY, |()| POLL_INTERVAL),
+                Some(config) => {
+                    let is_up_to_date =
+                        self.poll_and_publish(&config, &mut known_secondaries).await;
+                    if is_up_to_date { POLL_INTERVAL } else { RETRY_DELAY }
+                }
                 // Zone transfer is disabled, so wait for a reload.
                 None => Duration::MAX,
             };
@@ -85,48 +86,64 @@ impl Duty for Publisher {
 }
 
 impl Publisher {
-    /// Polls the secondaries and republishes the zone if needed. `seen` holds the secondaries whose
-    /// serials this leader has taken into account. Returns `None` if the call must be retried.
+    /// Polls the secondaries and republishes the zone if needed. `known_secondaries` holds those
+    /// whose serials this leader has taken into account. Returns `false` if the call must be retried.
     async fn poll_and_publish(
         &mut self,
         config: &ZoneConfig,
-        seen: &mut Option<BTreeSet<SocketAddr>>,
-    ) -> Option<()> {
+        known_secondaries: &mut Option<BTreeSet<SocketAddr>>,
+    ) -> bool {
         let serials = self.query_secondaries(config).await;
         let current_version = self.reader.peek(|state| state.zone.version().cloned());
-        if let (Some(current_version), Some(seen)) = (&current_version, &*seen) {
+        if let Some(current_version) = &current_version
+            && let Some(known) = known_secondaries.as_ref()
+        {
             // A secondary that was unreachable until now may hold a zone from before a restore or
             // from another cluster, even if its serial is lower.
-            let is_diverged = |(address, serial): &(SocketAddr, Serial)| {
-                serial.is_after(current_version.serial) || !seen.contains(address)
-            };
-            if current_version.settings == config.settings && !serials.iter().any(is_diverged) {
-                return Some(());
+            let has_diverged = serials.iter().any(|(address, serial)| {
+                serial.is_after(current_version.serial) || !known.contains(address)
+            });
+            if current_version.settings == config.settings && !has_diverged {
+                return true;
             }
         }
+
         // Use the Unix time as the minimum serial. It usually exceeds earlier serials, even that of
         // a secondary that is down.
-        let time_serial = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
-        let next_serials = serials.iter().map(|(_, serial)| serial.next());
-        let version = Version {
-            serial: next_serials.fold(time_serial, Serial::later),
-            settings: Arc::clone(&config.settings),
-        };
-        propose(&self.raft, Operation::Zone(version)).await?;
+        let unix_seconds = u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX);
+        let mut serial = Serial(unix_seconds);
+        for (_, secondary_serial) in &serials {
+            serial = serial.later(secondary_serial.next());
+        }
+        let version = Version { serial, settings: Arc::clone(&config.settings) };
+        let is_committed = propose(&self.raft, Operation::Zone(version)).await;
+        if !is_committed {
+            return false;
+        }
+
         // Read the serial back, since the store decides the final value.
-        let published = self.reader.peek(|state| Some(state.zone.version()?.serial))?;
+        let Some(published) = self.reader.peek(|state| Some(state.zone.version()?.serial)) else {
+            return false;
+        };
         tracing::info!("republished zone {} with serial {published}", config.domain);
-        seen.get_or_insert_default().extend(serials.iter().map(|(address, _)| address));
-        Some(())
+        let known = known_secondaries.get_or_insert_default();
+        known.extend(serials.iter().map(|(address, _)| address));
+        true
     }
 
     /// Returns the serials of the secondaries that report one.
     async fn query_secondaries(&mut self, config: &ZoneConfig) -> Vec<(SocketAddr, Serial)> {
-        let queries = config.secondaries.iter().map(|it| query_serial(*it, &config.domain));
+        let queries =
+            config.secondaries.iter().map(|address| query_serial(*address, &config.domain));
         let mut serials = Vec::new();
         for (address, serial) in config.secondaries.iter().zip(join_all(queries).await) {
             let failed_polls = self.failed_polls.entry(*address).or_default();
-            *failed_polls = serial.map_or(failed_polls.saturating_add(1), |_| 0);
+            if let Some(serial) = serial {
+                *failed_polls = 0;
+                serials.push((*address, serial));
+                continue;
+            }
+            *failed_polls = failed_polls.saturating_add(1);
             // Warn once, when the threshold is crossed.
             if *failed_polls == FAILED_POLLS_TOLERATED + 1 {
                 tracing::warn!(
@@ -134,7 +151,6 @@ impl Publisher {
                     config.domain
                 );
             }
-            serials.extend(serial.map(|serial| (*address, serial)));
         }
         serials
     }

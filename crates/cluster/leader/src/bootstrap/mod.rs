@@ -62,8 +62,8 @@ enum Decision {
 /// Returns the other herald servers in this datacenter that are alive and may vote.
 fn candidates(local: &LocalServer, members: &[Member]) -> Vec<GossipServer> {
     other_servers(local, members)
-        .filter(|it| it.status == MemberStatus::Alive && it.may_vote)
-        .filter(|it| it.peer.name != local.peer.name)
+        .filter(|server| server.status == MemberStatus::Alive && server.may_vote)
+        .filter(|server| server.peer.name != local.peer.name)
         .collect()
 }
 
@@ -79,6 +79,7 @@ fn decide(
     if status.is_initialized() {
         return Decision::AlreadyMember;
     }
+
     let only_this_server = BTreeMap::from([(local.id, local.peer.clone())]);
     let others = candidates(local, members);
     if local.bootstrap {
@@ -88,13 +89,15 @@ fn decide(
         }
         return check_peers(&others, responses).unwrap_or(Decision::Bootstrap(only_this_server));
     }
+
     if local.bootstrap_expect == 0 {
         return Decision::Wait("a cluster leader to add this server".to_owned());
     }
     if let Some(conflict) = find_config_conflict(local, &others) {
         return Decision::Misconfigured(conflict);
     }
-    let (present, expected) = (others.len() + 1, local.bootstrap_expect);
+    let present = others.len() + 1;
+    let expected = local.bootstrap_expect;
     if u32::try_from(present).unwrap_or(u32::MAX) < expected {
         return Decision::Wait(format!("{expected} servers, {present} here"));
     }
@@ -102,6 +105,7 @@ fn decide(
     if let Some(wait) = check_peers(&others, responses) {
         return wait;
     }
+
     // Of the servers that expect the same count, the one with the smallest ID bootstraps.
     let eligible = others.iter().filter(|other| other.expect == expected);
     if let Some(first) = eligible.min_by_key(|other| other.id)
@@ -109,31 +113,32 @@ fn decide(
     {
         return Decision::Wait(format!("{} to bootstrap the cluster", first.peer.name));
     }
-    let others = others.into_iter().map(|other| (other.id, other.peer));
-    Decision::Bootstrap(only_this_server.into_iter().chain(others).collect())
+    let mut servers = only_this_server;
+    servers.extend(others.into_iter().map(|other| (other.id, other.peer)));
+    Decision::Bootstrap(servers)
 }
 
 /// Describes a conflict between the servers' bootstrap settings, if there is one.
 fn find_config_conflict(local: &LocalServer, others: &[GossipServer]) -> Option<String> {
     let expected = local.bootstrap_expect;
-    others.iter().find_map(|other| {
+    for other in others {
         let name = &other.peer.name;
         // A server without `bootstrap_expect` accepts any count.
         if other.expect != 0 && other.expect != expected {
             let theirs = other.expect;
-            Some(format!(
+            return Some(format!(
                 "{name} has bootstrap_expect {theirs}, this server {expected}: all servers must \
                  use the same value"
-            ))
-        } else if other.bootstrap {
-            Some(format!(
+            ));
+        }
+        if other.bootstrap {
+            return Some(format!(
                 "{name} has bootstrap set, so it leads its own cluster: this server will \
                  not bootstrap one with bootstrap_expect {expected}"
-            ))
-        } else {
-            None
+            ));
         }
-    })
+    }
+    None
 }
 
 /// Returns the next server to query, or a reason to wait: no cluster is bootstrapped while a peer
@@ -143,19 +148,19 @@ fn check_peers(
     others: &[GossipServer],
     responses: &BTreeMap<ServerId, PeerState>,
 ) -> Option<Decision> {
-    let state_of = |id: ServerId| responses.get(&id).copied();
-    let find_in_state = |state| others.iter().find(|other| state_of(other.id) == state);
-    if let Some(member) = find_in_state(Some(PeerState::InCluster)) {
+    let find_in_state =
+        |state: PeerState| others.iter().find(|other| responses.get(&other.id) == Some(&state));
+    if let Some(member) = find_in_state(PeerState::InCluster) {
         let name = &member.peer.name;
         let text = format!("the cluster of {name} to add this server");
         return Some(Decision::Wait(text));
     }
-    if let Some(unreachable) = find_in_state(Some(PeerState::Unreachable)) {
+    if let Some(unreachable) = find_in_state(PeerState::Unreachable) {
         let Peer { name, address } = &unreachable.peer;
         let text = format!("{name} at {address} to report whether it is in a cluster");
         return Some(Decision::Wait(text));
     }
-    let unqueried = find_in_state(None)?;
+    let unqueried = others.iter().find(|other| !responses.contains_key(&other.id))?;
     Some(Decision::Query(unqueried.id, unqueried.peer.address))
 }
 
@@ -194,8 +199,6 @@ impl<M: MemberSource> Driver<M> {
     async fn run(mut self) {
         let mut changes = self.members.members_changed();
         let mut status = self.raft.subscribe_status();
-        // The servers of the last `Bootstrap` decision, and the time since which that set has been
-        // unchanged.
         let mut settling_servers = None;
         loop {
             // Mark both watch channels as seen first, so that a change during the evaluation
@@ -205,12 +208,15 @@ impl<M: MemberSource> Driver<M> {
             let delay = match self.evaluate().await {
                 Decision::AlreadyMember => return,
                 Decision::Bootstrap(servers) => {
-                    let remaining =
-                        remaining_settle_time(&mut settling_servers, &servers, clock::now());
-                    if remaining.is_none() {
+                    let now = clock::now();
+                    if let Some(remaining) =
+                        remaining_settle_time(&mut settling_servers, &servers, now)
+                    {
+                        remaining
+                    } else {
                         self.bootstrap(servers).await;
+                        POLL_INTERVAL
                     }
-                    remaining.unwrap_or(POLL_INTERVAL)
                 }
                 Decision::Misconfigured(conflict) => {
                     // Any decision other than `Bootstrap` restarts the settle time.
@@ -280,18 +286,31 @@ impl<M: MemberSource> Driver<M> {
     }
 }
 
-/// Returns how much longer the set of servers must stay unchanged, or `None` once it has settled.
-/// `seen` holds the previous set and the time at which it first appeared. A server that bootstraps
-/// alone does not wait.
+/// The servers of the last `Bootstrap` decision.
+struct SettlingServers {
+    servers: BTreeMap<ServerId, Peer>,
+    unchanged_since: Instant,
+}
+
+/// Records `servers` in `settling`. Returns how much longer they must stay unchanged, or `None`
+/// once they have settled. A server that bootstraps alone does not wait.
 fn remaining_settle_time(
-    seen: &mut Option<(BTreeMap<ServerId, Peer>, Instant)>,
+    settling: &mut Option<SettlingServers>,
     servers: &BTreeMap<ServerId, Peer>,
     now: Instant,
 ) -> Option<Duration> {
-    seen.take_if(|(previous, _)| *previous != *servers);
-    let (_, since) = seen.get_or_insert_with(|| (servers.clone(), now));
-    let remaining = SETTLE_TIME.saturating_sub(now.saturating_duration_since(*since));
-    (servers.len() > 1 && !remaining.is_zero()).then_some(remaining)
+    let unchanged_since = match settling {
+        Some(previous) if previous.servers == *servers => previous.unchanged_since,
+        _ => {
+            *settling = Some(SettlingServers { servers: servers.clone(), unchanged_since: now });
+            now
+        }
+    };
+    let remaining = SETTLE_TIME.saturating_sub(now.saturating_duration_since(unchanged_since));
+    if servers.len() <= 1 || remaining.is_zero() {
+        return None;
+    }
+    Some(remaining)
 }
 
 #[cfg(test)]

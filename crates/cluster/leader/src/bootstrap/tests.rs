@@ -49,8 +49,10 @@ fn server_with_bootstrap_setting_first_looks_for_an_existing_cluster() {
         let responses = BTreeMap::from([(id(2), response)]);
         decide(&local, members, &Status::default(), &responses, discovering)
     };
+
     assert_waits_for(&decide_with(&[], PeerState::NoCluster, true), "join addresses");
     assert_eq!(decide_with(&[], PeerState::NoCluster, false), bootstrap_with(&[1]));
+
     let others = [server(1, 0), server(2, 0)];
     for discovering in [true, false] {
         assert_waits_for(
@@ -192,13 +194,16 @@ async fn set_of_servers_must_settle_before_bootstrap() {
     let mut seen = None;
     let start = clock::now();
     let two = BTreeMap::from([(id(1), peer(1)), (id(2), peer(2))]);
-    let three = two.clone().into_iter().chain([(id(3), peer(3))]).collect();
+    let three = BTreeMap::from([(id(1), peer(1)), (id(2), peer(2)), (id(3), peer(3))]);
+
     assert_eq!(remaining_settle_time(&mut seen, &two, start), Some(SETTLE_TIME));
     let later = start + SETTLE_TIME / 2;
     assert_eq!(remaining_settle_time(&mut seen, &two, later), Some(SETTLE_TIME / 2));
+
     // A new server restarts the settle time.
     assert_eq!(remaining_settle_time(&mut seen, &three, start + SETTLE_TIME), Some(SETTLE_TIME));
     assert_eq!(remaining_settle_time(&mut seen, &three, start + SETTLE_TIME * 2), None);
+
     // A single server does not wait.
     let one = BTreeMap::from([(id(1), peer(1))]);
     assert_eq!(remaining_settle_time(&mut None, &one, start), None);

@@ -46,8 +46,9 @@ impl FlapDamping {
             flaps.marked_at.retain(is_recent);
             !flaps.marked_at.is_empty()
         });
-        let previously_marked =
-            std::mem::replace(&mut self.unreachable, unreachable.cloned().collect());
+
+        let now_marked = unreachable.cloned().collect();
+        let previously_marked = std::mem::replace(&mut self.unreachable, now_marked);
         for name in self.unreachable.difference(&previously_marked) {
             let flaps = self.flaps.entry(name.clone()).or_default();
             flaps.marked_at.push(now);
@@ -65,8 +66,9 @@ impl FlapDamping {
 
     /// Returns whether a node's hold-down time has elapsed.
     pub(super) fn hold_down_elapsed(&self, name: &NodeName, now: Instant) -> bool {
-        let flaps = self.flaps.get(name);
-        let end = flaps.and_then(|flaps| Some(*flaps.marked_at.last()? + flaps.hold));
-        end.is_none_or(|end| end <= now)
+        let Some(flaps) = self.flaps.get(name) else {
+            return true;
+        };
+        flaps.marked_at.last().is_none_or(|last_marked| *last_marked + flaps.hold <= now)
     }
 }

@@ -75,11 +75,9 @@ pub fn start_reachability(
 ) {
     // Subscribe before any task starts, so that no verdict is missed.
     let verdicts = pool.verdicts();
-    let spawn_reporter = |closed, delay| {
-        tasks.spawn(report_disconnects(pool.clone(), closed, delay));
-    };
-    spawn_reporter(closed.resubscribe(), Duration::ZERO);
-    spawn_reporter(closed, SECOND_REPORT_DELAY);
+    tasks.spawn(report_disconnects(pool.clone(), closed.resubscribe(), Duration::ZERO));
+    tasks.spawn(report_disconnects(pool.clone(), closed, SECOND_REPORT_DELAY));
+
     let tracker = ReachabilityTracker { config, pool, reader, raft };
     // Every server writes its verdicts. Only the leader also reviews the marked nodes.
     tasks.spawn(tracker.clone().write_verdicts(verdicts));
@@ -141,9 +139,14 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// Writes the pool's verdicts to the log, as marks to set or clear.
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Reachability>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
-            let to_mark = |it: &Reachability| Some((it.node.parse().ok()?, !it.reachable));
-            let marks = batch.iter().filter_map(to_mark).collect();
-            if !self.write_marks(marks).await {
+            let mut marks = BTreeMap::new();
+            for verdict in &batch {
+                if let Ok(name) = verdict.node.parse::<NodeName>() {
+                    marks.insert(name, !verdict.reachable);
+                }
+            }
+            let is_committed = self.write_marks(marks).await;
+            if !is_committed {
                 // Verdicts that queued up while this server had no leader are stale.
                 verdicts = verdicts.resubscribe();
             }
@@ -153,12 +156,18 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// Has the pool probe the marked nodes that may come back, and clears the marks that are no
     /// longer needed.
     async fn review(&self, damping: &mut FlapDamping) {
-        let (members, state, now) = (self.pool.members(), self.reader.catalog(), clock::now());
-        let statuses: HashMap<_, _> = members.iter().map(|it| (&*it.name, it.status)).collect();
-        let unreachable: Vec<_> = state.nodes().filter(|it| it.unreachable).cloned().collect();
-        drop(state);
+        let members = self.pool.members();
+        let catalog = self.reader.catalog();
+        let now = clock::now();
+        let statuses: HashMap<_, _> =
+            members.iter().map(|member| (&*member.name, member.status)).collect();
+        let unreachable: Vec<_> =
+            catalog.nodes().filter(|entry| entry.unreachable).cloned().collect();
+        drop(catalog);
         damping.observe(unreachable.iter().map(|entry| &entry.node.name), now);
-        let (mut watched, mut to_clear) = (Vec::new(), BTreeMap::new());
+
+        let mut watched = Vec::new();
+        let mut to_clear = BTreeMap::new();
         for entry in &unreachable {
             let name = &entry.node.name;
             let should_clear = match statuses.get(name.as_str()) {
@@ -178,6 +187,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
                 watched.push(name.as_str().into());
             }
         }
+
         let input = FastProbeInput::Watch(watched);
         self.pool.send_probe_input(input).await;
         self.write_marks(to_clear).await;
@@ -187,21 +197,7 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
     /// `marks`, `true` sets a node's mark and `false` clears it. A failed write is not retried,
     /// because the next missed probe or review reaches the same result.
     async fn write_marks(&self, marks: BTreeMap<NodeName, bool>) -> bool {
-        let state = self.reader.state();
-        let members = self.pool.members();
-        let may_mark = |entry: &NodeEntry| {
-            if state.cluster.is_restarting(entry.node.name.as_str()) {
-                return false;
-            }
-            !self.config.has_acls || members.iter().any(|member| is_node_of(entry, member))
-        };
-        let is_change = |(name, unreachable): &(NodeName, bool)| {
-            state.catalog.node(name).is_some_and(|entry| {
-                entry.unreachable != *unreachable && (entry.unreachable || may_mark(entry))
-            })
-        };
-        let changes: Vec<_> = marks.into_iter().filter(is_change).collect();
-        drop(state);
+        let changes = self.changed_marks(marks);
         for batch in changes.chunks(MAX_OPERATIONS) {
             if let Err(error) = self.propose(batch).await {
                 let count = changes.len();
@@ -212,23 +208,51 @@ impl<P: ProbingPool> ReachabilityTracker<P> {
         true
     }
 
+    /// Returns the marks that differ from the catalog, except those that must not be set.
+    fn changed_marks(&self, marks: BTreeMap<NodeName, bool>) -> Vec<(NodeName, bool)> {
+        let state = self.reader.state();
+        let members = self.pool.members();
+        let may_mark = |entry: &NodeEntry| {
+            if state.cluster.is_restarting(entry.node.name.as_str()) {
+                return false;
+            }
+            !self.config.has_acls || members.iter().any(|member| is_node_of(entry, member))
+        };
+
+        let mut changes = Vec::new();
+        for (name, unreachable) in marks {
+            let Some(entry) = state.catalog.node(&name) else {
+                continue;
+            };
+            let is_change = entry.unreachable != unreachable;
+            if is_change && (!unreachable || may_mark(entry)) {
+                changes.push((name, unreachable));
+            }
+        }
+        changes
+    }
+
     async fn propose(&self, marks: &[(NodeName, bool)]) -> Result<(), ProposeError> {
-        let operation = |(node, unreachable)| Operation::SetUnreachable(node, unreachable);
-        let operations: Vec<_> = marks.iter().cloned().map(operation).collect();
+        let operations: Vec<_> = marks
+            .iter()
+            .map(|(node, unreachable)| Operation::SetUnreachable(node.clone(), *unreachable))
+            .collect();
         // Write nothing while any server runs a release that is too old for this operation, because
         // a server halts at a command that it cannot decode. `is_omitted_for` is true in that case.
         let newest =
             newest_kind(&self.config.datacenter, &self.raft.status(), &self.pool.members());
-        if operations.iter().any(|it| it.is_omitted_for(newest)) {
+        if operations.iter().any(|operation| operation.is_omitted_for(newest)) {
             return Ok(());
         }
+
         let command = Command::new(rand::random(), operations);
         let context =
             RequestContext { deadline: Some(WRITE_DEADLINE), ..RequestContext::own(None) };
         self.raft.propose(&context, command).await?;
+
         let state = self.reader.state();
         for (node, unreachable) in marks {
-            // The store has ignored the mark if an announcement came before it in the log.
+            // The store has ignored the mark if a restart was announced before it in the log.
             if *unreachable && state.cluster.is_restarting(node.as_str()) {
                 continue;
             }

@@ -25,24 +25,28 @@ fn flap(damping: &mut FlapDamping, node: &NodeName, at: Instant) {
     damping.observe(std::iter::empty(), at);
 }
 
-#[test]
 /// The hold-down is the time for which a flapping node must stay marked as unreachable.
+#[test]
 fn hold_down_grows_with_repeated_flaps() {
-    let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
+    let node = name("n1");
+    let mut damping = FlapDamping::default();
+    let start = clock::now();
     let second = Duration::from_secs(1);
     assert!(damping.hold_down_elapsed(&node, start));
+
     // The first two flaps have no hold-down. From the third on, it doubles up to 30 s.
     for round in 0..2 {
         let at = start + second * round;
         flap(&mut damping, &node, at);
         assert!(damping.hold_down_elapsed(&node, at), "{round}");
     }
+
     let mut at = start + second * 2;
-    for wait in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
+    for hold_seconds in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
         flap(&mut damping, &node, at);
-        let hold_down_end = at + second * wait;
-        assert!(!damping.hold_down_elapsed(&node, hold_down_end - second / 10), "{wait}");
-        assert!(damping.hold_down_elapsed(&node, hold_down_end), "{wait}");
+        let hold_down_end = at + second * hold_seconds;
+        assert!(!damping.hold_down_elapsed(&node, hold_down_end - second / 10), "{hold_seconds}");
+        assert!(damping.hold_down_elapsed(&node, hold_down_end), "{hold_seconds}");
         assert!(damping.hold_down_elapsed(&name("n2"), at));
         at = hold_down_end;
     }
@@ -50,14 +54,18 @@ fn hold_down_grows_with_repeated_flaps() {
 
 #[test]
 fn damping_resets_after_a_quiet_minute() {
-    let (node, mut damping, start) = (name("n1"), FlapDamping::default(), clock::now());
+    let node = name("n1");
+    let mut damping = FlapDamping::default();
+    let start = clock::now();
     for _ in 0..5 {
         flap(&mut damping, &node, start);
     }
     assert!(!damping.hold_down_elapsed(&node, start));
+
     let later = start + FLAP_WINDOW + Duration::from_secs(1);
     damping.observe(std::iter::empty(), later);
     assert!(damping.flaps.is_empty());
+
     flap(&mut damping, &node, later);
     assert!(damping.hold_down_elapsed(&node, later));
 }
@@ -89,8 +97,7 @@ impl ProbingPool for ScriptedPool {
         for node in names {
             self.probes.send_modify(|probes| *probes += 1);
             if self.answers.load(Ordering::Relaxed) {
-                let reachable = true;
-                self.verdicts.send(Reachability { node, reachable }).unwrap();
+                self.verdicts.send(Reachability { node, reachable: true }).unwrap();
             }
         }
     }
@@ -102,7 +109,7 @@ impl ProbingPool for ScriptedPool {
 
 #[tokio::test]
 async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
-    let (tasks, local_member) = (Tasks::new(), server(1, 0));
+    let tasks = Tasks::new();
     let (writer, reader) = store::open_server();
     let raft = raft::start_single_node(writer, &Metrics::new(), &tasks).await;
     let node = |name: &str| Node {
@@ -128,10 +135,11 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
     );
     let context = RequestContext::default();
     raft.propose(&context, command).await.unwrap();
+
     // The `cmd` tag advertises the newest kind of Raft command that a server supports.
     let with_cmd_tag = |member| with_tag(member, "cmd", "6");
     let pool = ScriptedPool {
-        members: [local_member, server(2, 0), server(3, 0)].map(with_cmd_tag).into(),
+        members: [server(1, 0), server(2, 0), server(3, 0)].map(with_cmd_tag).into(),
         answers: Arc::default(),
         probes: watch::Sender::new(0),
         verdicts: broadcast::Sender::new(8),
@@ -144,16 +152,18 @@ async fn unreachable_mark_is_cleared_only_when_the_node_responds() {
         has_acls: false,
     };
     let closed = broadcast::Sender::new(1);
-    let (answers, mut probes) = (Arc::clone(&pool.answers), pool.probes.subscribe());
-    let state = reader.clone();
-    start_reachability(config, pool, reader, raft, closed.subscribe(), &tasks);
+    let answers = Arc::clone(&pool.answers);
+    let mut probes = pool.probes.subscribe();
+    start_reachability(config, pool, reader.clone(), raft, closed.subscribe(), &tasks);
+
     // Wait for three unanswered probes. A probe starts only after the result of the previous one
     // has been applied.
     probes.wait_for(|probes| *probes >= 3).await.unwrap();
-    assert_eq!(state.state().catalog.unreachable_count(), 1);
+    assert_eq!(reader.state().catalog.unreachable_count(), 1);
+
     answers.store(true, Ordering::Relaxed);
     let cleared = async {
-        while state.state().catalog.unreachable_count() > 0 {
+        while reader.state().catalog.unreachable_count() > 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
