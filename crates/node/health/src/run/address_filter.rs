@@ -94,7 +94,7 @@ impl AddressFilter {
     }
 
     fn is_listed(&self, ip: IpAddr) -> bool {
-        self.allowed.load().iter().any(|it| it.contains(ip))
+        self.allowed.load().iter().any(|network| network.contains(ip))
     }
 }
 
@@ -109,13 +109,17 @@ fn is_blocked(ip: IpAddr, is_local: impl Fn(IpAddr) -> bool) -> bool {
 fn is_local_address(ip: IpAddr) -> bool {
     // An IPv4-mapped address is listed on its interface as plain IPv4.
     let ip = ip.to_canonical();
-    let has_ip = |storage: SockaddrStorage| {
-        let ipv4 = storage.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-        let ipv6 = storage.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
-        ipv4.or(ipv6) == Some(ip)
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else {
+        return false;
     };
-    let interfaces = nix::ifaddrs::getifaddrs();
-    interfaces.is_ok_and(|mut all| all.any(|it| it.address.is_some_and(has_ip)))
+    interfaces.filter_map(|interface| interface.address).any(|address| ip_of(&address) == Some(ip))
+}
+
+/// Returns the IP address in `storage`, or `None` for another address family.
+fn ip_of(storage: &SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = storage.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+    let ipv6 = storage.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip()));
+    ipv4.or(ipv6)
 }
 
 #[cfg(test)]
@@ -176,13 +180,15 @@ mod tests {
         assert!(is_reachable(&filter, "169.254.7.9"));
         assert!(is_reachable(&filter, "::ffff:169.254.7.9"));
         assert!(!is_reachable(&filter, "169.254.169.254"));
+
         filter.set_allowed(Vec::new());
         assert!(!is_reachable(&filter, "169.254.7.9"));
     }
 
     #[test]
     fn only_blocked_addresses_are_removed() {
-        let [blocked, allowed] = ["169.254.169.254:80", "127.0.0.1:80"].map(|a| a.parse().unwrap());
+        let blocked = "169.254.169.254:80".parse().unwrap();
+        let allowed = "127.0.0.1:80".parse().unwrap();
         let admitted = AddressFilter::default().retain_allowed(vec![blocked, allowed]);
         assert_eq!(admitted, Ok(vec![allowed]));
     }

@@ -73,8 +73,7 @@ fn worst_result(checks: &[AliasedCheck], max_bytes: usize) -> CheckResult {
         .max_by_key(|check| check.status);
     match worst_failing {
         Some(check) => {
-            let (name, output) = (&check.name, &check.output);
-            let message = format!("Aliased check {name:?} failing: {output}");
+            let message = format!("Aliased check {:?} failing: {}", check.name, check.output);
             report(check.status, truncate_lossy(message.as_bytes(), max_bytes))
         }
         None if checks.is_empty() => passing("No checks found."),
@@ -92,18 +91,23 @@ mod tests {
 
     #[test]
     fn worst_check_determines_status() {
-        let (bad, warning) = (Status::Critical, Status::Warning);
-        let checks =
-            [check("a", Status::Passing), check("b", warning), check("c", bad), check("d", bad)];
+        let checks = [
+            check("a", Status::Passing),
+            check("b", Status::Warning),
+            check("c", Status::Critical),
+            check("d", Status::Critical),
+        ];
         let message = |checks: &[AliasedCheck]| {
             let report = worst_result(checks, 4_096);
             format!("{} {}", report.status, report.output)
         };
+
         assert_eq!(message(&checks), "critical Aliased check \"c\" failing: out");
         assert_eq!(message(&checks[..2]), "warning Aliased check \"b\" failing: out");
         assert_eq!(message(&checks[..1]), "passing All checks passing.");
         assert_eq!(message(&[]), "passing No checks found.");
     }
+
     #[test]
     fn alias_cycle_output_is_bounded() {
         let mut output = Box::<str>::default();

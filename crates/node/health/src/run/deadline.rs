@@ -6,6 +6,9 @@ use tokio::time::Instant;
 
 use herald_runtime::clock;
 
+/// Timeouts are capped at a day, so that adding one to the current time cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
+
 /// The deadline of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline {
@@ -15,9 +18,7 @@ pub(super) struct Deadline {
 
 impl Deadline {
     pub(super) fn after(timeout: Duration) -> Self {
-        // Cap the timeout at a day, so that the addition cannot overflow.
-        let longest = Duration::from_secs(86_400);
-        Self { at: clock::now() + timeout.min(longest), timeout }
+        Self { at: clock::now() + timeout.min(MAX_TIMEOUT), timeout }
     }
 
     /// Awaits `work`. Returns `None` if the deadline passes first.

@@ -27,9 +27,9 @@ const MAX_ADDRESSES: usize = 16;
 pub(super) fn parse_target(text: &str) -> Result<Target, String> {
     // The errors use the wording of Go's `net` package, as Consul's do.
     let invalid = |problem| format!("dial tcp: address {text}: {problem}");
-    let parts = text.rsplit_once(':');
-    let (host, port) = parts.ok_or_else(|| invalid("missing port in address"))?;
-    if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
+    let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("missing port in address"))?;
+    let is_bracketed = host.starts_with('[') && host.ends_with(']');
+    if host.contains(':') && !is_bracketed {
         return Err(invalid("too many colons in address"));
     }
     let port = port.parse().map_err(|_| invalid("invalid port"))?;
@@ -60,18 +60,21 @@ impl Dialer {
         if let Ok(ip) = target.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, target.port)]);
         }
+
         let lookup_error = |problem: String| format!("dial tcp: lookup {}: {problem}", target.host);
         let permit = Arc::clone(&self.lookups).acquire_owned().await;
-        let (host, port) = (target.host.clone(), target.port);
+        let host = target.host.clone();
+        let port = target.port;
         let lookup = move || {
             // Hold the permit in the blocking call, which continues even if the run is cancelled.
             let _permit = permit;
             let resolved = (host.as_str(), port).to_socket_addrs();
-            resolved.map(|resolved| resolved.take(MAX_ADDRESSES).collect::<Vec<_>>())
+            resolved.map(|addresses| addresses.take(MAX_ADDRESSES).collect::<Vec<_>>())
         };
-        let resolved = spawn_blocking(lookup).await;
-        match resolved.map_err(|error| lookup_error(error.to_string()))? {
-            Ok(resolved) if !resolved.is_empty() => Ok(resolved),
+        let resolved =
+            spawn_blocking(lookup).await.map_err(|error| lookup_error(error.to_string()))?;
+        match resolved {
+            Ok(addresses) if !addresses.is_empty() => Ok(addresses),
             // An OS error is a local failure and does not mean that the name is unknown, so report
             // the error itself.
             Err(error) if error.raw_os_error().is_some() => {
@@ -91,18 +94,19 @@ impl Dialer {
         let on_timeout = |_| format!("dial tcp {target}: i/o timeout");
         let lookup = self.resolve_allowed(target);
         let addresses = deadline.within_or_else(lookup, on_timeout).await?;
+
         let mut first_error = None;
         for (tried, address) in addresses.iter().enumerate() {
             let addresses_left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
             // Share the time, or one address that drops packets would use up the whole timeout.
             let attempt_timeout =
                 deadline.at.saturating_duration_since(clock::now()) / addresses_left;
-            let error =
-                match tokio::time::timeout(attempt_timeout, TcpStream::connect(address)).await {
-                    Ok(Ok(stream)) => return Ok(stream),
-                    Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),
-                    Err(_) => format!("dial tcp {address}: i/o timeout"),
-                };
+            let attempt = tokio::time::timeout(attempt_timeout, TcpStream::connect(address)).await;
+            let error = match attempt {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => format!("dial tcp {address}: {}", format_io_error(&error)),
+                Err(_) => format!("dial tcp {address}: i/o timeout"),
+            };
             first_error.get_or_insert(error);
         }
         Err(first_error.unwrap_or_else(|| on_timeout(deadline.timeout)))

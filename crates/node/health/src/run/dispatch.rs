@@ -55,15 +55,15 @@ impl CheckRunner {
         max_output_bytes: usize,
         resolver: &impl AliasResolver,
     ) -> CheckResult {
-        // The future is boxed, because it takes 16 kB, which every caller's future would too.
+        // Box the future, or its 16 kB would become part of every caller's future.
         let outcome = Box::pin(self.dispatch(kind, origin, max_output_bytes, resolver)).await;
         let secrets = Secrets::of(kind);
         match outcome {
             Ok(result) => report(result.status, secrets.mask(&result.output)),
             Err(failure) => {
                 // A failure message may quote the peer, so truncate it.
-                let failure = secrets.mask(&failure);
-                let output = truncate_lossy(failure.as_bytes(), MAX_FAILURE_BYTES);
+                let masked = secrets.mask(&failure);
+                let output = truncate_lossy(masked.as_bytes(), MAX_FAILURE_BYTES);
                 report(Status::Critical, output)
             }
         }
@@ -77,31 +77,33 @@ impl CheckRunner {
         max_output_bytes: usize,
         resolver: &impl AliasResolver,
     ) -> RunResult {
-        let run = |schedule: &Schedule| RunContext {
+        let context = |schedule: &Schedule| RunContext {
             runner: self,
             deadline: Deadline::after(schedule.timeout),
             max_output_bytes,
             origin,
         };
         match kind {
-            CheckKind::Http(schedule, check) => http::run(run(schedule), check).await,
+            CheckKind::Http(schedule, check) => http::run(context(schedule), check).await,
             CheckKind::Tcp { schedule, target, tls, tls_skip_verify, tls_server_name } => {
                 let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Any);
-                tcp::run(run(schedule), target, tls.then_some(tls_options)).await
+                tcp::run(context(schedule), target, tls.then_some(tls_options)).await
             }
-            CheckKind::Udp(schedule, target) => udp::run(run(schedule), target).await,
+            CheckKind::Udp(schedule, target) => udp::run(context(schedule), target).await,
             CheckKind::Grpc { schedule, target, tls, tls_skip_verify, tls_server_name } => {
                 let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
-                grpc::run(run(schedule), target, tls.then_some(tls_options)).await
+                grpc::run(context(schedule), target, tls.then_some(tls_options)).await
             }
             CheckKind::H2Ping { schedule, target, tls, tls_skip_verify, tls_server_name } => {
                 let tls_options = TlsOptions::new(*tls_skip_verify, tls_server_name, Alpn::Http2);
-                http2::ping(run(schedule), target, tls.then_some(tls_options)).await
+                http2::ping(context(schedule), target, tls.then_some(tls_options)).await
             }
-            CheckKind::Script(schedule, args) => script::run(run(schedule), args).await,
-            CheckKind::OsService(schedule, name) => script::os_service(run(schedule), name).await,
+            CheckKind::Script(schedule, args) => script::run(context(schedule), args).await,
+            CheckKind::OsService(schedule, name) => {
+                script::os_service(context(schedule), name).await
+            }
             CheckKind::Docker { schedule, container, args, .. } => {
-                docker::run(run(schedule), container, args).await
+                docker::run(context(schedule), container, args).await
             }
             CheckKind::Alias { node, service } => {
                 alias::run(resolver, node, service, max_output_bytes).await

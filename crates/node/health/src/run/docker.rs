@@ -31,27 +31,43 @@ pub(super) async fn run(run: RunContext<'_>, container: &str, args: &[String]) -
 
 async fn exec(run: RunContext<'_>, container: &str, args: &[String]) -> RunResult {
     let socket = &run.runner.docker_socket;
-    let create_path = format!("/containers/{}/exec", encode(container));
-    let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": args});
-    let created = read_json(send_request(socket, &create_path, Some(body)).await?).await?;
-    let id = created.get("Id").and_then(Value::as_str);
-    let id = encode(id.ok_or("the container engine returned no exec ID")?);
+    let id = create_exec(socket, container, args).await?;
+    let output = start_exec(socket, &id, run.max_output_bytes).await?;
+    // The exit code is available only after the output stream has ended.
+    let code = read_exit_code(socket, &id).await?;
+    Ok(report(status_from_exit_code(Some(code)), output))
+}
 
+/// Creates an exec, and returns its ID, encoded for use in a path.
+async fn create_exec(socket: &Path, container: &str, args: &[String]) -> Result<String, String> {
+    let path = format!("/containers/{}/exec", encode(container));
+    let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": args});
+    let response = send_request(socket, &path, Some(body)).await?;
+    let created = read_json(response).await?;
+    let id = created
+        .get("Id")
+        .and_then(Value::as_str)
+        .ok_or("the container engine returned no exec ID")?;
+    Ok(encode(id))
+}
+
+/// Starts an exec, reads all its output, and returns the last `max_bytes` of it.
+async fn start_exec(socket: &Path, id: &str, max_bytes: usize) -> Result<String, String> {
     // Without a TTY the engine multiplexes stdout and stderr, which `OutputDecoder` expects.
     let body = json!({"Detach": false, "Tty": false});
     let mut output_stream = send_request(socket, &format!("/exec/{id}/start"), Some(body)).await?;
-    let mut output = OutputDecoder::new(run.max_output_bytes);
+    let mut output = OutputDecoder::new(max_bytes);
     while let Some(bytes) = output_stream.next().await? {
         output.push(&bytes);
     }
-    drop(output_stream);
+    Ok(output.tail.into_string())
+}
 
-    // The exit code is available only after the output stream has ended.
-    let state = read_json(send_request(socket, &format!("/exec/{id}/json"), None).await?).await?;
+async fn read_exit_code(socket: &Path, id: &str) -> Result<i64, String> {
+    let response = send_request(socket, &format!("/exec/{id}/json"), None).await?;
+    let state = read_json(response).await?;
     let code = state.get("ExitCode").and_then(Value::as_i64);
-    let code = code.ok_or("the container engine returned no exit code")?;
-    let status = status_from_exit_code(Some(code));
-    Ok(report(status, output.tail.into_string()))
+    code.ok_or_else(|| "the container engine returned no exit code".to_owned())
 }
 
 /// Sends one request on a new connection: POST if there is a body, otherwise GET. If the response
@@ -61,33 +77,36 @@ async fn send_request(socket: &Path, path: &str, body: Option<Value>) -> Result<
     let dial_error =
         |error: std::io::Error| format!("dial unix {name}: {}", format_io_error(&error));
     let stream = UnixStream::connect(socket).await.map_err(dial_error)?;
-    let (request, body) = match body {
+
+    let (builder, body) = match body {
         Some(body) => (Request::post(path), body.to_string()),
         None => (Request::get(path), String::new()),
     };
-    let request = request
+    let request = builder
         // HTTP/1.1 requires a host, even on a Unix socket.
         .header(HOST, "docker")
         .header(CONNECTION, "close")
         .header(CONTENT_TYPE, "application/json")
         .body(http_body_util::Full::<hyper::body::Bytes>::from(body))
         .map_err(|error| error.to_string())?;
-    let response = exchange::send(Box::new(stream), request, None).await;
-    let response = response.map_err(|error| format!("container engine: {error}"))?;
+    let response = exchange::send(Box::new(stream), request, None)
+        .await
+        .map_err(|error| format!("container engine: {error}"))?;
+
     let status = response.status();
     if status.is_success() {
         return Ok(response.into_body());
     }
     // The status is sufficient as an error message, so ignore a body that cannot be read.
     let error_body = read_json(response.into_body()).await.unwrap_or_default();
-    let message = error_body.get("message").and_then(Value::as_str);
-    let message = truncate_lossy(message.unwrap_or_default().as_bytes(), MAX_ERROR_BYTES);
+    let full_message = error_body.get("message").and_then(Value::as_str).unwrap_or_default();
+    let message = truncate_lossy(full_message.as_bytes(), MAX_ERROR_BYTES);
     Err(format!("container engine: {status}: {message}"))
 }
 
 async fn read_json(body: Body) -> Result<Value, String> {
-    let bytes = body.collect(MAX_JSON_BYTES).await;
-    let bytes = bytes.map_err(|error| format!("container engine: {error}"))?;
+    let bytes =
+        body.collect(MAX_JSON_BYTES).await.map_err(|error| format!("container engine: {error}"))?;
     serde_json::from_slice(&bytes)
         .map_err(|error| format!("cannot parse the container engine's response: {error}"))
 }

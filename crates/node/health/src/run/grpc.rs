@@ -18,10 +18,33 @@ const PATH: &str = "/grpc.health.v1.Health/Check";
 const MAX_RESPONSE_BYTES: usize = 4 * 1024;
 /// Maximum length of a service name.
 const MAX_NAME_BYTES: usize = 4 * 1024;
-/// `SERVING` of `HealthCheckResponse.ServingStatus`.
+
+// The values of `HealthCheckResponse.ServingStatus`.
+const UNKNOWN: u64 = 0;
 const SERVING: u64 = 1;
-/// The `grpc-status` of a successful call.
+const NOT_SERVING: u64 = 2;
+const SERVICE_UNKNOWN: u64 = 3;
+
+// Values of `grpc-status`.
 const OK: &str = "0";
+const NOT_FOUND: &str = "5";
+const UNIMPLEMENTED: &str = "12";
+
+/// Size of gRPC's message prefix: a compression flag and a 32-bit big-endian length.
+const PREFIX_BYTES: usize = 5;
+/// The compression flag of a message that is not compressed.
+const UNCOMPRESSED: u8 = 0;
+
+// The protobuf wire types.
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED_64: u64 = 1;
+const WIRE_LENGTH_DELIMITED: u64 = 2;
+const WIRE_FIXED_32: u64 = 5;
+
+/// The protobuf key of `HealthCheckRequest.service`: field 1, length-delimited.
+const SERVICE_KEY: u8 = 0x0a;
+/// The field number of `HealthCheckResponse.status`.
+const STATUS_FIELD: u64 = 1;
 
 pub(super) async fn run(
     run: RunContext<'_>,
@@ -34,15 +57,16 @@ pub(super) async fn run(
     let endpoint = parse_target(address).map_err(check_error)?;
     let opened = http2::open(run, &endpoint, tls_options).await;
     let (sender, connection) = opened.map_err(check_error)?;
-    let scheme = tls_options.map_or("http", |_| "https");
+
+    let scheme = if tls_options.is_some() { "https" } else { "http" };
     let call = call(sender, format!("{scheme}://{endpoint}{PATH}"), service);
     // An h2 request makes progress only while its connection is polled too, so `drive` polls both.
     let response = run.await_response(drive(call, connection)).await;
     let status = match response.map_err(check_error)? {
         SERVING => return Ok(passing(format!("gRPC check {target}: success"))),
-        0 => "UNKNOWN",
-        2 => "NOT_SERVING",
-        3 => "SERVICE_UNKNOWN",
+        UNKNOWN => "UNKNOWN",
+        NOT_SERVING => "NOT_SERVING",
+        SERVICE_UNKNOWN => "SERVICE_UNKNOWN",
         other => &format!("in the unknown state {other}"),
     };
     Err(check_error(format!("the service is {status}")))
@@ -58,6 +82,7 @@ async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<
         .header("user-agent", concat!("herald/", env!("CARGO_PKG_VERSION")))
         .body(())
         .map_err(|error| error.to_string())?;
+
     let to_message = |error: h2::Error| error.to_string();
     let mut sender = sender.ready().await.map_err(to_message)?;
     let (response, mut body) = sender.send_request(request, false).map_err(to_message)?;
@@ -74,6 +99,7 @@ async fn read_response(response: ResponseFuture) -> Result<u64, String> {
     }
     // A trailers-only response has its gRPC status in the headers.
     check_grpc_status(&head.headers)?;
+
     let mut bytes = Vec::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(to_message)?;
@@ -98,10 +124,8 @@ fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
     };
     match header_text("grpc-status").as_str() {
         "" | OK => Ok(()),
-        // A server responds with NOT_FOUND for a service that it does not know.
-        "5" => Err("unknown service".to_owned()),
-        // A server without the health service responds with UNIMPLEMENTED.
-        "12" => Err("the server does not offer the health protocol".to_owned()),
+        NOT_FOUND => Err("unknown service".to_owned()),
+        UNIMPLEMENTED => Err("the server does not offer the health protocol".to_owned()),
         code => Err(format!("code {code}: {}", header_text("grpc-message"))),
     }
 }
@@ -109,59 +133,73 @@ fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
 /// Encodes `HealthCheckRequest { service }` with the gRPC prefix.
 fn encode_request(service: &str) -> Result<Bytes, String> {
     let bytes = service.len();
-    let length = u32::try_from(bytes)
-        .ok()
-        .filter(|_| bytes <= MAX_NAME_BYTES)
-        .ok_or_else(|| format!("service name of {bytes} bytes, at most {MAX_NAME_BYTES}"))?;
+    if bytes > MAX_NAME_BYTES {
+        return Err(format!("service name of {bytes} bytes, at most {MAX_NAME_BYTES}"));
+    }
+
     let mut message = Vec::new();
     // Protobuf omits a field that has its default value.
-    if length > 0 {
-        // Field 1, length-delimited, followed by the length as a varint.
-        message.push(0x0a);
-        let mut unwritten_bits = length;
-        while unwritten_bits > 0x7f {
-            message.push(u8::try_from(unwritten_bits & 0x7f).unwrap_or_default() | 0x80);
-            unwritten_bits >>= 7;
-        }
-        message.push(u8::try_from(unwritten_bits).unwrap_or_default());
+    if !service.is_empty() {
+        message.push(SERVICE_KEY);
+        write_varint(&mut message, bytes);
         message.extend_from_slice(service.as_bytes());
     }
-    let total = u32::try_from(message.len()).unwrap_or_default();
-    // The prefix is a compression flag and a 32-bit big-endian length.
-    Ok([&[0][..], &total.to_be_bytes(), &message].concat().into())
+
+    let length = u32::try_from(message.len()).unwrap_or_default();
+    let mut framed = vec![UNCOMPRESSED];
+    framed.extend_from_slice(&length.to_be_bytes());
+    framed.extend_from_slice(&message);
+    Ok(framed.into())
+}
+
+/// Appends a varint: seven bits per byte, lowest first. The high bit says that more bytes follow.
+fn write_varint(message: &mut Vec<u8>, mut value: usize) {
+    while value > 0x7f {
+        message.push(u8::try_from(value & 0x7f).unwrap_or_default() | 0x80);
+        value >>= 7;
+    }
+    message.push(u8::try_from(value).unwrap_or_default());
 }
 
 /// Decodes `HealthCheckResponse.status`, skipping unknown fields. Returns `None` if the message is
 /// malformed.
 fn decode_serving_status(bytes: &[u8]) -> Option<u64> {
-    let (&[0, length @ ..], message) = bytes.split_first_chunk::<5>()? else {
-        return None; // the message is compressed, although the request did not offer that
-    };
+    let (&[compression, length @ ..], message) = bytes.split_first_chunk::<PREFIX_BYTES>()?;
+    // The request did not offer compression.
+    if compression != UNCOMPRESSED {
+        return None;
+    }
     if usize::try_from(u32::from_be_bytes(length)).ok()? != message.len() {
         return None;
     }
-    // A missing field means 0, which is UNKNOWN.
-    let (mut status, mut rest) = (0, message);
+
+    // A missing field has its default value.
+    let mut status = UNKNOWN;
+    let mut rest = message;
     while !rest.is_empty() {
         let key = read_varint(&mut rest)?;
-        // The low three bits are the protobuf wire type, the rest the field number.
-        match key & 7 {
-            // The wire types: 0 is a varint, 1 has eight bytes, 2 has a length prefix, and 5 has
-            // four bytes. The status is field 1.
-            0 if key >> 3 == 1 => status = read_varint(&mut rest)?,
-            0 => _ = read_varint(&mut rest)?,
-            1 => rest = rest.get(8..)?,
-            2 => {
+        let field = key >> 3;
+        let wire_type = key & 0b111;
+        match wire_type {
+            WIRE_VARINT => {
+                let value = read_varint(&mut rest)?;
+                if field == STATUS_FIELD {
+                    status = value;
+                }
+            }
+            WIRE_FIXED_64 => rest = rest.get(8..)?,
+            WIRE_LENGTH_DELIMITED => {
                 let length = usize::try_from(read_varint(&mut rest)?).ok()?;
                 rest = rest.get(length..)?;
             }
-            5 => rest = rest.get(4..)?,
+            WIRE_FIXED_32 => rest = rest.get(4..)?,
             _ => return None,
         }
     }
     Some(status)
 }
 
+/// Removes a varint from the start of `rest`. Returns `None` if it is incomplete or too long.
 fn read_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {

@@ -43,55 +43,73 @@ struct CheckRequest {
     body: Bytes,
 }
 
+/// The response to one request, whose body has not been read yet.
+struct CheckResponse {
+    response: Response<Body>,
+    /// Whether the check's output may quote more of the response than its status line.
+    may_quote: bool,
+}
+
 /// Sends the check's request, follows redirects, and evaluates the final response.
 pub(super) async fn run(run: RunContext<'_>, check: &HttpCheck) -> RunResult {
     let invalid_check =
         |problem| format!("{} {:?}: {problem}", check.method, redact_url(&check.url));
     let mut request = CheckRequest::new(check).map_err(invalid_check)?;
-    let label_of = |it: &CheckRequest| RequestLabel(it.method.clone(), redact_url(it.url.as_str()));
-    let mut label = label_of(&request);
+    let mut label = request.label();
     // All redirects share the run's one deadline.
     for _ in 0..=MAX_REDIRECTS {
         let with_label = |problem: String| format!("{label}: {problem}");
-        let (response, may_quote) = send(run, check, &request).await.map_err(with_label)?;
-        let is_redirect = !check.disable_redirects
-            && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+        let CheckResponse { response, may_quote } =
+            send(run, check, &request).await.map_err(with_label)?;
         // A redirect that is not followed, or has no `Location`, is evaluated like any other
         // response.
-        let Some(location) = response.headers().get(LOCATION).filter(|_| is_redirect) else {
+        let Some(location) = redirect_location(check, &response) else {
             return Ok(evaluate(run, check, response, may_quote).await);
         };
-        let location = String::from_utf8_lossy(location.as_bytes());
+
         let redirected = request.redirect(response.status(), &location);
-        request = redirected.map_err(|why| {
+        request = redirected.map_err(|reason| {
             // A location can hold a secret too, such as the state of a login.
             let shown = if may_quote { redact_url(&location) } else { "…".to_owned() };
-            format!("{label}: redirect to {shown:?} is not followed: {why}")
+            format!("{label}: redirect to {shown:?} is not followed: {reason}")
         })?;
         if may_quote {
-            label = label_of(&request);
+            label = request.label();
         }
     }
     Err(format!("{label}: stopped after {MAX_REDIRECTS} redirects"))
 }
 
-/// Sends one request and reads the response head. Also returns whether the check's output may quote
-/// more of the response than its status line.
+/// Returns the `Location` of `response`, if that is a redirect and the check follows redirects.
+fn redirect_location(check: &HttpCheck, response: &Response<Body>) -> Option<String> {
+    let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+    if check.disable_redirects || !is_redirect {
+        return None;
+    }
+    let location = response.headers().get(LOCATION)?;
+    Some(String::from_utf8_lossy(location.as_bytes()).into_owned())
+}
+
+/// Sends one request and reads the response head.
 async fn send(
     run: RunContext<'_>,
     check: &HttpCheck,
     request: &CheckRequest,
-) -> Result<(Response<Body>, bool), String> {
-    let server_name = &check.tls_server_name;
-    let tls_options = TlsOptions::new(check.tls_skip_verify, server_name, Alpn::Http1);
-    let tls_options = (request.url.scheme() == "https").then_some(tls_options);
+) -> Result<CheckResponse, String> {
+    let tls_options = if request.url.scheme() == "https" {
+        Some(TlsOptions::new(check.tls_skip_verify, &check.tls_server_name, Alpn::Http1))
+    } else {
+        None
+    };
     let on_timeout = |limit| format!("tls: no handshake within {limit:?}");
     let target = request.target()?;
     let stream = run.runner.dialer.connect(&target, run.deadline).await?;
     let may_quote = run.may_quote(&target, &stream);
     let stream = run.start_tls(stream, &target, tls_options, on_timeout).await?;
+
     let sent = exchange::send(stream, request.to_request()?, Some(MAX_HEAD_BYTES));
-    Ok((run.await_response(sent).await?, may_quote))
+    let response = run.await_response(sent).await?;
+    Ok(CheckResponse { response, may_quote })
 }
 
 /// Turns the final response into the check's result. Its status code decides, and its body becomes
@@ -109,18 +127,20 @@ async fn evaluate(
         StatusCode::TOO_MANY_REQUESTS => Status::Warning,
         _ => Status::Critical,
     };
+
     // Show the reason phrase as the peer sent it, as in `404 Not Found`.
     let reason = match response.extensions().get::<hyper::ext::ReasonPhrase>() {
         Some(phrase) => truncate_lossy(phrase.as_bytes(), MAX_REASON_BYTES),
         None => code.canonical_reason().unwrap_or_default().to_owned(),
     };
     let status_line = format!("{} {reason}", code.as_u16());
-    let (method, status_line) = (&check.method, status_line.trim_end());
-    let summary = format!("HTTP {method} {}: {status_line}", redact_url(&check.url));
+    let summary =
+        format!("HTTP {} {}: {}", check.method, redact_url(&check.url), status_line.trim_end());
     if !may_quote {
         let note = format!("the body is not shown unless {ALLOW_KEY} includes this host");
         return report(status, format!("{summary} ({note})"));
     }
+
     let mut body = Vec::new();
     let reading = async {
         // Stop at the output limit, so that an endless body costs neither memory nor time.
@@ -163,8 +183,7 @@ impl CheckRequest {
     /// can register a check could have their own service redirect this agent to other hosts.
     /// The error is the reason why the redirect is not followed.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
-        let url = self.url.join(location);
-        let url = url.map_err(|error| error.to_string())?;
+        let url = self.url.join(location).map_err(|error| error.to_string())?;
         if url.host_str() != self.url.host_str()
             || url.port_or_known_default() != self.url.port_or_known_default()
             || !matches!(url.scheme(), "http" | "https")
@@ -182,6 +201,10 @@ impl CheckRequest {
             self.body = Bytes::new();
         }
         Ok(Self { url, ..self })
+    }
+
+    fn label(&self) -> RequestLabel {
+        RequestLabel(self.method.clone(), redact_url(self.url.as_str()))
     }
 
     fn target(&self) -> Result<Target, String> {
@@ -219,15 +242,15 @@ fn build_headers(check: &HttpCheck, url: &Url) -> Result<HeaderMap, String> {
         for value in values {
             let value = HeaderValue::from_str(value).map_err(|_| invalid(name))?;
             // `append` would panic once the map is full.
-            let added = headers.try_append(&key, value);
-            added.map_err(|_| "too many headers".to_owned())?;
+            headers.try_append(&key, value).map_err(|_| "too many headers".to_owned())?;
         }
     }
-    let host = &url[Position::BeforeHost..Position::AfterPort];
-    let host = HeaderValue::from_str(host).map_err(|_| invalid("Host"))?;
-    for (name, value) in
-        [(HOST, host), (USER_AGENT, USER_AGENT_CHECK), (ACCEPT, ACCEPT_TEXT), (CONNECTION, CLOSE)]
-    {
+
+    let host_and_port = &url[Position::BeforeHost..Position::AfterPort];
+    let host = HeaderValue::from_str(host_and_port).map_err(|_| invalid("Host"))?;
+    let defaults =
+        [(HOST, host), (USER_AGENT, USER_AGENT_CHECK), (ACCEPT, ACCEPT_TEXT), (CONNECTION, CLOSE)];
+    for (name, value) in defaults {
         headers.entry(name).or_insert(value);
     }
     // An explicit `Authorization` header takes precedence over credentials in the URL.
@@ -322,6 +345,7 @@ mod tests {
             (name.to_owned(), values)
         })
         .into();
+
         let headers = build_headers(&http_check, &Url::parse(&http_check.url).unwrap()).unwrap();
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
         assert_eq!(value("host"), Some("other"));
@@ -329,6 +353,7 @@ mod tests {
         assert_eq!(value("user-agent"), Some("Consul Health Check"));
         assert_eq!(value("content-length"), None);
         assert_eq!(headers.get_all("x-a").iter().count(), 2);
+
         // A header name with a space is invalid.
         http_check.header = vec![("a b".to_owned(), vec![])];
         assert!(CheckRequest::new(&http_check).is_err());
@@ -348,8 +373,8 @@ mod tests {
     #[test]
     fn url_credentials_are_sent_but_redacted() {
         let url = "http://us%65r:p%40ss@web/x";
-        let value = build_headers(&check(url), &Url::parse(url).unwrap()).unwrap();
-        let value = value.get(AUTHORIZATION).unwrap();
+        let headers = build_headers(&check(url), &Url::parse(url).unwrap()).unwrap();
+        let value = headers.get(AUTHORIZATION).unwrap();
         // `user:p@ss` in base64.
         assert_eq!(value, "Basic dXNlcjpwQHNz");
         assert!(!redact_url(url).contains("p%40ss"), "{}", redact_url(url));

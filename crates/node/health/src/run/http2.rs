@@ -46,12 +46,12 @@ pub(super) async fn ping(
     let endpoint = parse_target(target).map_err(dial_error)?;
     // The connection closes when its last sender is dropped, so keep `_sender` until the end.
     let (_sender, mut connection) = open(run, &endpoint, tls_options).await.map_err(dial_error)?;
-    let pinger = connection.ping_pong();
-    let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
-    let pong = drive(pinger.ping(h2::Ping::opaque()), connection);
-    let pong = pong.map_err(|error| error.to_string());
-    let pong = run.await_response(pong).await;
-    pong.map_err(|error| format!("HTTP2 ping failed: {error}"))?;
+
+    let mut pinger =
+        connection.ping_pong().ok_or("HTTP2 ping failed: the connection cannot send a ping")?;
+    let pong =
+        drive(pinger.ping(h2::Ping::opaque()), connection).map_err(|error| error.to_string());
+    run.await_response(pong).await.map_err(|error| format!("HTTP2 ping failed: {error}"))?;
     Ok(passing("HTTP2 ping was successful"))
 }
 

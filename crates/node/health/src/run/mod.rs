@@ -123,10 +123,11 @@ impl RunContext<'_> {
         let CheckOrigin::Api { service_address } = self.origin else {
             return true;
         };
-        // Go by the connected address, because a name may resolve differently each time.
-        let Ok(peer) = stream.peer_addr().map(|it| it.ip().to_canonical()) else {
+        // Use the connected address, because a name may resolve differently each time.
+        let Ok(peer_address) = stream.peer_addr() else {
             return false;
         };
+        let peer = peer_address.ip().to_canonical();
         let is_service = |address: &Address| match address.ip() {
             Some(ip) => ip.to_canonical() == peer,
             None => address.to_string().eq_ignore_ascii_case(&target.host),

@@ -13,9 +13,16 @@ use crate::subprocess::Subprocess;
 /// The program that queries the service manager.
 const SERVICE_MANAGER: &str = "systemctl";
 
+/// How a program ended, and the end of its output.
+struct Exit {
+    status: ExitStatus,
+    output: String,
+}
+
 pub(super) async fn run(run: RunContext<'_>, args: &[String]) -> RunResult {
-    let exited = execute(run, args).await?;
-    let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
+    let Some(Exit { status, output }) = execute(run, args).await? else {
+        return Err(timeout_message(run.deadline.timeout));
+    };
     // If a signal killed a script that printed nothing, name the signal. The check would otherwise
     // be critical with no explanation.
     let output = match status.signal() {
@@ -32,8 +39,9 @@ pub(super) async fn os_service(run: RunContext<'_>, name: &str) -> RunResult {
     let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
     let query_error =
         |error| format!("cannot query the service manager for service {name:?}: {error}");
-    let exited = execute(run, &args).await.map_err(query_error)?;
-    let (status, output) = exited.ok_or_else(|| timeout_message(run.deadline.timeout))?;
+    let Some(Exit { status, output }) = execute(run, &args).await.map_err(query_error)? else {
+        return Err(timeout_message(run.deadline.timeout));
+    };
     let state = output.trim();
     if !status.success() {
         return Err(format!("service {name:?} is not healthy: {state}"));
@@ -56,12 +64,13 @@ pub(super) fn status_from_exit_code(code: Option<i64>) -> Status {
 }
 
 /// Runs a program and returns its exit status and output, or `None` on timeout.
-async fn execute(
-    run: RunContext<'_>,
-    args: &[String],
-) -> Result<Option<(ExitStatus, String)>, String> {
+async fn execute(run: RunContext<'_>, args: &[String]) -> Result<Option<Exit>, String> {
     let program = Subprocess::spawn(args, &[], Some(&run.runner.restrictions.load()))?;
     let exit = program.wait_with_output(&[], run.max_output_bytes);
     // On timeout the future is dropped, which kills the process group.
-    run.deadline.within(exit).await.transpose()
+    let Some(exited) = run.deadline.within(exit).await else {
+        return Ok(None);
+    };
+    let (status, output) = exited?;
+    Ok(Some(Exit { status, output }))
 }

@@ -71,8 +71,12 @@ impl Secrets {
             | CheckKind::Grpc { target, .. }
             | CheckKind::H2Ping { target, .. } => {
                 // A target cannot have credentials, but the error about them would quote it.
-                let credentials = target.rsplit_once('@').map(|(before, _)| before.to_owned());
-                Self(Vec::from_iter(credentials.filter(|text| !text.is_empty())))
+                match target.rsplit_once('@') {
+                    Some((credentials, _)) if !credentials.is_empty() => {
+                        Self(vec![credentials.to_owned()])
+                    }
+                    _ => Self::default(),
+                }
             }
             CheckKind::OsService(..)
             | CheckKind::Alias { .. }
@@ -110,6 +114,7 @@ impl Secrets {
             // In JSON, a colon stands between a quoted name and its value.
             .filter(|part| !matches!(*part, "" | ":"))
             .collect();
+
         for part in &parts {
             // Connection strings often have the credentials of a URL, but no scheme.
             if let Some((credentials, _)) = part.rsplit_once('@')
@@ -124,14 +129,19 @@ impl Secrets {
             let start = part[..scheme_end].rfind('=').map_or(0, |equals| equals + 1);
             secrets.add_url(&part[start..]);
         }
+
+        // A named secret is written as `name=value` or as `name value`.
         for (name, value) in parts.iter().filter_map(|part| part.split_once('=')) {
             if is_secret_name(name) {
                 secrets.add_argument(value);
             }
         }
         for pair in parts.windows(2) {
-            if is_secret_name(pair[0]) && !pair[0].contains('=') {
-                secrets.add_argument(pair[1]);
+            if let [name, value] = pair
+                && is_secret_name(name)
+                && !name.contains('=')
+            {
+                secrets.add_argument(value);
             }
         }
         // A short option needs no space before its value, and MySQL's clients allow none.
@@ -163,16 +173,17 @@ impl Secrets {
                 text = text.replace(&secret.replace('/', "\\/"), MASK);
             }
         }
-        // The limit on the output may have cut through a secret. Of a response, the start is kept.
-        let parts = self.0.iter().filter_map(|secret| part_at_end(&text, secret));
-        if let Some(length) = parts.max() {
+
+        // The output limit may have cut through a secret. A response is truncated at its end.
+        let lengths = self.0.iter().filter_map(|secret| secret_prefix_at_end(&text, secret));
+        if let Some(length) = lengths.max() {
             text.replace_range(text.len() - length.., MASK);
         }
-        // Of the output of a program, the end is kept.
+        // The output of a program is truncated at its start.
         if let Some((_, kept)) = text.split_once(TRUNCATION_MARK) {
             let start = text.len() - kept.len();
-            let parts = self.0.iter().filter_map(|secret| part_at_start(kept, secret));
-            if let Some(length) = parts.max() {
+            let lengths = self.0.iter().filter_map(|secret| secret_suffix_at_start(kept, secret));
+            if let Some(length) = lengths.max() {
                 text.replace_range(start..start + length, MASK);
             }
         }
@@ -204,7 +215,10 @@ impl Secrets {
             }
         }
         for pair in url.query().unwrap_or_default().split('&') {
-            self.add_encoded(pair.split_once('=').map_or(pair, |(_, value)| value));
+            match pair.split_once('=') {
+                Some((_name, value)) => self.add_encoded(value),
+                None => self.add_encoded(pair),
+            }
         }
     }
 
@@ -234,18 +248,22 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(is_separator).filter(|word| !word.is_empty())
 }
 
-/// Returns the length of the longest start of `secret` with which `text` ends, unless that is short.
-fn part_at_end(text: &str, secret: &str) -> Option<usize> {
-    (MIN_SECRET_BYTES..secret.len().min(text.len() + 1))
+/// Returns the length of the longest proper prefix of `secret` with which `text` ends, if it has at
+/// least [`MIN_SECRET_BYTES`].
+fn secret_prefix_at_end(text: &str, secret: &str) -> Option<usize> {
+    let max_length = secret.len().saturating_sub(1).min(text.len());
+    (MIN_SECRET_BYTES..=max_length)
         .rev()
-        .find(|&length| secret.get(..length).is_some_and(|start| text.ends_with(start)))
+        .find(|&length| secret.get(..length).is_some_and(|prefix| text.ends_with(prefix)))
 }
 
-/// Returns the length of the longest end of `secret` with which `text` starts, unless that is short.
-fn part_at_start(text: &str, secret: &str) -> Option<usize> {
-    let ends = (1..secret.len()).filter_map(|start| secret.get(start..));
-    ends.take_while(|end| end.len() >= MIN_SECRET_BYTES)
-        .find(|end| text.starts_with(end))
+/// Returns the length of the longest proper suffix of `secret` with which `text` starts, if it has
+/// at least [`MIN_SECRET_BYTES`].
+fn secret_suffix_at_start(text: &str, secret: &str) -> Option<usize> {
+    (1..secret.len())
+        .filter_map(|start| secret.get(start..))
+        .take_while(|suffix| suffix.len() >= MIN_SECRET_BYTES)
+        .find(|suffix| text.starts_with(suffix))
         .map(str::len)
 }
 

@@ -85,22 +85,28 @@ impl CheckTls {
         options: TlsOptions<'_>,
     ) -> Result<TlsStream<TcpStream>, String> {
         let agent = self.agent.load_full();
-        let name = match agent.as_deref() {
-            _ if !options.server_name.is_empty() => options.server_name,
-            Some(agent) if !agent.server_name.is_empty() => agent.server_name.as_str(),
-            _ => host,
+        let name = if !options.server_name.is_empty() {
+            options.server_name
+        } else if let Some(agent) = agent.as_deref()
+            && !agent.server_name.is_empty()
+        {
+            agent.server_name.as_str()
+        } else {
+            host
         };
-        let name = ServerName::try_from(name.to_owned())
+        let server_name = ServerName::try_from(name.to_owned())
             .map_err(|error| format!("tls: server name {name:?}: {error}"))?;
         let config = match agent.as_deref() {
             // Not cached, because the agent's files may have been renewed.
-            Some(agent) => Arc::new(self.build(options, Some(&agent.tls))?),
-            None => self.config(options)?,
+            Some(agent) => Arc::new(self.build_config(options, Some(&agent.tls))?),
+            None => self.cached_config(options)?,
         };
+
         let connector = TlsConnector::from(config);
         let failed = |error: std::io::Error| format!("tls: {}", explain_handshake_error(&error));
-        let stream = connector.connect(name, stream).await.map_err(failed)?;
-        let negotiated = stream.get_ref().1.alpn_protocol();
+        let stream = connector.connect(server_name, stream).await.map_err(failed)?;
+        let (_, session) = stream.get_ref();
+        let negotiated = session.alpn_protocol();
         // HTTP/2 over TLS must be negotiated by ALPN (RFC 9113 §3.2).
         if options.protocol == Alpn::Http2 && negotiated != Some(b"h2") {
             return Err("tls: the server does not speak HTTP/2".to_owned());
@@ -108,17 +114,21 @@ impl CheckTls {
         Ok(stream)
     }
 
-    fn config(&self, options: TlsOptions<'_>) -> Result<Arc<ClientConfig>, String> {
+    fn cached_config(&self, options: TlsOptions<'_>) -> Result<Arc<ClientConfig>, String> {
         let cell = &self.configs[options.protocol as usize][usize::from(options.skip_verify)];
         if let Some(config) = cell.get() {
             return Ok(Arc::clone(config));
         }
         // Build outside the cell, so that a failure is not cached and the next run retries.
-        let config = self.build(options, None)?;
+        let config = self.build_config(options, None)?;
         Ok(Arc::clone(cell.get_or_init(|| Arc::new(config))))
     }
 
-    fn build(&self, options: TlsOptions<'_>, agent: Option<&Tls>) -> Result<ClientConfig, String> {
+    fn build_config(
+        &self,
+        options: TlsOptions<'_>,
+        agent: Option<&Tls>,
+    ) -> Result<ClientConfig, String> {
         // Unless verification is skipped, the certificate must come from a trusted CA and must
         // match the server name.
         let trust = if options.skip_verify {
@@ -128,11 +138,11 @@ impl CheckTls {
         } else {
             Trust::MatchingName(self.authorities()?)
         };
-        let config = match agent {
+        let built = match agent {
             Some(tls) => tls.client_config(trust),
             None => trust.client_config(None),
         };
-        let mut config = config.map_err(|error| format!("tls: {error}"))?;
+        let mut config = built.map_err(|error| format!("tls: {error}"))?;
         config.alpn_protocols = match options.protocol {
             Alpn::Any => Vec::new(),
             Alpn::Http1 => vec![b"http/1.1".to_vec()],

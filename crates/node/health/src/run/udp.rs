@@ -27,6 +27,7 @@ pub(super) async fn run(run: RunContext<'_>, target: &str) -> RunResult {
     let addresses = resolved.map_err(reword)?;
     let no_such_host = || format!("dial udp {target}: no such host");
     let address = *addresses.first().ok_or_else(no_such_host)?;
+
     let probed = probe(address, run.deadline).await;
     probed.map_err(|error| format!("udp {address}: {}", format_io_error(&error)))?;
     Ok(passing(format!("UDP connect {target}: Success")))
@@ -42,6 +43,7 @@ async fn probe(address: SocketAddr, deadline: Deadline) -> io::Result<()> {
     let received = tokio::time::timeout(UNREACHABLE_TIMEOUT, socket.recv(&mut response));
     match deadline.within(received).await {
         Some(Ok(Err(error))) => Err(error),
+        // A response passes, and so does either timeout.
         _ => Ok(()),
     }
 }
