@@ -208,21 +208,34 @@ impl CheckKind {
     pub fn from_settings(settings: CheckSettings) -> Result<Self, CheckKindError> {
         let is_alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let has_target = settings.has_target();
-        let (has_interval, has_ttl) = (!settings.interval.is_zero(), !settings.ttl.is_zero());
-        // The order of the arms decides which error is reported when several rules are violated.
-        match (has_target, is_alias) {
-            _ if has_interval && has_ttl => Err(CheckKindError::IntervalAndTtl),
-            (true, _) if !has_interval => Err(CheckKindError::NoInterval),
-            (true, true) => Err(CheckKindError::AliasWithInterval),
-            (_, true) if has_ttl => Err(CheckKindError::AliasWithTtl),
-            (false, true) => Ok(Self::Alias {
+        let has_interval = !settings.interval.is_zero();
+        let has_ttl = !settings.ttl.is_zero();
+
+        if has_interval && has_ttl {
+            return Err(CheckKindError::IntervalAndTtl);
+        }
+        if has_target {
+            if !has_interval {
+                return Err(CheckKindError::NoInterval);
+            }
+            if is_alias {
+                return Err(CheckKindError::AliasWithInterval);
+            }
+            return Ok(Self::from_target(settings));
+        }
+        if is_alias {
+            if has_ttl {
+                return Err(CheckKindError::AliasWithTtl);
+            }
+            return Ok(Self::Alias {
                 node: settings.alias_node.into(),
                 service: settings.alias_service.into(),
-            }),
-            (true, false) => Ok(Self::from_target(settings)),
-            (false, false) if has_ttl => Ok(Self::Ttl(settings.ttl)),
-            (false, false) => Err(CheckKindError::NoTtl),
+            });
         }
+        if !has_ttl {
+            return Err(CheckKindError::NoTtl);
+        }
+        Ok(Self::Ttl(settings.ttl))
     }
 
     /// Returns the check's type in the API.
@@ -298,7 +311,11 @@ impl CheckKind {
         let Self::Http(schedule, http) = self else {
             return None;
         };
-        let path = Some(&*http.url).filter(|url| url.starts_with('/'))?;
+        let path = &http.url;
+        if !path.starts_with('/') {
+            return None;
+        }
+
         // An IPv6 address needs brackets in a URL.
         let host = match host.parse::<Ipv6Addr>() {
             Ok(ip) => format!("[{ip}]"),
@@ -323,13 +340,12 @@ impl CheckKind {
         if !settings.http.is_empty() && settings.grpc.is_empty() {
             return Self::Http(schedule, Box::new(HttpCheck::new(settings)));
         }
-        let (tls_skip_verify, args) = (settings.tls_skip_verify, settings.args);
         if !settings.grpc.is_empty() {
             Self::Grpc {
                 schedule,
                 target: settings.grpc.into(),
                 tls: settings.grpc_use_tls,
-                tls_skip_verify,
+                tls_skip_verify: settings.tls_skip_verify,
                 tls_server_name: settings.tls_server_name.into(),
             }
         } else if !settings.tcp.is_empty() {
@@ -337,7 +353,7 @@ impl CheckKind {
                 schedule,
                 target: settings.tcp.into(),
                 tls: settings.tcp_use_tls,
-                tls_skip_verify,
+                tls_skip_verify: settings.tls_skip_verify,
                 tls_server_name: settings.tls_server_name.into(),
             }
         } else if !settings.udp.is_empty() {
@@ -347,7 +363,7 @@ impl CheckKind {
                 schedule,
                 target: settings.h2ping.into(),
                 tls: settings.h2ping_use_tls,
-                tls_skip_verify,
+                tls_skip_verify: settings.tls_skip_verify,
                 tls_server_name: settings.tls_server_name.into(),
             }
         } else if !settings.docker_container_id.is_empty() {
@@ -355,10 +371,10 @@ impl CheckKind {
                 schedule,
                 container: settings.docker_container_id.into(),
                 shell: settings.shell.into(),
-                args,
+                args: settings.args,
             }
-        } else if !args.is_empty() {
-            Self::Script(schedule, args)
+        } else if !settings.args.is_empty() {
+            Self::Script(schedule, settings.args)
         } else {
             // The caller has checked `has_target`, and this is the only target left.
             Self::OsService(schedule, settings.os_service.into())
@@ -391,8 +407,7 @@ impl CheckSettings {
 impl HttpCheck {
     /// Builds an HTTP check from its settings. The method defaults to `GET`.
     pub fn new(settings: CheckSettings) -> Self {
-        let mut methods = METHODS.iter();
-        let standard = methods.find(|method| method.eq_ignore_ascii_case(&settings.method));
+        let standard = METHODS.iter().find(|method| method.eq_ignore_ascii_case(&settings.method));
         let method = match standard {
             Some(standard) => (*standard).into(),
             None if settings.method.is_empty() => "GET".into(),
@@ -415,57 +430,58 @@ impl HttpCheck {
 mod tests {
     use super::*;
 
-    fn settings(fill: impl FnOnce(&mut CheckSettings)) -> CheckSettings {
-        let mut settings = CheckSettings::default();
-        fill(&mut settings);
-        settings
-    }
-
     const TEN_SECONDS: Duration = Duration::from_secs(10);
+
+    /// Returns settings with only an interval.
+    fn with_interval() -> CheckSettings {
+        CheckSettings { interval: TEN_SECONDS, ..CheckSettings::default() }
+    }
 
     #[test]
     fn each_invalid_combination_has_its_own_error() {
-        let error =
-            |fill: fn(&mut CheckSettings)| CheckKind::from_settings(settings(fill)).unwrap_err();
-        assert_eq!(error(|_| ()), CheckKindError::NoTtl);
-        assert_eq!(error(|s| s.interval = TEN_SECONDS), CheckKindError::NoTtl);
-        assert_eq!(error(|s| s.http = "x".into()), CheckKindError::NoInterval);
-        assert_eq!(error(|s| s.args = vec!["x".into()]), CheckKindError::NoInterval);
-        assert_eq!(
-            error(|s| (s.ttl, s.interval) = (TEN_SECONDS, TEN_SECONDS)),
-            CheckKindError::IntervalAndTtl
-        );
-        assert_eq!(
-            error(|s| (s.ttl, s.alias_node) = (TEN_SECONDS, "n".into())),
-            CheckKindError::AliasWithTtl
-        );
-        assert_eq!(
-            error(|s| (s.tcp, s.interval, s.alias_node) = ("t".into(), TEN_SECONDS, "n".into())),
-            CheckKindError::AliasWithInterval
-        );
+        let error = |settings| CheckKind::from_settings(settings).unwrap_err();
+        let unset = CheckSettings::default;
+
+        assert_eq!(error(unset()), CheckKindError::NoTtl);
+        assert_eq!(error(with_interval()), CheckKindError::NoTtl);
+
+        let http = CheckSettings { http: "x".into(), ..unset() };
+        assert_eq!(error(http), CheckKindError::NoInterval);
+
+        let script = CheckSettings { args: vec!["x".into()], ..unset() };
+        assert_eq!(error(script), CheckKindError::NoInterval);
+
+        let ttl = CheckSettings { ttl: TEN_SECONDS, ..with_interval() };
+        assert_eq!(error(ttl), CheckKindError::IntervalAndTtl);
+
+        let alias_with_ttl = CheckSettings { ttl: TEN_SECONDS, alias_node: "n".into(), ..unset() };
+        assert_eq!(error(alias_with_ttl), CheckKindError::AliasWithTtl);
+
+        let alias_with_target =
+            CheckSettings { tcp: "t".into(), alias_node: "n".into(), ..with_interval() };
+        assert_eq!(error(alias_with_target), CheckKindError::AliasWithInterval);
     }
 
     #[test]
     fn http_takes_precedence_over_tcp() {
-        let both = settings(|s| {
-            (s.http, s.tcp, s.interval) = ("http://a/".into(), "a:1".into(), TEN_SECONDS);
-        });
+        let both = CheckSettings { http: "http://a/".into(), tcp: "a:1".into(), ..with_interval() };
         assert_eq!(CheckKind::from_settings(both).unwrap().check_type(), CheckType::Http);
     }
 
     #[test]
     fn grpc_takes_precedence_over_http() {
-        let both = settings(|s| {
-            (s.http, s.grpc, s.interval) = ("http://a/".into(), "a:1".into(), TEN_SECONDS);
-        });
+        let both =
+            CheckSettings { http: "http://a/".into(), grpc: "a:1".into(), ..with_interval() };
         assert_eq!(CheckKind::from_settings(both).unwrap().check_type(), CheckType::Grpc);
     }
 
     #[test]
     fn short_interval_is_raised_and_missing_timeout_gets_default() {
-        let short = settings(|s| {
-            (s.tcp, s.interval) = ("a:1".into(), Duration::from_millis(1));
-        });
+        let short = CheckSettings {
+            tcp: "a:1".into(),
+            interval: Duration::from_millis(1),
+            ..CheckSettings::default()
+        };
         let Ok(CheckKind::Tcp { schedule, .. }) = CheckKind::from_settings(short) else {
             panic!("not a TCP check");
         };
@@ -477,7 +493,7 @@ mod tests {
     fn bare_path_resolves_against_service_address() {
         // Returns the resolved URL, or an empty string if the check needs no resolving.
         let resolve = |url: &str, host, port| {
-            let http = settings(|s| (s.http, s.interval) = (url.into(), TEN_SECONDS));
+            let http = CheckSettings { http: url.into(), ..with_interval() };
             match CheckKind::from_settings(http).unwrap().resolve_path(host, port) {
                 Some(CheckKind::Http(_, http)) => http.url.to_string(),
                 _ => String::new(),
@@ -495,11 +511,12 @@ mod tests {
     #[test]
     fn standard_methods_are_upper_cased() {
         for (configured, expected) in [("Get", "GET"), ("", "GET"), ("purge", "purge")] {
-            let http = settings(|s| {
-                (s.http, s.interval, s.method) =
-                    ("http://a/".into(), TEN_SECONDS, configured.into());
-            });
-            let Ok(CheckKind::Http(_, http)) = CheckKind::from_settings(http) else {
+            let settings = CheckSettings {
+                http: "http://a/".into(),
+                method: configured.into(),
+                ..with_interval()
+            };
+            let Ok(CheckKind::Http(_, http)) = CheckKind::from_settings(settings) else {
                 panic!("not an HTTP check");
             };
             assert_eq!(*http.method, *expected);

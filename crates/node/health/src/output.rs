@@ -9,8 +9,9 @@ pub(super) fn truncate(text: &str, max_bytes: usize) -> Box<str> {
         return text.into();
     }
     let captured = truncate_utf8(text, max_bytes);
-    let (captured_bytes, total) = (captured.len(), text.len());
-    format!("{captured} ... (captured {captured_bytes} of {total} bytes)").into()
+    let captured_bytes = captured.len();
+    let total_bytes = text.len();
+    format!("{captured} ... (captured {captured_bytes} of {total_bytes} bytes)").into()
 }
 
 #[cfg(test)]

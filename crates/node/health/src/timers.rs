@@ -41,7 +41,9 @@ impl<K: Ord + Clone> Timers<K> {
 
     /// Removes and returns the key with the earliest deadline, if that deadline has passed.
     pub fn pop_expired(&mut self, now: Instant) -> Option<K> {
-        self.next_deadline().filter(|deadline| *deadline <= now)?;
+        if self.next_deadline()? > now {
+            return None;
+        }
         let (_, key) = self.by_time.pop_first()?;
         self.by_key.remove(&key);
         Some(key)

@@ -123,6 +123,22 @@ struct RunState {
     failures: u32,
 }
 
+impl RunState {
+    fn count_result(&mut self, status: Status) {
+        match status {
+            Status::Critical => {
+                self.successes = 0;
+                self.failures = self.failures.saturating_add(1);
+            }
+            // A warning counts as a success: it ends a series of failures.
+            Status::Passing | Status::Warning => {
+                self.successes = self.successes.saturating_add(1);
+                self.failures = 0;
+            }
+        }
+    }
+}
+
 impl CheckMachine {
     /// Creates a check with no result yet. The first report of a TTL check is due within its TTL.
     ///
@@ -159,8 +175,8 @@ impl CheckMachine {
         self.set_status(now, before.status);
         self.has_result = true;
         if self.is_ttl() {
-            let until = until.filter(|until| *until > now);
-            self.expires = match until {
+            let unexpired_until = until.filter(|until| *until > now);
+            self.expires = match unexpired_until {
                 // The configured TTL may have become shorter, or the wall clock may have jumped.
                 Some(until) => self.expires.min(Some(until)),
                 None if before.status == Status::Critical => None,
@@ -189,10 +205,10 @@ impl CheckMachine {
     /// Schedules the first run after `delay`, then one per interval, unless the check has no
     /// interval. Forgets any run in flight and resets the result counts.
     pub fn start_schedule(&mut self, now: Instant, delay: Duration) {
-        self.runs = RunState {
-            next: self.limits.interval.and_then(|_| now.checked_add(delay)),
-            ..RunState::default()
-        };
+        self.runs = RunState::default();
+        if self.limits.interval.is_some() {
+            self.runs.next = now.checked_add(delay);
+        }
     }
 
     /// Returns whether the check is critical, which excludes its service from DNS answers.
@@ -202,12 +218,14 @@ impl CheckMachine {
 
     /// Schedules an extra run at `at`, before the first regular one.
     pub fn schedule_early_run(&mut self, at: Instant) {
-        self.runs.early = self.runs.next.map(|_| at);
+        self.runs.early = if self.runs.next.is_some() { Some(at) } else { None };
     }
 
     /// Records that a result is being published. Returns whether it is the first.
     pub fn mark_first_result(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_result, true)
+        let is_first = !self.has_result;
+        self.has_result = true;
+        is_first
     }
 
     /// Treats the next result as the first again, after the check's parameters have changed.
@@ -261,23 +279,35 @@ impl CheckMachine {
     /// while the previous one is still in flight.
     fn take_due_run(&mut self, now: Instant) -> Option<Instant> {
         if let Some(due) = self.runs.early.take_if(|at| *at <= now) {
-            let in_flight = std::mem::replace(&mut self.runs.running, true);
-            return (!in_flight).then_some(due);
+            return self.start_run(due);
         }
+
         let due = self.runs.next.take_if(|at| *at <= now)?;
-        let interval = self.limits.interval.filter(|it| !it.is_zero())?;
-        let overdue = now.saturating_duration_since(due);
+        let interval = self.limits.interval?;
+        if interval.is_zero() {
+            return None;
+        }
         // Count from `due` rather than `now`, so that a late timer does not shift the schedule.
-        let intervals = overdue.as_nanos() / interval.as_nanos() + 1;
-        let intervals = u32::try_from(intervals).unwrap_or(u32::MAX);
-        self.runs.next = due.checked_add(interval.saturating_mul(intervals));
-        let in_flight = std::mem::replace(&mut self.runs.running, true);
-        (!in_flight).then_some(due)
+        let overdue = now.saturating_duration_since(due);
+        let missed_runs = overdue.as_nanos() / interval.as_nanos();
+        let intervals_to_next = u32::try_from(missed_runs + 1).unwrap_or(u32::MAX);
+        self.runs.next = due.checked_add(interval.saturating_mul(intervals_to_next));
+        self.start_run(due)
+    }
+
+    /// Marks a run as in flight and returns `due`, unless another run is still in flight.
+    fn start_run(&mut self, due: Instant) -> Option<Instant> {
+        if self.runs.running {
+            return None;
+        }
+        self.runs.running = true;
+        Some(due)
     }
 
     fn finish_run(&mut self, now: Instant) {
         self.runs.running = false;
-        if std::mem::take(&mut self.runs.rerun) {
+        if self.runs.rerun {
+            self.runs.rerun = false;
             self.run_now(now);
         }
     }
@@ -286,32 +316,38 @@ impl CheckMachine {
     /// threshold. Below the threshold, a result that matches the current status still updates the
     /// output.
     fn apply_thresholds(&mut self, now: Instant, report: CheckResult) -> CheckActions {
-        let limits = self.limits;
-        // A warning counts as a success: it ends a series of failures.
-        let (successes, failures) = match report.status {
-            Status::Critical => (0, self.runs.failures.saturating_add(1)),
-            Status::Passing | Status::Warning => (self.runs.successes.saturating_add(1), 0),
-        };
-        (self.runs.successes, self.runs.failures) = (successes, failures);
-        let warning_threshold = limits.failures_before_warning;
-        let new_status = match report.status {
-            Status::Critical if failures >= limits.failures_before_critical => Status::Critical,
-            Status::Critical if warning_threshold > 0 && failures >= warning_threshold => {
-                Status::Warning
-            }
-            // A warning result also has to reach the success threshold.
-            good @ (Status::Passing | Status::Warning)
-                if successes >= limits.success_before_passing =>
-            {
-                good
-            }
-            same if same == self.status => same,
-            // Below every threshold: publish nothing, so that the output never contradicts the
-            // status.
-            _ => return CheckActions::default(),
+        self.runs.count_result(report.status);
+        let new_status = match self.status_at_threshold(report.status) {
+            Some(status) => status,
+            None if report.status == self.status => self.status,
+            // Publish nothing, so that the output never contradicts the status.
+            None => return CheckActions::default(),
         };
         self.set_status(now, new_status);
         CheckActions::publish(new_status, report.output)
+    }
+
+    /// Returns the status whose threshold the consecutive results have reached, if any. `latest` is
+    /// the status of the last result.
+    fn status_at_threshold(&self, latest: Status) -> Option<Status> {
+        let RunState { successes, failures, .. } = self.runs;
+        let limits = &self.limits;
+        let has_warning_threshold = limits.failures_before_warning > 0;
+        match latest {
+            Status::Critical if failures >= limits.failures_before_critical => {
+                Some(Status::Critical)
+            }
+            Status::Critical
+                if has_warning_threshold && failures >= limits.failures_before_warning =>
+            {
+                Some(Status::Warning)
+            }
+            // A warning result also has to reach the success threshold.
+            Status::Passing | Status::Warning if successes >= limits.success_before_passing => {
+                Some(latest)
+            }
+            _ => None,
+        }
     }
 
     fn apply_report(&mut self, now: Instant, report: &CheckResult) -> CheckActions {

@@ -25,9 +25,11 @@ fn report_restarts_ttl() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Critical));
     let passing = report(Status::Passing, "hi");
+
     let actions = check.handle(start + seconds(9), CheckInput::Report(passing.clone()));
     assert_eq!(actions.report, Some(passing));
     assert_eq!(check.next_deadline(), Some(start + seconds(19)));
+
     let early = check.handle(start + seconds(18), CheckInput::Timer);
     assert_eq!(early, CheckActions::default());
 }
@@ -40,6 +42,7 @@ fn expired_ttl_turns_critical() {
     assert_eq!(actions.report, Some(report(Status::Critical, "TTL expired")));
     // The next deadline is the deregistration: 30 s after the expiry at 10 s.
     assert_eq!(check.next_deadline(), Some(start + seconds(40)));
+
     check.handle(start + seconds(11), CheckInput::Report(report(Status::Passing, "hi")));
     let actions = check.handle(start + seconds(21), CheckInput::Timer);
     let text = "TTL expired (last output before timeout follows): hi";
@@ -52,6 +55,7 @@ fn a_service_critical_for_too_long_is_removed() {
     let start = clock::now();
     let mut check = CheckMachine::new(start, TTL_LIMITS, Some(Status::Passing));
     let critical = || CheckInput::Report(report(Status::Critical, ""));
+
     check.handle(start + seconds(5), critical());
     // A second critical report does not restart the 30 s until the service is removed.
     check.handle(start + seconds(14), critical());
@@ -59,6 +63,7 @@ fn a_service_critical_for_too_long_is_removed() {
     assert_eq!(check.next_deadline(), Some(start + seconds(35)));
     assert!(!check.handle(start + seconds(34), CheckInput::Timer).reap);
     assert!(check.handle(start + seconds(35), CheckInput::Timer).reap);
+
     // Any status other than critical cancels the deregistration.
     check.handle(start + seconds(35), CheckInput::Report(report(Status::Warning, "")));
     assert!(!check.handle(start + seconds(44), CheckInput::Timer).reap);
@@ -87,6 +92,7 @@ fn service_is_not_reaped_before_its_check_has_a_result() {
     let start = clock::now();
     let no_ttl = CheckLimits { ttl: None, ..TTL_LIMITS };
     assert_eq!(CheckMachine::new(start, no_ttl, None).next_deadline(), None);
+
     // A TTL check that never reports does turn critical at 10 s, and is reaped 30 s later.
     let mut check = CheckMachine::new(start, TTL_LIMITS, None);
     check.handle(start + seconds(10), CheckInput::Timer);
@@ -125,9 +131,11 @@ fn runs_until(check: &mut CheckMachine, start: Instant, end: u64, run_seconds: u
             check.handle(now, CheckInput::Finished(report(Status::Passing, "")));
             current_run_end = None;
         }
-        if check.next_deadline().is_some_and(|at| at <= now)
-            && check.handle(now, CheckInput::Timer).run.is_some()
-        {
+        if check.next_deadline().is_none_or(|deadline| deadline > now) {
+            continue;
+        }
+        let actions = check.handle(now, CheckInput::Timer);
+        if actions.run.is_some() {
             assert_eq!(current_run_end, None, "runs must not overlap");
             started.push(second);
             current_run_end = Some(second + run_seconds);
@@ -152,10 +160,13 @@ fn published(limits: CheckLimits, initial: Status, results: &str) -> String {
         Some(Status::Warning) => '!',
         Some(Status::Critical) => '-',
     };
-    results
-        .chars()
-        .map(|symbol| show(check.handle(now, CheckInput::Finished(report(status(symbol), "out")))))
-        .collect()
+
+    let mut symbols = String::new();
+    for symbol in results.chars() {
+        let actions = check.handle(now, CheckInput::Finished(report(status(symbol), "out")));
+        symbols.push(show(actions));
+    }
+    symbols
 }
 
 #[test]
@@ -203,6 +214,7 @@ fn run_now_starts_immediately_or_after_run_in_flight() {
     check.start_schedule(start, seconds(9));
     check.run_now(start);
     assert!(check.handle(start, CheckInput::Timer).run.is_some());
+
     // While a run is in flight, the request is only remembered. It takes effect when that run ends.
     check.run_now(start + seconds(1));
     assert_eq!(check.next_deadline(), Some(start + seconds(10)));
@@ -242,10 +254,12 @@ fn time_in_critical_starts_when_the_failure_threshold_is_reached() {
         ..INTERVAL_LIMITS
     };
     let mut check = CheckMachine::new(start, limits, Some(Status::Passing));
-    let bad = || CheckInput::Finished(report(Status::Critical, ""));
-    check.handle(start, bad());
+    let failure = || CheckInput::Finished(report(Status::Critical, ""));
+
+    check.handle(start, failure());
     assert_eq!(check.next_deadline(), None);
-    check.handle(start + seconds(1), bad());
+
+    check.handle(start + seconds(1), failure());
     assert_eq!(check.next_deadline(), Some(start + seconds(6)));
     assert!(check.handle(start + seconds(6), CheckInput::Timer).reap);
 }

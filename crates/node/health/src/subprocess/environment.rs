@@ -2,7 +2,6 @@
 //!
 //! **Invariant**: no program inherits a variable that can hold the agent's tokens or keys.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -49,9 +48,9 @@ impl FromStr for Account {
 
     /// Looks up a user by name.
     fn from_str(name: &str) -> Result<Self, String> {
-        let user = User::from_name(name);
-        let user = user.map_err(|error| format!("cannot look up the user {name:?}: {error}"))?;
-        let user = user.ok_or_else(|| format!("this machine has no user {name:?}"))?;
+        let user = User::from_name(name)
+            .map_err(|error| format!("cannot look up the user {name:?}: {error}"))?
+            .ok_or_else(|| format!("this machine has no user {name:?}"))?;
         Ok(Self {
             name: user.name,
             user_id: user.uid.as_raw(),
@@ -63,10 +62,16 @@ impl FromStr for Account {
 
 /// Sets the environment and the user of `command`.
 pub(super) fn apply(command: &mut Command, restrictions: Option<&Restrictions>) {
-    let is_passed_on =
-        |(name, _): &(OsString, _)| is_inherited(&name.to_string_lossy(), restrictions);
-    command.env_clear().envs(std::env::vars_os().filter(is_passed_on));
-    if let Some(user) = restrictions.and_then(|it| it.user.as_ref()) {
+    command.env_clear();
+    for (name, value) in std::env::vars_os() {
+        if is_inherited(&name.to_string_lossy(), restrictions) {
+            command.env(name, value);
+        }
+    }
+
+    if let Some(restrictions) = restrictions
+        && let Some(user) = &restrictions.user
+    {
         // Setting the user ID also drops root's supplementary groups. If the agent may not change
         // its user, the program does not start.
         command.uid(user.user_id).gid(user.group_id);
@@ -79,7 +84,12 @@ fn is_inherited(name: &str, restrictions: Option<&Restrictions>) -> bool {
     if OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         return !SECRET_WORDS.iter().any(|word| name.contains(word));
     }
+    if SYSTEMD_VARS.contains(&name) {
+        return false;
+    }
+    let Some(restrictions) = restrictions else {
+        return true;
+    };
     let is_basic = BASIC_VARS.contains(&name) || name.starts_with("LC_");
-    let is_listed = |restrictions: &Restrictions| restrictions.env_vars.iter().any(|it| it == name);
-    !SYSTEMD_VARS.contains(&name) && (is_basic || restrictions.is_none_or(is_listed))
+    is_basic || restrictions.env_vars.iter().any(|listed| listed == name)
 }

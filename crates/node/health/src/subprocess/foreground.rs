@@ -122,6 +122,7 @@ impl ForegroundProcess {
             was_signalled: false,
             watchdog: None,
         };
+
         if input == StdinMode::Inherited && io::stdin().is_terminal() {
             process.lend_terminal();
         }
@@ -152,9 +153,12 @@ impl ForegroundProcess {
             if let Some(status) = self.status {
                 return self.finish(status).await;
             }
-            if stop_signal.is_some_and(|signal| !self.resume(signal)) {
+            if let Some(signal) = stop_signal
+                && !self.resume(signal)
+            {
                 return WaitOutcome::NeedsTerminal;
             }
+
             // When a background process uses the terminal, the kernel sends its whole group a stop
             // signal. A group leader such as the program `timeout` ignores that signal. No SIGCHLD
             // arrives in that case, so poll for stopped processes.
@@ -184,7 +188,9 @@ impl ForegroundProcess {
                 SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
                 signal => {
                     // Remember this, so that `finish` also terminates the rest of the group.
-                    self.was_signalled |= is_fatal(signal);
+                    if is_fatal(signal) {
+                        self.was_signalled = true;
+                    }
                     self.group.signal(signal);
                 }
             }
@@ -209,11 +215,14 @@ impl ForegroundProcess {
         if was_killed {
             self.group.signal(SIGKILL);
         }
+
         // SIGKILL cannot be caught, so this wait needs no timeout.
         loop {
             self.reap();
             if let Some(status) = self.status {
-                self.loan.take().inspect(TerminalLoan::restore_modes);
+                if let Some(loan) = self.loan.take() {
+                    loan.restore_modes();
+                }
                 return Termination { status, was_killed };
             }
             sleep(POLL_INTERVAL).await;
@@ -222,12 +231,13 @@ impl ForegroundProcess {
 
     /// Cleans up after the group leader has exited.
     async fn finish(&mut self, status: ExitStatus) -> WaitOutcome {
-        let signal = status.signal().and_then(|it| Signal::try_from(it).ok());
+        let signal = status.signal().and_then(|number| Signal::try_from(number).ok());
         // While the child has the terminal, ^C and ^\ reach only its group.
         let is_from_keyboard = |signal: &Signal| {
             matches!(signal, SIGINT | SIGQUIT) && self.loan.is_some() && !self.was_signalled
         };
         let keyboard_signal = signal.filter(is_from_keyboard);
+
         // A signal may have killed a shell but not its children. After a normal exit, daemons are
         // left running.
         if self.was_signalled || status.signal().is_some() {
@@ -268,9 +278,13 @@ impl ForegroundProcess {
         if signal == SIGSTOP {
             return true;
         }
-        // SIGTTIN or SIGTTOU: the child wants the terminal, which only a foreground process can
-        // lend.
-        let needs_terminal = signal != SIGTSTP && !self.lend_terminal();
+        let needs_terminal = if signal == SIGTSTP {
+            false
+        } else {
+            // SIGTTIN or SIGTTOU: the child wants the terminal, which only a foreground process can
+            // lend.
+            !self.lend_terminal()
+        };
         let is_from_keyboard = signal == SIGTSTP && self.loan.is_some();
         if (needs_terminal || is_from_keyboard) && self.may_suspend() {
             // The shell's job is this process's group. Stop it, so that the shell reports the stop

@@ -38,8 +38,12 @@ impl ProcessGroup {
     /// the parent of a process is notified of a stop, so this reads `/proc`. Returns `false` if
     /// `/proc` is unavailable.
     pub(super) fn waits_for_terminal(self) -> bool {
-        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        let mut stats = processes.flat_map(|it| Stat::from_file(it.path().join("stat")));
+        let Ok(entries) = std::fs::read_dir("/proc") else {
+            return false;
+        };
+        let mut stats = entries
+            .filter_map(Result::ok)
+            .filter_map(|entry| Stat::from_file(entry.path().join("stat")).ok());
         // State `T` means stopped. For a stopped process, `exit_code` holds the signal that stopped
         // it, or 0 if the kernel does not report it. A stop by SIGSTOP was not caused by the
         // terminal.

@@ -75,8 +75,10 @@ pub enum ProcessEvent {
 
 /// Returns the arguments that run `script` in the user's shell.
 pub fn shell_command(script: &str) -> Vec<String> {
-    let shell = std::env::var("SHELL").ok().filter(|path| !path.is_empty());
-    let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
+    let shell = match std::env::var("SHELL") {
+        Ok(path) if !path.is_empty() => path,
+        _ => "/bin/sh".to_owned(),
+    };
     vec![shell, "-c".to_owned(), script.to_owned()]
 }
 
@@ -95,20 +97,14 @@ impl Subprocess {
         let [name, ..] = args else {
             return Err("no program specified".to_owned());
         };
-        let to_error = |error: io::Error| {
-            // Only a bare name is looked up in `$PATH`.
-            if error.kind() == io::ErrorKind::NotFound && !name.contains('/') {
-                return format!("exec: {name:?}: executable file not found in $PATH");
-            }
-            let reason = format_io_error(&error);
-            // `format_io_error` words errors for sockets, so remove its prefix.
-            let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
-            format!("fork/exec {name}: {reason}")
-        };
+        let to_error = |error: io::Error| spawn_error_message(name, &error);
+
         let (read_end, write_end) = io::pipe().map_err(to_error)?;
         let pipe = Receiver::from_owned_fd(read_end.into()).map_err(to_error)?;
         // Subscribe before spawning, or a child that is stopped immediately would be missed.
-        let sigchld = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
+        let has_terminal = terminal::open().is_some();
+        let sigchld = if has_terminal { unix::signal(SignalKind::child()).ok() } else { None };
+
         let mut command = Command::from(ProcessGroup::command(args).map_err(to_error)?);
         environment::apply(&mut command, restrictions);
         let child = command
@@ -208,20 +204,38 @@ impl Drop for Subprocess {
     }
 }
 
+/// Describes in Go's wording why the program `name` could not be started.
+fn spawn_error_message(name: &str, error: &io::Error) -> String {
+    // Only a bare name is looked up in `$PATH`.
+    if error.kind() == io::ErrorKind::NotFound && !name.contains('/') {
+        return format!("exec: {name:?}: executable file not found in $PATH");
+    }
+    let message = format_io_error(error);
+    // `format_io_error` words errors for sockets, so remove its prefix.
+    let reason = message.strip_prefix("connect: ").unwrap_or(&message);
+    format!("fork/exec {name}: {reason}")
+}
+
 /// Kills the child's group if the child was stopped because it tried to use the terminal, as `sudo`
 /// and `ssh` do. It would otherwise wait forever. Returns whether the group was killed.
 fn kill_if_stopped_by_terminal(child: &Child) -> bool {
     let Some(group) = child.id().map(ProcessGroup::led_by) else {
         return false;
     };
-    // Without `WEXITED` this reports only stops, and leaves reaping to tokio.
-    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
-    let status =
-        Pid::from_raw(group.0.as_raw()).and_then(|it| waitid(WaitId::Pid(it), options).ok()?);
-    let signal = status.and_then(|it| Signal::try_from(it.stopping_signal()?).ok());
-    let is_stopped = matches!(signal, Some(Signal::SIGTTIN | Signal::SIGTTOU));
+    let is_stopped = matches!(stop_signal(group), Some(Signal::SIGTTIN | Signal::SIGTTOU));
     if is_stopped {
         group.signal(Signal::SIGKILL);
     }
     is_stopped
+}
+
+/// Returns the signal that has stopped the leader of `group`, if any. Does not block.
+fn stop_signal(group: ProcessGroup) -> Option<Signal> {
+    let leader = Pid::from_raw(group.0.as_raw())?;
+    // Without `WEXITED` this reports only stops, and leaves reaping to tokio.
+    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
+    let Ok(Some(status)) = waitid(WaitId::Pid(leader), options) else {
+        return None;
+    };
+    Signal::try_from(status.stopping_signal()?).ok()
 }

@@ -38,10 +38,12 @@ impl Signals {
         let mut listeners = Vec::new();
         for signal in Signal::iterator().filter(|signal| !UNCAUGHT.contains(signal)) {
             // The mask has signal 1 in its lowest bit.
-            if ignored & (1 << (signal as i32 - 1)) == 0 || ALWAYS_CAUGHT.contains(&signal) {
+            let is_ignored = ignored & (1 << (signal as i32 - 1)) != 0;
+            if !is_ignored || ALWAYS_CAUGHT.contains(&signal) {
                 listeners.push((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
             }
         }
+
         // With SIGTTOU blocked, this thread can write to the terminal, and take it back, while a
         // child is in the foreground.
         SigSet::from(SIGTTOU).thread_block()?;
@@ -69,11 +71,12 @@ impl Signals {
     /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
-            let mut listeners = self.0.iter_mut();
-            let caught = listeners.find_map(|(signal, listener)| {
-                listener.poll_recv(context).is_ready().then_some(*signal)
-            });
-            caught.map_or(Poll::Pending, Poll::Ready)
+            for (signal, listener) in &mut self.0 {
+                if listener.poll_recv(context).is_ready() {
+                    return Poll::Ready(*signal);
+                }
+            }
+            Poll::Pending
         })
         .await
     }

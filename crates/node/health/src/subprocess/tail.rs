@@ -2,7 +2,7 @@
 
 use herald_types::excerpt::truncate_lossy;
 
-/// What stands right before the output if its start is missing.
+/// The marker that precedes the output if its start was truncated.
 pub(crate) const TRUNCATION_MARK: &str = "\n...\n";
 
 /// The last bytes written, and the total number written.
@@ -31,19 +31,14 @@ impl TailBuffer {
     /// Returns the output. If it was truncated, a first line says so.
     pub(crate) fn into_string(mut self) -> String {
         self.trim();
-        let is_complete = u64::try_from(self.max_bytes).unwrap_or(u64::MAX) >= self.total;
-        // Drop a partial UTF-8 character at the start.
-        let is_continuation = |byte: &u8| !is_complete && byte & 0b1100_0000 == 0b1000_0000;
-        let head = self.buffer.iter().take(3);
-        let partial_char_bytes = head.take_while(|byte| is_continuation(byte)).count();
-        let text = truncate_lossy(
-            self.buffer.get(partial_char_bytes..).unwrap_or_default(),
-            self.max_bytes,
-        );
+        let is_complete = self.total <= u64::try_from(self.max_bytes).unwrap_or(u64::MAX);
         if is_complete {
-            return text;
+            return truncate_lossy(&self.buffer, self.max_bytes);
         }
-        let (captured, total) = (self.buffer.len(), self.total);
+
+        let text = truncate_lossy(skip_partial_char(&self.buffer), self.max_bytes);
+        let captured = self.buffer.len();
+        let total = self.total;
         format!("Captured {captured} of {total} bytes{TRUNCATION_MARK}{text}")
     }
 
@@ -51,6 +46,14 @@ impl TailBuffer {
         let excess = self.buffer.len().saturating_sub(self.max_bytes);
         drop(self.buffer.drain(..excess));
     }
+}
+
+/// Returns `bytes` without the remainder of a UTF-8 character at their start.
+fn skip_partial_char(bytes: &[u8]) -> &[u8] {
+    let is_continuation = |byte: u8| byte & 0b1100_0000 == 0b1000_0000;
+    // A character has at most three continuation bytes.
+    let skipped = bytes.iter().take(3).take_while(|byte| is_continuation(**byte)).count();
+    bytes.get(skipped..).unwrap_or_default()
 }
 
 #[cfg(test)]

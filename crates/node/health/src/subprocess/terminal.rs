@@ -28,7 +28,10 @@ pub(super) struct TerminalLoan {
 impl TerminalLoan {
     /// Moves `borrower` to the foreground. Returns `None` unless this process is in the foreground.
     pub(super) fn lend_to(borrower: ProcessGroup) -> Option<Self> {
-        let terminal = open().filter(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))?;
+        let terminal = open()?;
+        if tcgetpgrp(&terminal) != Ok(getpgrp()) {
+            return None;
+        }
         let modes = tcgetattr(&terminal).ok()?;
         tcsetpgrp(&terminal, borrower.0).ok()?;
         Some(Self { terminal, borrower, modes })
