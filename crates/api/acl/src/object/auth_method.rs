@@ -47,8 +47,12 @@ impl AuthMethod {
 impl BindingRule {
     /// Compiles the selector. Returns `None` for an empty one, which matches every login.
     pub(crate) fn filter(&self) -> Result<Option<Filter>, String> {
-        let selector = Some(&*self.selector).filter(|it| !it.is_empty());
-        let filter = selector.map(|it| Filter::parse(it, RowKind::Claims)).transpose();
-        filter.map_err(|error| format!("Selector is invalid: {error}"))
+        if self.selector.is_empty() {
+            return Ok(None);
+        }
+        match Filter::parse(&self.selector, RowKind::Claims) {
+            Ok(filter) => Ok(Some(filter)),
+            Err(error) => Err(format!("Selector is invalid: {error}")),
+        }
     }
 }

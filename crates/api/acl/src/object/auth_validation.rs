@@ -9,8 +9,11 @@ use herald_types::duration;
 use super::auth_method::{AuthMethod, BindingRule};
 use super::token::MIN_TTL;
 use super::value::{AnyValue, ContentHash};
-use super::{Object, skip_versions, validate_name};
+use super::{Object, Slash, skip_versions, validate_name};
 use crate::login::{JwtConfig, bound_name};
+
+/// Maximum length of an auth method's name, in bytes.
+const MAX_NAME_BYTES: usize = 128;
 
 impl Object for AuthMethod {
     const KIND: Kind = Kind::AuthMethod;
@@ -18,7 +21,7 @@ impl Object for AuthMethod {
     fn from_fields(fields: &mut Fields<'_>) -> Self {
         skip_versions(fields);
         fields.reject_unsupported(&["NamespaceRules"]);
-        let ttl: Duration = fields.get_with("MaxTokenTTL", |it| it.non_empty()?.get());
+        let ttl: Duration = fields.get_with("MaxTokenTTL", |field| field.non_empty()?.get());
         Self {
             name: fields.get("Name"),
             method_type: fields.get("Type"),
@@ -45,26 +48,30 @@ impl Object for AuthMethod {
     }
 
     fn prepare(&mut self, old: Option<&Self>, _: &Acl) -> Result<(), String> {
-        validate_name(&self.name, 128, 0)?;
-        if let Some(old) = old.filter(|_| self.method_type.is_empty()) {
+        validate_name(&self.name, MAX_NAME_BYTES, Slash::Forbidden)?;
+        if self.method_type.is_empty()
+            && let Some(old) = old
+        {
             self.method_type.clone_from(&old.method_type);
         }
         if !self.token_name_format.is_empty() {
             tracing::warn!(auth_method = %self.name, "TokenNameFormat has no effect");
         }
-        let ttl = Duration::from_nanos(self.max_token_ttl.try_into().unwrap_or(1));
+
         if self.method_type != "jwt" {
-            Err(format!(
-                "Type is {}, but only jwt is supported",
-                quote_truncated(&self.method_type)
-            ))
-        } else if !ttl.is_zero() && ttl < MIN_TTL {
-            Err(format!("MaxTokenTTL cannot be less than {}", duration::format(MIN_TTL)))
-        } else if !matches!(&*self.locality, "" | "local" | "global") {
-            Err("TokenLocality should be local or global".to_owned())
-        } else {
-            JwtConfig::new(&self.config).map(drop)
+            let quoted = quote_truncated(&self.method_type);
+            return Err(format!("Type is {quoted}, but only jwt is supported"));
         }
+        // Zero means that tokens do not expire. A negative TTL counts as too short.
+        let ttl = Duration::from_nanos(self.max_token_ttl.try_into().unwrap_or(0));
+        if self.max_token_ttl != 0 && ttl < MIN_TTL {
+            return Err(format!("MaxTokenTTL cannot be less than {}", duration::format(MIN_TTL)));
+        }
+        if !matches!(&*self.locality, "" | "local" | "global") {
+            return Err("TokenLocality should be local or global".to_owned());
+        }
+        JwtConfig::new(&self.config)?;
+        Ok(())
     }
 
     fn keys(&self) -> store::Object {
@@ -106,23 +113,26 @@ impl Object for BindingRule {
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
-        match old {
-            Some(old) if self.auth_method.is_empty() => {
+        if let Some(old) = old {
+            if self.auth_method.is_empty() {
                 self.auth_method.clone_from(&old.auth_method);
-            }
-            Some(old) if old.auth_method != self.auth_method => {
+            } else if self.auth_method != old.auth_method {
                 return Err("the AuthMethod of a binding rule cannot be changed".to_owned());
             }
-            _ => {}
         }
-        let missing =
-            || format!("cannot find auth method with name {}", quote_truncated(&self.auth_method));
-        let method = AuthMethod::find(acl, &self.auth_method).ok_or_else(missing)?;
+        let Some(method) = AuthMethod::find(acl, &self.auth_method) else {
+            let quoted = quote_truncated(&self.auth_method);
+            return Err(format!("cannot find auth method with name {quoted}"));
+        };
+
+        // Compiling the selector validates it.
         self.filter()?;
+
         // Try the name with a valid value for each claim that the method maps.
-        let mapped = JwtConfig::new(&method.config)?.claim_mappings.into_iter();
-        let values = mapped.map(|(_, name)| (name, "x".to_owned())).collect();
-        bound_name(self, &values).map(drop)
+        let mappings = JwtConfig::new(&method.config)?.claim_mappings;
+        let sample_values = mappings.into_iter().map(|(_, name)| (name, "x".to_owned())).collect();
+        bound_name(self, &sample_values)?;
+        Ok(())
     }
 
     fn keys(&self) -> store::Object {

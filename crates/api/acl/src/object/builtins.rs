@@ -8,8 +8,15 @@ use super::token::Token;
 
 /// Returns the operations that create the built-in objects which `acl` lacks.
 pub fn missing_builtins(acl: &Acl) -> Vec<Operation> {
-    let policies = Policy::builtins().map(|mut it| it.seal(Mode::IfMissing));
-    let all = policies.into_iter().chain([Token::anonymous().seal(Mode::IfMissing)]);
-    let is_missing = |it: &Operation| matches!(it, Operation::Put(kind, it, _) if acl.find(*kind, &it.id).is_none());
-    all.filter(is_missing).collect()
+    let mut operations = Vec::new();
+    for mut policy in Policy::builtins() {
+        if acl.find(Policy::KIND, &policy.id).is_none() {
+            operations.push(policy.seal(Mode::IfMissing));
+        }
+    }
+    let mut token = Token::anonymous();
+    if acl.find(Token::KIND, &token.accessor).is_none() {
+        operations.push(token.seal(Mode::IfMissing));
+    }
+    operations
 }

@@ -45,22 +45,25 @@ record! {
 }
 
 from_field! {
-    Link => |field| field.object(|it| Self { id: it.get("ID"), name: it.get("Name") }),
-    ServiceIdentity => |field| field.object(|it| Self {
-        name: it.get("ServiceName"),
-        datacenters: it.get("Datacenters"),
+    Link => |field| field.object(|fields| Self {
+        id: fields.get("ID"),
+        name: fields.get("Name"),
     }),
-    NodeIdentity => |field| field.object(|it| Self {
-        name: it.get("NodeName"),
-        datacenter: it.get("Datacenter"),
+    ServiceIdentity => |field| field.object(|fields| Self {
+        name: fields.get("ServiceName"),
+        datacenters: fields.get("Datacenters"),
     }),
-    TemplatedPolicy => |field| field.object(|it| Self {
-        id: it.get("TemplateID"),
-        template: it.get("TemplateName"),
-        variables: it.get("TemplateVariables"),
-        datacenters: it.get("Datacenters"),
+    NodeIdentity => |field| field.object(|fields| Self {
+        name: fields.get("NodeName"),
+        datacenter: fields.get("Datacenter"),
     }),
-    TemplateVariables => |field| field.object(|it| Self { name: it.get("Name") }),
+    TemplatedPolicy => |field| field.object(|fields| Self {
+        id: fields.get("TemplateID"),
+        template: fields.get("TemplateName"),
+        variables: fields.get("TemplateVariables"),
+        datacenters: fields.get("Datacenters"),
+    }),
+    TemplateVariables => |field| field.object(|fields| Self { name: fields.get("Name") }),
 }
 
 /// A template with its variable, and the datacenters in which it applies.
@@ -76,18 +79,23 @@ pub(super) fn instances<'a>(
     nodes: &'a [NodeIdentity],
     templated: &'a [TemplatedPolicy],
 ) -> impl Iterator<Item = Instance<'a>> {
-    let instance = |template, name, datacenters| Instance { template, name, datacenters };
-    let services =
-        services.iter().map(move |it| instance(&template::SERVICE, &*it.name, &*it.datacenters));
-    let nodes = nodes
-        .iter()
-        .map(move |it| instance(&template::NODE, &it.name, std::slice::from_ref(&it.datacenter)));
-    // A Consul primary may know more templates. They only ever grant, so skipping them is safe.
-    let templated = templated.iter().filter_map(move |it| {
-        let name = it.variables.as_ref().map_or("", |it| &it.name);
-        Some(instance(Template::find(&it.template).ok()?, name, &it.datacenters))
+    let of_services = services.iter().map(|service| Instance {
+        template: &template::SERVICE,
+        name: &service.name,
+        datacenters: &service.datacenters,
     });
-    chain!(services, nodes, templated)
+    let of_nodes = nodes.iter().map(|node| Instance {
+        template: &template::NODE,
+        name: &node.name,
+        datacenters: std::slice::from_ref(&node.datacenter),
+    });
+    let of_templated = templated.iter().filter_map(|policy| {
+        // A Consul primary may know more templates. They only ever grant, so skipping them is safe.
+        let template = Template::find(&policy.template).ok()?;
+        let name = policy.variables.as_ref().map_or("", |variables| variables.name.as_str());
+        Some(Instance { template, name, datacenters: &policy.datacenters })
+    });
+    chain!(of_services, of_nodes, of_templated)
 }
 
 /// Validates identities and templated policies, and merges duplicates.
@@ -100,64 +108,86 @@ pub(super) fn prepare_identities(
         policy.id = Template::find(&policy.template)?.id();
     }
     for instance in instances(services, nodes, templated) {
+        // Rendering the template validates the name.
         instance.template.render(instance.name)?;
         validate_datacenters(instance.datacenters)?;
     }
-    services.sort_by(|left, right| left.name.cmp(&right.name));
-    services.dedup_by(|next, kept| {
-        next.name == kept.name && merge(&mut kept.datacenters, &next.datacenters)
-    });
+
+    merge_services(services);
     nodes.sort_by_key(|node| (node.name.clone(), node.datacenter.clone()));
     nodes.dedup();
     merge_templated(templated);
     Ok(())
 }
 
+/// Sorts service identities by name, and merges those with the same name.
+fn merge_services(services: &mut Vec<ServiceIdentity>) {
+    services.sort_by(|left, right| left.name.cmp(&right.name));
+    for service in std::mem::take(services) {
+        if let Some(previous) = services.last_mut()
+            && previous.name == service.name
+        {
+            merge_datacenters(&mut previous.datacenters, &service.datacenters);
+        } else {
+            services.push(service);
+        }
+    }
+}
+
 /// Merges duplicates, and otherwise retains the order, as Consul does for templated policies.
 fn merge_templated(templated: &mut Vec<TemplatedPolicy>) {
-    let mut positions = HashMap::new();
+    let mut positions: HashMap<_, usize> = HashMap::new();
     for policy in std::mem::take(templated) {
-        let name = policy.variables.clone().map(|variables| variables.name);
-        let position = *positions.entry((policy.id.clone(), name)).or_insert(templated.len());
-        if let Some(first) = templated.get_mut(position) {
-            merge(&mut first.datacenters, &policy.datacenters);
+        let name = policy.variables.as_ref().map(|variables| variables.name.clone());
+        let key = (policy.id.clone(), name);
+        if let Some(&position) = positions.get(&key) {
+            merge_datacenters(&mut templated[position].datacenters, &policy.datacenters);
         } else {
+            positions.insert(key, templated.len());
             templated.push(policy);
         }
     }
 }
 
-/// Adds `more` to `datacenters`, and returns `true`. An empty list means all datacenters, so it
-/// wins: merging must not take permissions away.
-fn merge(datacenters: &mut Vec<String>, more: &[String]) -> bool {
-    let is_limited = !datacenters.is_empty() && !more.is_empty();
-    let both = chain(&*datacenters, more).filter(|_| is_limited);
-    *datacenters = both.cloned().sorted().dedup().collect();
-    true
+/// Adds `more` to `datacenters`. An empty list means all datacenters, so it wins: merging must not
+/// take permissions away.
+fn merge_datacenters(datacenters: &mut Vec<String>, more: &[String]) {
+    if datacenters.is_empty() || more.is_empty() {
+        datacenters.clear();
+        return;
+    }
+    datacenters.extend_from_slice(more);
+    datacenters.sort();
+    datacenters.dedup();
 }
 
 pub(super) fn validate_datacenters(names: &[String]) -> Result<(), String> {
-    let parse = |name: &String| name.parse::<Datacenter>().map(drop).map_err(|it| it.to_string());
-    names.iter().try_for_each(parse)
+    for name in names {
+        name.parse::<Datacenter>().map_err(|error| error.to_string())?;
+    }
+    Ok(())
 }
 
 /// Returns whether something that is limited to `datacenters` applies in `datacenter`.
 pub(super) fn applies_in(datacenters: &[String], datacenter: &str) -> bool {
-    datacenters.is_empty() || datacenters.iter().any(|it| it.eq_ignore_ascii_case(datacenter))
+    datacenters.is_empty() || datacenters.iter().any(|name| name.eq_ignore_ascii_case(datacenter))
 }
 
 /// Replaces links by name with links by ID, and removes duplicates.
 pub(super) fn prepare_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) -> Result<(), String> {
-    let ids: Vec<_> = links.iter().map(|it| it.resolve(kind, acl)).try_collect()?;
+    let ids: Vec<_> = links.iter().map(|link| link.resolve(kind, acl)).try_collect()?;
     *links = ids.into_iter().unique().map(Link::to).collect();
     Ok(())
 }
 
-/// Adds the current names to `links`, and drops those that lead nowhere.
+/// Adds the current names to `links`, and drops those whose target no longer exists.
 pub(super) fn name_links(links: &mut Vec<Link>, kind: Kind, acl: &Acl) {
-    // A policy and a role both have the two fields of a link.
-    let current = |link: &Link| decode(&acl.find(kind, &link.id)?.value.0.body).ok();
-    *links = links.iter().filter_map(current).collect();
+    let with_current_name = |link: &Link| {
+        let (target, _) = &acl.find(kind, &link.id)?.value;
+        // A policy and a role both have the two fields of a link, so either decodes as one.
+        decode(&target.body).ok()
+    };
+    *links = links.iter().filter_map(with_current_name).collect();
 }
 
 impl Link {
@@ -168,13 +198,21 @@ impl Link {
 
     /// Returns the ID of the object of `kind` that this link leads to.
     pub(super) fn resolve(&self, kind: Kind, acl: &Acl) -> Result<String, String> {
-        let (row, what, key) = match &*self.id {
-            "" => (acl.find_by_name(kind, &self.name.to_ascii_lowercase()), "name", &self.name),
-            id => (acl.find(kind, &id.to_ascii_lowercase()), "ID", &self.id),
+        let row = if self.id.is_empty() {
+            acl.find_by_name(kind, &self.name.to_ascii_lowercase())
+        } else {
+            acl.find(kind, &self.id.to_ascii_lowercase())
         };
+        if let Some(row) = row {
+            return Ok(row.value.0.id.to_string());
+        }
+
         let noun = <&str>::from(kind).to_lowercase();
-        let missing = || format!("No such ACL {noun} with {what} {}", quote_truncated(key));
-        Ok(row.ok_or_else(missing)?.value.0.id.to_string())
+        if self.id.is_empty() {
+            Err(format!("No such ACL {noun} with name {}", quote_truncated(&self.name)))
+        } else {
+            Err(format!("No such ACL {noun} with ID {}", quote_truncated(&self.id)))
+        }
     }
 }
 

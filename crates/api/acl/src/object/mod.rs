@@ -1,7 +1,7 @@
 //! The objects of access control, with the fields of Consul's Go structs.
 //!
 //! Each is stored in the agent RPC encoding. Links to policies and roles are stored by ID. They are
-//! shown with the current name, and vanish with what they point to.
+//! shown with the current name, and are dropped once their target is deleted.
 
 mod auth_method;
 mod auth_validation;
@@ -33,7 +33,7 @@ const RESERVED_ID_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 pub trait Object:
     Clone + Debug + Default + Encode + for<'a> Decode<'a> + Serialize + Send + Sync + 'static
 {
-    /// The kind under which the store has it.
+    /// The kind under which it is stored.
     const KIND: Kind;
 
     /// Reads the object from a request body.
@@ -59,7 +59,7 @@ pub trait Object:
     /// Returns what the store must know of the object, except for its ID and body.
     fn keys(&self) -> store::Object;
 
-    /// Adds the current names to the object's links, and drops those that lead nowhere.
+    /// Adds the current names to the object's links, and drops those whose target is gone.
     fn name_links(&mut self, _: &Acl) {}
 
     /// Returns whether a token links to a policy or role that `acl` lacks.
@@ -72,25 +72,33 @@ pub trait Object:
 
     /// Decodes a stored object.
     fn from_row(acl: &Acl, row: &ObjectRow) -> Self {
+        let (stored, created_at) = &row.value;
         // This release or an earlier one wrote the body. An empty object would grant nothing.
-        let mut object: Self = decode(&row.value.0.body).unwrap_or_default();
+        let mut object: Self = decode(&stored.body).unwrap_or_default();
         let (create_index, modify_index, _) = object.versions();
-        (*create_index, *modify_index) = (row.value.1.0, row.modify_index.0);
+        *create_index = created_at.0;
+        *modify_index = row.modify_index.0;
         object.name_links(acl);
         object
     }
 
     /// Finds an object by ID, ignoring case.
     fn find(acl: &Acl, id: &str) -> Option<Self> {
-        Some(Self::from_row(acl, acl.find(Self::KIND, &id.to_ascii_lowercase())?))
+        let row = acl.find(Self::KIND, &id.to_ascii_lowercase())?;
+        Some(Self::from_row(acl, row))
     }
 
     /// Updates the hash after a change, and returns the operation that stores the object.
     fn seal(&mut self, mode: Mode) -> Operation {
-        let (create_index, modify_index, hash) = self.versions();
-        (*create_index, *modify_index, *hash) = Default::default();
+        // The hash covers the content alone, so the indexes and the old hash are cleared first.
+        let (create_index, modify_index, old_hash) = self.versions();
+        *create_index = 0;
+        *modify_index = 0;
+        *old_hash = ContentHash::default();
         let content = encode(self);
-        *self.versions().2 = ContentHash::of(&content);
+
+        let (_, _, hash) = self.versions();
+        *hash = ContentHash::of(&content);
         self.to_operation(mode)
     }
 
@@ -126,20 +134,41 @@ fn skip_versions(fields: &mut Fields<'_>) {
     fields.reject_unsupported(&["Namespace", "Partition"]);
 }
 
-/// Validates a name of at most `max_bytes`, which may contain up to `max_slashes` inside.
-fn validate_name(name: &str, max_bytes: usize, max_slashes: usize) -> Result<(), String> {
-    let is_valid = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'-' | b'_');
-    let mut parts = name.splitn(max_slashes + 1, '/');
+/// Whether a name may contain a slash.
+#[derive(Clone, Copy)]
+enum Slash {
+    Forbidden,
+    /// A single slash may separate two parts that are not empty.
+    AllowedOnce,
+}
+
+/// Validates a name of at most `max_bytes`.
+fn validate_name(name: &str, max_bytes: usize, slash: Slash) -> Result<(), String> {
     if name.is_empty() {
-        Err("no Name is set".to_owned())
-    } else if name.len() > max_bytes {
-        Err(format!("invalid Name. Length must not exceed {max_bytes} characters"))
-    } else if parts.all(|part| !part.is_empty() && part.bytes().all(is_valid)) {
-        Ok(())
-    } else {
-        let slash = if max_slashes > 0 { "a single '/', " } else { "" };
-        Err(format!("invalid Name. Only alphanumeric characters, {slash}'-' and '_' are allowed"))
+        return Err("no Name is set".to_owned());
     }
+    if name.len() > max_bytes {
+        return Err(format!("invalid Name. Length must not exceed {max_bytes} characters"));
+    }
+
+    let is_valid = match (slash, name.split_once('/')) {
+        (Slash::AllowedOnce, Some((before, after))) => is_name_part(before) && is_name_part(after),
+        _ => is_name_part(name),
+    };
+    if is_valid {
+        return Ok(());
+    }
+    let punctuation = match slash {
+        Slash::Forbidden => "'-' and '_'",
+        Slash::AllowedOnce => "a single '/', '-' and '_'",
+    };
+    Err(format!("invalid Name. Only alphanumeric characters, {punctuation} are allowed"))
+}
+
+/// Returns whether `part` is a valid name without a slash.
+fn is_name_part(part: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    !part.is_empty() && part.bytes().all(is_allowed)
 }
 
 /// Rejects a name that belongs to another object than the one with `id`.
@@ -160,13 +189,22 @@ mod tests {
     #[test]
     fn name_is_limited_in_length_and_characters() {
         for name in ["a", "A-1_b", "a/b"] {
-            validate_name(name, 5, 1).unwrap();
+            validate_name(name, 5, Slash::AllowedOnce).unwrap();
         }
-        assert_error(validate_name("", 5, 1), "no Name is set");
-        assert_error(validate_name("abcdef", 5, 1), "must not exceed 5 characters");
-        assert_error(validate_name("a/b", 5, 0), "characters, '-' and '_' are allowed");
+        assert_error(validate_name("", 5, Slash::AllowedOnce), "no Name is set");
+        assert_error(
+            validate_name("abcdef", 5, Slash::AllowedOnce),
+            "must not exceed 5 characters",
+        );
+        assert_error(
+            validate_name("a/b", 5, Slash::Forbidden),
+            "characters, '-' and '_' are allowed",
+        );
         for name in ["a b", "ä", "/a", "a/", "a/b/c"] {
-            assert_error(validate_name(name, 5, 1), "characters, a single '/', '-' and '_'");
+            assert_error(
+                validate_name(name, 5, Slash::AllowedOnce),
+                "characters, a single '/', '-' and '_'",
+            );
         }
     }
 

@@ -9,13 +9,16 @@ use herald_wire::record;
 
 use super::grants::{self, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy};
 use super::value::ContentHash;
-use super::{Object, is_builtin, require_unique_name, skip_versions, validate_name};
+use super::{Object, Slash, is_builtin, require_unique_name, skip_versions, validate_name};
 use crate::permission::{Access, Resource};
 use crate::rule::{self, MAX_RULES_BYTES, Rule};
 
 /// The ID of the built-in policy `global-management`.
 pub const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
 const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-000000000002";
+
+const MAX_POLICY_NAME_BYTES: usize = 128;
+const MAX_ROLE_NAME_BYTES: usize = 256;
 
 record! {
     /// A named set of rules, which apply in the listed datacenters or else in all. Lists omit
@@ -49,31 +52,21 @@ record! {
 impl Policy {
     /// Returns the two policies that always exist.
     pub(super) fn builtins() -> [Self; 2] {
-        let policy = |id: &str, name: &str, description: &str, access| {
-            let name_prefix = Box::<str>::default;
-            let rule = |&resource| Rule { resource, is_prefix: true, name: name_prefix(), access };
-            Self {
-                id: id.to_owned(),
-                name: name.to_owned(),
-                description: description.to_owned(),
-                rules: Some(Resource::VARIANTS.iter().map(rule).join("\n")),
-                ..Self::default()
-            }
+        let management = Self {
+            id: MANAGEMENT_POLICY_ID.to_owned(),
+            name: "global-management".to_owned(),
+            description: "Grants unlimited access".to_owned(),
+            rules: Some(rules_for_everything(Access::Write)),
+            ..Self::default()
         };
-        [
-            policy(
-                MANAGEMENT_POLICY_ID,
-                "global-management",
-                "Grants unlimited access",
-                Access::Write,
-            ),
-            policy(
-                READ_ONLY_POLICY_ID,
-                "builtin/global-read-only",
-                "Grants read access to everything",
-                Access::Read,
-            ),
-        ]
+        let read_only = Self {
+            id: READ_ONLY_POLICY_ID.to_owned(),
+            name: "builtin/global-read-only".to_owned(),
+            description: "Grants read access to everything".to_owned(),
+            rules: Some(rules_for_everything(Access::Read)),
+            ..Self::default()
+        };
+        [management, read_only]
     }
 }
 
@@ -105,35 +98,23 @@ impl Object for Policy {
     }
 
     fn prepare(&mut self, old: Option<&Self>, acl: &Acl) -> Result<(), String> {
-        validate_name(&self.name, 128, 1)?;
-        if self.name.starts_with("builtin/") && old.is_none_or(|old| old.name != self.name) {
+        validate_name(&self.name, MAX_POLICY_NAME_BYTES, Slash::AllowedOnce)?;
+        let has_new_name = old.is_none_or(|old| old.name != self.name);
+        if has_new_name && self.name.starts_with("builtin/") {
             return Err("invalid Name. Names that start with builtin/ are reserved".to_owned());
         }
         require_unique_name(acl, Self::KIND, &self.id, &self.name)?;
         grants::validate_datacenters(&self.datacenters)?;
-        let text = self.rules.get_or_insert_default();
-        let is_changed =
-            |old: &Self| old.rules.as_ref() != Some(text) || !self.datacenters.is_empty();
-        if is_builtin(&self.id) && old.is_some_and(is_changed) {
-            return Err("Changing the Rules or Datacenters of a built-in policy is not permitted"
-                .to_owned());
+
+        let text: &str = self.rules.get_or_insert_default();
+        if is_builtin(&self.id)
+            && let Some(old) = old
+            && (old.rules.as_deref() != Some(text) || !self.datacenters.is_empty())
+        {
+            let reason = "Changing the Rules or Datacenters of a built-in policy is not permitted";
+            return Err(reason.to_owned());
         }
-        if text.len() > MAX_RULES_BYTES {
-            return Err(format!(
-                "Rules has {} bytes, at most {MAX_RULES_BYTES} are allowed",
-                text.len()
-            ));
-        }
-        let failed = |problem| format!("Failed to parse ACL rules: {problem}");
-        let parsed = rule::parse(text).map_err(failed)?;
-        if let Some(problem) = parsed.unknown.into_iter().next() {
-            return Err(failed(problem));
-        }
-        if !parsed.ignored.is_empty() {
-            let (policy, ignored) = (&self.name, parsed.ignored.iter().unique().join(", "));
-            tracing::warn!(%policy, "rules for these resources have no effect: {ignored}");
-        }
-        Ok(())
+        validate_rules(&self.name, text)
     }
 
     fn keys(&self) -> store::Object {
@@ -175,7 +156,7 @@ impl Object for Role {
     }
 
     fn prepare(&mut self, _: Option<&Self>, acl: &Acl) -> Result<(), String> {
-        validate_name(&self.name, 256, 0)?;
+        validate_name(&self.name, MAX_ROLE_NAME_BYTES, Slash::Forbidden)?;
         require_unique_name(acl, Self::KIND, &self.id, &self.name)?;
         grants::prepare_links(&mut self.policies, Kind::Policy, acl)?;
         grants::prepare_identities(&mut self.services, &mut self.nodes, &mut self.templated)
@@ -190,6 +171,34 @@ impl Object for Role {
     }
 }
 
+/// Returns the text of rules that grant `access` to every name of every resource.
+fn rules_for_everything(access: Access) -> String {
+    Resource::VARIANTS
+        .iter()
+        .map(|&resource| Rule { resource, is_prefix: true, name: Box::default(), access })
+        .join("\n")
+}
+
+/// Validates the rules of the policy named `policy`, and warns of those that have no effect.
+fn validate_rules(policy: &str, text: &str) -> Result<(), String> {
+    let bytes = text.len();
+    if bytes > MAX_RULES_BYTES {
+        return Err(format!("Rules has {bytes} bytes, at most {MAX_RULES_BYTES} are allowed"));
+    }
+
+    let failed = |problem| format!("Failed to parse ACL rules: {problem}");
+    let parsed = rule::parse(text).map_err(failed)?;
+    if let Some(problem) = parsed.unknown.into_iter().next() {
+        return Err(failed(problem));
+    }
+    if !parsed.ignored.is_empty() {
+        let ignored = parsed.ignored.iter().unique().join(", ");
+        tracing::warn!(%policy, "rules for these resources have no effect: {ignored}");
+    }
+    Ok(())
+}
+
+/// Returns the keys of an object that the store also finds by `name`, ignoring case.
 fn named(name: &str) -> store::Object {
     store::Object { name: name.to_ascii_lowercase().into(), ..store::Object::default() }
 }

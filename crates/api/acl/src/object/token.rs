@@ -24,6 +24,7 @@ pub const HIDDEN_SECRET: &str = "<hidden>";
 
 /// The shortest lifetime of a token that expires.
 pub(super) const MIN_TTL: Duration = Duration::from_secs(60);
+const NANOS_PER_MILLISECOND: i64 = 1_000_000;
 
 /// What a read with `?expanded` adds to a token. A client may send it back.
 const EXPANDED_FIELDS: [&str; 7] = [
@@ -89,12 +90,13 @@ impl Token {
 
     /// Returns whether a stored token has expired. It then counts as deleted.
     pub fn has_expired(object: &store::Object) -> bool {
-        (object.expires.known()).is_some_and(|expiry| expiry <= clock::timestamp())
+        object.expires.known().is_some_and(|expiry| expiry <= clock::timestamp())
     }
 
     /// Returns the IDs of the token's policies, including those of its `roles`.
     pub fn policy_ids(&self, roles: &[Role]) -> Vec<String> {
-        let links = chain(&self.policies, roles.iter().flat_map(|it| &it.policies));
+        let role_links = roles.iter().flat_map(|role| &role.policies);
+        let links = chain(&self.policies, role_links);
         links.map(|link| link.id.clone()).sorted().dedup().collect()
     }
 
@@ -115,95 +117,118 @@ impl Token {
                 "it has legacy Rules: link it to a policy in the primary datacenter".to_owned()
             );
         }
-        let of_roles =
-            roles.iter().flat_map(|it| grants::instances(&it.services, &it.nodes, &it.templated));
-        let instances =
-            chain(grants::instances(&self.services, &self.nodes, &self.templated), of_roles);
-        let instances = instances.filter(|it| grants::applies_in(it.datacenters, datacenter));
-        let rendered = instances.map(|grants::Instance { template, name, .. }| {
-            Ok(Policy {
-                name: template.name.to_owned(),
-                description: format!("template {} {name}", template.name).trim_end().to_owned(),
-                rules: Some(template.render(name)?),
-                ..Policy::default()
-            })
-        });
-        let linked = policies.iter().filter(|it| grants::applies_in(&it.datacenters, datacenter));
-        chain(linked.cloned().map(Ok), rendered).collect()
+
+        let mut effective = Vec::new();
+        for policy in policies {
+            if grants::applies_in(&policy.datacenters, datacenter) {
+                effective.push(policy.clone());
+            }
+        }
+
+        let of_token = grants::instances(&self.services, &self.nodes, &self.templated);
+        let of_roles = roles
+            .iter()
+            .flat_map(|role| grants::instances(&role.services, &role.nodes, &role.templated));
+        for grants::Instance { template, name, datacenters } in chain(of_token, of_roles) {
+            if grants::applies_in(datacenters, datacenter) {
+                effective.push(Policy {
+                    name: template.name.to_owned(),
+                    description: format!("template {} {name}", template.name).trim_end().to_owned(),
+                    rules: Some(template.render(name)?),
+                    ..Policy::default()
+                });
+            }
+        }
+        Ok(effective)
     }
 
     /// Returns whether the token has the identity of the service `name`.
     pub fn has_service_identity(&self, name: &str) -> bool {
         let mut instances = grants::instances(&self.services, &[], &self.templated);
-        instances.any(|it| it.template.name == crate::template::SERVICE.name && it.name == name)
+        instances.any(|instance| {
+            instance.template.name == crate::template::SERVICE.name && instance.name == name
+        })
     }
 
     /// Validates the token's links and identities.
     pub(crate) fn prepare_grants(&mut self, acl: &Acl) -> Result<(), String> {
         grants::prepare_links(&mut self.policies, Kind::Policy, acl)?;
         grants::prepare_links(&mut self.roles, Kind::Role, acl)?;
-        if self.is_local && self.services.iter().any(|it| !it.datacenters.is_empty()) {
+        if self.is_local && self.services.iter().any(|service| !service.datacenters.is_empty()) {
             return Err("a service identity of a local token cannot list Datacenters".to_owned());
         }
         grants::prepare_identities(&mut self.services, &mut self.nodes, &mut self.templated)
     }
 
-    /// Makes the token expire `ttl` nanoseconds after its creation, unless that is zero.
+    /// Makes the token expire `ttl` nanoseconds after its creation, unless that is zero or the
+    /// token already has an expiry.
     pub(crate) fn expire_after(&mut self, ttl: i64) {
-        let expiry = self.created.timestamp().0.saturating_add_signed(ttl / 1_000_000);
-        self.expires = self.expires.or((ttl != 0).then_some(Time::from(Timestamp(expiry.max(1)))));
+        if ttl == 0 || self.expires.is_some() {
+            return;
+        }
+        let created_millis = self.created.timestamp().0;
+        let expiry_millis = created_millis.saturating_add_signed(ttl / NANOS_PER_MILLISECOND);
+        // A negative TTL can bring this down to zero, which would mean that it never expires.
+        self.expires = Some(Time::from(Timestamp(expiry_millis.max(1))));
     }
 
+    /// Validates a token that does not exist yet, and fills in its secret and its times.
     fn prepare_new(&mut self, acl: &Acl) -> Result<(), String> {
         if self.secret.is_empty() {
             self.secret = new_id();
         }
-        for (field, id) in [("AccessorID", &self.accessor), ("SecretID", &self.secret)] {
-            // An accessor ID is public, so it must never work as a secret.
-            let as_accessor = acl.find(Kind::Token, &id.to_ascii_lowercase());
-            let as_secret = acl.find_by_name(Kind::Token, &Digest::of(id).to_string());
-            if !is_uuid(id) || is_builtin(id) {
-                return Err(format!("{field} is not a valid UUID, or is reserved"));
-            } else if as_accessor.or(as_secret).is_some() {
-                return Err(format!("{field} is already in use"));
-            }
-        }
+        validate_new_id(acl, "AccessorID", &self.accessor)?;
+        validate_new_id(acl, "SecretID", &self.secret)?;
         if self.secret.eq_ignore_ascii_case(&self.accessor) {
             return Err("SecretID must differ from AccessorID".to_owned());
-        } else if !self.auth_method.is_empty() {
+        }
+        if !self.auth_method.is_empty() {
             return Err("AuthMethod field is disallowed outside of login".to_owned());
-        } else if self.ttl != 0 && self.expires.is_some() {
+        }
+        if self.ttl != 0 && self.expires.is_some() {
             return Err("Token Expiration TTL and Expiration Time cannot both be set".to_owned());
         }
+
         self.created = Time::from(clock::timestamp());
         self.expire_after(self.ttl);
-        let lifetime =
-            self.expires.map(|it| it.timestamp().0.saturating_sub(self.created.timestamp().0));
-        match lifetime.map(Duration::from_millis) {
-            Some(lifetime) if lifetime < MIN_TTL => {
-                let [min, lifetime] = [MIN_TTL, lifetime].map(duration::format);
-                Err(format!(
-                    "ExpirationTime cannot be less than {min} in the future (was {lifetime})"
-                ))
-            }
-            _ => Ok(()),
-        }
+        self.validate_lifetime()
     }
 
-    /// Copies what an update cannot change from `old`.
+    /// Rejects an expiry that is less than [`MIN_TTL`] after the token's creation.
+    fn validate_lifetime(&self) -> Result<(), String> {
+        let Some(expiry) = self.expires else {
+            return Ok(());
+        };
+        let lifetime_millis = expiry.timestamp().0.saturating_sub(self.created.timestamp().0);
+        let lifetime = Duration::from_millis(lifetime_millis);
+        if lifetime < MIN_TTL {
+            return Err(format!(
+                "ExpirationTime cannot be less than {} in the future (was {})",
+                duration::format(MIN_TTL),
+                duration::format(lifetime)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Rejects an update of the fields that cannot change, and copies them from `old`.
     fn prepare_update(&mut self, old: &Self) -> Result<(), String> {
         let id = &self.accessor;
         let old_expiry = old.expires.unwrap_or_default();
         let moves_expiry = self.expires.is_some_and(|expiry| !expiry.is_same_instant(old_expiry));
         if !self.secret.is_empty() && self.secret != old.secret {
             return Err("Changing a token's SecretID is not permitted".to_owned());
-        } else if self.is_local != old.is_local {
+        }
+        if self.is_local != old.is_local {
             return Err(format!("cannot toggle local mode of {id}"));
-        } else if self.ttl != 0 || moves_expiry {
+        }
+        if self.ttl != 0 || moves_expiry {
             return Err(format!("Cannot change expiration time of {id}"));
-        } else if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
+        }
+        if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
             return Err(format!("Cannot change AuthMethod of {id}"));
         }
+
         self.secret.clone_from(&old.secret);
         self.auth_method.clone_from(&old.auth_method);
         self.expires = self.expires.or(old.expires);
@@ -256,11 +281,15 @@ impl Object for Token {
         if !self.legacy_rules.is_empty() {
             return Err("Rules cannot be specified for this token: link it to a policy".to_owned());
         }
-        self.expires.take_if(|it| *it == Time::default());
+        // Go's zero time counts as absent.
+        if self.expires == Some(Time::default()) {
+            self.expires = None;
+        }
         match old {
             Some(old) => self.prepare_update(old)?,
             None => self.prepare_new(acl)?,
         }
+        // The TTL occurs only in requests. A stored token has the expiry instead.
         self.ttl = 0;
         self.prepare_grants(acl)
     }
@@ -277,7 +306,7 @@ impl Object for Token {
 
     fn has_broken_link(&self, acl: &Acl) -> bool {
         let is_broken =
-            |links: &[Link], kind| links.iter().any(|it| it.resolve(kind, acl).is_err());
+            |links: &[Link], kind| links.iter().any(|link| link.resolve(kind, acl).is_err());
         is_broken(&self.policies, Kind::Policy) || is_broken(&self.roles, Kind::Role)
     }
 
@@ -285,6 +314,20 @@ impl Object for Token {
         grants::name_links(&mut self.policies, Kind::Policy, acl);
         grants::name_links(&mut self.roles, Kind::Role, acl);
     }
+}
+
+/// Validates `id`, which a new token has in `field`: its accessor ID or its secret.
+fn validate_new_id(acl: &Acl, field: &str, id: &str) -> Result<(), String> {
+    if !is_uuid(id) || is_builtin(id) {
+        return Err(format!("{field} is not a valid UUID, or is reserved"));
+    }
+    // An accessor ID is public, so it must never work as a secret.
+    let is_accessor = acl.find(Kind::Token, &id.to_ascii_lowercase()).is_some();
+    let is_secret = acl.find_by_name(Kind::Token, &Digest::of(id).to_string()).is_some();
+    if is_accessor || is_secret {
+        return Err(format!("{field} is already in use"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

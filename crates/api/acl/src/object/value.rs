@@ -17,6 +17,14 @@ use herald_wire::{Decode, DecodeError, Encode, json};
 const GO_EPOCH_OFFSET: u64 = 62_135_596_800;
 /// The offset that stands for UTC in the binary form of a Go time.
 const GO_UTC: i16 = -1;
+/// The first byte of the binary form of a Go time.
+const GO_TIME_VERSION: u8 = 1;
+const NANOS_PER_SECOND: u32 = 1_000_000_000;
+
+// The positions of the fields in the binary form of a Go time, in bytes.
+const SECONDS_START: usize = 1;
+const NANOS_START: usize = 9;
+const ZONE_START: usize = 13;
 
 /// A time: RFC 3339 in JSON, and the binary form of Go's `time.Time` in the agent RPC. Zero is
 /// Go's zero time. It retains nanoseconds, because Consul's servers require an update to repeat a
@@ -101,38 +109,36 @@ impl Encode for Time {
             0 => GO_UTC,
             minutes => minutes,
         };
-        writer.bytes(
-            &[
-                &[1][..],
-                &seconds.to_be_bytes(),
-                &self.since_epoch.subsec_nanos().to_be_bytes(),
-                &offset.to_be_bytes(),
-            ]
-            .concat(),
-        );
+
+        let mut bytes = vec![GO_TIME_VERSION];
+        bytes.extend(seconds.to_be_bytes());
+        bytes.extend(self.since_epoch.subsec_nanos().to_be_bytes());
+        bytes.extend(offset.to_be_bytes());
+        writer.bytes(&bytes);
     }
 }
 
 impl Decode<'_> for Time {
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let bytes = reader.bytes()?;
-        let number = |range| {
-            let digits: &[u8] = bytes.get(range).unwrap_or_default();
-            digits.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
-        };
-        let Some(seconds) = number(1..9).checked_sub(GO_EPOCH_OFFSET) else {
+        let go_seconds = array_at(bytes, SECONDS_START).map_or(0, u64::from_be_bytes);
+        let nanos = array_at(bytes, NANOS_START).map_or(0, u32::from_be_bytes);
+        let offset = array_at(bytes, ZONE_START).map_or(GO_UTC, i16::from_be_bytes);
+
+        // Any time before 1970 counts as the zero time.
+        let Some(seconds) = go_seconds.checked_sub(GO_EPOCH_OFFSET) else {
             return Ok(Self::default());
         };
-        let fraction = Duration::from_nanos(number(9..13) % 1_000_000_000);
-        let offset = match bytes.get(13..15) {
-            Some(&[high, low]) => i16::from_be_bytes([high, low]),
-            _ => GO_UTC,
-        };
         Ok(Self {
-            since_epoch: Duration::from_secs(seconds) + fraction,
+            since_epoch: Duration::new(seconds, nanos % NANOS_PER_SECOND),
             offset_minutes: if offset == GO_UTC { 0 } else { offset },
         })
     }
+}
+
+/// Returns the `N` bytes at `start`, or `None` if `bytes` is too short.
+fn array_at<const N: usize>(bytes: &[u8], start: usize) -> Option<[u8; N]> {
+    bytes.get(start..)?.first_chunk::<N>().copied()
 }
 
 impl Serialize for Time {
@@ -171,7 +177,9 @@ impl Encode for AnyValue {
 impl Decode<'_> for AnyValue {
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         // Skipping the value first enforces the limit on its depth.
-        Ok(Self(json::read(&mut Reader::new(reader.raw()?))?))
+        let raw = reader.raw()?;
+        let value = json::read(&mut Reader::new(raw))?;
+        Ok(Self(value))
     }
 }
 
