@@ -109,8 +109,10 @@ async fn answer(stream: TcpStream, site: &Mutex<Site>) {
     while !head.ends_with("\r\n\r\n") {
         assert_ne!(connection.read_line(&mut head).await.unwrap(), 0);
     }
+
     site.lock().request_count += 1;
-    let found = site.lock().responses.get(head.split(' ').nth(1).unwrap()).cloned();
+    let path = head.split(' ').nth(1).unwrap();
+    let found = site.lock().responses.get(path).cloned();
     let text = found.unwrap_or_else(|| response("404 Not Found", ""));
     // A client hangs up on a response that is too large.
     drop(connection.write_all(text.as_bytes()).await);

@@ -9,13 +9,20 @@ use herald_document::{self as document, Dialect, Field, Fields, quote_truncated}
 use herald_runtime::clock;
 use herald_types::duration::{self, SignedDuration};
 
-use super::keys::{self, Key, KeyCache, KeySource, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL};
+use super::keys::{
+    self, Key, KeyCache, KeySource, Keys, MAX_AGE, MAX_KEYS, MIN_FETCH_INTERVAL, SourceKind,
+};
 use super::signature::{Algorithm, PublicKey, SignedJwt};
 use super::weak;
 use crate::object::AnyValue;
 
 /// Maximum length of a JWT, in bytes.
 const MAX_JWT_BYTES: usize = 64 * 1024;
+
+const DEFAULT_CLOCK_SKEW_LEEWAY_SECONDS: f64 = 60.0;
+const DEFAULT_EXPIRATION_LEEWAY_SECONDS: f64 = 150.0;
+const DEFAULT_NOT_BEFORE_LEEWAY_SECONDS: f64 = 150.0;
+const NANOS_PER_SECOND: f64 = 1e9;
 
 /// Why a JWT is not meant for an auth method.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,8 +45,11 @@ pub struct JwtConfig {
     /// Pairs of a claim, or a JSON pointer to one, and its name in selectors.
     pub(crate) claim_mappings: Vec<(String, String)>,
     list_claim_mappings: Vec<(String, String)>,
+    /// How far the issuer's clock may differ from this one.
     clock_skew_leeway: f64,
+    /// How long a JWT without `exp` is valid after its start.
     expiration_leeway: f64,
+    /// How long a JWT without `nbf` and `iat` is valid before its expiry.
     not_before_leeway: f64,
 }
 
@@ -51,17 +61,17 @@ impl JwtConfig {
     pub fn new(config: &AnyValue) -> Result<Self, String> {
         let invalid =
             |problem: &document::Problem| format!("Config: {}", problem.to_http_message());
-        let node = document::json::parse_body(config.0.to_string().as_bytes())
-            .map_err(|it| invalid(&it))?;
-        let read = document::read(node, Dialect::StrictBody, Self::from_fields);
-        let ((config, source_count), _) = read.map_err(|problems| invalid(&problems[0]))?;
-        if source_count != 1 || config.keys.len() > MAX_KEYS {
-            return Err(format!(
+        let text = config.0.to_string();
+        let node =
+            document::json::parse_body(text.as_bytes()).map_err(|problem| invalid(&problem))?;
+        let (validated, _) = document::read(node, Dialect::StrictBody, Self::from_fields)
+            .map_err(|problems| invalid(&problems[0]))?;
+        validated.ok_or_else(|| {
+            format!(
                 "Config must have exactly one of JWKSURL, OIDCDiscoveryURL and JWTValidationPubKeys \
                  (at most {MAX_KEYS})"
-            ));
-        }
-        Ok(config)
+            )
+        })
     }
 
     /// Checks that the keys can be fetched, if they come from a URL.
@@ -80,94 +90,87 @@ impl JwtConfig {
     /// # Errors
     /// The reason why the JWT is refused. It does not quote the JWT.
     pub async fn verify(&self, jwt: &str, cache: &KeyCache) -> Result<Claims, String> {
-        let unverified = |reason: &str| format!("error verifying token: {reason}");
-        if jwt.len() > MAX_JWT_BYTES {
-            return Err(unverified(&format!("a JWT has at most {MAX_JWT_BYTES} bytes")));
-        }
-        let jwt = SignedJwt::parse(jwt).ok_or_else(|| unverified("it is not a signed JWT"))?;
-        let algorithm = jwt.algorithm.parse::<Algorithm>().ok();
-        let Some(algorithm) = algorithm.filter(|algorithm| self.algorithms.contains(algorithm))
-        else {
-            let name = quote_truncated(&jwt.algorithm);
-            return Err(unverified(&format!("{name} is not in JWTSupportedAlgs")));
-        };
-        let payload = match &self.source {
-            None => keys::verify(&self.keys, &jwt, algorithm),
-            Some(source) => {
-                let cached =
-                    cache.get(source, MAX_AGE).await.map_err(|reason| unverified(&reason))?;
-                let mut payload = keys::verify(&cached, &jwt, algorithm);
-                // The issuer may have a new key, with a new ID, with the old one or without any.
-                if payload.is_none()
-                    && let Ok(fresh) = cache.get(source, MIN_FETCH_INTERVAL).await
-                    && !Arc::ptr_eq(&cached, &fresh)
-                {
-                    payload = keys::verify(&fresh, &jwt, algorithm);
-                }
-                payload
-            }
-        };
-        let payload = payload.ok_or_else(|| unverified("no known key has signed it"))?;
-        let invalid = |reason: String| format!("error validating claims: {reason}");
-        let Ok(claims @ Value::Object(_)) = serde_json::from_slice::<Value>(payload) else {
-            return Err(invalid("it is malformed".to_owned()));
-        };
-        self.validate_recipient(&claims).map_err(|error| invalid(error.to_string()))?;
-        self.validate_times(&claims, clock::since_epoch().as_secs_f64()).map_err(invalid)?;
-        self.map_claims(&claims).map_err(invalid)
+        let payload = self
+            .verify_signature(jwt, cache)
+            .await
+            .map_err(|reason| format!("error verifying token: {reason}"))?;
+        self.validate_claims(&payload)
+            .map_err(|reason| format!("error validating claims: {reason}"))
     }
 
-    /// Returns the configuration, and how many sources of keys it names.
-    fn from_fields(fields: &mut Fields<'_>) -> (Self, usize) {
-        let mut source = |url_field, ca_field, is_discovery| {
-            let ca = fields.get(ca_field);
-            let url = fields.take(url_field)?.non_empty()?.parse("a string", keys::parse_url)?;
-            Some(KeySource { url, is_discovery, ca })
+    /// Returns the payload of a JWT that one of this method's keys has signed.
+    async fn verify_signature(&self, text: &str, cache: &KeyCache) -> Result<Vec<u8>, String> {
+        if text.len() > MAX_JWT_BYTES {
+            return Err(format!("a JWT has at most {MAX_JWT_BYTES} bytes"));
+        }
+        let jwt = SignedJwt::parse(text).ok_or("it is not a signed JWT")?;
+        let algorithm = match jwt.algorithm.parse::<Algorithm>() {
+            Ok(algorithm) if self.algorithms.contains(&algorithm) => algorithm,
+            _ => {
+                let name = quote_truncated(&jwt.algorithm);
+                return Err(format!("{name} is not in JWTSupportedAlgs"));
+            }
         };
-        let jwks = source("JWKSURL", "JWKSCACert", false);
-        let discovery = source("OIDCDiscoveryURL", "OIDCDiscoveryCACert", true);
-        let key =
-            |text: &str| PublicKey::from_pem(text).ok_or("expected a public key in PEM format");
-        let keys = fields.get_with("JWTValidationPubKeys", |all| {
-            weak::list(all, |item| item.parse("a string", key))
-        });
-        let algorithm = |text: &str| {
-            let known = text.parse::<Algorithm>();
-            known.map_err(|_| "expected RS, PS or ES with 256, 384 or 512, or EdDSA")
+
+        let payload = match &self.source {
+            None => keys::verify(&self.keys, &jwt, algorithm),
+            Some(source) => verify_with_fetched_keys(source, cache, &jwt, algorithm).await?,
         };
-        let algorithms = fields.get_with("JWTSupportedAlgs", |all| {
-            weak::list(all, |item| item.parse("a string", algorithm))
-        });
-        let source_count =
-            usize::from(jwks.is_some()) + usize::from(discovery.is_some()) + keys.len().min(1);
+        match payload {
+            Some(payload) => Ok(payload.to_vec()),
+            None => Err("no known key has signed it".to_owned()),
+        }
+    }
+
+    /// Validates the claims in the payload of a JWT, and maps them.
+    fn validate_claims(&self, payload: &[u8]) -> Result<Claims, String> {
+        let Ok(claims @ Value::Object(_)) = serde_json::from_slice::<Value>(payload) else {
+            return Err("it is malformed".to_owned());
+        };
+        self.validate_recipient(&claims).map_err(|error| error.to_string())?;
+        self.validate_times(&claims, clock::since_epoch().as_secs_f64())?;
+        self.map_claims(&claims)
+    }
+
+    /// Reads the configuration. Returns `None` unless it has exactly one source of keys, and at
+    /// most [`MAX_KEYS`] keys.
+    fn from_fields(fields: &mut Fields<'_>) -> Option<Self> {
+        let jwks = read_source(fields, SourceKind::Jwks);
+        let discovery = read_source(fields, SourceKind::Discovery);
+        let keys = fields.get_with("JWTValidationPubKeys", |list| weak::list(list, read_key));
+        let sources_set = [jwks.is_some(), discovery.is_some(), !keys.is_empty()];
+        let source_count = sources_set.into_iter().filter(|&is_set| is_set).count();
+
+        let algorithms =
+            fields.get_with("JWTSupportedAlgs", |list| weak::list(list, read_algorithm));
         let config = Self {
             source: jwks.or(discovery),
-            keys: keys.into_iter().map(|key| Key { id: None, public: key }).collect(),
+            keys: keys.into(),
             algorithms: if algorithms.is_empty() { vec![Algorithm::Rs256] } else { algorithms },
             issuer: fields.get_with("BoundIssuer", weak::string),
-            audiences: fields.get_with("BoundAudiences", |all| weak::list(all, weak::string)),
+            audiences: fields.get_with("BoundAudiences", |list| weak::list(list, weak::string)),
             claim_mappings: fields.get_with("ClaimMappings", weak::map),
             list_claim_mappings: fields.get_with("ListClaimMappings", weak::map),
-            clock_skew_leeway: fields
-                .take("ClockSkewLeeway")
-                .and_then(|it| leeway(&it))
-                .unwrap_or(60.0),
-            expiration_leeway: fields
-                .take("ExpirationLeeway")
-                .and_then(|it| leeway(&it))
-                .unwrap_or(150.0),
-            not_before_leeway: fields
-                .take("NotBeforeLeeway")
-                .and_then(|it| leeway(&it))
-                .unwrap_or(150.0),
+            clock_skew_leeway: read_leeway(fields, "ClockSkewLeeway")
+                .unwrap_or(DEFAULT_CLOCK_SKEW_LEEWAY_SECONDS),
+            expiration_leeway: read_leeway(fields, "ExpirationLeeway")
+                .unwrap_or(DEFAULT_EXPIRATION_LEEWAY_SECONDS),
+            not_before_leeway: read_leeway(fields, "NotBeforeLeeway")
+                .unwrap_or(DEFAULT_NOT_BEFORE_LEEWAY_SECONDS),
         };
-        (config, source_count)
+
+        // This is checked last, because a field that was not read would be reported as unknown.
+        if source_count != 1 || config.keys.len() > MAX_KEYS {
+            return None;
+        }
+        Some(config)
     }
 
     fn validate_recipient(&self, claims: &Value) -> Result<(), RecipientError> {
         if !self.issuer.is_empty() && claims["iss"].as_str() != Some(self.issuer.as_str()) {
             return Err(RecipientError::Issuer);
         }
+
         let audiences: &[Value] = match &claims["aud"] {
             Value::Null => &[],
             Value::Array(audiences) => audiences,
@@ -186,70 +189,147 @@ impl JwtConfig {
 
     /// `now` is in seconds since the Unix epoch.
     fn validate_times(&self, claims: &Value, now: f64) -> Result<(), String> {
-        let time = |name| match &claims[name] {
-            Value::Null => Ok(None),
-            value => value.as_f64().map(Some).ok_or(format!("its claim {name} is not a number")),
+        let issued = time_claim(claims, "iat")?;
+        let not_before = time_claim(claims, "nbf")?;
+        let stated_expiry = time_claim(claims, "exp")?;
+        let stated_start = match (issued, not_before) {
+            (Some(issued), Some(not_before)) => Some(issued.max(not_before)),
+            _ => issued.or(not_before),
         };
-        let (issued, not_before, expiry) = (time("iat")?, time("nbf")?, time("exp")?);
-        let last_start = issued.into_iter().chain(not_before).reduce(f64::max);
-        let expiry = expiry.or(last_start.map(|it| it + self.expiration_leeway));
-        let expiry = expiry.ok_or("it has none of the claims exp, nbf and iat")?;
-        let start = last_start.unwrap_or(expiry - self.not_before_leeway);
+
+        // If the JWT states only one end of its validity, a leeway gives the other.
+        let expiry = match (stated_expiry, stated_start) {
+            (Some(expiry), _) => expiry,
+            (None, Some(start)) => start + self.expiration_leeway,
+            (None, None) => return Err("it has none of the claims exp, nbf and iat".to_owned()),
+        };
+        let start = stated_start.unwrap_or(expiry - self.not_before_leeway);
+
         if now - self.clock_skew_leeway > expiry {
-            Err("it has expired (exp)".to_owned())
-        } else if now + self.clock_skew_leeway < start && last_start.is_none() {
-            Err("it has neither nbf nor iat, and exp is further away than NotBeforeLeeway"
-                .to_owned())
-        } else if now + self.clock_skew_leeway < start {
-            Err("it is not valid yet (nbf, iat)".to_owned())
-        } else {
-            Ok(())
+            return Err("it has expired (exp)".to_owned());
         }
+        if now + self.clock_skew_leeway < start {
+            let reason = if stated_start.is_some() {
+                "it is not valid yet (nbf, iat)"
+            } else {
+                "it has neither nbf nor iat, and exp is further away than NotBeforeLeeway"
+            };
+            return Err(reason.to_owned());
+        }
+        Ok(())
     }
 
     fn map_claims(&self, claims: &Value) -> Result<Claims, String> {
-        let find = |claim: &str| {
-            let found =
-                if claim.starts_with('/') { claims.pointer(claim) } else { claims.get(claim) };
-            found.filter(|it| !it.is_null())
-        };
-        let text = |claim: &str, value: &Value| match value {
-            Value::String(text) => Ok(text.clone()),
-            Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-            _ => Err(format!("its claim {claim} is not a string, number or boolean")),
-        };
         let mut mapped = Claims::default();
         for (claim, name) in &self.claim_mappings {
-            if let Some(value) = find(claim) {
-                mapped.values.insert(name.clone(), text(claim, value)?);
+            if let Some(value) = find_claim(claims, claim) {
+                mapped.values.insert(name.clone(), claim_text(claim, value)?);
             }
         }
         for (claim, name) in &self.list_claim_mappings {
             // A single value counts as a list of one, and a missing claim as an empty list.
-            let items = match find(claim) {
-                Some(Value::Array(items)) => items.iter().collect(),
-                value => Vec::from_iter(value),
+            let elements: &[Value] = match find_claim(claims, claim) {
+                Some(Value::Array(elements)) => elements,
+                Some(single) => std::slice::from_ref(single),
+                None => &[],
             };
-            let items = items.into_iter().map(|it| text(claim, it).map(Into::into));
-            mapped.lists.insert(name.clone(), items.collect::<Result<_, _>>()?);
+            let mut texts: Vec<Arc<str>> = Vec::new();
+            for element in elements {
+                texts.push(claim_text(claim, element)?.into());
+            }
+            mapped.lists.insert(name.clone(), texts);
         }
         Ok(mapped)
     }
 }
 
-/// Reads a duration or a number of nanoseconds, which may be quoted. Zero selects the default, and
-/// a negative value means no leeway.
-fn leeway(field: &Field<'_>) -> Option<f64> {
-    let seconds = match field.deserialize()? {
+/// Returns the payload of `jwt` if one of the keys at `source` has signed it.
+async fn verify_with_fetched_keys<'a>(
+    source: &KeySource,
+    cache: &KeyCache,
+    jwt: &'a SignedJwt<'_>,
+    algorithm: Algorithm,
+) -> Result<Option<&'a [u8]>, String> {
+    let cached = cache.get(source, MAX_AGE).await?;
+    if let Some(payload) = keys::verify(&cached, jwt, algorithm) {
+        return Ok(Some(payload));
+    }
+    // The issuer may have a new key, with a new ID, with the old one or without any.
+    if let Ok(fresh) = cache.get(source, MIN_FETCH_INTERVAL).await
+        && !Arc::ptr_eq(&cached, &fresh)
+    {
+        return Ok(keys::verify(&fresh, jwt, algorithm));
+    }
+    Ok(None)
+}
+
+/// Returns the time in the claim `name`, in seconds since the Unix epoch, if the JWT has one.
+fn time_claim(claims: &Value, name: &str) -> Result<Option<f64>, String> {
+    let claim = &claims[name];
+    if claim.is_null() {
+        return Ok(None);
+    }
+    let seconds = claim.as_f64().ok_or_else(|| format!("its claim {name} is not a number"))?;
+    Ok(Some(seconds))
+}
+
+/// Finds a claim by its name or by a JSON pointer. A claim that is null counts as missing.
+fn find_claim<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
+    let found = if claim.starts_with('/') { claims.pointer(claim) } else { claims.get(claim) };
+    found.filter(|value| !value.is_null())
+}
+
+/// Converts a scalar `value` of `claim` to text.
+fn claim_text(claim: &str, value: &Value) -> Result<String, String> {
+    match value {
+        Value::String(text) => Ok(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
+        _ => Err(format!("its claim {claim} is not a string, number or boolean")),
+    }
+}
+
+/// Reads the URL and the CAs of one kind of source. Returns `None` if the URL is not set.
+fn read_source(fields: &mut Fields<'_>, kind: SourceKind) -> Option<KeySource> {
+    // The CAs are read even without a URL, or their field would be reported as unknown.
+    let ca = fields.get(kind.ca_field());
+    let url = fields.take(kind.url_field())?.non_empty()?.parse("a string", keys::parse_url)?;
+    Some(KeySource { url, kind, ca })
+}
+
+fn read_key(field: &mut Field<'_>) -> Option<Key> {
+    let public = field.parse("a string", |text| {
+        PublicKey::from_pem(text).ok_or("expected a public key in PEM format")
+    })?;
+    Some(Key { id: None, public })
+}
+
+fn read_algorithm(field: &mut Field<'_>) -> Option<Algorithm> {
+    const EXPECTED: &str = "expected RS, PS or ES with 256, 384 or 512, or EdDSA";
+    field.parse("a string", |text| text.parse::<Algorithm>().map_err(|_| EXPECTED))
+}
+
+/// Reads a duration or a number of nanoseconds, which may be quoted, and returns it in seconds.
+/// Zero selects the default, so it yields `None`. A negative value means no leeway.
+fn read_leeway(fields: &mut Fields<'_>, name: &'static str) -> Option<f64> {
+    let field = fields.take(name)?;
+    let seconds = match field.deserialize::<Value>()? {
         Value::String(text) if text.is_empty() => 0.0,
-        Value::String(text) if text.parse::<i64>().is_ok() => text.parse::<f64>().ok()? / 1e9,
+        Value::String(text) if text.parse::<i64>().is_ok() => {
+            text.parse::<f64>().ok()? / NANOS_PER_SECOND
+        }
         Value::String(text) => match field.ok_or_reject(duration::parse(&text))? {
-            SignedDuration::NonNegative(it) => it.as_secs_f64(),
-            SignedDuration::Negative(_) => -1.0,
+            SignedDuration::NonNegative(leeway) => leeway.as_secs_f64(),
+            SignedDuration::Negative(_) => return Some(0.0),
         },
-        value => field.ok_or_reject(value.as_f64().ok_or("expected a duration"))? / 1e9,
+        value => {
+            let nanos = field.ok_or_reject(value.as_f64().ok_or("expected a duration"))?;
+            nanos / NANOS_PER_SECOND
+        }
     };
-    (seconds != 0.0).then_some(seconds.max(0.0))
+    if seconds == 0.0 {
+        return None;
+    }
+    Some(seconds.max(0.0))
 }
 
 /// The claims of a verified JWT, under the names that the auth method maps them to. A claim that
@@ -381,6 +461,7 @@ mod tests {
     #[test]
     fn jwt_is_valid_between_its_times_with_a_minute_of_clock_skew() {
         let method = config(json!({"ExpirationLeeway": "100s", "NotBeforeLeeway": "200s"}));
+        // Columns: the claims, the first and the last valid second, and the error before the first.
         for (claims, first, last, too_early) in [
             (json!({"nbf": 1000, "exp": 2000}), 940.0, 2060.0, "not valid yet"),
             (json!({"nbf": 900, "iat": 1000}), 940.0, 1160.0, "not valid yet"),

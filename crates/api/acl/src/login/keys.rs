@@ -71,10 +71,18 @@ enum FetchError {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct KeySource {
     pub(super) url: Url,
-    /// Whether `url` is an OIDC issuer, whose metadata names the JWKS.
-    pub(super) is_discovery: bool,
+    pub(super) kind: SourceKind,
     /// The CAs to trust, in PEM format; empty for those of the system.
     pub(super) ca: String,
+}
+
+/// What the URL of a [`KeySource`] leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum SourceKind {
+    /// The JWKS itself.
+    Jwks,
+    /// An OIDC issuer, whose metadata names the JWKS.
+    Discovery,
 }
 
 /// The keys that this server has fetched.
@@ -91,19 +99,12 @@ struct Fetched {
 impl KeyCache {
     /// Returns the keys of `source`. Fetches them if the last attempt was `max_age` ago or more.
     pub(super) async fn get(&self, source: &KeySource, max_age: Duration) -> Result<Keys, String> {
-        let entry = {
-            let mut entries = self.0.lock();
-            if entries.len() > MAX_CACHED_SOURCES {
-                entries.clear();
-            }
-            let unfetched =
-                || Arc::new(Mutex::new(Fetched { keys: Err(String::new()), attempted_at: None }));
-            Arc::clone(entries.entry(source.clone()).or_insert_with(unfetched))
-        };
+        let entry = self.entry(source);
         // The lock is held during the fetch, so that concurrent logins share it.
         let mut fetched = entry.lock().await;
-        let max_age = if fetched.keys.is_ok() { max_age } else { MIN_FETCH_INTERVAL };
-        if fetched.attempted_at.is_none_or(|time| clock::now() >= time + max_age) {
+        let fetch_interval = if fetched.keys.is_ok() { max_age } else { MIN_FETCH_INTERVAL };
+        let is_due = fetched.attempted_at.is_none_or(|time| clock::now() >= time + fetch_interval);
+        if is_due {
             match source.fetch().await {
                 Err(error) if fetched.keys.is_ok() => {
                     tracing::warn!("{error}; using the keys fetched earlier");
@@ -114,38 +115,70 @@ impl KeyCache {
         }
         fetched.keys.clone()
     }
+
+    /// Returns the entry of `source`. A new one has no keys, and is due for a fetch.
+    fn entry(&self, source: &KeySource) -> Arc<Mutex<Fetched>> {
+        let mut entries = self.0.lock();
+        if entries.len() > MAX_CACHED_SOURCES {
+            entries.clear();
+        }
+        let entry = entries.entry(source.clone()).or_insert_with(|| {
+            Arc::new(Mutex::new(Fetched { keys: Err(String::new()), attempted_at: None }))
+        });
+        Arc::clone(entry)
+    }
+}
+
+impl SourceKind {
+    /// Returns the field of an auth method's `Config` that has the URL.
+    pub(super) fn url_field(self) -> &'static str {
+        match self {
+            Self::Jwks => "JWKSURL",
+            Self::Discovery => "OIDCDiscoveryURL",
+        }
+    }
+
+    /// Returns the field of an auth method's `Config` that has the CAs to trust.
+    pub(super) fn ca_field(self) -> &'static str {
+        match self {
+            Self::Jwks => "JWKSCACert",
+            Self::Discovery => "OIDCDiscoveryCACert",
+        }
+    }
 }
 
 impl KeySource {
     /// Fetches the keys. Nomad recognises the start of the error.
     pub(super) async fn fetch(&self) -> Result<Keys, String> {
-        let field = if self.is_discovery { "OIDCDiscoveryURL" } else { "JWKSURL" };
-        let keys = self.fetch_keys().await;
-        keys.map_err(|reason| format!("error checking {field}: {reason}"))
+        let field = self.kind.url_field();
+        self.fetch_keys().await.map_err(|reason| format!("error checking {field}: {reason}"))
     }
 
     async fn fetch_keys(&self) -> Result<Keys, FetchError> {
-        let mut url = self.url.clone();
-        if self.is_discovery {
-            url.set_path(&format!(
-                "{}/.well-known/openid-configuration",
-                url.path().trim_end_matches('/')
-            ));
-            let metadata = self.fetch_document(&url).await?;
-            let jwks = metadata["jwks_uri"].as_str().and_then(|it| parse_url(it).ok());
-            url = jwks.ok_or(FetchError::NoKeySet)?;
-        }
+        let url = match self.kind {
+            SourceKind::Jwks => self.url.clone(),
+            SourceKind::Discovery => self.discover_jwks_url().await?,
+        };
         let document = self.fetch_document(&url).await?;
+        let published = document["keys"].as_array().ok_or(FetchError::NoKey)?;
+
         // A set may also hold keys of other types, which no JWT here can use.
-        let keys = document["keys"].as_array().into_iter().flatten().filter_map(|jwk| {
-            let id = jwk["kid"].as_str().filter(|id| !id.is_empty());
-            Some(Key { id: id.map(str::to_owned), public: PublicKey::from_jwk(jwk)? })
-        });
-        let keys: Keys = keys.take(MAX_KEYS).collect();
+        let keys: Keys = published.iter().filter_map(parse_jwk).take(MAX_KEYS).collect();
         if keys.is_empty() {
             return Err(FetchError::NoKey);
         }
         Ok(keys)
+    }
+
+    /// Fetches the metadata of an OIDC issuer, and returns the URL of its JWKS.
+    async fn discover_jwks_url(&self) -> Result<Url, FetchError> {
+        let issuer_path = self.url.path().trim_end_matches('/');
+        let mut url = self.url.clone();
+        url.set_path(&format!("{issuer_path}/.well-known/openid-configuration"));
+
+        let metadata = self.fetch_document(&url).await?;
+        let jwks_uri = metadata["jwks_uri"].as_str().ok_or(FetchError::NoKeySet)?;
+        parse_url(jwks_uri).map_err(|_| FetchError::NoKeySet)
     }
 
     async fn fetch_document(&self, url: &Url) -> Result<Value, FetchError> {
@@ -176,27 +209,41 @@ impl KeySource {
             url.host_str().unwrap_or_default(),
             url.port_or_known_default().unwrap_or(0),
         );
-        let mut client = HttpClient::new(HttpAddress::Plain(target.clone()), None, FETCH_TIMEOUT);
-        if url.scheme() == "https" {
-            let ca = self.ca.clone();
-            // Loading the system's CAs reads files.
-            let tls = spawn_blocking(move || match &*ca {
-                "" => TlsClient::new(&TlsSettings::default()),
-                pem => TlsClient::trusting(pem),
-            });
-            let tls = tls
-                .await
-                .map_err(|error| FetchError::Request(error.to_string()))?
-                .map_err(|error| FetchError::Request(error.to_string()))?;
-            client = HttpClient::new(HttpAddress::Secure(target), None, FETCH_TIMEOUT);
-            client.tls = Some(tls);
-        }
-        let path = &url[Position::BeforePath..Position::AfterQuery];
-        let query = &url[Position::AfterPath..Position::AfterQuery];
+        let mut client = if url.scheme() == "https" {
+            let tls = self.tls_client().await?;
+            let mut secure = HttpClient::new(HttpAddress::Secure(target), None, FETCH_TIMEOUT);
+            secure.tls = Some(tls);
+            secure
+        } else {
+            HttpClient::new(HttpAddress::Plain(target), None, FETCH_TIMEOUT)
+        };
         client.max_body_bytes = MAX_DOCUMENT_BYTES;
-        let response = client.send(Method::GET, path, Vec::new().into()).await;
+
+        let path_and_query = &url[Position::BeforePath..Position::AfterQuery];
+        let response = client.send(Method::GET, path_and_query, Vec::new().into()).await;
+        // The query may be secret, so it is removed from the error.
+        let query = &url[Position::AfterPath..Position::AfterQuery];
         response.map_err(|error| FetchError::Request(error.to_string().replace(query, "")))
     }
+
+    /// Creates a TLS client that trusts the CAs of this source.
+    async fn tls_client(&self) -> Result<TlsClient, FetchError> {
+        let ca = self.ca.clone();
+        // Loading the system's CAs reads files.
+        let task = spawn_blocking(move || match &*ca {
+            "" => TlsClient::new(&TlsSettings::default()),
+            pem => TlsClient::trusting(pem),
+        });
+        let created = task.await.map_err(|error| FetchError::Request(error.to_string()))?;
+        created.map_err(|error| FetchError::Request(error.to_string()))
+    }
+}
+
+/// Parses one key of a JWKS. Returns `None` if no JWT here can use it.
+fn parse_jwk(jwk: &Value) -> Option<Key> {
+    let public = PublicKey::from_jwk(jwk)?;
+    let id = jwk["kid"].as_str().filter(|id| !id.is_empty());
+    Some(Key { id: id.map(str::to_owned), public })
 }
 
 /// Returns the payload of `jwt` if one of `keys` has signed it with `algorithm`.
@@ -222,8 +269,10 @@ fn redirect_target(url: &Url, location: &str) -> Result<Url, FetchError> {
 }
 
 pub(super) fn parse_url(text: &str) -> Result<Url, &'static str> {
-    let url = Url::parse(text).ok().filter(|it| matches!(it.scheme(), "http" | "https"));
-    url.ok_or("expected an http or https URL")
+    match Url::parse(text) {
+        Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
+        _ => Err("expected an http or https URL"),
+    }
 }
 
 #[cfg(test)]
@@ -263,15 +312,12 @@ mod tests {
     async fn redirects_and_fetches_are_limited() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let source = |path: &str| KeySource {
-            url: parse_url(&format!("http://{address}{path}")).unwrap(),
-            is_discovery: false,
-            ca: String::new(),
-        };
+        let source = |path: &str| source_at(&format!("http://{address}{path}"));
         let requests = Cell::new(0);
         let client = async {
             let cache = KeyCache::default();
             let moved = source("/moved");
+            // A fetch takes two requests, because of the redirect.
             for (max_age, expected) in [(MAX_AGE, 2), (MAX_AGE, 0), (Duration::ZERO, 2)] {
                 assert_eq!(cache.get(&moved, max_age).await.unwrap().len(), 1);
                 assert_eq!(requests.take(), expected);
@@ -296,7 +342,7 @@ mod tests {
     }
 
     fn source_at(url: &str) -> KeySource {
-        KeySource { url: parse_url(url).unwrap(), is_discovery: false, ca: String::new() }
+        KeySource { url: parse_url(url).unwrap(), kind: SourceKind::Jwks, ca: String::new() }
     }
 
     #[tokio::test]
@@ -319,7 +365,7 @@ mod tests {
     #[tokio::test]
     async fn discovery_follows_the_metadata_of_the_issuer() {
         let server = KeyServer::start().await;
-        let source = KeySource { is_discovery: true, ..source_at(&server.url("/realm/")) };
+        let source = KeySource { kind: SourceKind::Discovery, ..source_at(&server.url("/realm/")) };
         let path = "/realm/.well-known/openid-configuration";
         server.respond(path, "200 OK", "{}");
         assert_error(source.fetch().await, "OIDCDiscoveryURL: the issuer's metadata has no valid");

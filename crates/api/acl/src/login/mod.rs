@@ -38,13 +38,12 @@ enum BindType {
 
 impl BindType {
     fn parse(text: &str) -> Result<Self, String> {
-        let unknown = |_| {
+        text.parse().map_err(|_| {
+            let quoted = quote_truncated(text);
             format!(
-                "BindType is {}, expected service, node, role, policy or templated-policy",
-                quote_truncated(text)
+                "BindType is {quoted}, expected service, node, role, policy or templated-policy"
             )
-        };
-        text.parse().map_err(unknown)
+        })
     }
 }
 
@@ -65,6 +64,8 @@ pub(crate) fn bound_name(
         (BindType::TemplatedPolicy, None) => String::new(),
         _ => interpolate("BindName", &rule.bind_name, values)?,
     };
+
+    // Rendering the template validates the name.
     let template = match bind_type {
         BindType::Service => &template::SERVICE,
         BindType::Node => &template::NODE,
@@ -90,12 +91,17 @@ pub fn bind(
 ) -> Result<Token, String> {
     let mut token = Token::new("token created via login");
     let row = ClaimsRow { values: &claims.values, lists: &claims.lists };
-    let rules = acl
+    let stored_rules = acl
         .all(Kind::BindingRule)
-        .filter(|it| it.value.0.auth_method.eq_ignore_ascii_case(&method.name));
-    let (mut is_bound, mut missing) = (false, Vec::new());
-    for rule in rules.map(|it| BindingRule::from_row(acl, it)) {
-        if rule.filter()?.is_some_and(|filter| !filter.matches(&row)) {
+        .filter(|stored| stored.value.0.auth_method.eq_ignore_ascii_case(&method.name));
+
+    let mut is_bound = false;
+    let mut missing = Vec::new();
+    for stored in stored_rules {
+        let rule = BindingRule::from_row(acl, stored);
+        if let Some(filter) = rule.filter()?
+            && !filter.matches(&row)
+        {
             continue;
         }
         let bind_type = BindType::parse(&rule.bind_type)?;
@@ -110,7 +116,7 @@ pub fn bind(
             }
             BindType::TemplatedPolicy => token.templated.push(TemplatedPolicy {
                 template: rule.bind_name,
-                variables: (!name.is_empty()).then_some(TemplateVariables { name }),
+                variables: if name.is_empty() { None } else { Some(TemplateVariables { name }) },
                 ..TemplatedPolicy::default()
             }),
             BindType::Role | BindType::Policy => {
@@ -118,26 +124,27 @@ pub fn bind(
                     BindType::Role => (Kind::Role, &mut token.roles),
                     _ => (Kind::Policy, &mut token.policies),
                 };
-                let Some(row) = acl.find_by_name(kind, &name.to_ascii_lowercase()) else {
-                    missing.push(format!(
-                        "{} {} does not exist",
-                        rule.bind_type,
-                        quote_truncated(&name)
-                    ));
+                let Some(target) = acl.find_by_name(kind, &name.to_ascii_lowercase()) else {
+                    let quoted = quote_truncated(&name);
+                    missing.push(format!("{} {quoted} does not exist", rule.bind_type));
                     continue;
                 };
-                links.push(Link::to(row.value.0.id.to_string()));
+                links.push(Link::to(target.value.0.id.to_string()));
             }
         }
         is_bound = true;
     }
+
+    // A missing role or policy refuses the login only if no other rule has granted anything.
     if !is_bound {
-        let reason = match &missing[..] {
-            [] => "no binding rule matches its claims".to_owned(),
-            missing => missing.join(", "),
+        let reason = if missing.is_empty() {
+            "no binding rule matches its claims".to_owned()
+        } else {
+            missing.join(", ")
         };
         return Err(format!("the login would get no permissions: {reason}"));
     }
+
     token.auth_method.clone_from(&method.name);
     token.is_local = !method.creates_global_tokens();
     token.expire_after(method.max_token_ttl);
@@ -151,17 +158,23 @@ fn interpolate(
     pattern: &str,
     values: &BTreeMap<String, String>,
 ) -> Result<String, String> {
-    let (mut name, mut rest) = (String::new(), pattern);
-    while let Some((before, after)) = rest.split_once("${") {
-        let unclosed = || format!("{field} has an unclosed ${{");
-        let (variable, after) = after.split_once('}').ok_or_else(unclosed)?;
-        let value = variable.trim().strip_prefix("value.").and_then(|it| values.get(it));
-        let unknown =
-            || format!("{field} uses {}, which is not a mapped claim", quote_truncated(variable));
-        name.extend([before, value.ok_or_else(unknown)?]);
-        rest = after;
+    let mut name = String::new();
+    let mut rest = pattern;
+    while let Some((literal, after_opening)) = rest.split_once("${") {
+        let Some((variable, after_closing)) = after_opening.split_once('}') else {
+            return Err(format!("{field} has an unclosed ${{"));
+        };
+        let claim = variable.trim().strip_prefix("value.");
+        let Some(value) = claim.and_then(|claim| values.get(claim)) else {
+            let quoted = quote_truncated(variable);
+            return Err(format!("{field} uses {quoted}, which is not a mapped claim"));
+        };
+        name.push_str(literal);
+        name.push_str(value);
+        rest = after_closing;
     }
-    Ok(name + rest)
+    name.push_str(rest);
+    Ok(name)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 /// The first byte of a point that has both X and Y (SEC 1 §2.3.3).
 const UNCOMPRESSED_POINT: u8 = 4;
 
-/// The signature algorithms that Consul takes.
+/// The signature algorithms that Consul accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(serialize_all = "UPPERCASE")]
 pub(super) enum Algorithm {
@@ -46,7 +46,7 @@ pub(super) enum PublicKey {
         modulus: Vec<u8>,
         exponent: Vec<u8>,
     },
-    /// A point in the format SEC 1. Its length tells the curve.
+    /// A point in the format SEC 1. Its length identifies the curve.
     Ecdsa(Vec<u8>),
     Ed25519(Vec<u8>),
 }
@@ -108,17 +108,23 @@ impl PublicKey {
     /// Parses a `PUBLIC KEY` or a `CERTIFICATE` in PEM format.
     pub(super) fn from_pem(text: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(text.trim().as_bytes()).ok()?;
-        let key = match &*pem.label {
-            "CERTIFICATE" => pem.parse_x509().ok()?.tbs_certificate.subject_pki,
-            _ => SubjectPublicKeyInfo::from_der(&pem.contents).ok()?.1,
+        let key = if pem.label == "CERTIFICATE" {
+            pem.parse_x509().ok()?.tbs_certificate.subject_pki
+        } else {
+            let (_, key) = SubjectPublicKeyInfo::from_der(&pem.contents).ok()?;
+            key
         };
+
         let algorithm = &key.algorithm.algorithm;
         let bytes = key.subject_public_key.data.to_vec();
-        match algorithm {
-            _ if *algorithm == OID_PKCS1_RSAENCRYPTION => Some(Self::RsaDer(bytes)),
-            _ if *algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY => Some(Self::Ecdsa(bytes)),
-            _ if *algorithm == OID_SIG_ED25519 => Some(Self::Ed25519(bytes)),
-            _ => None,
+        if *algorithm == OID_PKCS1_RSAENCRYPTION {
+            Some(Self::RsaDer(bytes))
+        } else if *algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY {
+            Some(Self::Ecdsa(bytes))
+        } else if *algorithm == OID_SIG_ED25519 {
+            Some(Self::Ed25519(bytes))
+        } else {
+            None
         }
     }
 
@@ -132,13 +138,15 @@ impl PublicKey {
         match jwk["kty"].as_str()? {
             "RSA" => Some(Self::Rsa { modulus: number("n")?, exponent: number("e")? }),
             "EC" => {
-                Some(Self::Ecdsa([vec![UNCOMPRESSED_POINT], bytes("x")?, bytes("y")?].concat()))
+                let point = [vec![UNCOMPRESSED_POINT], bytes("x")?, bytes("y")?].concat();
+                Some(Self::Ecdsa(point))
             }
             "OKP" if jwk["crv"] == "Ed25519" => Some(Self::Ed25519(bytes("x")?)),
             _ => None,
         }
     }
 
+    /// Returns whether `signed` is this key's signature of `message`.
     fn verifies(&self, algorithm: Algorithm, message: &[u8], signed: &[u8]) -> bool {
         let with_ring = |scheme: &'static dyn VerificationAlgorithm, key: &[u8]| {
             UnparsedPublicKey::new(scheme, key).verify(message, signed).is_ok()
@@ -275,6 +283,7 @@ mod tests {
         let message = b"abc";
         let hash = digest(&ring::digest::SHA256, message);
         let padded = [&[0, 1][..], &[0xff; 204], &[0], DIGEST_INFO, hash.as_ref()].concat();
+        // s^3 is 2^2064, so the modulus is the two's complement of the 258 bytes of m.
         let mut modulus: Vec<u8> = padded.iter().map(|byte| !byte).collect();
         modulus[257] += 1;
         let mut signed = [0; 258];

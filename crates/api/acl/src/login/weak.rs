@@ -6,7 +6,8 @@ use herald_document::{Field, Value};
 pub(super) fn string(field: &mut Field<'_>) -> Option<String> {
     match &field.node.value {
         Value::Number(number) => Some(number.to_string()),
-        Value::Boolean(flag) => Some(u8::from(*flag).to_string()),
+        Value::Boolean(true) => Some("1".to_owned()),
+        Value::Boolean(false) => Some("0".to_owned()),
         _ => field.get(),
     }
 }
@@ -25,5 +26,6 @@ pub(super) fn list<T>(
 
 /// Reads a map of strings. A list of maps, which is how HCL's blocks convert to JSON, is merged.
 pub(super) fn map(field: &mut Field<'_>) -> Option<Vec<(String, String)>> {
-    Some(list(field, |part| part.map(string))?.concat())
+    let maps = list(field, |element| element.map(string))?;
+    Some(maps.concat())
 }
