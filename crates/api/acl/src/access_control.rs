@@ -24,9 +24,9 @@ use crate::permissions::{Permissions, SourcedRule};
 use crate::rule;
 use crate::unknown_tokens::UnknownTokens;
 
-/// The cache is emptied when its tokens have more rules than this together. Each token counts as
-/// [`TOKEN_WEIGHT`] more, for its fixed size.
+/// The cache is emptied when its tokens have more rules than this together.
 const MAX_CACHED_RULES: usize = 500_000;
+/// The number of rules that each cached token counts in addition to its own, for its fixed size.
 const TOKEN_WEIGHT: usize = 10;
 
 /// The settings and state of access control in one agent. The default is disabled.
@@ -72,6 +72,7 @@ pub enum StartError {
 #[derive(Default)]
 struct Cache {
     by_digest: HashMap<Digest, Cached>,
+    /// The number of rules that were added since the cache was last emptied; see [`TOKEN_WEIGHT`].
     weight: usize,
 }
 
@@ -79,8 +80,16 @@ struct Cached {
     permissions: Arc<Permissions>,
     /// The last change of any object when this entry was last found to be current.
     checked_at: Index,
-    /// The last change of the token, and that of any policy or role.
-    versions: (Index, Index),
+    versions: Versions,
+}
+
+/// The state from which a token was compiled. The result is current while this is unchanged.
+#[derive(PartialEq, Eq)]
+struct Versions {
+    /// The last change of the token.
+    token: Index,
+    /// The last change of any policy or role.
+    rules: Index,
 }
 
 impl AccessControl {
@@ -97,13 +106,21 @@ impl AccessControl {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Arc<Self>, StartError> {
-        let token_dir = data_dir.filter(|_| config.enable_token_persistence);
-        let audit_file = config.audit_file.clone().filter(|_| config.audit_enabled);
-        let audit = audit_file.map(|file| AuditLog::start(file, metrics, tasks));
+        let token_file = match data_dir {
+            Some(dir) if config.enable_token_persistence => Some(dir.join("acl-tokens.json")),
+            _ => None,
+        };
+        let audit = match &config.audit_file {
+            Some(file) if config.audit_enabled => {
+                AuditLog::start(file.clone(), metrics, tasks).map(Some)
+            }
+            _ => Ok(None),
+        };
+
         let help = "Calls that this agent refused because of their token";
         Ok(Arc::new(Self {
-            tokens: AgentTokens::load(&config, token_dir.map(|it| it.join("acl-tokens.json")))?,
-            audit: audit.transpose().map_err(StartError::Audit)?,
+            tokens: AgentTokens::load(&config, token_file)?,
+            audit: audit.map_err(StartError::Audit)?,
             bootstrap_reset_files: operator_dirs
                 .iter()
                 .map(|dir| dir.join("acl-bootstrap-reset"))
@@ -123,21 +140,28 @@ impl AccessControl {
 
     /// Returns the primary datacenter, unless ACLs are disabled or that is this agent's own.
     pub fn remote_primary(&self) -> Option<&Datacenter> {
-        let primary = self.config.primary_datacenter.as_ref();
-        primary.filter(|it| self.config.enabled && it.as_str() != self.datacenter)
+        match &self.config.primary_datacenter {
+            Some(primary) if self.config.enabled && primary.as_str() != self.datacenter => {
+                Some(primary)
+            }
+            _ => None,
+        }
     }
 
     /// Returns the permissions of the recovery token, if `token` is that.
     pub fn resolve_recovery(&self, token: Option<&TokenSecret>) -> Option<Permissions> {
         let recovery = self.tokens.get(TokenKind::Recovery)?;
-        (Digest::of(token?) == Digest::of(&recovery)).then(|| {
-            let (node, source) = (serde_json::Value::from(&*self.node), "the recovery token");
-            let text = format!(
-                "agent {node} {{ policy = \"write\" }} node {node} {{ policy = \"read\" }}"
-            );
-            let rules = sourced_rules(source.to_owned(), &text).unwrap_or_default();
-            Permissions::new(&format!("agent-recovery:{}", self.node), rules)
-        })
+        // Digests are compared, so that the time taken reveals nothing about the secret.
+        if Digest::of(token?) != Digest::of(&recovery) {
+            return None;
+        }
+
+        // A JSON value displays with quotes and escapes, which HCL reads too.
+        let node = serde_json::Value::from(&*self.node);
+        let text =
+            format!("agent {node} {{ policy = \"write\" }} node {node} {{ policy = \"read\" }}");
+        let rules = sourced_rules("the recovery token".to_owned(), &text).unwrap_or_default();
+        Some(Permissions::new(&format!("agent-recovery:{}", self.node), rules))
     }
 
     /// Returns the permissions of a token, or of the anonymous token, from a server's state.
@@ -149,12 +173,12 @@ impl AccessControl {
         acl: &Acl,
         token: Option<&TokenSecret>,
     ) -> Result<Arc<Permissions>, AccessDenied> {
-        let digest = Digest::of(token.map_or(ANONYMOUS_SECRET, |it| it));
-        let entries = self.cache.read();
-        let cached = entries.by_digest.get(&digest).filter(|it| it.checked_at == acl.last_change());
-        let cached = cached.map(|it| Arc::clone(&it.permissions));
-        drop(entries);
-        let permissions = cached.map_or_else(|| self.refresh(acl, digest, token), Ok)?;
+        let secret: &str = token.map_or(ANONYMOUS_SECRET, |secret| secret);
+        let digest = Digest::of(secret);
+        let permissions = match self.find_current(acl, &digest) {
+            Some(permissions) => permissions,
+            None => self.refresh(acl, digest, secret)?,
+        };
         if permissions.has_expired() {
             return Err(AccessDenied::UnknownToken);
         }
@@ -163,7 +187,8 @@ impl AccessControl {
 
     /// Returns whether `token` is a local token of the datacenter whose objects are `acl`.
     pub fn is_local_token(&self, acl: &Acl, token: Option<&TokenSecret>) -> bool {
-        self.config.enabled && self.resolve(acl, token).is_ok_and(|it| it.is_local)
+        self.config.enabled
+            && self.resolve(acl, token).is_ok_and(|permissions| permissions.is_local)
     }
 
     /// Merges the rules of `token`, whose linked objects are `roles` and `policies`.
@@ -178,23 +203,29 @@ impl AccessControl {
     ) -> Result<Permissions, AccessDenied> {
         let unusable =
             |reason| AccessDenied::Refused(format!("the token cannot be resolved: {reason}"));
+        let effective =
+            token.effective_policies(roles, policies, &self.datacenter).map_err(unusable)?;
         let mut granted = Vec::new();
-        for policy in
-            token.effective_policies(roles, policies, &self.datacenter).map_err(unusable)?
-        {
+        for policy in effective {
             let text = policy.rules.as_deref().unwrap_or_default();
-            let source = match &*policy.id {
-                "" => policy.description,
-                _ => format!("policy {:?}", policy.name),
+            // A policy without an ID was rendered from a template, which its description names.
+            let source = if policy.id.is_empty() {
+                policy.description
+            } else {
+                format!("policy {:?}", policy.name)
             };
             granted.extend(sourced_rules(source, text).map_err(unusable)?);
         }
+
         let mut permissions = Permissions::new(&token.accessor, granted);
-        let role_links = roles.iter().map(|it| (&it.id, &it.hash));
-        let links = chain(role_links, policies.iter().map(|it| (&it.id, &it.hash)));
-        let hashes = chain([&token.hash], links.clone().map(|(_, hash)| hash));
-        permissions.fingerprint = hashes.flat_map(|it| it.0.iter().copied()).collect();
-        permissions.links = links.map(|(id, _)| id.clone()).collect();
+        permissions.fingerprint.clone_from(&token.hash.0);
+        let role_links = roles.iter().map(|role| (&role.id, &role.hash));
+        let policy_links = policies.iter().map(|policy| (&policy.id, &policy.hash));
+        for (id, hash) in chain(role_links, policy_links) {
+            permissions.links.push(id.clone());
+            permissions.fingerprint.extend_from_slice(&hash.0);
+        }
+
         permissions.expires = token.expires.unwrap_or_default().timestamp();
         permissions.is_local = token.is_local;
         permissions.checks_key_lists = self.config.enable_key_list_policy;
@@ -210,10 +241,22 @@ impl AccessControl {
     /// # Errors
     /// As [`AccessControl::compile`].
     pub fn compile_stored(&self, acl: &Acl, token: &Token) -> Result<Permissions, AccessDenied> {
-        let roles: Vec<_> = token.roles.iter().filter_map(|it| Role::find(acl, &it.id)).collect();
-        let ids = token.policy_ids(&roles).into_iter();
-        let policies: Vec<_> = ids.filter_map(|id| Policy::find(acl, &id)).collect();
+        let roles: Vec<_> =
+            token.roles.iter().filter_map(|link| Role::find(acl, &link.id)).collect();
+        let policy_ids = token.policy_ids(&roles);
+        let policies: Vec<_> = policy_ids.iter().filter_map(|id| Policy::find(acl, id)).collect();
         self.compile(token, &roles, &policies)
+    }
+
+    /// Returns the cached permissions of a token, unless some object has changed since they were
+    /// last checked.
+    fn find_current(&self, acl: &Acl, digest: &Digest) -> Option<Arc<Permissions>> {
+        let cache = self.cache.read();
+        let cached = cache.by_digest.get(digest)?;
+        if cached.checked_at != acl.last_change() {
+            return None;
+        }
+        Some(Arc::clone(&cached.permissions))
     }
 
     /// Looks a token up after some object has changed, and compiles it unless it is unaffected.
@@ -221,46 +264,54 @@ impl AccessControl {
         &self,
         acl: &Acl,
         digest: Digest,
-        secret: Option<&TokenSecret>,
+        secret: &str,
     ) -> Result<Arc<Permissions>, AccessDenied> {
         let row = acl.find_by_name(Kind::Token, &digest.to_string());
-        let is_anonymous = secret.is_none_or(|it| &**it == ANONYMOUS_SECRET);
-        if row.is_none() && !is_anonymous {
-            return Err(match (acl.bootstrap_index(), self.remote_primary()) {
-                (None, None) => AccessDenied::NotBootstrapped,
-                _ => AccessDenied::UnknownToken,
-            });
+        if row.is_none() && secret != ANONYMOUS_SECRET {
+            if acl.bootstrap_index().is_none() && self.remote_primary().is_none() {
+                return Err(AccessDenied::NotBootstrapped);
+            }
+            return Err(AccessDenied::UnknownToken);
         }
-        let token_version = row.map_or(Index::ZERO, |it| it.modify_index);
-        let (versions, checked_at) = ((token_version, acl.last_rules_change()), acl.last_change());
+
+        let versions = Versions {
+            token: row.map_or(Index::ZERO, |row| row.modify_index),
+            rules: acl.last_rules_change(),
+        };
+        let checked_at = acl.last_change();
         if let Some(cached) = self.cache.write().by_digest.get_mut(&digest)
             && cached.versions == versions
         {
             cached.checked_at = checked_at;
             return Ok(Arc::clone(&cached.permissions));
         }
-        // The anonymous token exists, without rules, even before a server has stored it.
-        let token = row.map_or_else(Token::anonymous, |row| Token::from_row(acl, row));
+
+        let token = match row {
+            Some(row) => Token::from_row(acl, row),
+            // The anonymous token exists, without rules, even before a server has stored it.
+            None => Token::anonymous(),
+        };
         let mut permissions = self.compile_stored(acl, &token)?;
         permissions.is_watched = true;
-        let mut entries = self.cache.write();
-        entries.weight += TOKEN_WEIGHT + permissions.rule_count();
+
+        let mut cache = self.cache.write();
+        cache.weight += TOKEN_WEIGHT + permissions.rule_count();
         // This also drops the entries of deleted tokens, which nothing looks up any more.
-        if entries.weight > MAX_CACHED_RULES {
-            *entries = Cache::default();
+        if cache.weight > MAX_CACHED_RULES {
+            *cache = Cache::default();
         }
         let permissions = Arc::new(permissions);
         let entry = Cached { permissions: Arc::clone(&permissions), checked_at, versions };
-        entries.by_digest.insert(digest, entry);
+        cache.by_digest.insert(digest, entry);
         Ok(permissions)
     }
 }
 
+/// Parses the rules in `text`, and labels each with `source`.
 fn sourced_rules(source: String, text: &str) -> Result<Vec<SourcedRule>, String> {
     let parsed = rule::parse(text).map_err(|problem| format!("{source}: {problem}"))?;
     let source: Arc<str> = source.into();
-    let rules = parsed.rules.into_iter();
-    Ok(rules.map(|rule| (rule, Arc::clone(&source))).collect())
+    Ok(parsed.rules.into_iter().map(|rule| (rule, Arc::clone(&source))).collect())
 }
 
 #[cfg(test)]
@@ -291,12 +342,13 @@ mod tests {
 
     /// Starts the access control of the node `n1` in `dc1`.
     fn start_in(config: Config, directory: &Path) -> Result<Arc<AccessControl>, StartError> {
-        let place = (&"dc1".parse().unwrap(), &"n1".parse().unwrap());
+        let datacenter: Datacenter = "dc1".parse().unwrap();
+        let node: NodeName = "n1".parse().unwrap();
         let operator_dirs = [directory.to_owned()];
         let metrics = Metrics::new();
         AccessControl::start(
             config,
-            place,
+            (&datacenter, &node),
             Some(directory),
             &operator_dirs,
             &metrics,
@@ -472,7 +524,8 @@ mod tests {
         let token = Token::new("");
         let allowing = start(Config { enabled: true, ..Config::default() });
         assert!(allowing.compile(&token, &[], &[]).unwrap().allows(Resource::Key.write("a")));
-        assert_eq!(allowing.dry_run.take()[0].0.as_deref(), Some(token.secret.as_str()));
+        let (recorded_for, _) = allowing.dry_run.take().remove(0);
+        assert_eq!(recorded_for.as_deref(), Some(token.secret.as_str()));
 
         let strict = start(Config { enable_key_list_policy: true, ..denying() });
         let listing = Resource::Key.access(Access::List, "a");

@@ -2,7 +2,7 @@
 //! over HTTP.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
@@ -67,10 +67,19 @@ pub struct TokenFileError {
 #[derive(Debug, Default)]
 pub struct AgentTokens {
     in_use: watch::Sender<Tokens>,
-    /// The configured tokens and the persisted ones. The lock orders changes.
-    sources: Mutex<(Tokens, Tokens)>,
+    /// This lock also serializes the changes of `in_use`.
+    sources: Mutex<Sources>,
     /// `None` without `acl.enable_token_persistence`.
     file: Option<PathBuf>,
+}
+
+/// The tokens that the agent would start with.
+#[derive(Debug, Default)]
+struct Sources {
+    /// The tokens in the configuration, as of the last reload.
+    configured: Tokens,
+    /// The tokens in the token file, which take precedence.
+    persisted: Tokens,
 }
 
 impl AgentTokens {
@@ -84,7 +93,7 @@ impl AgentTokens {
         };
         let tokens = Self {
             in_use: watch::Sender::new(persisted.clone()),
-            sources: Mutex::new((Tokens::default(), persisted)),
+            sources: Mutex::new(Sources { configured: Tokens::default(), persisted }),
             file,
         };
         tokens.reload(config);
@@ -95,16 +104,20 @@ impl AgentTokens {
     ///
     /// # Errors
     /// It cannot be read, or is not a JSON object of strings.
-    pub fn check_file(path: &std::path::Path) -> io::Result<()> {
+    pub fn check_file(path: &Path) -> io::Result<()> {
         read(path).map(drop)
     }
 
     /// Returns the token for `kind`, which for most kinds falls back to the default token.
     pub fn get(&self, kind: TokenKind) -> Option<TokenSecret> {
         let in_use = self.in_use.borrow();
-        let falls_back = !matches!(kind, TokenKind::Recovery | TokenKind::Replication);
-        let fallback = in_use[TokenKind::Default as usize].as_ref().filter(|_| falls_back);
-        in_use[kind as usize].as_ref().or(fallback).cloned()
+        if let Some(token) = &in_use[kind as usize] {
+            return Some(token.clone());
+        }
+        match kind {
+            TokenKind::Recovery | TokenKind::Replication => None,
+            _ => in_use[TokenKind::Default as usize].clone(),
+        }
     }
 
     /// Subscribes to changes of any token.
@@ -119,15 +132,12 @@ impl AgentTokens {
     pub fn set(&self, kind: TokenKind, token: Option<TokenSecret>) -> Result<(), TokenFileError> {
         let mut sources = self.sources.lock();
         if let Some(path) = &self.file {
-            let mut persisted = sources.1.clone();
+            // Change a copy, so that a failed write changes nothing.
+            let mut persisted = sources.persisted.clone();
             persisted[kind as usize].clone_from(&token);
-            let pairs = TokenKind::VARIANTS.iter().zip(&persisted);
-            let pairs =
-                pairs.filter_map(|(kind, token)| Some((kind.to_string(), token.as_deref()?)));
-            let text = pairs.collect::<serde_json::Value>().to_string();
-            let written = private_file::replace(path, text.as_bytes());
-            written.map_err(|source| TokenFileError { path: path.clone(), source })?;
-            sources.1 = persisted;
+            write(path, &persisted)
+                .map_err(|source| TokenFileError { path: path.clone(), source })?;
+            sources.persisted = persisted;
         }
         self.in_use.send_modify(|in_use| in_use[kind as usize] = token);
         Ok(())
@@ -136,7 +146,7 @@ impl AgentTokens {
     /// Applies the tokens that have changed in the configuration. A token that was set over HTTP
     /// therefore survives an unrelated reload.
     pub fn reload(&self, config: &Config) {
-        let (configured, persisted) = &mut *self.sources.lock();
+        let mut sources = self.sources.lock();
         for &kind in TokenKind::VARIANTS {
             let token = match kind {
                 TokenKind::Default => &config.default_token,
@@ -147,12 +157,15 @@ impl AgentTokens {
                 TokenKind::Dns => &config.dns_token,
             };
             let slot = kind as usize;
-            if std::mem::replace(&mut configured[slot], token.clone()) == *token {
+            if sources.configured[slot] == *token {
                 continue;
             }
-            if persisted[slot].is_none() {
+            sources.configured[slot].clone_from(token);
+
+            let persisted = &sources.persisted[slot];
+            if persisted.is_none() {
                 self.in_use.send_modify(|in_use| in_use[slot].clone_from(token));
-            } else if token.is_some() && persisted[slot] != *token {
+            } else if token.is_some() && persisted != token {
                 tracing::warn!(
                     "acl.tokens.{kind} has no effect, because a persisted token overrides it"
                 );
@@ -162,20 +175,37 @@ impl AgentTokens {
 }
 
 /// Reads a token file, which may be missing. It has the format of Consul's `acl-tokens.json`.
-fn read(path: &std::path::Path) -> io::Result<Tokens> {
-    let by_name: BTreeMap<String, String> = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-        // The parser's own message could quote a secret.
-        text => serde_json::from_slice(&text?)
-            .map_err(|_| io::Error::other("it is not a JSON object of strings"))?,
+fn read(path: &Path) -> io::Result<Tokens> {
+    let content = match fs::read(path) {
+        Ok(content) => content,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Tokens::default()),
+        Err(error) => return Err(error),
     };
+    // The parser's own message could quote a secret.
+    let by_name: BTreeMap<String, String> = serde_json::from_slice(&content)
+        .map_err(|_| io::Error::other("it is not a JSON object of strings"))?;
+
     let mut tokens = Tokens::default();
-    for (name, token) in by_name.into_iter().filter(|(_, token)| !token.is_empty()) {
-        if let Ok(kind) = name.parse::<TokenKind>() {
+    for (name, token) in by_name {
+        if !token.is_empty()
+            && let Ok(kind) = name.parse::<TokenKind>()
+        {
             tokens[kind as usize] = Some(token.into());
         }
     }
     Ok(tokens)
+}
+
+/// Replaces a token file with one that holds `tokens`.
+fn write(path: &Path, tokens: &Tokens) -> io::Result<()> {
+    let mut by_name = serde_json::Map::new();
+    for &kind in TokenKind::VARIANTS {
+        if let Some(token) = tokens[kind as usize].as_deref() {
+            by_name.insert(kind.to_string(), serde_json::Value::from(token));
+        }
+    }
+    let text = serde_json::Value::Object(by_name).to_string();
+    private_file::replace(path, text.as_bytes())
 }
 
 #[cfg(test)]

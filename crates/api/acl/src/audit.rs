@@ -74,12 +74,9 @@ impl AuditLog {
                     1.. = queue.recv_many(&mut batch, MAX_QUEUED_LINES) => {}
                     () = stopping.cancelled() => return,
                 }
+                // The file moves to the blocking thread, which returns it for the next batch.
                 let write = move || {
-                    for FileError { path, source } in
-                        batch.iter().filter_map(|it| file.write(it).err())
-                    {
-                        tracing::error!("cannot write the audit log {}: {source}", path.display());
-                    }
+                    write_lines(&mut file, &batch);
                     file
                 };
                 let Ok(returned) = spawn_blocking(write).await else {
@@ -100,6 +97,15 @@ impl AuditLog {
     }
 }
 
+/// Appends `lines` to the log, and reports each one that cannot be written. This blocks.
+fn write_lines(file: &mut LogFile, lines: &[Vec<u8>]) {
+    for line in lines {
+        if let Err(FileError { path, source }) = file.write(line) {
+            tracing::error!("cannot write the audit log {}: {source}", path.display());
+        }
+    }
+}
+
 /// Encodes the line of an event. Refused attempts are recorded too, so every text that the caller
 /// chooses is truncated.
 fn encode_line(event: &AuditEvent<'_>) -> Vec<u8> {
@@ -109,6 +115,7 @@ fn encode_line(event: &AuditEvent<'_>) -> Vec<u8> {
         #[serde(flatten)]
         event: AuditEvent<'a>,
     }
+
     let permissions: Vec<String> = event
         .permissions
         .iter()
@@ -121,6 +128,7 @@ fn encode_line(event: &AuditEvent<'_>) -> Vec<u8> {
         error: event.error.map(|error| truncate_utf8(error, MAX_TEXT_BYTES)),
         ..*event
     };
+
     let time = Utc::new(clock::since_epoch()).to_string();
     let mut line = serde_json::to_vec(&Line { time, event }).unwrap_or_default();
     line.push(b'\n');
@@ -137,7 +145,7 @@ mod tests {
     #[test]
     fn every_text_of_a_line_is_truncated() {
         let long = "x".repeat(2 * MAX_TEXT_BYTES);
-        let line = encode_line(&AuditEvent {
+        let encoded = encode_line(&AuditEvent {
             operation: &long,
             subject: &long,
             permissions: std::slice::from_ref(&long),
@@ -145,7 +153,7 @@ mod tests {
             ..AuditEvent::default()
         });
 
-        let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
+        let line: serde_json::Value = serde_json::from_slice(&encoded).unwrap();
         for field in ["/operation", "/subject", "/permissions/0", "/error"] {
             let text = line.pointer(field).and_then(serde_json::Value::as_str);
             assert_eq!(text.map(str::len), Some(MAX_TEXT_BYTES), "{field}");

@@ -24,6 +24,10 @@ pub const LEGACY_KEYS: [(&str, &str); 12] = [
     ("acl_datacenter", "primary_datacenter"),
 ];
 
+/// The settings of an audit sink that have only one valid value, as in Consul.
+const FIXED_SINK_SETTINGS: [(&str, &str); 3] =
+    [("type", "file"), ("format", "json"), ("delivery_guarantee", "best-effort")];
+
 keys! {
     /// The settings of access control.
     #[derive(Clone, Debug)]
@@ -128,44 +132,56 @@ from_field! {
 /// Declares a key that is also read under its [`LEGACY_KEYS`]. The current name takes precedence.
 fn renamed<T: FromField + 'static>(name: &'static str) -> Key<T> {
     Key::new(name, move |source| {
-        let legacy = LEGACY_KEYS.iter().filter(|(_, current)| *current == name);
-        let names = legacy.map(|(legacy, _)| *legacy).chain([name]);
-        // Every name is taken, or it would count as unknown.
-        names.fold(None, |value, name| source.take(name).and_then(|mut it| it.get()).or(value))
+        let legacy_keys = LEGACY_KEYS.iter().filter(|(_, current)| *current == name);
+        let legacy_names = legacy_keys.map(|(legacy, _)| *legacy);
+
+        // Every name is taken, or it would count as unknown. The last one that is set wins.
+        let mut value = None;
+        for candidate in legacy_names.chain([name]) {
+            if let Some(mut field) = source.take(candidate)
+                && let Some(found) = field.get::<T>()
+            {
+                value = Some(found);
+            }
+        }
+        value
     })
 }
 
+/// Reads `audit.sink`, which has at most one sink.
 #[expect(clippy::option_option, reason = "the outer option says whether the key is set")]
 fn audit_sink(field: &mut Field<'_>) -> Option<Option<FileConfig>> {
     let mut sinks = field.map(|sink| {
         sink.object(|fields| {
-            // Consul has no other values for these either.
-            for (key, only) in
-                [("type", "file"), ("format", "json"), ("delivery_guarantee", "best-effort")]
-            {
-                let check =
-                    |text: &str| (text == only).then_some(()).ok_or(format!("expected {only}"));
-                fields.get_with(key, |it| it.parse("a string", check));
+            for (key, expected) in FIXED_SINK_SETTINGS {
+                let check = |text: &str| {
+                    if text == expected { Ok(()) } else { Err(format!("expected {expected}")) }
+                };
+                fields.get_with(key, |setting| setting.parse("a string", check));
             }
             // Ignoring the permissions could leave the log readable to more users than intended.
             fields.reject_unsupported(&["mode"]);
-            let default = FileConfig::default();
+
+            // For each limit, zero selects the default.
             let max_age: Duration = fields.get("rotate_duration");
             let max_files: usize =
-                fields.get_with("rotate_max_files", |it| it.integer(0..=1_000_000));
+                fields.get_with("rotate_max_files", |count| count.integer(0..=1_000_000));
+            let path = fields.get("path");
+            let max_bytes: u64 = fields.get("rotate_bytes");
             FileConfig {
-                path: fields.get("path"),
-                max_bytes: Some(fields.get("rotate_bytes")).filter(|bytes| *bytes > 0),
-                max_age: if max_age.is_zero() { default.max_age } else { max_age },
-                max_rotated_files: (max_files > 0).then_some(max_files),
+                path,
+                max_bytes: if max_bytes == 0 { None } else { Some(max_bytes) },
+                max_age: if max_age.is_zero() { FileConfig::default().max_age } else { max_age },
+                max_rotated_files: if max_files == 0 { None } else { Some(max_files) },
             }
         })
     })?;
-    match (sinks.pop(), sinks.is_empty()) {
-        (Some((_, file)), true) if !file.path.as_os_str().is_empty() => Some(Some(file)),
-        (None, _) => None,
-        _ => field.reject("expected one sink, with a path"),
+
+    let (_, file) = sinks.pop()?;
+    if !sinks.is_empty() || file.path.as_os_str().is_empty() {
+        return field.reject("expected one sink, with a path");
     }
+    Some(Some(file))
 }
 
 #[cfg(test)]

@@ -42,6 +42,14 @@ pub(crate) struct Recorder {
     dry_run: DryRun,
 }
 
+/// The names that a rule applies to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Scope<'a> {
+    resource: Resource,
+    name: &'a str,
+    is_prefix: bool,
+}
+
 impl DryRun {
     /// Returns a recorder for `token`.
     pub(crate) fn recorder(&self, token: Option<TokenSecret>) -> Recorder {
@@ -51,9 +59,14 @@ impl DryRun {
     /// Removes and returns the recorded rules, by token.
     pub fn take(&self) -> Vec<(Option<TokenSecret>, BTreeSet<Rule>)> {
         self.reports.fetch_add(1, Ordering::Relaxed);
-        let recorders = std::mem::take(&mut *self.recorders.lock()).into_iter();
-        let taken = recorders.map(|it| (it.token.clone(), std::mem::take(&mut *it.lacking.lock())));
-        taken.collect()
+        // Release the list before locking a recorder: `record` takes the locks in the other order.
+        let recorders = std::mem::take(&mut *self.recorders.lock());
+        let mut report = Vec::new();
+        for recorder in recorders {
+            let lacking = std::mem::take(&mut *recorder.lacking.lock());
+            report.push((recorder.token, lacking));
+        }
+        report
     }
 }
 
@@ -66,18 +79,9 @@ impl Recorder {
     /// Records the rule that would grant `permission`. What does not fit is recorded at a later
     /// use.
     pub(crate) fn record(&self, permission: Permission<'_>) {
-        let (name, is_prefix) = match (permission.resource, permission.access) {
-            _ if permission.is_tree || !permission.resource.is_named() => (permission.name, true),
-            // Nodes come and go, so a policy that lists them would soon hide instances.
-            (Resource::Node | Resource::Session, Access::Read) => ("", true),
-            // Applications keep their keys below one top-level folder.
-            (Resource::Key, _) => match permission.name.find('/') {
-                Some(slash) => (&permission.name[..=slash], true),
-                None => (permission.name, permission.access == Access::List),
-            },
-            _ => (permission.name, false),
-        };
+        let scope = Scope::suggested_for(permission);
         let mut lacking = self.lacking.lock();
+        // The first rule since the last report adds this recorder to the next one.
         if lacking.is_empty() {
             let mut recorders = self.dry_run.recorders.lock();
             if recorders.len() >= MAX_PENDING_TOKENS {
@@ -86,45 +90,73 @@ impl Recorder {
             recorders.push(self.clone());
         }
         if lacking.len() < MAX_RULES_PER_REPORT {
-            let (resource, name, access) = (permission.resource, name.into(), permission.access);
-            lacking.insert(Rule { resource, is_prefix, name, access });
+            lacking.insert(scope.to_rule(permission.access));
         }
+    }
+}
+
+impl<'a> Scope<'a> {
+    /// Returns the scope of the rule that should grant `permission`, which may be wider than that.
+    fn suggested_for(permission: Permission<'a>) -> Self {
+        let Permission { resource, name, access, is_tree, .. } = permission;
+        if is_tree || !resource.is_named() {
+            return Self::prefix(resource, name);
+        }
+        match (resource, access) {
+            // Nodes come and go, so a policy that lists them would soon hide instances.
+            (Resource::Node | Resource::Session, Access::Read) => Self::prefix(resource, ""),
+            // Applications keep their keys below one top-level folder.
+            (Resource::Key, _) => match name.find('/') {
+                Some(slash) => Self::prefix(resource, &name[..=slash]),
+                None => Self { resource, name, is_prefix: access == Access::List },
+            },
+            _ => Self { resource, name, is_prefix: false },
+        }
+    }
+
+    fn prefix(resource: Resource, name: &'a str) -> Self {
+        Self { resource, name, is_prefix: true }
+    }
+
+    fn to_rule(self, access: Access) -> Rule {
+        Rule { resource: self.resource, is_prefix: self.is_prefix, name: self.name.into(), access }
     }
 }
 
 /// Returns a short list of rules that grants everything in `lacking`.
 pub fn suggest_rules(lacking: &[Rule]) -> Vec<Rule> {
-    let reads = lacking.iter().filter(|it| it.access == Access::Read);
-    let counts = reads.counts_by(|it| it.resource as usize);
-    let mut levels = BTreeMap::new();
+    let reads = lacking.iter().filter(|rule| rule.access == Access::Read);
+    let read_counts = reads.counts_by(|rule| rule.resource as usize);
+
+    // Each scope gets one rule, with the highest level that was needed.
+    let mut levels: BTreeMap<Scope<'_>, Access> = BTreeMap::new();
     for rule in lacking {
         let is_listing =
-            rule.access == Access::Read && counts[&(rule.resource as usize)] > MAX_NAMES_READ;
-        let key = if is_listing {
-            (rule.resource, "", true)
+            rule.access == Access::Read && read_counts[&(rule.resource as usize)] > MAX_NAMES_READ;
+        let scope = if is_listing {
+            Scope::prefix(rule.resource, "")
         } else {
-            (rule.resource, &*rule.name, rule.is_prefix)
+            Scope { resource: rule.resource, name: &rule.name, is_prefix: rule.is_prefix }
         };
-        let level = levels.entry(key).or_insert(rule.access);
+        let level = levels.entry(scope).or_insert(rule.access);
         *level = rule.access.max(*level);
     }
-    let rules = levels.iter().map(|(&(resource, name, is_prefix), &access)| {
-        let name = name.into();
-        Rule { resource, is_prefix, name, access }
-    });
-    let rules: Vec<_> = rules.collect();
+    let rules: Vec<Rule> =
+        levels.into_iter().map(|(scope, access)| scope.to_rule(access)).collect();
+
     // A more specific rule takes precedence, so one that is weaker than its prefix would take away
     // what the prefix grants.
-    let is_covered = |rule: &Rule| {
-        rules.iter().any(|it| {
-            it != rule
-                && it.is_prefix
-                && it.resource == rule.resource
-                && rule.name.starts_with(&*it.name)
-                && it.access >= rule.access
-        })
-    };
-    rules.iter().filter(|it| !is_covered(it)).cloned().collect()
+    let is_covered = |rule: &Rule| rules.iter().any(|other| covers(other, rule));
+    rules.iter().filter(|rule| !is_covered(rule)).cloned().collect()
+}
+
+/// Returns whether `wider` is another rule, for a prefix, that grants everything that `rule` does.
+fn covers(wider: &Rule, rule: &Rule) -> bool {
+    wider != rule
+        && wider.is_prefix
+        && wider.resource == rule.resource
+        && rule.name.starts_with(&*wider.name)
+        && wider.access >= rule.access
 }
 
 #[cfg(test)]
@@ -145,10 +177,12 @@ mod tests {
             Resource::Operator.read(""),
             Resource::Service.write("s1"),
         ];
-        used.extend(services.iter().map(|it| Resource::Service.read(it)));
+        used.extend(services.iter().map(|name| Resource::Service.read(name)));
+
         for permission in used {
             recorder.record(permission);
         }
+
         let (_, lacking) = dry_run.take().remove(0);
         assert_eq!(
             suggest_rules(&Vec::from_iter(lacking)).iter().join("\n"),

@@ -1,4 +1,4 @@
-//! What the tests of several modules share.
+//! Fixtures for the tests of several modules.
 
 use std::fmt::Display;
 use std::fs;
@@ -94,7 +94,8 @@ impl Objects {
     }
 }
 
-/// A temporary directory. That of the test kit would make these tests build the crates above.
+/// A temporary directory. The test kit has one too, but using it would make these tests build the
+/// crates that depend on this one.
 pub(crate) struct Directory(pub(crate) PathBuf);
 
 impl Directory {

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// Maximum length of the name that a refusal quotes, in bytes.
+const MAX_QUOTED_NAME_BYTES: usize = 512;
+
 /// A type of resource that permissions apply to, named as in the rules of a policy.
 #[derive(
     Clone,
@@ -77,10 +80,12 @@ pub struct Permission<'a> {
 pub enum NameSource<'a> {
     /// The caller has sent it.
     Request,
-    /// It is that of a stored object. A refusal omits it unless the caller may read the object.
+    /// The name belongs to a stored object. A refusal omits it unless the caller may read the
+    /// object.
     State,
-    /// It is that of this node, as the request spells it, or of a service on it. Unless the caller may
-    /// read both, it is refused as if the node did not exist: for lack of write permission on the node.
+    /// The name belongs to this node, given as the request spells it, or to a service on it. Unless
+    /// the caller may read both, the call is refused as if the node did not exist: for lack of
+    /// write permission on the node.
     Node(&'a str),
 }
 
@@ -186,7 +191,7 @@ impl fmt::Display for Permission<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "'{}:{}'", self.resource, self.access)?;
         // The name comes from the caller, so bound what an error quotes.
-        let name = herald_types::excerpt::truncate_utf8(self.name, 512);
+        let name = herald_types::excerpt::truncate_utf8(self.name, MAX_QUOTED_NAME_BYTES);
         match (self.resource.is_named(), self.is_tree) {
             (false, _) => Ok(()),
             (true, false) => write!(formatter, " on {name:?}"),

@@ -88,20 +88,18 @@ impl Permissions {
 
     /// Returns whether rules let the token read every name of each of `resources`.
     pub fn reads_all(&self, resources: &[Resource]) -> bool {
-        resources.iter().all(|it| self.reads_all[*it as usize])
+        resources.iter().all(|&resource| self.reads_all[resource as usize])
     }
 
     /// Returns a hash of everything that a [`Viewer`] with these permissions depends on. Tokens with
     /// the same hash get the same responses to a read.
     pub fn read_digest(&self) -> &Digest {
         self.read_digest.get_or_init(|| {
-            let readable = |rules: &NameRules<SourcedRule>| {
-                rules.map(|(it, _)| it.access.grants(Access::Read))
-            };
-            // A dry run records for each token what it has read.
-            let recorded_for = self.recorder.as_ref().and(self.accessor.as_ref());
+            let readable = self.rules.each_ref().map(readable_names);
             let flags = (self.accessor.is_some(), self.is_anonymous(), self.allows_by_default);
-            Digest::of(&format!("{:?}", (self.rules.each_ref().map(readable), flags, recorded_for)))
+            // A dry run records for each token what it has read.
+            let recorded_for = if self.recorder.is_some() { self.accessor.as_ref() } else { None };
+            Digest::of(&format!("{:?}", (readable, flags, recorded_for)))
         })
     }
 
@@ -127,7 +125,8 @@ impl Permissions {
     ///
     /// Only the rules decide. If the mark depended on the rows that exist, it would confirm guesses.
     pub fn marks_filtered(&self, needed: &[Permission<'_>]) -> bool {
-        !needed.iter().all(|permission| self.would_allow(*permission)) && !self.is_anonymous()
+        let sees_all_rows = needed.iter().all(|permission| self.would_allow(*permission));
+        !sees_all_rows && !self.is_anonymous()
     }
 
     /// Returns whether the token may learn that a node, service or query with this name exists or has
@@ -160,12 +159,13 @@ impl Permissions {
     /// # Errors
     /// [`AccessDenied::Refused`], which names the first missing permission and the accessor ID.
     pub fn require(&self, needed: &[Permission<'_>]) -> Result<(), AccessDenied> {
-        let Some(missing) = needed.iter().find(|it| !self.allows(**it)) else {
+        let Some(&denied) = needed.iter().find(|&&permission| !self.allows(permission)) else {
             return Ok(());
         };
-        let missing = self.describe_missing(*missing);
+
+        let missing = self.describe_missing(denied);
         // The wording is Consul's; scripts and guides depend on it.
-        Err(AccessDenied::Refused(if self.is_anonymous() {
+        let reason = if self.is_anonymous() {
             format!(
                 "anonymous token lacks permission {missing}. The anonymous token is used \
                  implicitly when a request does not specify a token."
@@ -173,69 +173,82 @@ impl Permissions {
         } else {
             let accessor = self.accessor.as_deref().unwrap_or_default();
             format!("token with AccessorID '{accessor}' lacks permission {missing}")
-        }))
+        };
+        Err(AccessDenied::Refused(reason))
     }
 
     /// Returns the rule that decides `permission`, and where it comes from. Returns `None` if the
     /// default policy decides.
     pub fn deciding_rule(&self, permission: Permission<'_>) -> Option<&(Rule, Arc<str>)> {
         let rules = &self.rules[permission.resource as usize];
-        if !permission.is_tree {
-            // The catalog ignores case, so writing `Web` would be a way around a denial of `web`.
-            let is_variant = permission.access == Access::Write
-                && permission.resource != Resource::Key
-                && permission.name.bytes().any(|it| it.is_ascii_uppercase());
-            let folded = is_variant.then(|| permission.name.to_ascii_lowercase());
-            let denial = folded.and_then(|name| rules.find(&name));
-            let denial = denial.filter(|(it, _)| it.access == Access::Deny && !it.name.is_empty());
-            return denial.or_else(|| rules.find(permission.name));
+        if permission.is_tree {
+            // Any weaker rule within the tree refuses all of it, whether or not such names exist.
+            let mut within = rules.below(permission.name);
+            let weaker = within.find(|(rule, _)| !rule.access.grants(permission.access));
+            return weaker.or_else(|| rules.find_prefix(permission.name));
         }
-        // Any weaker rule within the tree refuses all of it, whether or not such names exist.
-        let mut within = rules.below(permission.name);
-        let weaker = within.find(|(rule, _)| !rule.access.grants(permission.access));
-        weaker.or_else(|| rules.find_prefix(permission.name))
+
+        // The catalog ignores case, so writing `Web` would be a way around a denial of `web`.
+        let writes_upper_case = permission.access == Access::Write
+            && permission.resource != Resource::Key
+            && permission.name.bytes().any(|byte| byte.is_ascii_uppercase());
+        if writes_upper_case
+            && let Some(found @ (rule, _)) = rules.find(&permission.name.to_ascii_lowercase())
+            && rule.access == Access::Deny
+            && !rule.name.is_empty()
+        {
+            return Some(found);
+        }
+        rules.find(permission.name)
     }
 
     /// Returns the services and nodes that the token may read, or `None` if it may read all.
     pub fn visibility(&self) -> Option<Visibility> {
+        // Without an accessor, access is not controlled.
         self.accessor.as_ref()?;
-        let [services, nodes] = [Resource::Service, Resource::Node].map(|resource| {
-            let rules = &self.rules[resource as usize];
-            let mut readable = rules.map(|(rule, _)| rule.access.grants(Access::Read));
-            // DNS decides without this token, so a dry run cannot see its lookups. Unless the token
-            // names what it may read, assume that it needs everything.
-            if let Some(recorder) = self.recorder.as_ref().filter(|_| !readable.allows_any()) {
-                recorder.record(resource.read_all());
-            }
-            let others = readable.prefixes.entry(Box::default());
-            others.or_insert(self.allows_by_default);
-            readable
-        });
-        (!(services.allows_all() && nodes.allows_all())).then_some(Visibility { services, nodes })
+
+        let services = self.visible_names(Resource::Service);
+        let nodes = self.visible_names(Resource::Node);
+        if services.allows_all() && nodes.allows_all() {
+            return None;
+        }
+        Some(Visibility { services, nodes })
     }
 
     /// Returns the number of merged rules.
     pub(crate) fn rule_count(&self) -> usize {
-        let rules = self.rules.iter();
-        rules.map(|it| it.exact.len() + it.prefixes.len()).sum()
+        self.rules.iter().map(|rules| rules.exact.len() + rules.prefixes.len()).sum()
+    }
+
+    /// Returns which names of a type the token may read, with the default policy as a rule.
+    fn visible_names(&self, resource: Resource) -> NameRules<bool> {
+        let mut readable = readable_names(&self.rules[resource as usize]);
+        // DNS decides without this token, so a dry run cannot see its lookups. Unless the token
+        // names what it may read, assume that it needs everything.
+        if let Some(recorder) = &self.recorder
+            && !readable.allows_any()
+        {
+            recorder.record(resource.read_all());
+        }
+        // The empty prefix matches every name that no other rule does.
+        readable.prefixes.entry(Box::default()).or_insert(self.allows_by_default);
+        readable
     }
 
     /// Describes a missing permission, without revealing an object that the token may not read.
     fn describe_missing(&self, missing: Permission<'_>) -> String {
-        let may_read = |resource: Resource, name: &str| {
-            self.would_allow(resource.read(name)) && self.may_observe(resource, name)
-        };
-        let is_readable = || may_read(missing.resource, missing.name);
         let is_quoted = match missing.source {
             NameSource::Request => true,
-            NameSource::State => is_readable(),
+            NameSource::State => self.may_reveal(missing.resource, missing.name),
             NameSource::Node(node) => {
-                let is_visible = is_readable() && may_read(Resource::Node, node);
-                let on_node = Resource::Node.write(node);
-                // Even the stored spelling of a readable node would tell this refusal from the others.
-                if (!is_visible || missing.resource == Resource::Node) && !self.would_allow(on_node)
-                {
-                    return on_node.to_string();
+                let is_visible = self.may_reveal(missing.resource, missing.name)
+                    && self.may_reveal(Resource::Node, node);
+                // Even the stored spelling of a readable node would distinguish this refusal from
+                // the others.
+                let must_hide = !is_visible || missing.resource == Resource::Node;
+                let node_write = Resource::Node.write(node);
+                if must_hide && !self.would_allow(node_write) {
+                    return node_write.to_string();
                 }
                 is_visible
             }
@@ -247,12 +260,19 @@ impl Permissions {
         format!("'{resource}:{access}' on a name that it may not read")
     }
 
+    /// Returns whether a refusal may quote the stored name `name`.
+    fn may_reveal(&self, resource: Resource, name: &str) -> bool {
+        self.would_allow(resource.read(name)) && self.may_observe(resource, name)
+    }
+
+    /// Merges the rules whose names differ only in case. A name is readable if all of them say so.
     fn fold_reads(&self, resource: Resource) -> NameRules<bool> {
         let mut folded = NameRules::default();
         for (rule, _) in self.rules[resource as usize].below("") {
             let by_name = if rule.is_prefix { &mut folded.prefixes } else { &mut folded.exact };
             let name = rule.name.to_ascii_lowercase().into();
-            *by_name.entry(name).or_insert(true) &= rule.access.grants(Access::Read);
+            let is_readable = by_name.entry(name).or_insert(true);
+            *is_readable &= rule.access.grants(Access::Read);
         }
         folded
     }
@@ -262,20 +282,27 @@ impl Permissions {
         permission.access == Access::Read && self.reads_all[permission.resource as usize]
     }
 
+    /// Returns whether the token has `permission`. If only the default policy grants it, it is
+    /// recorded in `recorder`.
     fn decide(&self, permission: Permission<'_>, recorder: Option<&Recorder>) -> bool {
-        let writes_node = |node| self.grants(Resource::Node.write(node));
-        if self.accessor.is_none()
-            || (permission.access == Access::List && !self.checks_key_lists)
-            || permission.or_node.is_some_and(writes_node)
+        let is_unrestricted = self.accessor.is_none();
+        let is_unchecked_listing = permission.access == Access::List && !self.checks_key_lists;
+        if is_unrestricted || is_unchecked_listing {
+            return true;
+        }
+        if let Some(node) = permission.or_node
+            && self.grants(Resource::Node.write(node))
         {
             return true;
         }
         if let Some((rule, _)) = self.deciding_rule(permission) {
             return rule.access.grants(permission.access);
         }
-        // Otherwise anyone could create a management token before the cluster is closed.
+
+        // The default policy never grants `acl`, or anyone could create a management token before
+        // the cluster is closed.
         let is_allowed = self.allows_by_default && permission.resource != Resource::Acl;
-        if let Some(recorder) = recorder.filter(|_| is_allowed) {
+        if is_allowed && let Some(recorder) = recorder {
             recorder.record(permission);
         }
         is_allowed
@@ -289,6 +316,11 @@ impl Viewer {
     }
 }
 
+/// Reduces each of `rules` to whether it allows reading.
+fn readable_names(rules: &NameRules<SourcedRule>) -> NameRules<bool> {
+    rules.map(|(rule, _)| rule.access.grants(Access::Read))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -296,7 +328,7 @@ mod tests {
     use crate::rule::parse;
 
     fn permissions(policies: &[&str]) -> Permissions {
-        let rules = policies.iter().flat_map(|it| parse(it).unwrap().rules);
+        let rules = policies.iter().flat_map(|text| parse(text).unwrap().rules);
         Permissions::new("a1", rules.map(|rule| (rule, Arc::default())))
     }
 

@@ -40,8 +40,8 @@ pub struct ParsedRules {
     pub rules: Vec<Rule>,
     /// The resources that Consul knows and herald ignores.
     pub ignored: Vec<String>,
-    /// Resources that nobody knows. A new policy with one is rejected. Consul accepts them, so they
-    /// may occur in a policy that it stores.
+    /// Resources that neither herald nor Consul knows. A new policy with one is rejected. Consul
+    /// accepts them, so they may occur in a policy that it stores.
     pub unknown: Vec<Problem>,
 }
 
@@ -53,9 +53,9 @@ pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
     let mut parsed = ParsedRules::default();
     for entry in hcl::parse_unmerged("rules", text)?.entries() {
         let key = entry.key.to_ascii_lowercase();
-        let stem = key.strip_suffix("_prefix").unwrap_or(&key);
-        let is_prefix = stem != key;
-        match stem.parse::<Resource>() {
+        let resource_name = key.strip_suffix("_prefix").unwrap_or(&key);
+        let is_prefix = resource_name != key;
+        match resource_name.parse::<Resource>() {
             Ok(resource) if resource.is_named() => {
                 for block in members(&entry.node, &key)? {
                     let access = block_access(resource, block)?;
@@ -71,7 +71,8 @@ pub fn parse(text: &str) -> Result<ParsedRules, Problem> {
                 name: Box::default(),
                 access: level(&key, &entry.node)?,
             }),
-            _ if FOREIGN_RESOURCES.contains(&stem) => {
+            _ if FOREIGN_RESOURCES.contains(&resource_name) => {
+                // These two have a plain access level, which must be valid although it is ignored.
                 if matches!(&*key, "mesh" | "peering") {
                     level(&key, &entry.node)?;
                 }
@@ -109,7 +110,7 @@ fn members<'a>(node: &'a Node, key: &str) -> Result<Vec<&'a Entry>, Problem> {
         Value::List(items) => items,
         _ => std::slice::from_ref(node),
     };
-    if objects.iter().all(|it| matches!(it.value, Value::Object(_))) {
+    if objects.iter().all(|object| matches!(object.value, Value::Object(_))) {
         return Ok(objects.iter().flat_map(Node::entries).collect());
     }
     let message = format!("expected a rule such as {key} \"name\" {{ policy = \"read\" }}");
@@ -118,10 +119,15 @@ fn members<'a>(node: &'a Node, key: &str) -> Result<Vec<&'a Entry>, Problem> {
 
 /// Reads the block of one name, such as `"web" { policy = "write" }`.
 fn block_access(resource: Resource, block: &Entry) -> Result<Access, Problem> {
-    let (resource_name, mut access) = (resource.to_string(), None);
+    let resource_name = resource.to_string();
+    let mut access: Option<Access> = None;
     for field in members(&block.node, &resource_name)? {
         match &*field.key.to_ascii_lowercase() {
-            "policy" => access = access.max(Some(level(&resource_name, &field.node)?)),
+            "policy" => {
+                // If the field is repeated, `deny` wins, and otherwise the highest level.
+                let field_access = level(&resource_name, &field.node)?;
+                access = access.max(Some(field_access));
+            }
             // Intentions belong to the service mesh.
             "intentions" if resource == Resource::Service => {}
             _ => {
@@ -130,8 +136,10 @@ fn block_access(resource: Resource, block: &Entry) -> Result<Access, Problem> {
             }
         }
     }
-    let message = || format!("{resource} {} has no policy", quote_truncated(&block.key));
-    access.ok_or_else(|| Problem::at(block.location.clone(), message()))
+    access.ok_or_else(|| {
+        let message = format!("{resource} {} has no policy", quote_truncated(&block.key));
+        Problem::at(block.location.clone(), message)
+    })
 }
 
 /// Reads the access level of a rule for `resource`.
@@ -140,21 +148,30 @@ fn level(resource: &str, node: &Node) -> Result<Access, Problem> {
         Value::Text(text) => text.as_str(),
         _ => "",
     };
-    let is_key = resource == "key";
-    let access = text.to_ascii_lowercase().parse().ok();
-    access.filter(|it| is_key || *it != Access::List).ok_or_else(|| {
-        let (text, list) = (quote_truncated(text), if is_key { "list, " } else { "" });
-        let message =
-            format!("Invalid {resource} policy: {text}, expected read, {list}write or deny");
-        Problem::at(node.location.clone(), message)
-    })
+    let allows_list = resource == "key";
+    if let Ok(access) = text.to_ascii_lowercase().parse::<Access>()
+        && (allows_list || access != Access::List)
+    {
+        return Ok(access);
+    }
+
+    let quoted = quote_truncated(text);
+    let expected = if allows_list { "read, list, write or deny" } else { "read, write or deny" };
+    let message = format!("Invalid {resource} policy: {quoted}, expected {expected}");
+    Err(Problem::at(node.location.clone(), message))
 }
 
+/// Describes an entry whose key is no resource, and suggests the closest one.
 fn unknown_resource(entry: &Entry) -> Problem {
-    let with_prefix = |it: &Resource| it.is_named().then(|| format!("{it}_prefix"));
-    let names = Resource::VARIANTS.iter();
-    let names: Vec<_> = names.flat_map(|it| [Some(it.to_string()), with_prefix(it)]).collect();
-    let names: Vec<_> = names.iter().flatten().map(String::as_str).collect();
+    let mut valid_keys = Vec::new();
+    for resource in Resource::VARIANTS {
+        valid_keys.push(resource.to_string());
+        if resource.is_named() {
+            valid_keys.push(format!("{resource}_prefix"));
+        }
+    }
+    let names: Vec<&str> = valid_keys.iter().map(String::as_str).collect();
+
     let hint = match closest_match(&entry.key, &names) {
         Some(name) => format!("did you mean {name}?"),
         None => format!("expected one of {}", names.join(", ")),
@@ -193,8 +210,12 @@ mod tests {
     #[test]
     fn any_name_survives_printing_and_parsing() {
         for name in ["", "a\"b\\c", "${x\"}", "\n\u{1}ä"] {
-            let (resource, access) = (Resource::Key, Access::Read);
-            let rule = Rule { resource, is_prefix: false, name: name.into(), access };
+            let rule = Rule {
+                resource: Resource::Key,
+                is_prefix: false,
+                name: name.into(),
+                access: Access::Read,
+            };
             assert_eq!(parse(&rule.to_string()).unwrap().rules, [rule]);
         }
     }
@@ -220,6 +241,7 @@ mod tests {
         ] {
             assert_eq!(parse(text).unwrap_err().to_string(), error);
         }
+
         let parsed = parse(r#"keys "a" { policy = "read" } mesh = "read""#).unwrap();
         let unknown = parsed.unknown[0].to_string();
         assert_eq!(unknown, r#"rules:1: unknown resource "keys", did you mean key?"#);

@@ -14,6 +14,8 @@ pub struct Template {
 }
 
 const VARIABLE: &str = "{{.Name}}";
+/// Maximum length of the name that replaces the variable, in bytes.
+const MAX_NAME_BYTES: usize = 256;
 
 /// The rules of a service identity.
 pub const SERVICE: Template = Template {
@@ -87,8 +89,8 @@ impl Template {
     /// # Errors
     /// A message that lists the known names.
     pub fn find(name: &str) -> Result<&'static Self, String> {
-        ALL.iter().find(|it| it.name == name).ok_or_else(|| {
-            let known: Vec<_> = ALL.iter().map(|it| it.name).collect();
+        ALL.iter().find(|template| template.name == name).ok_or_else(|| {
+            let known: Vec<_> = ALL.iter().map(|template| template.name).collect();
             let name = herald_document::quote_truncated(name);
             format!("no templated policy is named {name}, expected one of {}", known.join(", "))
         })
@@ -109,9 +111,7 @@ impl Template {
     /// # Errors
     /// A message, if the template needs a name and this one is invalid.
     pub fn render(&self, name: &str) -> Result<String, String> {
-        // The name becomes part of the rules, so it must not contain their syntax.
-        let is_valid = |it: u8| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
-        if self.needs_name() && !((1..=256).contains(&name.len()) && name.bytes().all(is_valid)) {
+        if self.needs_name() && !is_valid_name(name) {
             return Err(format!(
                 "{} has an invalid name {}. Only lowercase alphanumeric characters, '-' and '_' \
                  are allowed",
@@ -121,6 +121,13 @@ impl Template {
         }
         Ok(self.rules.replace(VARIABLE, name))
     }
+}
+
+/// Returns whether `name` may replace the variable. It becomes part of the rules, so it must not
+/// contain their syntax.
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 #[cfg(test)]

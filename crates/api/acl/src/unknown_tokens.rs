@@ -24,9 +24,9 @@ pub struct UnknownTokens(Mutex<Digests>);
 struct Digests {
     /// Tokens that this agent knew to be valid before.
     deleted: NegativeCache<Digest>,
-    /// Any others. Anyone can make these up, so they must not displace the deleted ones.
+    /// All other unknown tokens. Anyone can invent these, so they must not evict the deleted ones.
     others: NegativeCache<Digest>,
-    /// Tokens that a server has accepted. This tells which of the two kinds an unknown one is.
+    /// Tokens that a server has accepted. If one is reported as unknown later, it was deleted.
     accepted: NegativeCache<Digest>,
 }
 
@@ -121,7 +121,7 @@ mod tests {
         let tokens = UnknownTokens::default();
         let token = TokenSecret::from("deleted");
         tokens.insert_deleted(&token);
-        advance(Duration::from_secs(259_199)).await;
+        advance(Duration::from_secs(72 * 3_600 - 1)).await;
         tokens.insert_deleted(&token);
         assert!(tokens.contains(&token));
         advance(Duration::from_secs(1)).await;
