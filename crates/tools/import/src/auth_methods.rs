@@ -9,12 +9,9 @@ use std::collections::BTreeMap;
 
 use herald_acl::object::AuthMethod;
 
-use super::entry::{LogEntry, LogPosition, field};
+use super::entry::{COMMAND_ENTRY, LogEntry, LogPosition, field};
 use crate::log::Log;
-
-/// The type bytes of the commands that write and delete auth methods.
-const SET: u8 = 27;
-const DELETE: u8 = 28;
+use crate::message_type;
 
 /// Auth methods by their names in lower case.
 pub(crate) type AuthMethods = BTreeMap<String, AuthMethod>;
@@ -30,6 +27,7 @@ pub(crate) fn find(log: &Log, snapshot: LogPosition) -> AuthMethods {
     search.found
 }
 
+/// The state of one pass over the log.
 struct Search {
     snapshot: LogPosition,
     previous_index: u64,
@@ -57,10 +55,21 @@ impl Search {
             }
             return;
         }
-        if entry.index.checked_sub(1) != Some(self.previous_index) {
+
+        let follows_previous = entry.index.checked_sub(1) == Some(self.previous_index);
+        if !follows_previous {
             self.unconfirmed.clear();
         }
         self.previous_index = entry.index;
+        self.apply(entry);
+
+        if entry.index == self.snapshot.index && entry.term == self.snapshot.term {
+            self.found = std::mem::take(&mut self.unconfirmed);
+        }
+    }
+
+    /// Applies the writes or deletions of an entry that the snapshot covers to `unconfirmed`.
+    fn apply(&mut self, entry: &LogEntry<'_>) {
         for mut method in written(entry) {
             let name = method.name.to_ascii_lowercase();
             if let Some(earlier) = self.unconfirmed.get(&name) {
@@ -68,25 +77,23 @@ impl Search {
             }
             self.unconfirmed.insert(name, method);
         }
-        if let Some(body) = command(entry, DELETE) {
+        if let Some(body) = command(entry, message_type::DELETE_AUTH_METHOD) {
             match field::<Vec<String>>(body, "AuthMethodNames") {
                 Ok(names) => {
                     for name in names {
                         self.unconfirmed.remove(&name.to_ascii_lowercase());
                     }
                 }
+                // An unreadable deletion may have deleted any method.
                 Err(_) => self.unconfirmed.clear(),
             }
-        }
-        if entry.index == self.snapshot.index && entry.term == self.snapshot.term {
-            self.found = std::mem::take(&mut self.unconfirmed);
         }
     }
 }
 
 /// Returns the body of `entry` if it is a whole command with this type byte.
 fn command<'a>(entry: &'a LogEntry<'_>, type_byte: u8) -> Option<&'a [u8]> {
-    if entry.entry_type != 0 || !entry.extensions.0.is_empty() {
+    if entry.entry_type != COMMAND_ENTRY || !entry.extensions.0.is_empty() {
         return None;
     }
     entry.data.0.strip_prefix(&[type_byte])
@@ -94,7 +101,7 @@ fn command<'a>(entry: &'a LogEntry<'_>, type_byte: u8) -> Option<&'a [u8]> {
 
 /// Returns the methods that `entry` writes, with its index.
 fn written(entry: &LogEntry<'_>) -> Vec<AuthMethod> {
-    let Some(body) = command(entry, SET) else {
+    let Some(body) = command(entry, message_type::AUTH_METHOD) else {
         return Vec::new();
     };
     let mut methods: Vec<AuthMethod> = field(body, "AuthMethods").unwrap_or_default();
@@ -116,7 +123,8 @@ mod tests {
     const DELETE_A: &[u8] = b"\x1c\x81\xafAuthMethodNames\x91\xa1a";
     const OTHER: &[u8] = b"\x02\x80";
 
-    /// Returns the names found in commands of `term`, by index, for a snapshot at term 2 and index 3.
+    /// Returns the names that are found for a snapshot at term 2 and index 3. Each of `commands` is
+    /// an index and the data of an entry in `term`.
     fn names(term: u64, commands: &[(u64, &[u8])]) -> Vec<String> {
         let mut search = Search::new(LogPosition { term: 2, index: 3 });
         for &(index, data) in commands {

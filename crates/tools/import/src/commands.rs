@@ -17,13 +17,11 @@ use herald_wire::stored::session::SessionRecord;
 use herald_wire::stored::txn::TxnOperation;
 use herald_wire::{Decode, DecodeError, DeregisterRequest, Text, record};
 
-use crate::connect_ca;
 use crate::converter::{CatalogRecord, Converter};
-use crate::entry::{LogEntry, field, unlimited};
+use crate::entry::{COMMAND_ENTRY, CONFIGURATION_ENTRY, LogEntry, VOTER, field, unlimited};
 use crate::left_out::type_name;
+use crate::message_type;
 
-/// The bit of a type byte which says that a server may ignore the command if it does not know it.
-const MAY_IGNORE: u8 = 0x80;
 /// Begins the extension of a checkpoint, with which Consul verifies a log in the format `wal` once a
 /// minute. No [`PartHeader`] begins like this.
 const CHECKPOINT_PREFIX: [u8; 8] = 0xafd1_f9d6_0392_a503_u64.to_le_bytes();
@@ -34,7 +32,7 @@ record! {
         "ID" secret: Text<'a>,
     }
 
-    /// A member of the Raft configuration. A suffrage of 0 means that it votes.
+    /// A member of the Raft configuration.
     RaftServer {
         "Suffrage" suffrage: u8,
     }
@@ -54,219 +52,306 @@ struct PartHeader {
 impl Converter {
     /// Applies the next entry of the log.
     pub(crate) fn replay(&mut self, entry: &LogEntry<'_>) -> Result<(), String> {
-        if entry.entry_type == 5 {
+        if entry.entry_type == CONFIGURATION_ENTRY {
             let servers: Vec<RaftServer> =
-                field(&entry.data.0, "Servers").map_err(|it| it.to_string())?;
-            self.voters = servers.iter().filter(|it| it.suffrage == 0).count();
+                field(&entry.data.0, "Servers").map_err(|error| error.to_string())?;
+            self.voters = servers.iter().filter(|server| server.suffrage == VOTER).count();
         }
-        if entry.entry_type != 0 || entry.extensions.0.starts_with(&CHECKPOINT_PREFIX) {
+
+        let is_checkpoint = entry.extensions.0.starts_with(&CHECKPOINT_PREFIX);
+        if entry.entry_type != COMMAND_ENTRY || is_checkpoint {
             return Ok(());
         }
         if entry.extensions.0.is_empty() {
-            return self.replay_command(entry.index, &entry.data.0);
+            self.replay_command(entry.index, &entry.data.0)
+        } else {
+            self.replay_part(entry)
         }
-        let header = PartHeader::decode(&*entry.extensions.0).map_err(|it| it.to_string())?;
+    }
+
+    /// Stores one part of a large command, and applies the command once it has all its parts.
+    fn replay_part(&mut self, entry: &LogEntry<'_>) -> Result<(), String> {
+        let header = PartHeader::decode(&*entry.extensions.0).map_err(|error| error.to_string())?;
         let key = (entry.term, header.command);
-        let parts = self.parts.entry(key).or_default();
-        parts.insert(header.position, entry.data.0.to_vec());
-        if (parts.len() as u64) < header.count {
+        let received = self.parts.entry(key).or_default();
+        received.insert(header.position, entry.data.0.to_vec());
+        if (received.len() as u64) < header.count {
             return Ok(());
         }
+
         let parts = self.parts.remove(&key).unwrap_or_default();
-        self.replay_command(entry.index, &parts.into_values().collect::<Vec<_>>().concat())
+        let command: Vec<u8> = parts.into_values().flatten().collect();
+        self.replay_command(entry.index, &command)
     }
 
     fn replay_command(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
         let (&type_byte, body) = data.split_first().ok_or("the command is empty")?;
-        let command_type = type_byte & !MAY_IGNORE;
-        let operations = if command_type == connect_ca::COMMAND_TYPE {
-            let replayed = self.connect_ca.replay(index, body);
-            replayed.map(|()| Some(Vec::new()))
-        } else {
-            self.convert(command_type, body)
-        };
-        match operations
-            .map_err(|error| format!("the command of type {command_type} is damaged: {error}"))?
-        {
-            Some(operations) => drop(self.import.apply(Index(index), operations)),
-            // The command may have changed rows that herald takes over.
-            None if type_name(command_type).is_none() && type_byte & MAY_IGNORE == 0 => {
-                return Err(format!(
-                    "commands of type {command_type} are unknown: restore a snapshot of this cluster instead"
-                ));
-            }
-            None => self.left_out.add_type(command_type),
+        let command_type = type_byte & !message_type::MAY_IGNORE;
+        let may_ignore = type_byte & message_type::MAY_IGNORE != 0;
+
+        let converted = self
+            .convert(index, command_type, body)
+            .map_err(|error| format!("the command of type {command_type} is damaged: {error}"))?;
+        if let Some(operations) = converted {
+            // A rejection is no error: Consul has refused the command too.
+            drop(self.import.apply(Index(index), operations));
+            return Ok(());
         }
+
+        // An unknown command may have changed rows that herald takes over.
+        if type_name(command_type).is_none() && !may_ignore {
+            return Err(format!(
+                "commands of type {command_type} are unknown: restore a snapshot of this cluster \
+                 instead"
+            ));
+        }
+        self.left_out.add_type(command_type);
         Ok(())
     }
 
-    /// Returns the operations of a command, or `None` if herald has no table for its type.
+    /// Returns the operations of the command at `index`, or `None` if herald has no table for its
+    /// type.
     fn convert(
         &mut self,
+        index: u64,
         command_type: u8,
         body: &[u8],
     ) -> Result<Option<Vec<Operation>>, DecodeError> {
-        let verb = || field::<Text<'_>>(body, "Op");
         let operation = match command_type {
-            0 => {
-                let record = CatalogRecord::read(&mut unlimited(body))?;
-                let request = &record.request;
-                // Consul has refused the whole command.
-                let mut checks = request.checks.iter().flatten().chain(&request.check);
-                if checks.any(|it| !it.node.eq_ignore_ascii_case(&request.node)) {
-                    return Ok(Some(Vec::new()));
-                }
-                let registration = self.registration(record);
-                return Ok(Some(registration.map(|it| self.register(it)).unwrap_or_default()));
+            message_type::REGISTER => return self.register_command(body).map(Some),
+            message_type::DEREGISTER => deregister_command(body)?,
+            message_type::KEY => self.key_command(body)?,
+            message_type::SESSION => self.session_command(body)?,
+            message_type::QUERY => self.query_command(body)?,
+            message_type::TRANSACTION => self.transaction(field(body, "Ops")?),
+            message_type::AUTOPILOT => self.autopilot_command(body)?,
+            // The CA is collected apart from the tables, and added to them at the end.
+            message_type::CA => {
+                self.connect_ca.replay(index, body)?;
+                None
             }
-            1 if !field::<Text<'_>>(body, "PeerName")?.is_empty() => None,
-            1 => {
-                let target = DeregisterRequest::read(&mut unlimited(body))?.validate().ok();
-                target.map(|(_, it)| catalog::Operation::Deregister(it).into())
-            }
-            2 => {
-                let record: KeyRecord<'_> = field(body, "DirEnt")?;
-                let operation = verb()?.parse().ok().map(|verb| record.to_operation(verb));
-                operation.and_then(|it| self.keep("keys", &record.key, it)).map(Operation::Key)
-            }
-            3 if verb()? == "create" => self.session(&field(body, "Session")?),
-            3 => {
-                let id = field::<SessionRecord<'_>>(body, "Session")?.id.parse().ok();
-                id.map(|id| session::Operation::Invalidate(id).into())
-            }
-            // As in a snapshot: deleted keys, and round-trip estimates. 21 only gives a certificate an index.
-            5 | 6 | 21 => None,
-            7 if verb()? == "delete" => {
-                let id = field::<PreparedQuery<'_>>(body, "Query")?.id.to_ascii_lowercase();
-                Some(query::Operation::Delete(id.into()).into())
-            }
-            7 => self.query(field(body, "Query")?),
-            8 => self.transaction(field(body, "Ops")?),
-            9 => {
-                let record: AutopilotConfig = field(body, "Config")?;
-                let is_stale =
-                    field(body, "CAS")? && record.modify_index != self.autopilot_index().0;
-                (!is_stale).then(|| self.autopilot(&record))
-            }
+            // These are dropped without being counted, as in a snapshot.
+            message_type::TOMBSTONE | message_type::ROUND_TRIPS | message_type::CA_LEAF => None,
             _ => return self.convert_acl(command_type, body),
         };
         Ok(Some(Vec::from_iter(operation)))
     }
 
+    /// Like `convert`, for the commands of access control.
     fn convert_acl(
         &mut self,
         command_type: u8,
         body: &[u8],
     ) -> Result<Option<Vec<Operation>>, DecodeError> {
-        let delete = |kind: Kind, name| {
-            let ids = field::<Vec<String>>(body, name)?.into_iter();
-            let operations =
-                ids.map(|id| acl::Operation::Delete(kind, id.to_ascii_lowercase().into()).into());
-            Ok::<_, DecodeError>(operations.collect())
-        };
-        Ok(Some(match command_type {
-            4 => self.legacy_token(&field::<Text<'_>>(body, "Op")?, &field(body, "ACL")?),
-            11 => {
-                let reset = acl::Operation::Bootstrap(Some(Index(field(body, "ResetIndex")?)));
-                [Some(reset.into()), self.token(field(body, "Token")?)]
-                    .into_iter()
-                    .flatten()
-                    .collect()
+        let operations = match command_type {
+            message_type::LEGACY_TOKEN => self.legacy_token_command(body)?,
+            message_type::ACL_BOOTSTRAP => self.bootstrap_command(body)?,
+            message_type::TOKEN => self.put_all::<Token>(field(body, "Tokens")?, Self::token),
+            message_type::POLICY => {
+                self.put_all::<Policy>(field(body, "Policies")?, Self::acl_object)
             }
-            17 => self.put_all::<Token>(field(body, "Tokens")?, Self::token),
-            18 => delete(Kind::Token, "TokenIDs")?,
-            19 => self.put_all::<Policy>(field(body, "Policies")?, Self::acl_object),
-            20 => delete(Kind::Policy, "PolicyIDs")?,
-            23 => self.put_all::<Role>(field(body, "Roles")?, Self::acl_object),
-            24 => delete(Kind::Role, "RoleIDs")?,
-            25 => self.put_all::<BindingRule>(field(body, "BindingRules")?, Self::acl_object),
-            26 => delete(Kind::BindingRule, "BindingRuleIDs")?,
-            27 => self.put_all::<AuthMethod>(field(body, "AuthMethods")?, Self::auth_method),
-            28 => {
-                let names: Vec<String> = field(body, "AuthMethodNames")?;
-                [delete(Kind::AuthMethod, "AuthMethodNames")?, self.delete_logins(&names)].concat()
+            message_type::ROLE => self.put_all::<Role>(field(body, "Roles")?, Self::acl_object),
+            message_type::BINDING_RULE => {
+                self.put_all::<BindingRule>(field(body, "BindingRules")?, Self::acl_object)
+            }
+            message_type::AUTH_METHOD => {
+                self.put_all::<AuthMethod>(field(body, "AuthMethods")?, Self::auth_method)
+            }
+            message_type::DELETE_TOKEN => delete_all(Kind::Token, field(body, "TokenIDs")?),
+            message_type::DELETE_POLICY => delete_all(Kind::Policy, field(body, "PolicyIDs")?),
+            message_type::DELETE_ROLE => delete_all(Kind::Role, field(body, "RoleIDs")?),
+            message_type::DELETE_BINDING_RULE => {
+                delete_all(Kind::BindingRule, field(body, "BindingRuleIDs")?)
+            }
+            message_type::DELETE_AUTH_METHOD => {
+                self.delete_auth_methods(field(body, "AuthMethodNames")?)
             }
             _ => return Ok(None),
-        }))
+        };
+        Ok(Some(operations))
     }
 
-    /// Applies a write through the API from before Consul 1.4. Consul converts such a token later, so it
-    /// may have been taken over, and must not outlive its revocation or a change to its rules.
-    fn legacy_token(&mut self, verb: &str, token: &LegacyToken<'_>) -> Vec<Operation> {
+    /// Returns the operations that have the effect that a registration had in Consul.
+    fn register_command(&mut self, body: &[u8]) -> Result<Vec<Operation>, DecodeError> {
+        let record = CatalogRecord::read(&mut unlimited(body))?;
+        let request = &record.request;
+        // If a check names another node, Consul has refused the whole command.
+        let mut checks = request.checks.iter().flatten().chain(&request.check);
+        if checks.any(|check| !check.node.eq_ignore_ascii_case(&request.node)) {
+            return Ok(Vec::new());
+        }
+        let Some(registration) = self.registration(record) else {
+            return Ok(Vec::new());
+        };
+
+        let node_exists = self.import.state().catalog.node(&registration.node.name).is_some();
+        let mut operations = if registration.skip_node_update && node_exists {
+            Vec::new()
+        } else {
+            self.prepare_node_write(&registration.node)
+        };
+        operations.push(registration.into());
+        Ok(operations.into_iter().map(Operation::Catalog).collect())
+    }
+
+    /// Returns the operations that must precede a write of `node`, where herald's rules for names
+    /// and IDs differ from Consul's.
+    fn prepare_node_write(&self, node: &Node) -> Vec<catalog::Operation> {
+        let catalog = &self.import.state().catalog;
+        let mut operations = Vec::new();
+
+        // A renamed node loses its services and checks. herald would carry them over.
+        if let Some(id) = node.id
+            && let Some(old) = catalog.node_by_id(id)
+            && old.node.name != node.name
+        {
+            let removal = Deregistration::Node(old.node.name.clone());
+            operations.push(catalog::Operation::Deregister(removal));
+        }
+
+        // Consul reserves a name only for a node that has an agent. Clearing the ID frees it.
+        if let Some(holder) = catalog.node(&node.name)
+            && !holder.node_checks().any(|row| row.check.is_serf_health())
+            && catalog.is_name_taken(&node.name, node.id)
+        {
+            let without_id = Registration {
+                node: Node { id: None, ..node.clone() },
+                skip_node_update: false,
+                service: None,
+                checks: Vec::new(),
+            };
+            operations.push(without_id.into());
+        }
+        operations
+    }
+
+    fn key_command(&mut self, body: &[u8]) -> Result<Option<Operation>, DecodeError> {
+        let record: KeyRecord<'_> = field(body, "DirEnt")?;
+        let Ok(verb) = read_verb(body)?.parse() else {
+            return Ok(None);
+        };
+        let operation = self.keep("keys", &record.key, record.to_operation(verb));
+        Ok(operation.map(Operation::Key))
+    }
+
+    fn session_command(&mut self, body: &[u8]) -> Result<Option<Operation>, DecodeError> {
+        let verb = read_verb(body)?;
+        let record: SessionRecord<'_> = field(body, "Session")?;
+        if verb == "create" {
+            return Ok(self.session(&record));
+        }
+        let Ok(id) = record.id.parse() else {
+            return Ok(None);
+        };
+        Ok(Some(session::Operation::Invalidate(id).into()))
+    }
+
+    fn query_command(&mut self, body: &[u8]) -> Result<Option<Operation>, DecodeError> {
+        let verb = read_verb(body)?;
+        let record: PreparedQuery<'_> = field(body, "Query")?;
+        if verb == "delete" {
+            let id = record.id.to_ascii_lowercase();
+            return Ok(Some(query::Operation::Delete(id.into()).into()));
+        }
+        Ok(self.query(record))
+    }
+
+    fn transaction(&mut self, operations: Vec<TxnOperation<'_>>) -> Option<Operation> {
+        // Secondary datacenters replicate intentions in transactions. Those steps decode as empty.
+        let known = operations.into_iter().filter(|step| *step != TxnOperation::default());
+        let steps = known.map(TxnOperation::validate).collect();
+        self.keep("transactions", "", steps).map(Operation::Transaction)
+    }
+
+    fn autopilot_command(&self, body: &[u8]) -> Result<Option<Operation>, DecodeError> {
+        let record: AutopilotConfig = field(body, "Config")?;
+        let is_check_and_set: bool = field(body, "CAS")?;
+        if is_check_and_set && record.modify_index != self.autopilot_index().0 {
+            return Ok(None);
+        }
+        Ok(Some(self.autopilot(&record)))
+    }
+
+    /// Converts a write through the API from before Consul 1.4. Consul converts such a token later,
+    /// so it may have been taken over, and must not outlive its revocation or a change to its
+    /// rules.
+    fn legacy_token_command(&mut self, body: &[u8]) -> Result<Vec<Operation>, DecodeError> {
+        let verb = read_verb(body)?;
+        let legacy: LegacyToken<'_> = field(body, "ACL")?;
         if verb != "delete" {
             self.left_out.add("writes of legacy ACL tokens");
         }
+        if verb == "bootstrap-now" {
+            return Ok(vec![acl::Operation::Bootstrap(None).into()]);
+        }
+
         let table = &self.import.state().acl;
-        let operation =
-            match table.find_by_name(Kind::Token, &Digest::of(&token.secret).to_string()) {
-                _ if verb == "bootstrap-now" => Some(acl::Operation::Bootstrap(None)),
-                row => row.map(|it| {
-                    acl::Operation::Delete(
-                        Kind::Token,
-                        Token::from_row(table, it).accessor.to_ascii_lowercase().into(),
-                    )
-                }),
-            };
-        operation.map(Operation::from).into_iter().collect()
+        let digest = Digest::of(&legacy.secret).to_string();
+        let Some(row) = table.find_by_name(Kind::Token, &digest) else {
+            return Ok(Vec::new());
+        };
+        let token = Token::from_row(table, row);
+        Ok(vec![delete_object(Kind::Token, &token.accessor)])
     }
 
+    fn bootstrap_command(&mut self, body: &[u8]) -> Result<Vec<Operation>, DecodeError> {
+        let reset_index = Index(field(body, "ResetIndex")?);
+        let token: Token = field(body, "Token")?;
+        let mut operations: Vec<Operation> =
+            vec![acl::Operation::Bootstrap(Some(reset_index)).into()];
+        operations.extend(self.token(token));
+        Ok(operations)
+    }
+
+    /// Returns the operations that write `objects`, without those that `convert` leaves out.
     fn put_all<T: Object>(
         &mut self,
         objects: Vec<T>,
         convert: fn(&mut Self, T) -> Option<Operation>,
     ) -> Vec<Operation> {
-        objects.into_iter().filter_map(|it| convert(self, it)).collect()
+        objects.into_iter().filter_map(|object| convert(self, object)).collect()
     }
 
-    /// Deletes the tokens of these auth methods. The table does that only for methods that it has.
-    fn delete_logins(&self, methods: &[String]) -> Vec<Operation> {
+    /// Returns the operations that delete auth methods and their tokens.
+    fn delete_auth_methods(&self, names: Vec<String>) -> Vec<Operation> {
+        // The table itself deletes only the tokens of methods that it has, and some were left out.
         let table = &self.import.state().acl;
-        let tokens = table.all(Kind::Token).map(|row| Token::from_row(table, row));
-        let logins = tokens
-            .filter(|it| methods.iter().any(|name| name.eq_ignore_ascii_case(&it.auth_method)));
-        logins
-            .map(|it| {
-                acl::Operation::Delete(Kind::Token, it.accessor.to_ascii_lowercase().into()).into()
-            })
-            .collect()
-    }
-
-    /// Returns the operations that have the effect that a registration had in Consul.
-    fn register(&self, registration: Registration) -> Vec<Operation> {
-        let (catalog, node) = (&self.import.state().catalog, &registration.node);
-        let (holder, mut operations) = (catalog.node(&node.name), Vec::new());
-        if !(registration.skip_node_update && holder.is_some()) {
-            // herald would carry the services and checks over to the new name.
-            let renamed = node
-                .id
-                .and_then(|id| catalog.node_by_id(id))
-                .filter(|it| it.node.name != node.name);
-            let removal = renamed.map(|it| Deregistration::Node(it.node.name.clone()));
-            operations.extend(removal.map(catalog::Operation::Deregister));
-            // Consul reserves a name only for a node that has an agent. Clearing the ID frees it.
-            let is_external =
-                holder.is_some_and(|it| !it.node_checks().any(|it| it.check.is_serf_health()));
-            if is_external && catalog.is_name_taken(&node.name, node.id) {
-                let node = Node { id: None, ..node.clone() };
-                operations.push(
-                    Registration {
-                        node,
-                        skip_node_update: false,
-                        service: None,
-                        checks: Vec::new(),
-                    }
-                    .into(),
-                );
+        let mut token_deletions = Vec::new();
+        for row in table.all(Kind::Token) {
+            let token = Token::from_row(table, row);
+            if names.iter().any(|name| name.eq_ignore_ascii_case(&token.auth_method)) {
+                token_deletions.push(delete_object(Kind::Token, &token.accessor));
             }
         }
-        operations.push(registration.into());
-        operations.into_iter().map(Operation::Catalog).collect()
-    }
 
-    fn transaction(&mut self, operations: Vec<TxnOperation<'_>>) -> Option<Operation> {
-        // Secondary datacenters replicate intentions in transactions. Those steps decode as empty.
-        let known = operations.into_iter().filter(|it| *it != TxnOperation::default());
-        let steps = known.map(TxnOperation::validate).collect();
-        self.keep("transactions", "", steps).map(Operation::Transaction)
+        let mut operations = delete_all(Kind::AuthMethod, names);
+        operations.extend(token_deletions);
+        operations
     }
+}
+
+fn deregister_command(body: &[u8]) -> Result<Option<Operation>, DecodeError> {
+    // The catalog entries of peered clusters were left out.
+    let peer: Text<'_> = field(body, "PeerName")?;
+    if !peer.is_empty() {
+        return Ok(None);
+    }
+    let request = DeregisterRequest::read(&mut unlimited(body))?;
+    let Ok((_, target)) = request.validate() else {
+        return Ok(None);
+    };
+    Ok(Some(catalog::Operation::Deregister(target).into()))
+}
+
+/// Decodes the field that says what a command does, such as `create` or `delete`.
+fn read_verb(body: &[u8]) -> Result<Text<'_>, DecodeError> {
+    field(body, "Op")
+}
+
+fn delete_all(kind: Kind, ids: Vec<String>) -> Vec<Operation> {
+    ids.into_iter().map(|id| delete_object(kind, &id)).collect()
+}
+
+fn delete_object(kind: Kind, id: &str) -> Operation {
+    acl::Operation::Delete(kind, id.to_ascii_lowercase().into()).into()
 }

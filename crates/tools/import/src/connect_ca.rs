@@ -6,9 +6,6 @@ use herald_wire::{Decode as _, DecodeError, record};
 
 use super::entry::unlimited;
 
-/// The type of the commands that change the CA.
-pub(crate) const COMMAND_TYPE: u8 = 13;
-
 record! {
     /// A trusted root. `ExternalTrustDomain` is the trust domain without `.consul`.
     Root {
@@ -77,10 +74,10 @@ impl ConnectCa {
         if !active.cluster_id.is_empty() {
             authority.trust_domain = format!("{}.consul", active.cluster_id.to_ascii_lowercase());
         }
-        let mut providers = self.providers.iter();
-        let provider = providers.rfind(|provider| provider.signs_for(active));
+
+        let provider = self.providers.iter().rfind(|provider| provider.signs_for(active));
         authority.roots.push(AgentRoot {
-            key: provider.map_or_else(String::new, |provider| provider.key.clone()),
+            key: provider.map(|provider| provider.key.clone()).unwrap_or_default(),
             ..active.to_model()
         });
         let all: Vec<AgentRoot> = self.roots.iter().map(Root::to_model).collect();
@@ -100,11 +97,14 @@ impl Root {
 }
 
 impl ProviderState {
+    /// Returns whether this key belongs to `root`, or to one of its intermediates.
     fn signs_for(&self, root: &Root) -> bool {
         // Consul adds a final newline to some copies of a certificate.
-        let is_own_intermediate = |pem: &String| pem.trim() == self.intermediate.trim();
-        self.root.trim() == root.certificate.trim()
-            && (self.intermediate.is_empty() || root.intermediates.iter().any(is_own_intermediate))
+        if self.root.trim() != root.certificate.trim() {
+            return false;
+        }
+        self.intermediate.is_empty()
+            || root.intermediates.iter().any(|pem| pem.trim() == self.intermediate.trim())
     }
 }
 

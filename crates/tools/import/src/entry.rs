@@ -7,6 +7,13 @@ use serde::Deserialize;
 use herald_msgpack::Reader;
 use herald_wire::{Blob, Decode, DecodeError, record, response_field};
 
+/// The type of an entry that holds a command.
+pub(crate) const COMMAND_ENTRY: u8 = 0;
+/// The type of an entry that changes the set of servers.
+pub(crate) const CONFIGURATION_ENTRY: u8 = 5;
+/// The suffrage of a server that votes.
+pub(crate) const VOTER: u8 = 0;
+
 /// Returns a reader without the limits that protect a server from large requests.
 pub(crate) fn unlimited(bytes: &[u8]) -> Reader<'_> {
     let mut reader = Reader::new(bytes);
@@ -15,7 +22,7 @@ pub(crate) fn unlimited(bytes: &[u8]) -> Reader<'_> {
 }
 
 record! {
-    /// An entry of the log. Type 0 is a command, and type 5 a change of the servers.
+    /// An entry of the log.
     LogEntry<'a> {
         "Index" index: u64,
         "Term" term: u64,
@@ -27,11 +34,12 @@ record! {
 
 /// Decodes one field of a command.
 pub(crate) fn field<'a, T: Decode<'a>>(body: &'a [u8], name: &str) -> Result<T, DecodeError> {
-    T::read(&mut unlimited(response_field(body, name)?.remaining()))
+    let at_field = response_field(body, name)?;
+    T::read(&mut unlimited(at_field.remaining()))
 }
 
-/// The end of a log. Of a majority of servers, the one with the highest has every committed write.
-/// The text form is `TERM-INDEX`.
+/// The end of a log. Among a majority of servers, the one with the highest position has every
+/// committed write. The text form is `TERM-INDEX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LogPosition {
@@ -51,6 +59,7 @@ impl FromStr for LogPosition {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // Without a hyphen, both parts are empty and fail to parse.
         let (term, index) = text.split_once('-').unwrap_or_default();
         Ok(Self { term: term.parse()?, index: index.parse()? })
     }

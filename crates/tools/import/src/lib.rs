@@ -32,6 +32,7 @@ mod entry;
 mod error;
 mod left_out;
 mod log;
+mod message_type;
 mod rows;
 mod server;
 mod wal;
@@ -54,10 +55,11 @@ pub use self::server::read_server;
 /// A record is damaged.
 pub fn read_archive(contents: &Contents) -> Result<Imported, ImportError> {
     let mut converter = Converter::default();
-    let loaded = converter.load_snapshot(&contents.state);
-    loaded.map_err(|reason| ImportError::new("state.bin", reason))?;
-    let (term, index) = (contents.meta.term, contents.meta.index);
-    Ok(converter.finish(LogPosition { term, index }))
+    converter
+        .load_snapshot(&contents.state)
+        .map_err(|reason| ImportError::new("state.bin", reason))?;
+    let position = LogPosition { term: contents.meta.term, index: contents.meta.index };
+    Ok(converter.finish(position))
 }
 
 /// Converts an archive of Consul for a restore, and logs what it holds.

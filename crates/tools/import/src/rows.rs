@@ -15,6 +15,7 @@ use herald_wire::{Blob, Decode, DecodeError, Text, record, response_field};
 use crate::auth_methods::AuthMethods;
 use crate::converter::{CatalogRecord, Converter};
 use crate::entry::unlimited;
+use crate::message_type;
 
 record! {
     /// The index at which one of Consul's tables last changed.
@@ -29,6 +30,38 @@ record! {
         "SequenceNum" position: u64,
         "Term" term: u64,
         "Data" data: Blob<'a>,
+    }
+}
+
+/// The indexes at which Consul created a row and last changed it.
+#[derive(Clone, Copy)]
+struct RowIndexes {
+    created: u64,
+    modified: u64,
+}
+
+/// The one row that a catalog record of a snapshot is about.
+struct CatalogRow<'a> {
+    what: &'static str,
+    name: Text<'a>,
+    indexes: RowIndexes,
+}
+
+impl<'a> CatalogRow<'a> {
+    /// Describes the record's service, or else its check, or else its node.
+    fn of(record: &CatalogRecord<'a>) -> Self {
+        let request = &record.request;
+        if let Some(service) = &request.service {
+            let indexes =
+                RowIndexes { created: service.create_index, modified: service.modify_index };
+            return Self { what: "services", name: service.id.clone(), indexes };
+        }
+        if let Some(check) = &request.check {
+            let indexes = RowIndexes { created: check.create_index, modified: check.modify_index };
+            return Self { what: "checks", name: check.id.clone(), indexes };
+        }
+        let indexes = RowIndexes { created: request.create_index, modified: request.modify_index };
+        Self { what: "nodes", name: request.node.clone(), indexes }
     }
 }
 
@@ -52,22 +85,22 @@ impl Converter {
     /// Loads the contents of `state.bin`. An error has the offset of the damaged record.
     pub(crate) fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), String> {
         let mut reader = unlimited(bytes);
-        let header = reader.raw().ok().and_then(|it| response_field(it, "LastIndex").ok());
-        if header.is_none_or(|mut it| it.nil()) {
+        if !reader.raw().is_ok_and(is_snapshot_header) {
             return Err("it is not a snapshot of Consul or of herald".to_owned());
         }
+
         let mut deferred =
             Deferred { methods: std::mem::take(&mut self.logged_methods), ..Deferred::default() };
         while let Ok(&[record_type]) = reader.take(1) {
             let offset = bytes.len() - reader.remaining().len() - 1;
-            if record_type > 127 {
+            if record_type >= message_type::MAY_IGNORE {
                 return Err(format!("the byte at offset {offset} is not a type of record"));
             }
-            let loaded = self.load_record(record_type, &mut reader, &mut deferred);
-            loaded.map_err(|error| {
+            self.load_record(record_type, &mut reader, &mut deferred).map_err(|error| {
                 format!("the record of type {record_type} at offset {offset} is damaged: {error}")
             })?;
         }
+
         for method in deferred.methods.into_values() {
             self.load_object(method, Self::auth_method);
         }
@@ -87,54 +120,29 @@ impl Converter {
         deferred: &mut Deferred,
     ) -> Result<(), DecodeError> {
         match record_type {
-            0 => self.load_catalog(Decode::read(reader)?),
-            2 => self.load_key(&Decode::read(reader)?),
-            3 => {
-                let record = SessionRecord::read(reader)?;
-                let operation = self.session(&record);
-                self.load(
-                    "sessions",
-                    &record.name,
-                    (record.create_index, record.modify_index),
-                    operation,
-                );
+            message_type::REGISTER => self.load_catalog(Decode::read(reader)?),
+            message_type::KEY => self.load_key(&Decode::read(reader)?),
+            message_type::SESSION => self.load_session(&Decode::read(reader)?),
+            message_type::QUERY => self.load_query(Decode::read(reader)?),
+            message_type::AUTOPILOT => self.load_autopilot(&Decode::read(reader)?),
+            message_type::CA => self.connect_ca.roots.push(Decode::read(reader)?),
+            message_type::CA_PROVIDER => self.connect_ca.providers.push(Decode::read(reader)?),
+            message_type::TABLE_INDEX => self.load_table_index(&Decode::read(reader)?),
+            message_type::POLICY => self.load_object(Policy::read(reader)?, Self::acl_object),
+            message_type::ROLE => self.load_object(Role::read(reader)?, Self::acl_object),
+            message_type::TOKEN => deferred.tokens.push(Decode::read(reader)?),
+            message_type::BINDING_RULE => deferred.rules.push(Decode::read(reader)?),
+            message_type::AUTH_METHOD => deferred.add_method(Decode::read(reader)?),
+            message_type::PARTS => {
+                let mut parts = response_field(reader.raw()?, "ChunkMap")?;
+                self.load_parts(&mut parts)?;
             }
             // Deleted keys only raise indexes, as the import does anyway. Agents send their
-            // round-trip estimates again within a minute.
-            // The settings of the Connect CA (15) are for its providers, which herald lacks.
-            5 | 6 | 15 => reader.skip()?,
-            7 => {
-                let record = PreparedQuery::read(reader)?;
-                let (name, indexes) =
-                    (record.name.clone(), (record.create_index, record.modify_index));
-                let operation = self.query(record);
-                self.load("prepared queries", &name, indexes, operation);
+            // round-trip estimates again within a minute. The settings of the Connect CA are for
+            // its providers, which herald lacks.
+            message_type::TOMBSTONE | message_type::ROUND_TRIPS | message_type::CA_SETTINGS => {
+                reader.skip()?;
             }
-            9 => {
-                let record = AutopilotConfig::read(reader)?;
-                let operation = Some(self.autopilot(&record));
-                self.load(
-                    "settings",
-                    "autopilot",
-                    (record.create_index, record.modify_index),
-                    operation,
-                );
-            }
-            13 => self.connect_ca.roots.push(Decode::read(reader)?),
-            14 => self.connect_ca.providers.push(Decode::read(reader)?),
-            16 => {
-                let TableIndex { table, index } = Decode::read(reader)?;
-                // Without this, anyone could bootstrap a second management token.
-                let operation = (table == "acl-token-bootstrap")
-                    .then_some(acl::Operation::Bootstrap(None).into());
-                self.load("settings", &table, (index, index), operation);
-            }
-            17 => deferred.tokens.push(Decode::read(reader)?),
-            19 => self.load_object(Policy::read(reader)?, Self::acl_object),
-            23 => self.load_object(Role::read(reader)?, Self::acl_object),
-            25 => deferred.rules.push(Decode::read(reader)?),
-            27 => deferred.add_method(Decode::read(reader)?),
-            29 => self.load_parts(&mut response_field(reader.raw()?, "ChunkMap")?)?,
             _ => {
                 reader.skip()?;
                 self.left_out.add_type(record_type);
@@ -143,50 +151,72 @@ impl Converter {
         Ok(())
     }
 
-    fn load(
-        &mut self,
-        what: &str,
-        name: &str,
-        (created, modified): (u64, u64),
-        operation: Option<Operation>,
-    ) {
-        if let Some(operation) = operation {
-            let loaded = self.import.load((Index(created), Index(modified)), operation);
-            self.keep(what, name, loaded);
-        }
+    /// Adds the row that `operation` creates. If the store rejects it, the object `name` counts as
+    /// left out, under `what`.
+    fn load(&mut self, what: &str, name: &str, indexes: RowIndexes, operation: Operation) {
+        let loaded = self.import.load((Index(indexes.created), Index(indexes.modified)), operation);
+        self.keep(what, name, loaded);
     }
 
     fn load_catalog(&mut self, record: CatalogRecord<'_>) {
-        let request = &record.request;
-        let (what, name, indexes) = match (&request.service, &request.check) {
-            (Some(it), _) => ("services", it.id.clone(), (it.create_index, it.modify_index)),
-            (_, Some(it)) => ("checks", it.id.clone(), (it.create_index, it.modify_index)),
-            _ => ("nodes", request.node.clone(), (request.create_index, request.modify_index)),
+        let CatalogRow { what, name, indexes } = CatalogRow::of(&record);
+        let Some(mut registration) = self.registration(record) else {
+            return;
         };
-        let registration = self.registration(record).map(|mut it| {
-            // Each record repeats its node, which must keep its own indexes.
-            it.skip_node_update = true;
-            // Early releases let two nodes share an ID. Here, the second would rename the first.
-            let owner = it.node.id.and_then(|id| self.import.state().catalog.node_by_id(id));
-            if owner.is_some_and(|owner| owner.node.name != it.node.name) {
-                it.node.id = None;
-            }
-            Operation::Catalog(it.into())
-        });
-        self.load(what, &name, indexes, registration);
+        // Each record repeats its node, which must keep its own indexes.
+        registration.skip_node_update = true;
+        // Early releases let two nodes share an ID. Here, the second would rename the first.
+        if let Some(id) = registration.node.id
+            && let Some(owner) = self.import.state().catalog.node_by_id(id)
+            && owner.node.name != registration.node.name
+        {
+            registration.node.id = None;
+        }
+        self.load(what, &name, indexes, Operation::Catalog(registration.into()));
     }
 
     fn load_key(&mut self, record: &KeyRecord<'_>) {
-        if let Some(operation) = self.keep("keys", &record.key, record.to_operation(kv::Verb::Set))
-        {
-            let entry = kv::Entry {
-                create_index: Index(record.create_index),
-                value: operation.value,
-                flags: record.flags,
-                lock_index: record.lock_index,
-                session: record.session.parse().ok(),
-            };
-            self.import.load_key(&record.key, entry, Index(record.modify_index));
+        let converted = record.to_operation(kv::Verb::Set);
+        let Some(operation) = self.keep("keys", &record.key, converted) else {
+            return;
+        };
+        let entry = kv::Entry {
+            create_index: Index(record.create_index),
+            value: operation.value,
+            flags: record.flags,
+            lock_index: record.lock_index,
+            session: record.session.parse().ok(),
+        };
+        self.import.load_key(&record.key, entry, Index(record.modify_index));
+    }
+
+    fn load_session(&mut self, record: &SessionRecord<'_>) {
+        let indexes = RowIndexes { created: record.create_index, modified: record.modify_index };
+        if let Some(operation) = self.session(record) {
+            self.load("sessions", &record.name, indexes, operation);
+        }
+    }
+
+    fn load_query(&mut self, record: PreparedQuery<'_>) {
+        let name = record.name.clone();
+        let indexes = RowIndexes { created: record.create_index, modified: record.modify_index };
+        if let Some(operation) = self.query(record) {
+            self.load("prepared queries", &name, indexes, operation);
+        }
+    }
+
+    fn load_autopilot(&mut self, record: &AutopilotConfig) {
+        let indexes = RowIndexes { created: record.create_index, modified: record.modify_index };
+        let operation = self.autopilot(record);
+        self.load("settings", "autopilot", indexes, operation);
+    }
+
+    /// Loads the index of the ACL bootstrap, and ignores those of all other tables.
+    fn load_table_index(&mut self, record: &TableIndex<'_>) {
+        // Without this, anyone could bootstrap a second management token.
+        if record.table == "acl-token-bootstrap" {
+            let indexes = RowIndexes { created: record.index, modified: record.index };
+            self.load("settings", &record.table, indexes, acl::Operation::Bootstrap(None).into());
         }
     }
 
@@ -196,20 +226,29 @@ impl Converter {
         convert: fn(&mut Self, T) -> Option<Operation>,
     ) {
         let (created, modified, _) = object.versions();
-        let (indexes, id) = ((*created, *modified), object.id().to_owned());
-        let operation = convert(self, object);
-        self.load("ACL objects", &id, indexes, operation);
+        let indexes = RowIndexes { created: *created, modified: *modified };
+        let id = object.id().to_owned();
+        if let Some(operation) = convert(self, object) {
+            self.load("ACL objects", &id, indexes, operation);
+        }
     }
 
     /// Reads a map from the number of a command to its parts, which are nil until they arrive.
     fn load_parts(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         for _ in 0..reader.map()? {
+            // Each part repeats the number of its command, so the key is not needed.
             reader.skip()?;
-            for part in Vec::<Option<Part<'_>>>::read(reader)?.into_iter().flatten() {
+            let slots = Vec::<Option<Part<'_>>>::read(reader)?;
+            for part in slots.into_iter().flatten() {
                 let parts = self.parts.entry((part.term, part.command)).or_default();
                 parts.insert(part.position, part.data.0.into_owned());
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether an encoded value is the header of a snapshot, which has a `LastIndex`.
+fn is_snapshot_header(value: &[u8]) -> bool {
+    response_field(value, "LastIndex").is_ok_and(|mut last_index| !last_index.nil())
 }
