@@ -8,6 +8,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 const MAGIC: u64 = 0xed0c_daed;
@@ -16,10 +17,44 @@ const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 /// The size of a meta page's header and fields, without their checksum.
 const META_BYTES: usize = 72;
+/// The size of a meta page's checksum.
+const CHECKSUM_BYTES: usize = 8;
+/// The size of the root and the sequence number with which the value of a bucket begins.
+const BUCKET_HEADER_BYTES: usize = 16;
+const MIN_PAGE_BYTES: u64 = 512;
+/// Where a meta page may start. The second one starts at the page size, which is unknown if the
+/// first one is damaged.
+const META_OFFSETS: [u64; 5] = [0, 4 << 10, 8 << 10, 16 << 10, 64 << 10];
+/// The flags of a page whose elements point to other pages.
 const BRANCH: u64 = 1;
+/// The flags of a page whose elements are keys and values.
 const LEAF: u64 = 2;
 /// Far deeper than any real tree.
 const MAX_DEPTH: usize = 32;
+
+// The fields of a page's header.
+const PAGE_NUMBER: Range<usize> = 0..8;
+const PAGE_FLAGS: Range<usize> = 8..10;
+const PAGE_ELEMENT_COUNT: Range<usize> = 10..12;
+const PAGE_OVERFLOW_COUNT: Range<usize> = 12..16;
+
+// The fields of a meta page, counted from the end of its header.
+const META_MAGIC: Range<usize> = 0..4;
+const META_VERSION: Range<usize> = 4..8;
+const META_PAGE_BYTES: Range<usize> = 8..12;
+const META_ROOT: Range<usize> = 16..24;
+const META_PAGE_COUNT: Range<usize> = 40..48;
+const META_TRANSACTION: Range<usize> = 48..56;
+const META_CHECKSUM: Range<usize> = 56..64;
+
+// The fields of an element, counted from its start.
+const BRANCH_CHILD: Range<usize> = 8..16;
+const LEAF_KEY_OFFSET: Range<usize> = 4..8;
+const LEAF_KEY_BYTES: Range<usize> = 8..12;
+const LEAF_VALUE_BYTES: Range<usize> = 12..16;
+
+/// The field of a bucket's value that has its root page, or 0 for an inline bucket.
+const BUCKET_ROOT: Range<usize> = 0..8;
 
 /// Receives the keys and values of a bucket in order.
 type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), String> + 'a;
@@ -31,29 +66,50 @@ pub(crate) struct Bolt<'a> {
     pages: u64,
     root: u64,
     visited: HashSet<u64>,
-    /// The pages that were read before their turn.
+    /// The pages that were read before the walk reaches them.
     read_ahead: HashMap<u64, Vec<u8>>,
+}
+
+/// The description of a complete transaction. A later transaction compares as greater.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Meta {
+    transaction: u64,
+    page_bytes: u64,
+    root: u64,
+    pages: u64,
+}
+
+impl Meta {
+    /// Reads the meta page at `offset`. Returns `None` unless there is an intact one.
+    fn read(file: &File, offset: u64) -> Option<Self> {
+        let mut page = [0; META_BYTES + CHECKSUM_BYTES];
+        file.read_exact_at(&mut page, offset).ok()?;
+        let field = |range: Range<usize>| number(&page[HEADER_BYTES..], range).ok();
+
+        let is_valid = field(META_MAGIC)? == MAGIC
+            && field(META_VERSION)? == VERSION
+            && field(META_CHECKSUM)? == fnv1a(&page[HEADER_BYTES..META_BYTES])
+            && field(META_PAGE_BYTES)? >= MIN_PAGE_BYTES;
+        if !is_valid {
+            return None;
+        }
+        Some(Self {
+            transaction: field(META_TRANSACTION)?,
+            page_bytes: field(META_PAGE_BYTES)?,
+            root: field(META_ROOT)?,
+            pages: field(META_PAGE_COUNT)?,
+        })
+    }
 }
 
 impl<'a> Bolt<'a> {
     /// Finds the last complete transaction, which one of the first two pages describes.
     pub(crate) fn open(file: &'a File) -> Result<Self, String> {
-        let file_bytes = file.metadata().map_err(|it| it.to_string())?.len();
-        let meta_at = |offset: u64| {
-            let mut page = [0; META_BYTES + 8];
-            file.read_exact_at(&mut page, offset).ok()?;
-            let field = |at, bytes| number(&page, HEADER_BYTES + at, bytes).ok();
-            let is_valid = (field(0, 4)?, field(4, 4)?) == (MAGIC, VERSION)
-                && field(56, 8)? == fnv1a(&page[HEADER_BYTES..META_BYTES])
-                && field(8, 4)? >= 512;
-            // The transaction, the page size, the root and the number of pages.
-            is_valid.then_some((field(48, 8)?, field(8, 4)?, field(16, 8)?, field(40, 8)?))
+        let file_bytes = file.metadata().map_err(|error| error.to_string())?.len();
+        let newest = META_OFFSETS.into_iter().filter_map(|offset| Meta::read(file, offset)).max();
+        let Some(Meta { page_bytes, root, pages, .. }) = newest else {
+            return Err("it is not a BoltDB file, or its header is damaged".to_owned());
         };
-        // The second page starts at the page size, which only a valid first page would tell.
-        let offsets = [0, 4 << 10, 8 << 10, 16 << 10, 64 << 10];
-        let newest = offsets.into_iter().filter_map(meta_at).max();
-        let (_, page_bytes, root, pages) =
-            newest.ok_or("it is not a BoltDB file, or its header is damaged")?;
         if pages > file_bytes / page_bytes {
             return Err(format!(
                 "it is truncated: {pages} pages do not fit into {file_bytes} bytes"
@@ -79,14 +135,15 @@ impl<'a> Bolt<'a> {
             Ok(())
         })?;
         let bucket = bucket.ok_or_else(|| format!("it has no bucket {name:?}"))?;
-        match number(&bucket, 0, 8)? {
-            // A small bucket has its only page inside its value, after the root and a sequence.
-            0 => self.walk_page(bucket.get(16..).unwrap_or_default(), 0, visit),
-            root => {
-                self.read_last_pages(root)?;
-                self.walk(root, 0, visit)
-            }
+
+        let root = number(&bucket, BUCKET_ROOT)?;
+        if root == 0 {
+            // A small bucket has its only page inside its value.
+            let inline_page = bucket.get(BUCKET_HEADER_BYTES..).unwrap_or_default();
+            return self.walk_page(inline_page, 0, visit);
         }
+        self.read_last_pages(root)?;
+        self.walk(root, 0, visit)
     }
 
     /// Reads the last page of each level from `page` down. A running Consul replaces these with each
@@ -94,18 +151,20 @@ impl<'a> Bolt<'a> {
     fn read_last_pages(&mut self, mut page: u64) -> Result<(), String> {
         for _ in 0..MAX_DEPTH {
             let bytes = self.read_page(page)?;
-            let count = to_usize(number(&bytes, 10, 2)?);
-            if number(&bytes, 8, 2)? != BRANCH || count == 0 {
+            let count = to_usize(number(&bytes, PAGE_ELEMENT_COUNT)?);
+            if number(&bytes, PAGE_FLAGS)? != BRANCH || count == 0 {
                 self.read_ahead.insert(page, bytes);
                 break;
             }
-            let child = number(&bytes, HEADER_BYTES + (count - 1) * ELEMENT_BYTES + 8, 8)?;
+            let last_element = element_at(&bytes, count - 1);
+            let child = number(last_element, BRANCH_CHILD)?;
             self.read_ahead.insert(page, bytes);
             page = child;
         }
         Ok(())
     }
 
+    /// Passes the keys and values in the subtree at `page` to `visit`.
     fn walk(&mut self, page: u64, depth: usize, visit: &mut Visitor<'_>) -> Result<(), String> {
         if depth > MAX_DEPTH {
             return Err(format!("its tree is more than {MAX_DEPTH} pages deep"));
@@ -121,10 +180,10 @@ impl<'a> Bolt<'a> {
     fn read_page(&mut self, page: u64) -> Result<Vec<u8>, String> {
         let mut bytes = Vec::new();
         self.append_page(page, &mut bytes)?;
-        if number(&bytes, 0, 8)? != page {
+        if number(&bytes, PAGE_NUMBER)? != page {
             return Err(format!("page {page} is damaged"));
         }
-        for overflow in 1..=number(&bytes, 12, 4)? {
+        for overflow in 1..=number(&bytes, PAGE_OVERFLOW_COUNT)? {
             self.append_page(page + overflow, &mut bytes)?;
         }
         Ok(bytes)
@@ -136,27 +195,35 @@ impl<'a> Bolt<'a> {
         }
         let start = bytes.len();
         bytes.resize(start + to_usize(self.page_bytes), 0);
-        let read = self.file.read_exact_at(&mut bytes[start..], page * self.page_bytes);
-        read.map_err(|error| format!("page {page}: {error}"))
+        self.file
+            .read_exact_at(&mut bytes[start..], page * self.page_bytes)
+            .map_err(|error| format!("page {page}: {error}"))
     }
 
+    /// Like `walk`, for a page whose content has been read.
     fn walk_page(
         &mut self,
         page: &[u8],
         depth: usize,
         visit: &mut Visitor<'_>,
     ) -> Result<(), String> {
-        let flags = number(page, 8, 2)?;
-        for position in 0..to_usize(number(page, 10, 2)?) {
-            let element = HEADER_BYTES + position * ELEMENT_BYTES;
-            let field = |at| number(page, element + at, 4).map(to_usize);
+        let flags = number(page, PAGE_FLAGS)?;
+        let count = to_usize(number(page, PAGE_ELEMENT_COUNT)?);
+        for position in 0..count {
+            let element = element_at(page, position);
             match flags {
-                BRANCH => self.walk(number(page, element + 8, 8)?, depth + 1, visit)?,
+                BRANCH => {
+                    let child = number(element, BRANCH_CHILD)?;
+                    self.walk(child, depth + 1, visit)?;
+                }
                 LEAF => {
-                    // The data's position counts from the element.
-                    let (start, key_bytes) = (element.saturating_add(field(4)?), field(8)?);
-                    let key = slice(page, start, key_bytes)?;
-                    visit(key, slice(page, start + key_bytes, field(12)?)?)?;
+                    let key_offset = to_usize(number(element, LEAF_KEY_OFFSET)?);
+                    let key_bytes = to_usize(number(element, LEAF_KEY_BYTES)?);
+                    let value_bytes = to_usize(number(element, LEAF_VALUE_BYTES)?);
+                    // The offset counts from the element, and the value follows the key.
+                    let key = slice(element, key_offset, key_bytes)?;
+                    let value = slice(element, key_offset + key_bytes, value_bytes)?;
+                    visit(key, value)?;
                 }
                 _ => return Err(format!("a page has the unknown type {flags}")),
             }
@@ -165,21 +232,37 @@ impl<'a> Bolt<'a> {
     }
 }
 
+/// Returns the rest of `page` from the element at `position` on. It is empty if that is outside.
+fn element_at(page: &[u8], position: usize) -> &[u8] {
+    let start = HEADER_BYTES + position * ELEMENT_BYTES;
+    page.get(start..).unwrap_or_default()
+}
+
 fn slice(page: &[u8], start: usize, length: usize) -> Result<&[u8], String> {
     let bytes = page.get(start..start.saturating_add(length));
     bytes.ok_or_else(|| "an element points outside its page".to_owned())
 }
 
-fn number(page: &[u8], start: usize, length: usize) -> Result<u64, String> {
-    let bytes = slice(page, start, length)?.iter().rev();
-    Ok(bytes.fold(0, |number, byte| number << 8 | u64::from(*byte)))
+/// Reads the little-endian integer in `field`, which has at most 8 bytes.
+fn number(bytes: &[u8], field: Range<usize>) -> Result<u64, String> {
+    let digits = slice(bytes, field.start, field.len())?;
+    let mut padded = [0; 8];
+    padded[..digits.len()].copy_from_slice(digits);
+    Ok(u64::from_le_bytes(padded))
 }
 
 fn to_usize(number: u64) -> usize {
     number.try_into().unwrap_or(usize::MAX)
 }
 
+/// Returns the 64-bit FNV-1a hash of `bytes`.
 fn fnv1a(bytes: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01b3;
+
+    let mut hash = OFFSET_BASIS;
+    for &byte in bytes {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(PRIME);
+    }
+    hash
 }

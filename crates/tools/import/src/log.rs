@@ -73,13 +73,22 @@ impl Log {
         &self,
         after: u64,
         snapshot_index: u64,
+        visit: impl FnMut(&LogEntry<'_>) -> Result<(), ImportError>,
+    ) -> Result<(), ImportError> {
+        match self.format {
+            Format::Bolt => self.read_bolt(after, visit),
+            Format::Wal => wal::read(&self.file, &self.path, after, snapshot_index, visit),
+        }
+    }
+
+    /// Like [`Log::read`], for the format `boltdb`. Its keys are the indexes, big endian.
+    fn read_bolt(
+        &self,
+        after: u64,
         mut visit: impl FnMut(&LogEntry<'_>) -> Result<(), ImportError>,
     ) -> Result<(), ImportError> {
-        if matches!(self.format, Format::Wal) {
-            return wal::read(&self.file, &self.path, after, snapshot_index, visit);
-        }
         let bolt = Bolt::open(&self.file).in_file(&self.path)?;
-        let read = bolt.read_bucket("logs", &mut |key, value| {
+        let result = bolt.read_bucket("logs", &mut |key, value| {
             let key = <[u8; 8]>::try_from(key).map_err(|_| "a key of the log is not an index")?;
             let index = u64::from_be_bytes(key);
             if index <= after {
@@ -92,6 +101,6 @@ impl Log {
             }
             visit(&entry).map_err(|error| error.reason)
         });
-        read.in_file(&self.path)
+        result.in_file(&self.path)
     }
 }

@@ -1,7 +1,9 @@
 //! Reads a server's state from its directory `raft`: the newest intact snapshot, and the entries of
 //! the log after it. A small cluster has no snapshot at all.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
@@ -9,7 +11,7 @@ use serde::Deserialize;
 
 use crate::auth_methods;
 use crate::converter::{Converter, Imported};
-use crate::entry::LogPosition;
+use crate::entry::{LogPosition, VOTER};
 use crate::error::{ImportError, InFile as _};
 use crate::log::Log;
 
@@ -28,6 +30,32 @@ struct SnapshotMeta {
     configuration: serde_json::Value,
 }
 
+/// The name of a snapshot's directory: `TERM-INDEX-TIME`. A newer one compares as greater.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SnapshotName {
+    position: LogPosition,
+    time: u64,
+}
+
+/// The content of a snapshot that matches its checksum.
+struct Snapshot {
+    meta: SnapshotMeta,
+    state: Vec<u8>,
+}
+
+/// The result of looking for the newest intact snapshot.
+struct LoadedSnapshot {
+    /// Where that snapshot ends, which is 0 without one.
+    position: LogPosition,
+    /// The newest snapshot of all, if it could not be used.
+    damaged: Option<DamagedSnapshot>,
+}
+
+struct DamagedSnapshot {
+    index: u64,
+    error: ImportError,
+}
+
 /// Reads the state in a stopped server's data directory. Returns `None` if the server has none,
 /// because it is a client agent or was never part of a cluster.
 ///
@@ -44,8 +72,10 @@ pub fn read_server(data_dir: &Path) -> Result<Option<Imported>, ImportError> {
 /// Like [`read_server`], whether or not Consul is running.
 pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>, ImportError> {
     let mut converter = Converter::default();
-    let (mut position, damaged) =
-        load_newest_snapshot(&data_dir.join("raft/snapshots"), log, &mut converter)?;
+    let snapshots = data_dir.join("raft/snapshots");
+    let LoadedSnapshot { mut position, damaged } =
+        load_newest_snapshot(&snapshots, log, &mut converter)?;
+
     // The log keeps entries that the snapshot already holds.
     let snapshot_index = position.index;
     let replayed = log.read(snapshot_index, snapshot_index, |entry| {
@@ -59,71 +89,100 @@ pub(crate) fn read_state(data_dir: &Path, log: &Log) -> Result<Option<Imported>,
         position = LogPosition { term: entry.term, index };
         converter.replay(entry).map_err(|reason| log.error(format!("entry {index}: {reason}")))
     });
-    match damaged {
-        // The log cannot make up for the snapshot, so the snapshot is the cause.
-        Some((needed, error)) if replayed.is_err() || position.index < needed => return Err(error),
-        Some((_, error)) => {
-            tracing::warn!(
-                "skipped {}, since the log has the same writes: {}",
-                error.path.display(),
-                error.reason
-            );
+
+    if let Some(DamagedSnapshot { index, error }) = damaged {
+        // If the log cannot make up for the damaged snapshot, the snapshot is the cause.
+        if replayed.is_err() || position.index < index {
+            return Err(error);
         }
-        None => replayed?,
+        tracing::warn!(
+            "skipped {}, since the log has the same writes: {}",
+            error.path.display(),
+            error.reason
+        );
     }
-    Ok((position.index > 0).then(|| converter.finish(position)))
+    replayed?;
+
+    if position.index == 0 {
+        return Ok(None);
+    }
+    Ok(Some(converter.finish(position)))
 }
 
-/// A newer snapshot that could not be used: its index, and why.
-type Damaged = Option<(u64, ImportError)>;
-
-/// Loads the newest snapshot whose checksum holds, and returns its position, which is 0 without one.
+/// Loads the newest snapshot that matches its checksum, if there is one.
 fn load_newest_snapshot(
     directory: &Path,
     log: &Log,
     converter: &mut Converter,
-) -> Result<(LogPosition, Damaged), ImportError> {
-    // The names are `TERM-INDEX-TIME`. Unfinished snapshots end in `.tmp`.
-    let position = |path: &PathBuf| {
-        let (position, time) = path.file_name()?.to_str()?.rsplit_once('-')?;
-        Some((position.parse::<LogPosition>().ok()?, time.parse::<u64>().ok()?))
-    };
-    let snapshots = list(directory)?.into_iter().filter_map(|path| Some((position(&path)?, path)));
-    let mut damaged = None;
-    for ((named, _), path) in
-        snapshots.collect::<std::collections::BTreeMap<_, _>>().into_iter().rev()
-    {
-        match read_snapshot(&path) {
-            Ok((meta, state)) => {
-                let servers = meta.configuration["Servers"].as_array().into_iter().flatten();
-                converter.voters = servers.filter(|it| it["Suffrage"] == 0).count();
-                converter.logged_methods = auth_methods::find(log, meta.position);
-                converter.load_snapshot(&state).in_file(&path.join("state.bin"))?;
-                return Ok((meta.position, damaged));
-            }
-            Err(error) => damaged = damaged.or(Some((named.index, error))),
+) -> Result<LoadedSnapshot, ImportError> {
+    let mut paths = BTreeMap::new();
+    for path in list(directory)? {
+        if let Some(name) = SnapshotName::parse(&path) {
+            paths.insert(name, path);
         }
     }
-    Ok((LogPosition::default(), damaged))
+
+    let mut damaged = None;
+    for (name, path) in paths.into_iter().rev() {
+        match read_snapshot(&path) {
+            Ok(Snapshot { meta, state }) => {
+                converter.voters = meta.voter_count();
+                converter.logged_methods = auth_methods::find(log, meta.position);
+                converter.load_snapshot(&state).in_file(&path.join("state.bin"))?;
+                return Ok(LoadedSnapshot { position: meta.position, damaged });
+            }
+            Err(error) => {
+                if damaged.is_none() {
+                    damaged = Some(DamagedSnapshot { index: name.position.index, error });
+                }
+            }
+        }
+    }
+    Ok(LoadedSnapshot { position: LogPosition::default(), damaged })
 }
 
-fn read_snapshot(directory: &Path) -> Result<(SnapshotMeta, Vec<u8>), ImportError> {
-    let (meta_path, state_path) = (directory.join("meta.json"), directory.join("state.bin"));
-    let meta = fs::read(&meta_path).in_file(&meta_path)?;
-    let meta: SnapshotMeta = serde_json::from_slice(&meta).in_file(&meta_path)?;
+impl SnapshotName {
+    /// Returns `None` for any other name, such as that of an unfinished snapshot, which ends in
+    /// `.tmp`.
+    fn parse(directory: &Path) -> Option<Self> {
+        let (position, time) = directory.file_name()?.to_str()?.rsplit_once('-')?;
+        Some(Self { position: position.parse().ok()?, time: time.parse().ok()? })
+    }
+}
+
+impl SnapshotMeta {
+    fn voter_count(&self) -> usize {
+        let Some(servers) = self.configuration["Servers"].as_array() else {
+            return 0;
+        };
+        servers.iter().filter(|server| server["Suffrage"] == VOTER).count()
+    }
+}
+
+fn read_snapshot(directory: &Path) -> Result<Snapshot, ImportError> {
+    let meta_path = directory.join("meta.json");
+    let meta_json = fs::read(&meta_path).in_file(&meta_path)?;
+    let meta: SnapshotMeta = serde_json::from_slice(&meta_json).in_file(&meta_path)?;
+
+    let state_path = directory.join("state.bin");
     let state = fs::read(&state_path).in_file(&state_path)?;
-    if BASE64.encode(&CRC.checksum(&state).to_be_bytes()) != meta.checksum {
+    let checksum = BASE64.encode(&CRC.checksum(&state).to_be_bytes());
+    if checksum != meta.checksum {
         return Err(ImportError::new(state_path, "it does not match its checksum"));
     }
-    Ok((meta, state))
+    Ok(Snapshot { meta, state })
 }
 
 /// Lists a directory, which may be missing.
 pub(crate) fn list(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
-    match fs::read_dir(directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => {
-            entries.and_then(|all| all.map(|it| Ok(it?.path())).collect()).in_file(directory)
-        }
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(ImportError::new(directory, error)),
+    };
+    let mut paths = Vec::new();
+    for entry in entries {
+        paths.push(entry.in_file(directory)?.path());
     }
+    Ok(paths)
 }

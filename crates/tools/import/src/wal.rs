@@ -9,7 +9,7 @@
 //!
 //! - An entry counts only if its write is intact and the list has its index. Entries that Raft has
 //!   discarded stay in their file, with valid checksums.
-//! - Only the last write of the last segment may be incomplete. Nobody was told that it succeeded.
+//! - Only the last write of the last segment may be incomplete. It was never acknowledged.
 //! - Nothing is allocated for a length that a file announces.
 //!
 //! Source: logs that the Go module `github.com/hashicorp/raft-wal` 0.4.2 has written.
@@ -31,6 +31,8 @@ use crate::error::{ImportError, InFile as _};
 const HEADER_PREFIX: [u8; 8] = [0x0d, 0x6b, 0xeb, 0x58, 0, 0, 0, 0];
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 8;
+/// A payload is padded to a multiple of this size.
+const ALIGNMENT_BYTES: usize = 8;
 /// The only encoding of entries that Consul uses.
 const CODEC: u64 = 1;
 const ENTRY_FRAME: u8 = 1;
@@ -87,10 +89,11 @@ pub(crate) fn read(
         if segment.ends_by(after) {
             continue;
         }
+
         let name = format!("{:020}-{:016x}.wal", segment.base_index, segment.id);
         let path = list_path.with_file_name(name);
-        let file = fs::read(&path);
-        let entries = match &file {
+        let content = fs::read(&path);
+        let entries = match &content {
             Ok(bytes) => segment.entries(bytes).in_file(&path),
             // Consul lists a new segment before it creates the file.
             Err(error) if error.kind() == ErrorKind::NotFound && !segment.is_sealed() => continue,
@@ -106,6 +109,7 @@ pub(crate) fn read(
             );
             continue;
         }
+
         for entry in entries? {
             if entry.index > after {
                 visit(&entry)?;
@@ -115,6 +119,7 @@ pub(crate) fn read(
     Ok(())
 }
 
+/// Reads the list of segments from the `BoltDB` file at `path`.
 fn read_list(file: &File, path: &Path) -> Result<Vec<Segment>, ImportError> {
     let mut json = None;
     let bolt = Bolt::open(file).in_file(path)?;
@@ -128,9 +133,12 @@ fn read_list(file: &File, path: &Path) -> Result<Vec<Segment>, ImportError> {
     let Some(json) = json else {
         return Ok(Vec::new());
     };
+
     let list: SegmentList = serde_json::from_slice(&json).in_file(path)?;
     let segments = list.segments.unwrap_or_default();
-    if !segments.iter().rev().skip(1).all(Segment::is_sealed) {
+    if let Some((_last, earlier)) = segments.split_last()
+        && !earlier.iter().all(Segment::is_sealed)
+    {
         let reason = "a segment other than the last is not sealed";
         return Err(ImportError::new(path, reason));
     }
@@ -147,6 +155,7 @@ impl Segment {
         self.is_sealed() && self.max_index <= index
     }
 
+    /// Returns the header with which this segment's file must begin.
     fn header(&self) -> Vec<u8> {
         let fields = [self.base_index, self.id, self.codec].map(u64::to_le_bytes);
         [HEADER_PREFIX.as_slice(), fields.as_flattened()].concat()
@@ -162,17 +171,20 @@ impl Segment {
         if !payloads.is_empty() && !bytes.starts_with(&self.header()) {
             return Err(SegmentError::Header);
         }
-        let missing = self.base_index.saturating_add(payloads.len() as u64);
-        if self.is_sealed() && missing <= self.max_index {
-            let last = self.max_index;
-            return Err(SegmentError::Incomplete { missing, last });
+        let first_missing = self.base_index.saturating_add(payloads.len() as u64);
+        if self.is_sealed() && first_missing <= self.max_index {
+            return Err(SegmentError::Incomplete { missing: first_missing, last: self.max_index });
         }
+
         let last = if self.is_sealed() { self.max_index } else { u64::MAX };
         let mut entries = Vec::new();
         for (index, payload) in (self.base_index..=last).zip(payloads) {
-            if index >= self.min_index {
-                let entry = decode_entry(payload).filter(|entry| entry.index == index);
-                entries.push(entry.ok_or(SegmentError::Entry(index))?);
+            if index < self.min_index {
+                continue;
+            }
+            match decode_entry(payload) {
+                Some(entry) if entry.index == index => entries.push(entry),
+                _ => return Err(SegmentError::Entry(index)),
             }
         }
         Ok(entries)
@@ -186,21 +198,25 @@ fn committed_payloads(bytes: &[u8]) -> Result<Vec<&[u8]>, SegmentError> {
     let mut first_damaged = None;
     let mut write_start = 0;
     let mut offset = HEADER_BYTES;
-    while let Some((header, rest)) = bytes.get(offset..).and_then(<[u8]>::split_first_chunk) {
-        let [frame_type, _, _, _, number @ ..]: [u8; FRAME_HEADER_BYTES] = *header;
-        let number = u32::from_le_bytes(number);
+    while let Some(frame) = bytes.get(offset..)
+        && let Some((header, rest)) = frame.split_first_chunk::<FRAME_HEADER_BYTES>()
+    {
+        let [frame_type, _, _, _, last_field @ ..] = *header;
+        let length_or_checksum = u32::from_le_bytes(last_field);
         match frame_type {
             ENTRY_FRAME | INDEX_FRAME => {
-                let Some(payload) = rest.get(..number as usize) else {
+                let Some(payload) = rest.get(..length_or_checksum as usize) else {
                     break;
                 };
                 if frame_type == ENTRY_FRAME {
                     pending.push(payload);
                 }
-                offset += FRAME_HEADER_BYTES + payload.len().next_multiple_of(8);
+                offset += FRAME_HEADER_BYTES + payload.len().next_multiple_of(ALIGNMENT_BYTES);
             }
             COMMIT_FRAME => {
-                if crc32c::crc32c(&bytes[write_start..offset]) != number {
+                let is_intact = crc32c::crc32c(&bytes[write_start..offset]) == length_or_checksum;
+                if !is_intact {
+                    // This is a torn write, unless an intact one follows.
                     first_damaged = first_damaged.or(Some(write_start));
                 } else if let Some(damaged) = first_damaged {
                     // A write begins only after the one before is on disk, so that one was not torn.
@@ -230,6 +246,7 @@ fn decode_entry(mut payload: &[u8]) -> Option<LogEntry<'_>> {
     })
 }
 
+/// Removes a varint length and that many bytes from the start of `bytes`, and returns the latter.
 fn take_blob<'a>(bytes: &mut &'a [u8]) -> Option<Blob<'a>> {
     let length = usize::try_from(decode_varint(bytes).ok()?).ok()?;
     let (blob, rest) = bytes.split_at_checked(length)?;
@@ -254,6 +271,7 @@ mod tests {
         let mut write_start = 0;
         for &index in indexes {
             bytes.extend([ENTRY_FRAME, 0, 0, 0, 6, 0, 0, 0]);
+            // The index, term 2, a command, one byte of data, no extensions, and padding.
             bytes.extend([index, 2, 0, 1, b'x', 0, 0, 0]);
             let checksum = crc32c::crc32c(&bytes[write_start..]);
             bytes.extend([COMMIT_FRAME, 0, 0, 0]);

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use herald_acl::object::{AuthMethod, Object as _};
 
-use super::files::{DataDir, Entry};
+use super::files::{DataDir, Entry, NO_OP_ENTRY};
 use super::records::{DELETE_METHOD, METHOD, set_method, snapshot, typed};
 
 /// Returns the method `login`, given a snapshot of `records` at index 3 and a log of `entries`.
@@ -34,7 +34,7 @@ fn snapshot_is_preferred_to_the_log() {
 #[test]
 fn only_whole_commands_write_a_method() {
     assert!(method(&[], &[set(3)]).is_some());
-    assert!(method(&[], &[Entry { kind: 1, ..set(3) }]).is_none());
+    assert!(method(&[], &[Entry { kind: NO_OP_ENTRY, ..set(3) }]).is_none());
     assert!(method(&[], &[Entry { extensions: vec![0x08, 7], ..set(3) }]).is_none());
 }
 

@@ -101,6 +101,7 @@ fn torn_meta_page_leaves_the_transaction_before() {
     let mut file = file_with_two_roots();
     let second = Meta { root: 3, transaction: 2, ..Meta::of(&file, PAGE_BYTES) };
     second.write(&mut file, PAGE_BYTES);
+    // This is the last byte of the checksum.
     file[PAGE_BYTES + 79] ^= 1;
     assert_eq!(read(&file).unwrap(), pairs(b"a"));
 }
@@ -173,6 +174,7 @@ fn freelist_page_in_the_tree_is_refused() {
 
 #[test]
 fn value_may_fill_its_page_but_not_exceed_it() {
+    // The header, the element and the key take 33 bytes.
     let full = [(b"k".to_vec(), vec![7; PAGE_BYTES - 33])];
     let mut file = bolt_file(&[bucket("logs", 3), leaf(&full)]);
     assert_eq!(read(&file).unwrap(), full);

@@ -6,7 +6,7 @@ use herald_store::acl::Kind;
 use herald_types::{Index, NodeId};
 
 use super::assert_contains;
-use super::files::{DataDir, Entry, TERM};
+use super::files::{CONFIGURATION_ENTRY, DataDir, Entry, TERM};
 use super::records::{
     AUTOPILOT, BOOTSTRAP, CONFIG_ENTRY, DELETE_METHOD, DELETE_POLICY, DELETE_ROLE, DELETE_RULE,
     DELETE_TOKEN, DEREGISTER, ID_A, ID_B, KEY, LEGACY_TOKEN, PARTS, POLICY, QUERY, ROLE, RULE,
@@ -14,6 +14,9 @@ use super::records::{
     set_key, set_method, snapshot, typed,
 };
 use crate::Imported;
+
+/// The bit of a type byte that marks a command which a server may ignore.
+const MAY_IGNORE: u8 = 128;
 
 fn replay_entries(entries: &[Entry]) -> Imported {
     let data = DataDir::new();
@@ -23,7 +26,9 @@ fn replay_entries(entries: &[Entry]) -> Imported {
 
 /// Returns an entry with one of the two parts of the command number 7.
 fn part(index: u64, position: u8, data: &[u8]) -> Entry {
-    Entry { extensions: vec![0x08, 7, 0x10, position, 0x18, 2], ..Entry::command(index, data) }
+    // These are the protobuf fields 1 to 3: the command, the position and the count of parts.
+    let extensions = vec![0x08, 7, 0x10, position, 0x18, 2];
+    Entry { extensions, ..Entry::command(index, data) }
 }
 
 /// Registers the node `n1` with the ID `ID_A`, a service and a passing node check.
@@ -54,7 +59,8 @@ fn key_step(verb: &str, key: &str) -> Value {
 fn last_configuration_gives_the_number_of_voters() {
     let configuration = |index: u64, suffrages: &[u8]| {
         let servers: Vec<Value> = suffrages.iter().map(|code| json!({"Suffrage": code})).collect();
-        Entry { kind: 5, ..Entry::command(index, &msgpack(&json!({"Servers": servers}))) }
+        let body = msgpack(&json!({"Servers": servers}));
+        Entry { kind: CONFIGURATION_ENTRY, ..Entry::command(index, &body) }
     };
     let entries = [configuration(1, &[0]), configuration(2, &[0, 1, 0, 2, 0]), Entry::no_op(3)];
     assert_eq!(replay_entries(&entries).voters, 3);
@@ -86,6 +92,7 @@ fn parts_from_different_terms_are_not_joined() {
 
 #[test]
 fn large_command_may_begin_in_the_snapshot() {
+    // The snapshot has the type byte of the command, and the log has the rest.
     let type_byte = char::from(KEY).to_string();
     let head = json!({"OpNum": 7, "SequenceNum": 0, "Term": TERM, "Data": type_byte});
     let data = DataDir::new();
@@ -107,14 +114,14 @@ fn unusable_command_stops_the_import() {
 
 #[test]
 fn command_without_a_table_is_counted_if_it_is_known_or_may_be_ignored() {
-    let imported = replay(&[CONFIG_ENTRY, 128 + 99].map(|number| typed(number, &json!({}))));
+    let imported = replay(&[CONFIG_ENTRY, MAY_IGNORE + 99].map(|number| typed(number, &json!({}))));
     assert_eq!(imported.left_out.to_string(), "config entries (1), records of type 99 (1)");
 }
 
 #[test]
 fn known_command_is_applied_even_if_it_may_be_ignored() {
     let mut command = set_key("a");
-    command[0] += 128;
+    command[0] += MAY_IGNORE;
     assert!(has_key(&replay(&[command]), "a"));
 }
 
@@ -207,6 +214,7 @@ fn prepared_query_is_created_updated_and_deleted() {
         typed(QUERY, &json!({"Op": verb, "Query": query}))
     };
     let commands = [command("create", "old"), command("update", "new"), command("delete", "new")];
+
     let updated = replay(&commands[..2]);
     let row = updated.state.queries.find(ID_A).unwrap();
     assert_eq!(&*row.value.0.name, "new");
@@ -231,12 +239,11 @@ fn transaction_with_an_unknown_step_is_left_out_whole() {
 
 #[test]
 fn autopilot_ignores_only_a_check_and_set_with_another_index() {
-    let command = |quorum: u16, is_checked: bool, index: u64| {
-        let settings = json!({"MinQuorum": quorum, "ModifyIndex": index});
-        typed(AUTOPILOT, &json!({"CAS": is_checked, "Config": settings}))
-    };
+    let settings = |quorum: u16, index: u64| json!({"MinQuorum": quorum, "ModifyIndex": index});
+    let first = typed(AUTOPILOT, &json!({"CAS": false, "Config": settings(3, 0)}));
     for (is_checked, index, quorum) in [(false, 9, 5), (true, 1, 5), (true, 9, 3)] {
-        let imported = replay(&[command(3, false, 0), command(5, is_checked, index)]);
+        let second = typed(AUTOPILOT, &json!({"CAS": is_checked, "Config": settings(5, index)}));
+        let imported = replay(&[first.clone(), second]);
         assert_eq!(imported.state.cluster.autopilot().unwrap().value.0.min_quorum, quorum);
     }
 }
@@ -248,6 +255,7 @@ fn second_bootstrap_needs_the_reset_index() {
     };
     let refused = replay(&[command(ID_A, 0), command(ID_B, 0)]);
     assert_eq!(acl_ids(&refused, Kind::Token), [ID_A]);
+
     let reset = replay(&[command(ID_A, 0), command(ID_B, 1)]);
     assert_eq!(acl_ids(&reset, Kind::Token), [ID_A, ID_B]);
     assert_eq!(reset.state.acl.bootstrap_index(), Some(Index(2)));
@@ -256,6 +264,8 @@ fn second_bootstrap_needs_the_reset_index() {
 #[test]
 fn acl_objects_are_written_and_deleted_in_batches() {
     let object = |id: &str| json!({"ID": id, "AccessorID": id, "Name": id, "AuthMethod": "login"});
+    // Columns: the kind, the type of its write and the field with the objects, then the type of its
+    // deletion and the field with the IDs.
     for (kind, set, objects, delete, ids) in [
         (Kind::Token, TOKEN, "Tokens", DELETE_TOKEN, "TokenIDs"),
         (Kind::Policy, POLICY, "Policies", DELETE_POLICY, "PolicyIDs"),

@@ -162,8 +162,10 @@ fn start_is_refused_after_consul_has_run_again_until_the_operator_decides() {
     let directory = data.detected();
     directory.take_over(false).unwrap();
     data.write(MEMBERS, "members and more");
+
     let error = directory.take_over(false).unwrap_err();
     assert_contains(&error, "Consul has run since herald took over");
+
     fs::remove_file(data.path("herald/taken-over")).unwrap();
     directory.take_over(false).unwrap();
 }

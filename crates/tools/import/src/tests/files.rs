@@ -19,6 +19,14 @@ pub(super) const PAGE_BYTES: usize = 4096;
 /// The term of all entries and snapshots, unless a test changes it.
 pub(super) const TERM: u64 = 2;
 
+// The types of entries other than commands, which have the type 0.
+pub(super) const NO_OP_ENTRY: u8 = 1;
+pub(super) const CONFIGURATION_ENTRY: u8 = 5;
+
+// The flags of `BoltDB` pages.
+const BRANCH_PAGE: u16 = 1;
+const LEAF_PAGE: u16 = 2;
+
 /// A key and its value in a `BoltDB` page.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
 
@@ -103,7 +111,7 @@ impl Entry {
 
     /// Returns the entry that a new leader writes.
     pub(super) fn no_op(index: u64) -> Self {
-        Self { index, term: TERM, kind: 1, ..Self::default() }
+        Self { index, term: TERM, kind: NO_OP_ENTRY, ..Self::default() }
     }
 
     pub(super) fn to_msgpack(&self) -> Vec<u8> {
@@ -146,9 +154,10 @@ pub(super) fn page_header(flags: u16, count: usize) -> Vec<u8> {
 }
 
 pub(super) fn leaf(pairs: &[Pair]) -> Vec<u8> {
-    let mut page = page_header(2, pairs.len());
+    let mut page = page_header(LEAF_PAGE, pairs.len());
     let mut data: Vec<u8> = Vec::new();
     for (position, (key, value)) in pairs.iter().enumerate() {
+        // An element has 16 bytes: flags, the distance to its key, and the two lengths.
         let distance = (pairs.len() - position) * 16 + data.len();
         page.extend([0, distance, key.len(), value.len()].map(le32).as_flattened());
         data.extend(key);
@@ -159,7 +168,7 @@ pub(super) fn leaf(pairs: &[Pair]) -> Vec<u8> {
 }
 
 pub(super) fn branch(children: &[u64]) -> Vec<u8> {
-    let mut page = page_header(1, children.len());
+    let mut page = page_header(BRANCH_PAGE, children.len());
     for child in children {
         page.extend([0; 8]);
         page.extend(child.to_le_bytes());
@@ -202,6 +211,7 @@ impl Meta {
         fields.extend(self.version.to_le_bytes());
         fields.extend(le32(self.page_bytes));
         fields.extend([0; 4]);
+        // The two zeros are the root bucket's sequence number and the page of the freelist.
         for number in [self.root, 0, 0, self.pages, self.transaction] {
             fields.extend(number.to_le_bytes());
         }
@@ -228,6 +238,7 @@ pub(super) fn bolt_file_with(page_bytes: usize, pages: &[Vec<u8>]) -> Vec<u8> {
         let span = page.len().div_ceil(page_bytes);
         file.extend(page);
         file.resize(start + span * page_bytes, 0);
+        // Fill in the page's number and its count of overflow pages.
         file[start..][..8].copy_from_slice(&number.to_le_bytes());
         file[start + 12..][..4].copy_from_slice(&le32(span - 1));
     }

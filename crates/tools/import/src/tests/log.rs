@@ -15,16 +15,20 @@ use crate::log::Log;
 const FIRST: &str = "raft/wal/00000000000000000001-000000000000001a.wal";
 const SECOND: &str = "raft/wal/00000000000000000004-000000000000001a.wal";
 const SEGMENT_ID: u64 = 0x1a;
+const ENTRY_FRAME: u8 = 1;
+const INDEX_FRAME: u8 = 2;
+const COMMIT_FRAME: u8 = 3;
 
 /// Returns a segment file with one write, which has `entries` and an index frame.
 fn segment(entries: &[Entry]) -> Vec<u8> {
+    // The header has the magic number, the first index, the ID and the codec.
     let mut bytes = [0x58eb_6b0d, entries[0].index, SEGMENT_ID, 1].map(u64::to_le_bytes).concat();
     for entry in entries {
-        add_frame(&mut bytes, 1, &entry.to_payload());
+        add_frame(&mut bytes, ENTRY_FRAME, &entry.to_payload());
     }
-    add_frame(&mut bytes, 2, &vec![0xff; 4 * entries.len()]);
+    add_frame(&mut bytes, INDEX_FRAME, &vec![0xff; 4 * entries.len()]);
     let checksum = crc32c::crc32c(&bytes);
-    bytes.extend([3, 0, 0, 0]);
+    bytes.extend([COMMIT_FRAME, 0, 0, 0]);
     bytes.extend(checksum.to_le_bytes());
     bytes
 }
@@ -59,6 +63,7 @@ fn wal() -> DataDir {
     data
 }
 
+/// Returns the indexes of the entries that [`Log::read`] visits with these arguments.
 fn indexes(data: &DataDir, after: u64, snapshot_index: u64) -> Result<Vec<u64>, ImportError> {
     let mut found = Vec::new();
     Log::open(data.root())?.unwrap().read(after, snapshot_index, |entry| {

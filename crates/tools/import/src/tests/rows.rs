@@ -86,6 +86,7 @@ fn catalog_rows_keep_their_own_indexes() {
         register("n1", &json!({"Service": service})),
         register("n1", &json!({"Check": check})),
     ]);
+
     let entry = node(&imported, "n1");
     assert_eq!([entry.create_index, entry.modify_index], [Index(3), Index(4)]);
     let instance = entry.instances().next().unwrap();
@@ -172,6 +173,7 @@ fn locked_key_keeps_its_session_and_its_indexes() {
         typed(SESSION, &json!({"ID": ID_A, "Node": "n1", "CreateIndex": 4, "ModifyIndex": 4})),
         typed(KEY, &key),
     ]);
+
     let row = imported.state.kv.entries.get("lock").unwrap();
     let expected = herald_store::kv::Entry {
         create_index: Index(5),
@@ -205,6 +207,7 @@ fn autopilot_keeps_every_setting() {
         "CreateIndex": 5, "ModifyIndex": 6,
     });
     let imported = load(&[typed(AUTOPILOT, &settings)]);
+
     let expected = Autopilot {
         stabilization_time: Duration::ZERO,
         cleanup_dead_servers: true,
@@ -238,6 +241,7 @@ fn acl_objects_keep_their_indexes_although_their_method_comes_last() {
     let mut records = [TOKEN, POLICY, ROLE, RULE].map(|number| typed(number, &object)).to_vec();
     records.push(typed(METHOD, &json!({"Name": "Login", "Type": "jwt"})));
     let imported = load(&records);
+
     let acl = &imported.state.acl;
     for kind in [Kind::Token, Kind::Policy, Kind::Role, Kind::BindingRule] {
         let row = acl.find(kind, ID_A).unwrap();

@@ -59,6 +59,7 @@ fn only_entries_after_the_snapshot_are_replayed() {
     write_snapshot(&data, 7, "a");
     let later = Entry { term: 3, ..Entry::command(8, &set_key("after")) };
     data.write_log(&[Entry::command(7, &set_key("before")), later]);
+
     let imported = data.imported();
     assert!(has_key(&imported, "a") && has_key(&imported, "after"));
     assert!(!has_key(&imported, "before"));
@@ -86,6 +87,7 @@ fn newest_finished_snapshot_is_loaded() {
     write_snapshot(&data, 9, "old");
     write_snapshot(&data, 10, "new");
     data.write("raft/snapshots/2-11-1700000000000.tmp/state.bin", "");
+
     let imported = data.imported();
     assert_eq!(imported.position.index, 10);
     assert!(has_key(&imported, "new") && !has_key(&imported, "old"));
@@ -98,6 +100,7 @@ fn log_that_reaches_a_damaged_snapshot_replaces_it() {
     write_damaged_snapshot(&data, 4);
     data.write_log(&[3, 4].map(Entry::no_op));
     assert_eq!(data.imported().position.index, 4);
+
     data.write_log(&[3, 4, 5].map(Entry::no_op));
     assert!(has_key(&data.imported(), "old"));
 }
