@@ -1,6 +1,6 @@
-//! Reads what a Consul agent keeps about itself: the files that herald has in the same format, and what
-//! programs have registered. That is one JSON file for each service, each check, and each result of a
-//! TTL check. The names of those files differ among releases, and mean nothing.
+//! Reads the local state of a Consul agent: the files that herald has in the same format, and the
+//! registrations. There is one JSON file for each service, each check, and each result of a TTL
+//! check. The names of those files differ among releases, and mean nothing.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -54,12 +54,23 @@ pub(crate) fn read(data_dir: &Path, is_server: bool) -> Result<AgentFiles, Impor
         checks: read_all(&checks, check, &mut skipped)?,
         results: read_all(&results, result, &mut skipped)?,
     };
+    let copies = read_copies(data_dir, is_server, &mut skipped)?;
+    Ok(AgentFiles { registrations, skipped, copies })
+}
+
+/// Reads the files that herald copies, by name, and adds the unusable ones to `skipped`.
+fn read_copies(
+    data_dir: &Path,
+    is_server: bool,
+    skipped: &mut Vec<ImportError>,
+) -> Result<Vec<(&'static str, Vec<u8>)>, ImportError> {
     let mut copies = Vec::new();
     for name in COPIED {
         let path = data_dir.join(name);
         let Some(content) = read_if_present(&path)? else {
             continue;
         };
+
         // Without its keyring, the agent would gossip unencrypted, or with a key that was retired.
         if name == LAN_KEYRING || (name == WAN_KEYRING && is_server) {
             Keyring::load(&path).in_file(&path)?;
@@ -75,7 +86,7 @@ pub(crate) fn read(data_dir: &Path, is_server: bool) -> Result<AgentFiles, Impor
             copies.push((name, content));
         }
     }
-    Ok(AgentFiles { registrations, skipped, copies })
+    Ok(copies)
 }
 
 /// Returns whether the takeover leaves out the node ID in `data_dir`.
@@ -89,8 +100,9 @@ fn is_node_id(content: &[u8]) -> bool {
 
 fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ImportError> {
     match fs::read(path) {
+        Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        content => content.map(Some).in_file(path),
+        Err(error) => Err(ImportError::new(path, error)),
     }
 }
 
@@ -101,9 +113,10 @@ pub(crate) fn is_from_this_boot(path: &Path) -> bool {
     modified.is_ok_and(|modified| modified >= booted)
 }
 
+/// Why a file is left out.
 type Reason = Box<dyn std::error::Error>;
 
-/// Converts the files at `paths`, and adds those that herald does not take to `skipped`.
+/// Converts the files at `paths`, and adds those that herald cannot use to `skipped`.
 fn read_all<T>(
     paths: &[PathBuf],
     convert: fn(&Value) -> Result<T, Reason>,
@@ -133,7 +146,8 @@ fn convert_file<T>(bytes: &[u8], convert: fn(&Value) -> Result<T, Reason>) -> Re
     // The parser's message for a wrong type could quote a token.
     let file: Value = serde_json::from_slice(bytes)
         .map_err(|error| format!("it is not valid JSON at line {}", error.line()))?;
-    // The name of the file does not tell what is in it.
+
+    // The name of the file does not identify its content, so an error names the ID inside.
     let id = ["/Service/ID", "/Check/CheckID", "/CheckID"]
         .into_iter()
         .find_map(|pointer| file.pointer(pointer)?.as_str());
@@ -168,23 +182,21 @@ fn check(file: &Value) -> Result<(CheckId, CheckDefinition), Reason> {
     let row = &file["Check"];
     let id: CheckId = text(&row["CheckID"]).parse()?;
     let mut definition = match &file["ChkType"] {
-        Value::Object(settings) => {
-            let mut settings = settings.clone();
-            // The saved status is that of the registration, however the check has fared since.
+        Value::Object(saved) => {
+            let mut settings = saved.clone();
+            // The saved status is the initial one of the registration, not the current one.
             settings.insert("Status".to_owned(), json!(""));
+            // This name is a placeholder. The row has the real one.
             settings.insert("Name".to_owned(), json!("unnamed"));
             parse(&settings.into(), RawCheck::from_fields)?.validate()?
         }
-        _ if id.as_str().starts_with("_node_maintenance")
-            || id.as_str().starts_with("_service_maintenance:") =>
-        {
-            CheckDefinition {
-                status: Some(Status::Critical),
-                ..CheckDefinition::new(CheckKind::Maintenance)
-            }
-        }
+        _ if is_maintenance(&id) => CheckDefinition {
+            status: Some(Status::Critical),
+            ..CheckDefinition::new(CheckKind::Maintenance)
+        },
         _ => return Err("the check has no definition".into()),
     };
+
     definition.name = text(&row["Name"]).into();
     definition.notes = text(&row["Notes"]).into();
     definition.service_id = herald_wire::parse_non_empty(text(&row["ServiceID"]))?;
@@ -192,15 +204,24 @@ fn check(file: &Value) -> Result<(CheckId, CheckDefinition), Reason> {
     Ok((id, definition))
 }
 
+/// Returns whether `id` is that of the check which puts a node or a service into maintenance.
+fn is_maintenance(id: &CheckId) -> bool {
+    id.as_str().starts_with("_node_maintenance") || id.as_str().starts_with("_service_maintenance:")
+}
+
 /// Reads `value` as the agent API would read a request.
 fn parse<T>(value: &Value, reader: fn(&mut Fields<'_>) -> T) -> Result<T, Reason> {
     let node = document::json::parse(value.to_string().as_bytes(), usize::MAX)?;
-    let read = document::read(node, Dialect::LenientBody, reader);
-    Ok(read.map_err(|mut problems| problems.remove(0))?.0)
+    let (parsed, _) = document::read(node, Dialect::LenientBody, reader)
+        .map_err(|mut problems| problems.remove(0))?;
+    Ok(parsed)
 }
 
 fn token(file: &Value) -> Option<TokenSecret> {
-    Some(text(&file["Token"])).filter(|it| !it.is_empty()).map(|it| it.to_owned().into())
+    match text(&file["Token"]) {
+        "" => None,
+        secret => Some(secret.to_owned().into()),
+    }
 }
 
 fn text(value: &Value) -> &str {

@@ -87,7 +87,8 @@ pub(crate) struct Converter {
 
 impl Converter {
     pub(crate) fn finish(mut self, position: LogPosition) -> Imported {
-        // Such a method stays with its binding rules and tokens, so that one update repairs it.
+        // An invalid auth method is only reported. It stays, with its binding rules and tokens, so
+        // that one update repairs it.
         let table = &self.import.state().acl;
         for row in table.all(Kind::AuthMethod) {
             let mut method = AuthMethod::from_row(table, row);
@@ -95,6 +96,7 @@ impl Converter {
                 self.left_out.reject("logins through auth methods", &method.name, reason);
             }
         }
+
         self.import_connect_ca(Index(position.index));
         Imported {
             state: self.import.finish(Index(position.index)),
@@ -104,23 +106,31 @@ impl Converter {
         }
     }
 
-    /// Returns the value, or else counts it among `what`.
+    /// Returns the value in `result`. An error counts the object `name` as left out, under `what`.
     pub(crate) fn keep<T>(
         &mut self,
         what: &str,
         name: &str,
         result: Result<T, impl Display>,
     ) -> Option<T> {
-        result.map_err(|reason| self.left_out.reject(what, name, reason)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(reason) => {
+                self.left_out.reject(what, name, reason);
+                None
+            }
+        }
     }
 
+    /// Converts a catalog record. An invalid service or check is left out, but not its node.
     pub(crate) fn registration(&mut self, record: CatalogRecord<'_>) -> Option<Registration> {
         if !record.peer.is_empty() {
             self.left_out.add("catalog entries of peered clusters");
             return None;
         }
+
         let request = record.request;
-        let node = Node {
+        let node_row = Node {
             id: request.id,
             node: request.node.clone(),
             address: request.address,
@@ -129,10 +139,10 @@ impl Converter {
             locality: request.locality,
             ..Node::default()
         };
-        let node = self.keep("nodes", &request.node, node.into_model())?;
-        let service = request.service.and_then(|it| self.service(it));
-        let checks = request.checks.into_iter().flatten().chain(request.check);
-        let checks = checks.filter_map(|it| self.check(it)).collect();
+        let node = self.keep("nodes", &request.node, node_row.into_model())?;
+        let service = request.service.and_then(|row| self.service(row));
+        let check_rows = request.checks.into_iter().flatten().chain(request.check);
+        let checks = check_rows.filter_map(|row| self.check(row)).collect();
         Some(Registration { node, skip_node_update: request.skip_node_update, service, checks })
     }
 
@@ -142,8 +152,9 @@ impl Converter {
             return None;
         }
         let name = row.service.clone();
-        let service = row.into_model().and_then(|it| it.name.reject_reserved().map(|()| it));
-        self.keep("services", &name, service)
+        let service = self.keep("services", &name, row.into_model())?;
+        self.keep("services", &name, service.name.reject_reserved())?;
+        Some(service)
     }
 
     fn check(&mut self, mut row: HealthCheck<'_>) -> Option<Check> {
@@ -162,10 +173,14 @@ impl Converter {
     pub(crate) fn query(&mut self, record: PreparedQuery<'_>) -> Option<Operation> {
         let name = record.name.clone();
         let query = self.keep("prepared queries", &name, query::validate(record))?;
-        Some(Operation::Query(match self.import.state().queries.find(&query.id) {
-            Some(_) => herald_store::query::Operation::Update(query),
-            None => herald_store::query::Operation::Create(query, u64::MAX),
-        }))
+        let exists = self.import.state().queries.find(&query.id).is_some();
+        let operation = if exists {
+            herald_store::query::Operation::Update(query)
+        } else {
+            // The limit on the number of queries does not apply to those that Consul has accepted.
+            herald_store::query::Operation::Create(query, u64::MAX)
+        };
+        Some(Operation::Query(operation))
     }
 
     pub(crate) fn autopilot(&self, record: &AutopilotConfig) -> Operation {
@@ -191,13 +206,11 @@ impl Converter {
     pub(crate) fn token(&mut self, mut token: Token) -> Option<Operation> {
         // Without its rules the token would lose permissions, or a `deny`.
         if !token.legacy_rules.is_empty() {
-            self.left_out.reject(
-                "legacy ACL tokens",
-                &token.accessor,
-                "link it to a policy instead of Rules",
-            );
+            let reason = "link it to a policy instead of Rules";
+            self.left_out.reject("legacy ACL tokens", &token.accessor, reason);
             return None;
         }
+
         token.ttl = 0;
         let mut operation = token.to_operation(Mode::Overwrite);
         // A token outlives an auth method that was left out.
@@ -231,9 +244,7 @@ impl Converter {
         }
         Some(object.to_operation(Mode::Overwrite).into())
     }
-}
 
-impl Converter {
     /// Adds the CA to the state, if Consul has one. `index` is the last one that Consul has used.
     pub(crate) fn import_connect_ca(&mut self, index: Index) {
         let Some(authority) = self.connect_ca.convert() else {

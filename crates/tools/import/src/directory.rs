@@ -17,7 +17,9 @@ use crate::log::{LOG_FILE, Log, WAL_DIRECTORY};
 use crate::server::{CRC, list, read_state};
 
 const OWN_DIRECTORY: &str = "herald";
-/// Only herald has these. It creates the first before any other file.
+/// The files that show that Consul has used a directory, unless herald's are there too.
+const CONSUL_MARKERS: [&str; 5] = [LOG_FILE, WAL_DIRECTORY, MEMBERS_FILE, "services", "checks"];
+/// The files that only herald has. It creates the first before any other file.
 const HERALDS: [&str; 3] = ["local", "secure", "raft/segments"];
 /// An operator's request for a recovery, which means the same to both programs.
 const PEERS_FILE: &str = "raft/peers.json";
@@ -42,16 +44,19 @@ pub struct Directory(PathBuf);
 
 /// Returns where herald keeps its files if `data_dir` is configured: there, unless it is Consul's.
 pub fn own_directory(data_dir: &Path) -> PathBuf {
-    Directory::detect(data_dir).map_or_else(|| data_dir.to_owned(), |it| it.own())
+    match Directory::detect(data_dir) {
+        Some(directory) => directory.own(),
+        None => data_dir.to_owned(),
+    }
 }
 
 impl Directory {
     /// Returns `None` unless Consul has used `data_dir`, before or after a takeover.
     pub fn detect(data_dir: &Path) -> Option<Self> {
         let has = |name: &str| data_dir.join(name).exists();
-        let is_consuls = !HERALDS.into_iter().any(has)
-            && [LOG_FILE, WAL_DIRECTORY, MEMBERS_FILE, "services", "checks"].into_iter().any(has);
-        (is_consuls || has(&format!("{OWN_DIRECTORY}/local"))).then(|| Self(data_dir.to_owned()))
+        let is_consuls = !HERALDS.into_iter().any(has) && CONSUL_MARKERS.into_iter().any(has);
+        let is_taken_over = has(&format!("{OWN_DIRECTORY}/local"));
+        if is_consuls || is_taken_over { Some(Self(data_dir.to_owned())) } else { None }
     }
 
     /// Returns the directory that is configured as `data_dir`.
@@ -97,6 +102,7 @@ impl Directory {
     /// The takeover would fail, even once Consul has stopped.
     pub fn rehearse(&self, is_server: bool) -> Result<Takeover, ImportError> {
         let log = Log::open(&self.0)?;
+        // Only the error of the last attempt, after this loop, is returned.
         for _ in 1..REHEARSAL_ATTEMPTS {
             if let Ok(takeover) = self.read(log.as_ref(), is_server) {
                 return Ok(takeover);
@@ -117,17 +123,18 @@ impl Directory {
             log.lock()?;
         }
         let members = self.0.join(MEMBERS_FILE);
-        // A client agent takes no lock.
+        // A client agent takes no lock, but it keeps this file open.
         if let Some(process) = opened_by(&members) {
-            return Err(ImportError::new(
-                members,
-                format!("Consul is running on it, as process {process}: stop Consul first"),
-            ));
+            let reason =
+                format!("Consul is running on it, as process {process}: stop Consul first");
+            return Err(ImportError::new(members, reason));
         }
+
         let takeover = self.read(log.as_ref(), is_server)?;
         if let Some(agent) = takeover.agent {
             // A log without `is_server` may be a server that was started without `-server` by mistake.
-            self.create(agent, log.is_some())?;
+            let is_import_pending = log.is_some();
+            self.create(agent, is_import_pending)?;
         }
         Ok(takeover.imported)
     }
@@ -147,24 +154,36 @@ impl Directory {
         Some(format!("{:016x}\n", CRC.checksum(&members)))
     }
 
-    fn read(&self, log: Option<&Log>, is_server: bool) -> Result<Takeover, ImportError> {
+    /// Fails if Consul has run on this directory since the takeover.
+    fn require_unchanged_stamp(&self) -> Result<(), ImportError> {
         let own = self.own();
-        let is_new = !own.try_exists().in_file(&own)?;
-        let recorded = fs::read_to_string(own.join(STAMP_FILE)).ok();
-        if recorded.zip(self.stamp()).is_some_and(|(recorded, stamp)| recorded != stamp) {
+        if let Ok(recorded) = fs::read_to_string(own.join(STAMP_FILE))
+            && let Some(current) = self.stamp()
+            && recorded != current
+        {
             let own = own.display();
             let reason = format!(
-                "Consul has run since herald took over. To take over Consul's current state, remove {own}; to go \
-                 on with herald's, remove {own}/{STAMP_FILE}"
+                "Consul has run since herald took over. To take over Consul's current state, \
+                 remove {own}; to go on with herald's, remove {own}/{STAMP_FILE}"
             );
             return Err(ImportError::new(&self.0, reason));
         }
+        Ok(())
+    }
+
+    /// Reads what the takeover still needs, and writes nothing.
+    fn read(&self, log: Option<&Log>, is_server: bool) -> Result<Takeover, ImportError> {
+        let own = self.own();
+        let is_new = !own.try_exists().in_file(&own)?;
+        self.require_unchanged_stamp()?;
+
         let peers = self.0.join(PEERS_FILE);
         if is_new && is_server && peers.exists() {
             let reason = "it asks Consul for a recovery, which herald would carry out on its own log: \
                           let Consul recover first, or remove the file";
-            return Err(ImportError::new(peers, reason.to_owned()));
+            return Err(ImportError::new(peers, reason));
         }
+
         let needs_state = is_server && (is_new || own.join(PENDING_FILE).exists());
         let imported = match log {
             Some(log) if needs_state => read_state(&self.0, log)?,
@@ -174,29 +193,35 @@ impl Directory {
         Ok(Takeover { imported, agent })
     }
 
-    fn create(&self, agent: AgentFiles, is_pending: bool) -> Result<(), ImportError> {
+    /// Creates herald's directory from the agent's files.
+    fn create(&self, agent: AgentFiles, is_import_pending: bool) -> Result<(), ImportError> {
         let AgentFiles { registrations, skipped, copies: mut files } = agent;
-        files.extend(self.stamp().map(|stamp| (STAMP_FILE, stamp.into_bytes())));
-        if is_pending {
+        if let Some(stamp) = self.stamp() {
+            files.push((STAMP_FILE, stamp.into_bytes()));
+        }
+        if is_import_pending {
             files.push((PENDING_FILE, Vec::new()));
         }
-        let (services, checks) = (registrations.services.len(), registrations.checks.len());
+        let services = registrations.services.len();
+        let checks = registrations.checks.len();
 
-        let new = self.own().with_extension("new");
+        let staging = self.own().with_extension("new");
         let write = || {
             // An interrupted takeover may have left this behind.
-            if new.exists() {
-                fs::remove_dir_all(&new)?;
+            if staging.exists() {
+                fs::remove_dir_all(&staging)?;
             }
-            DirBuilder::new().recursive(true).mode(0o700).create(new.join("serf"))?;
+            DirBuilder::new().recursive(true).mode(0o700).create(staging.join("serf"))?;
             for (name, content) in files {
-                private_file::replace(&new.join(name), &content)?;
+                private_file::replace(&staging.join(name), &content)?;
             }
-            registrations.save(&new).map_err(std::io::Error::other)?;
-            fs::rename(&new, self.own())?;
+            registrations.save(&staging).map_err(std::io::Error::other)?;
+            fs::rename(&staging, self.own())?;
+            // Syncing the parent makes the rename durable.
             File::open(&self.0)?.sync_all()
         };
-        write().in_file(&new)?;
+        write().in_file(&staging)?;
+
         for file in skipped {
             tracing::warn!("left out {}: {}", file.path.display(), file.reason);
         }
@@ -209,8 +234,8 @@ impl Directory {
     }
 }
 
-/// Returns the ID of a process that has `file` open. Only Linux tells, and only about processes of
-/// the same user.
+/// Returns the ID of a process that has `file` open. This works only on Linux, and only for
+/// processes of the same user.
 fn opened_by(file: &Path) -> Option<u32> {
     let wanted = fs::metadata(file).ok()?;
     let name = file.canonicalize().ok()?.file_name()?.to_owned();
@@ -221,10 +246,19 @@ fn opened_by(file: &Path) -> Option<u32> {
             && fs::metadata(descriptor)
                 .is_ok_and(|open| open.dev() == wanted.dev() && open.ino() == wanted.ino())
     };
-    let processes = list(Path::new("/proc")).ok()?;
-    processes.into_iter().find_map(|process| {
-        let id = process.file_name()?.to_str()?.parse().ok()?;
-        let descriptors = list(&process.join("fd")).ok()?;
-        descriptors.iter().any(is_wanted).then_some(id)
-    })
+
+    for process in list(Path::new("/proc")).ok()? {
+        if let Some(id) = process_id(&process)
+            && let Ok(descriptors) = list(&process.join("fd"))
+            && descriptors.iter().any(is_wanted)
+        {
+            return Some(id);
+        }
+    }
+    None
+}
+
+/// Returns the ID of the process that an entry of `/proc` describes, if it describes one.
+fn process_id(entry: &Path) -> Option<u32> {
+    entry.file_name()?.to_str()?.parse().ok()
 }

@@ -72,7 +72,7 @@ impl LeftOut {
     /// Describes each kind of thing that users may miss, such as `intentions (3)`.
     pub fn losses(&self) -> impl Iterator<Item = String> {
         let lost = self.0.iter().filter(|(what, _)| !INTERNAL.contains(&what.as_str()));
-        lost.map(describe)
+        lost.map(|(what, tally)| tally.describe(what))
     }
 
     /// Returns whether nothing was left out.
@@ -81,17 +81,21 @@ impl LeftOut {
     }
 }
 
-fn describe((what, tally): (&String, &Tally)) -> String {
-    let count = tally.count;
-    if tally.examples.is_empty() {
-        return format!("{what} ({count})");
+impl Tally {
+    /// Describes this tally of `what`, such as `intentions (3)`.
+    fn describe(&self, what: &str) -> String {
+        let count = self.count;
+        if self.examples.is_empty() {
+            return format!("{what} ({count})");
+        }
+        let examples = self.examples.iter().join("; ");
+        format!("{what} ({count}, such as {examples})")
     }
-    let examples = tally.examples.iter().join("; ");
-    format!("{what} ({count}, such as {examples})")
 }
 
 impl Display for LeftOut {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().map(describe).format(", ").fmt(formatter)
+        let descriptions = self.0.iter().map(|(what, tally)| tally.describe(what));
+        descriptions.format(", ").fmt(formatter)
     }
 }
