@@ -28,7 +28,7 @@ const TOKENS_FILE: &str = "acl-tokens.json";
 const LAN_KEYRING: &str = "serf/local.keyring";
 const WAN_KEYRING: &str = "serf/remote.keyring";
 /// The files that herald has in the same format.
-const COPIED: [&str; 6] =
+const COPIED_FILES: [&str; 6] =
     [NODE_ID_FILE, TOKENS_FILE, MEMBERS_FILE, LAN_KEYRING, "serf/remote.snapshot", WAN_KEYRING];
 
 /// What herald takes over from an agent, whether client or server.
@@ -50,9 +50,9 @@ pub(crate) fn read(data_dir: &Path, is_server: bool) -> Result<AgentFiles, Impor
     let mut results = list(&data_dir.join("checks/state"))?;
     results.retain(|path| is_from_this_boot(path));
     let registrations = Registrations {
-        services: read_all(&services, service, &mut skipped)?,
-        checks: read_all(&checks, check, &mut skipped)?,
-        results: read_all(&results, result, &mut skipped)?,
+        services: read_all(&services, convert_service, &mut skipped)?,
+        checks: read_all(&checks, convert_check, &mut skipped)?,
+        results: read_all(&results, convert_result, &mut skipped)?,
     };
     let copies = read_copies(data_dir, is_server, &mut skipped)?;
     Ok(AgentFiles { registrations, skipped, copies })
@@ -65,7 +65,7 @@ fn read_copies(
     skipped: &mut Vec<ImportError>,
 ) -> Result<Vec<(&'static str, Vec<u8>)>, ImportError> {
     let mut copies = Vec::new();
-    for name in COPIED {
+    for name in COPIED_FILES {
         let path = data_dir.join(name);
         let Some(content) = read_if_present(&path)? else {
             continue;
@@ -157,7 +157,7 @@ fn convert_file<T>(bytes: &[u8], convert: fn(&Value) -> Result<T, Reason>) -> Re
     })
 }
 
-fn service(file: &Value) -> Result<ServiceDefinition, Reason> {
+fn convert_service(file: &Value) -> Result<ServiceDefinition, Reason> {
     let mut service = file["Service"].clone();
     // A registration calls the same field `Name`.
     let name = service.get("Service").cloned().ok_or("it has no service")?;
@@ -168,7 +168,7 @@ fn service(file: &Value) -> Result<ServiceDefinition, Reason> {
 }
 
 /// Converts the last result of a TTL check, which expires at a time since the Unix epoch.
-fn result(file: &Value) -> Result<(CheckId, CheckResult, Duration), Reason> {
+fn convert_result(file: &Value) -> Result<(CheckId, CheckResult, Duration), Reason> {
     let result = CheckResult {
         status: text(&file["Status"]).parse()?,
         output: text(&file["Output"]).into(),
@@ -178,7 +178,7 @@ fn result(file: &Value) -> Result<(CheckId, CheckResult, Duration), Reason> {
 }
 
 /// Converts a check. `Check` is its row in the catalog, and `ChkType` says how to run it.
-fn check(file: &Value) -> Result<(CheckId, CheckDefinition), Reason> {
+fn convert_check(file: &Value) -> Result<(CheckId, CheckDefinition), Reason> {
     let row = &file["Check"];
     let id: CheckId = text(&row["CheckID"]).parse()?;
     let mut definition = match &file["ChkType"] {

@@ -230,7 +230,7 @@ impl Converter {
         let Ok(verb) = read_verb(body)?.parse() else {
             return Ok(None);
         };
-        let operation = self.keep("keys", &record.key, record.to_operation(verb));
+        let operation = self.ok_or_leave_out("keys", &record.key, record.to_operation(verb));
         Ok(operation.map(Operation::Key))
     }
 
@@ -260,7 +260,7 @@ impl Converter {
         // Secondary datacenters replicate intentions in transactions. Those steps decode as empty.
         let known = operations.into_iter().filter(|step| *step != TxnOperation::default());
         let steps = known.map(TxnOperation::validate).collect();
-        self.keep("transactions", "", steps).map(Operation::Transaction)
+        self.ok_or_leave_out("transactions", "", steps).map(Operation::Transaction)
     }
 
     fn autopilot_command(&self, body: &[u8]) -> Result<Option<Operation>, DecodeError> {

@@ -106,17 +106,17 @@ impl Converter {
         }
     }
 
-    /// Returns the value in `result`. An error counts the object `name` as left out, under `what`.
-    pub(crate) fn keep<T>(
+    /// Returns the value in `result`. An error counts the object `name` as left out in `category`.
+    pub(crate) fn ok_or_leave_out<T>(
         &mut self,
-        what: &str,
+        category: &str,
         name: &str,
         result: Result<T, impl Display>,
     ) -> Option<T> {
         match result {
             Ok(value) => Some(value),
             Err(reason) => {
-                self.left_out.reject(what, name, reason);
+                self.left_out.reject(category, name, reason);
                 None
             }
         }
@@ -139,7 +139,7 @@ impl Converter {
             locality: request.locality,
             ..Node::default()
         };
-        let node = self.keep("nodes", &request.node, node_row.into_model())?;
+        let node = self.ok_or_leave_out("nodes", &request.node, node_row.into_model())?;
         let service = request.service.and_then(|row| self.service(row));
         let check_rows = request.checks.into_iter().flatten().chain(request.check);
         let checks = check_rows.filter_map(|row| self.check(row)).collect();
@@ -152,8 +152,8 @@ impl Converter {
             return None;
         }
         let name = row.service.clone();
-        let service = self.keep("services", &name, row.into_model())?;
-        self.keep("services", &name, service.name.reject_reserved())?;
+        let service = self.ok_or_leave_out("services", &name, row.into_model())?;
+        self.ok_or_leave_out("services", &name, service.name.reject_reserved())?;
         Some(service)
     }
 
@@ -161,18 +161,18 @@ impl Converter {
         // Consul stores any word as a status. Dropping such a check would make its service healthy.
         row.status = Status::as_str(row.status()).into();
         let id = row.id.clone();
-        self.keep("checks", &id, row.into_model())
+        self.ok_or_leave_out("checks", &id, row.into_model())
     }
 
     pub(crate) fn session(&mut self, record: &SessionRecord<'_>) -> Option<Operation> {
-        let mut session = self.keep("sessions", &record.name, record.validate())?;
-        session.id = self.keep("sessions", &record.name, record.id.parse())?;
+        let mut session = self.ok_or_leave_out("sessions", &record.name, record.validate())?;
+        session.id = self.ok_or_leave_out("sessions", &record.name, record.id.parse())?;
         Some(session::Operation::Create(session.into()).into())
     }
 
     pub(crate) fn query(&mut self, record: PreparedQuery<'_>) -> Option<Operation> {
         let name = record.name.clone();
-        let query = self.keep("prepared queries", &name, query::validate(record))?;
+        let query = self.ok_or_leave_out("prepared queries", &name, query::validate(record))?;
         let exists = self.import.state().queries.find(&query.id).is_some();
         let operation = if exists {
             herald_store::query::Operation::Update(query)
@@ -255,6 +255,6 @@ impl Converter {
         }
         let operation = cluster::Operation::SetAgentCa(Box::new(authority), Index::ZERO);
         let applied = self.import.apply(index, vec![operation.into()]);
-        self.keep("mesh CA", "roots", applied);
+        self.ok_or_leave_out("mesh CA", "roots", applied);
     }
 }

@@ -20,7 +20,7 @@ const OWN_DIRECTORY: &str = "herald";
 /// The files that show that Consul has used a directory, unless herald's are there too.
 const CONSUL_MARKERS: [&str; 5] = [LOG_FILE, WAL_DIRECTORY, MEMBERS_FILE, "services", "checks"];
 /// The files that only herald has. It creates the first before any other file.
-const HERALDS: [&str; 3] = ["local", "secure", "raft/segments"];
+const HERALD_MARKERS: [&str; 3] = ["local", "secure", "raft/segments"];
 /// An operator's request for a recovery, which means the same to both programs.
 const PEERS_FILE: &str = "raft/peers.json";
 /// Holds the checksum that Consul's `MEMBERS_FILE` had at the takeover.
@@ -54,7 +54,8 @@ impl Directory {
     /// Returns `None` unless Consul has used `data_dir`, before or after a takeover.
     pub fn detect(data_dir: &Path) -> Option<Self> {
         let has = |name: &str| data_dir.join(name).exists();
-        let is_consuls = !HERALDS.into_iter().any(has) && CONSUL_MARKERS.into_iter().any(has);
+        let is_consuls =
+            !HERALD_MARKERS.into_iter().any(has) && CONSUL_MARKERS.into_iter().any(has);
         let is_taken_over = has(&format!("{OWN_DIRECTORY}/local"));
         if is_consuls || is_taken_over { Some(Self(data_dir.to_owned())) } else { None }
     }

@@ -51,13 +51,13 @@ impl LeftOut {
         }
     }
 
-    pub(crate) fn add(&mut self, what: &str) {
-        self.0.entry(what.to_owned()).or_default().count += 1;
+    pub(crate) fn add(&mut self, category: &str) {
+        self.0.entry(category.to_owned()).or_default().count += 1;
     }
 
-    /// Counts one of `what` that herald cannot store. The first ones are remembered as examples.
-    pub(crate) fn reject(&mut self, what: &str, name: &str, reason: impl Display) {
-        let tally = self.0.entry(what.to_owned()).or_default();
+    /// Counts an object that herald cannot store. The first ones in `category` serve as examples.
+    pub(crate) fn reject(&mut self, category: &str, name: &str, reason: impl Display) {
+        let tally = self.0.entry(category.to_owned()).or_default();
         let example = format!("{}: {reason}", quote_truncated(name));
         // The log has an object once for each time that it was written.
         if !name.is_empty() && tally.examples.contains(&example) {
@@ -71,8 +71,8 @@ impl LeftOut {
 
     /// Describes each kind of thing that users may miss, such as `intentions (3)`.
     pub fn losses(&self) -> impl Iterator<Item = String> {
-        let lost = self.0.iter().filter(|(what, _)| !INTERNAL.contains(&what.as_str()));
-        lost.map(|(what, tally)| tally.describe(what))
+        let lost = self.0.iter().filter(|(category, _)| !INTERNAL.contains(&category.as_str()));
+        lost.map(|(category, tally)| tally.describe(category))
     }
 
     /// Returns whether nothing was left out.
@@ -82,20 +82,20 @@ impl LeftOut {
 }
 
 impl Tally {
-    /// Describes this tally of `what`, such as `intentions (3)`.
-    fn describe(&self, what: &str) -> String {
+    /// Describes this tally of `category`, such as `intentions (3)`.
+    fn describe(&self, category: &str) -> String {
         let count = self.count;
         if self.examples.is_empty() {
-            return format!("{what} ({count})");
+            return format!("{category} ({count})");
         }
         let examples = self.examples.iter().join("; ");
-        format!("{what} ({count}, such as {examples})")
+        format!("{category} ({count}, such as {examples})")
     }
 }
 
 impl Display for LeftOut {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let descriptions = self.0.iter().map(|(what, tally)| tally.describe(what));
+        let descriptions = self.0.iter().map(|(category, tally)| tally.describe(category));
         descriptions.format(", ").fmt(formatter)
     }
 }

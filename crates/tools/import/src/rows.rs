@@ -42,7 +42,7 @@ struct RowIndexes {
 
 /// The one row that a catalog record of a snapshot is about.
 struct CatalogRow<'a> {
-    what: &'static str,
+    category: &'static str,
     name: Text<'a>,
     indexes: RowIndexes,
 }
@@ -54,14 +54,14 @@ impl<'a> CatalogRow<'a> {
         if let Some(service) = &request.service {
             let indexes =
                 RowIndexes { created: service.create_index, modified: service.modify_index };
-            return Self { what: "services", name: service.id.clone(), indexes };
+            return Self { category: "services", name: service.id.clone(), indexes };
         }
         if let Some(check) = &request.check {
             let indexes = RowIndexes { created: check.create_index, modified: check.modify_index };
-            return Self { what: "checks", name: check.id.clone(), indexes };
+            return Self { category: "checks", name: check.id.clone(), indexes };
         }
         let indexes = RowIndexes { created: request.create_index, modified: request.modify_index };
-        Self { what: "nodes", name: request.node.clone(), indexes }
+        Self { category: "nodes", name: request.node.clone(), indexes }
     }
 }
 
@@ -152,14 +152,14 @@ impl Converter {
     }
 
     /// Adds the row that `operation` creates. If the store rejects it, the object `name` counts as
-    /// left out, under `what`.
-    fn load(&mut self, what: &str, name: &str, indexes: RowIndexes, operation: Operation) {
+    /// left out in `category`.
+    fn load(&mut self, category: &str, name: &str, indexes: RowIndexes, operation: Operation) {
         let loaded = self.import.load((Index(indexes.created), Index(indexes.modified)), operation);
-        self.keep(what, name, loaded);
+        self.ok_or_leave_out(category, name, loaded);
     }
 
     fn load_catalog(&mut self, record: CatalogRecord<'_>) {
-        let CatalogRow { what, name, indexes } = CatalogRow::of(&record);
+        let CatalogRow { category, name, indexes } = CatalogRow::of(&record);
         let Some(mut registration) = self.registration(record) else {
             return;
         };
@@ -172,12 +172,12 @@ impl Converter {
         {
             registration.node.id = None;
         }
-        self.load(what, &name, indexes, Operation::Catalog(registration.into()));
+        self.load(category, &name, indexes, Operation::Catalog(registration.into()));
     }
 
     fn load_key(&mut self, record: &KeyRecord<'_>) {
         let converted = record.to_operation(kv::Verb::Set);
-        let Some(operation) = self.keep("keys", &record.key, converted) else {
+        let Some(operation) = self.ok_or_leave_out("keys", &record.key, converted) else {
             return;
         };
         let entry = kv::Entry {
