@@ -21,6 +21,18 @@ use super::http::get;
 /// Timeout of one DNS query or HTTP request.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The UDP payload size that queries advertise with EDNS.
+pub(super) const EDNS_PAYLOAD_BYTES: u16 = 1_232;
+
+/// The port on which a [`TestAgent`] serves DNS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DnsPort {
+    /// Any free port.
+    Free,
+    /// The port in the agent's configuration files.
+    Configured,
+}
+
 /// A running agent on free ports of 127.0.0.1. Call `stop` at the end of the test: dropping the
 /// agent does not stop its threads.
 pub(crate) struct TestAgent {
@@ -69,27 +81,25 @@ impl TestAgent {
     pub(crate) async fn try_named(name: &str, content: &str) -> Result<Self, StartError> {
         let directory = Directory::new();
         let file = directory.write("test.json", content);
-        // If `content` has a `ports` setting, the DNS port comes from the configuration. Otherwise
-        // DNS listens on a free port.
-        Self::start_from(name, vec![file], !content.contains("\"ports\"")).await
+        let dns_port =
+            if content.contains("\"ports\"") { DnsPort::Configured } else { DnsPort::Free };
+        Self::start_from(name, vec![file], dns_port).await
     }
 
     /// Starts an agent from the configuration files in `directory`, which remains available for
     /// reloads.
     pub(crate) async fn with_config_dir(directory: &Directory) -> Self {
-        let started = Self::start_from("n1", vec![directory.0.clone()], true).await;
+        let started = Self::start_from("n1", vec![directory.0.clone()], DnsPort::Free).await;
         started.expect("the agent starts")
     }
 
-    /// Starts an agent from `files`. With `free_dns_port`, DNS listens on a free port instead of
-    /// the configured one. All other listeners always use free ports.
+    /// Starts an agent from `files`. All listeners other than DNS always use free ports.
     async fn start_from(
         name: &str,
         files: Vec<PathBuf>,
-        free_dns_port: bool,
+        dns_port: DnsPort,
     ) -> Result<Self, StartError> {
-        // This closure builds the setting of a port flag with the value 0, which selects a free
-        // port.
+        // Port 0 selects a free port.
         let free_port = |flag, key| Setting { flag, key, value: SettingValue::Number(0) };
         let mut settings = vec![
             free_port("http-port", "ports.http"),
@@ -97,7 +107,7 @@ impl TestAgent {
             free_port("serf-wan-port", "ports.serf_wan"),
             free_port("server-port", "ports.server"),
         ];
-        if free_dns_port {
+        if dns_port == DnsPort::Free {
             settings.push(free_port("dns-port", "ports.dns"));
         }
         settings.push(Setting {
@@ -108,10 +118,10 @@ impl TestAgent {
         let config =
             Config::load(&Flags { development: true, files, settings, ..Flags::default() })
                 .expect("the configuration is valid");
+
         let agent = Agent::start(&config).await?;
-        let address = agent.http_addresses().first().expect("HTTP is enabled");
-        let address = address.to_string().parse();
-        let address = address.expect("the listen address parses");
+        let listener = agent.http_addresses().first().expect("HTTP is enabled");
+        let address = listener.to_string().parse().expect("the listen address parses");
         Ok(Self { http: HttpClient::new(address, None, TIMEOUT), agent })
     }
 
@@ -156,7 +166,7 @@ impl TestAgent {
     /// Sends the query `NAME TYPE` over UDP with an EDNS size of 1232 bytes.
     pub(crate) async fn query(&self, question: &str) -> Answer {
         let question: Question = question.parse().expect("the test's query is well-formed");
-        self.query_over(Transport::Udp, question.with_edns(1232)).await
+        self.query_over(Transport::Udp, question.with_edns(EDNS_PAYLOAD_BYTES)).await
     }
 
     /// Sends an arbitrary query over `transport`.

@@ -20,8 +20,13 @@ use herald_http_client::{HttpClient, RequestError};
 use herald_testkit::{Directory, Process, Signal};
 use herald_types::Transport;
 
+use super::agent::EDNS_PAYLOAD_BYTES;
 use super::loopback;
 
+/// The default port of the HTTP API.
+pub(super) const HTTP_PORT: u16 = 8500;
+/// The default port of the DNS server.
+pub(super) const DNS_PORT: u16 = 8600;
 /// Maximum time for servers to converge. It is long because gossip accepts a known node name at a
 /// new address only 30 s after the node failed at its old address.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -123,13 +128,15 @@ impl Server {
             .args(&self.arguments)
             .envs(self.env.iter().cloned())
             .current_dir(&self.directory.0);
+
         self.process = Some(Process::start(command, &self.log_path()).unwrap());
         self.generation.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Marks the server as no longer expected to respond.
     pub(crate) fn mark_down(&self) {
-        if self.generation.load(Ordering::SeqCst) % 2 == 1 {
+        let is_up = self.generation.load(Ordering::SeqCst) % 2 == 1;
+        if is_up {
             self.generation.fetch_add(1, Ordering::SeqCst);
         }
     }
@@ -148,14 +155,17 @@ impl Server {
 
     /// Starts the server on another address.
     pub(crate) fn start_at(&mut self, ip: Ipv4Addr) {
-        let (old, new) = (self.ip.to_string(), ip.to_string());
+        let old = self.ip.to_string();
+        let new = ip.to_string();
         for argument in &mut self.arguments {
             let is_listen_flag = ["-bind", "-client"].iter().any(|flag| argument.starts_with(flag));
             if is_listen_flag {
                 *argument = argument.replace(&old, &new);
             }
         }
-        (self.ip, self.client) = (ip, ip);
+
+        self.ip = ip;
+        self.client = ip;
         self.start();
     }
 
@@ -189,12 +199,14 @@ impl Server {
     /// Sends a signal. After SIGCONT the server is expected to respond again; any other signal
     /// marks it as down.
     pub(crate) fn signal(&self, signal: Signal) {
-        match signal {
-            Signal::SIGCONT => drop(self.generation.fetch_add(1, Ordering::SeqCst)),
-            _ => self.mark_down(),
+        if signal == Signal::SIGCONT {
+            self.generation.fetch_add(1, Ordering::SeqCst);
+        } else {
+            self.mark_down();
         }
         let process = self.process.as_ref().expect("the server is running");
         process.signal(signal).unwrap();
+
         // The threads stop one after another, and one that still runs could answer the next request.
         let deadline = herald_runtime::clock::monotonic() + Duration::from_secs(5);
         while signal == Signal::SIGSTOP
@@ -253,7 +265,7 @@ impl Server {
     /// Returns a client for the server's HTTP API.
     pub(crate) fn http(&self) -> HttpClient {
         self.assert_alive();
-        let address = SocketAddr::from((self.client, 8500)).to_string().parse();
+        let address = SocketAddr::from((self.client, HTTP_PORT)).to_string().parse();
         HttpClient::new(address.expect("the address parses"), None, HTTP_TIMEOUT)
     }
 
@@ -279,9 +291,9 @@ impl Server {
     pub(crate) async fn query(&self, question: &str) -> Answer {
         self.assert_alive();
         let question: Question = question.parse().expect("the test's query is well-formed");
-        let server = SocketAddr::from((self.client, 8600));
-        let answer =
-            send_query(server, Transport::Udp, &question.with_edns(1232), DNS_TIMEOUT).await;
+        let query = question.with_edns(EDNS_PAYLOAD_BYTES);
+        let server = SocketAddr::from((self.client, DNS_PORT));
+        let answer = send_query(server, Transport::Udp, &query, DNS_TIMEOUT).await;
         answer.unwrap_or_else(|error| panic!("{}: {error}", self.name))
     }
 
@@ -289,9 +301,9 @@ impl Server {
     pub(crate) async fn try_addresses(&self, service: &str) -> Option<Vec<String>> {
         self.assert_alive();
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
-        let server = SocketAddr::from((self.client, 8600));
-        let answer =
-            send_query(server, Transport::Udp, &question.with_edns(1232), DNS_TIMEOUT).await;
+        let query = question.with_edns(EDNS_PAYLOAD_BYTES);
+        let server = SocketAddr::from((self.client, DNS_PORT));
+        let answer = send_query(server, Transport::Udp, &query, DNS_TIMEOUT).await;
         answer.ok().map(|answer| answer.data())
     }
 
@@ -310,9 +322,10 @@ impl Server {
     /// Returns the leader's address, or an empty string if the server knows no leader or does not
     /// respond.
     pub(crate) async fn leader(&self) -> String {
-        let leader = self.get("/v1/status/leader").await;
-        let leader = leader.ok().and_then(|value| value.as_str().map(str::to_owned));
-        leader.unwrap_or_default()
+        let Ok(Value::String(leader)) = self.get("/v1/status/leader").await else {
+            return String::new();
+        };
+        leader
     }
 
     /// Returns the integer part of a metric's value, or `None` if the request fails or there is no
@@ -331,10 +344,12 @@ impl Server {
             return Vec::new();
         };
         let servers = configuration["Servers"].as_array().cloned().unwrap_or_default();
-        let voters = servers.iter().filter(|server| server["Voter"] == true);
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let mut voters: Vec<_> =
-            voters.map(|server| (text(&server["Node"]), text(&server["Address"]))).collect();
+        let mut voters: Vec<_> = servers
+            .iter()
+            .filter(|server| server["Voter"] == true)
+            .map(|server| (text(&server["Node"]), text(&server["Address"])))
+            .collect();
         voters.sort();
         voters
     }
@@ -346,11 +361,24 @@ impl Server {
     }
 }
 
-/// Returns whether all threads of a process are stopped by a signal.
-fn is_stopped(process: u32) -> bool {
-    let tasks = procfs::process::Process::new(process.cast_signed()).and_then(|it| it.tasks());
-    let mut tasks = tasks.into_iter().flatten().flatten();
-    tasks.all(|task| task.stat().map_or(true, |it| it.state == 'T'))
+/// Returns whether all threads of a process are stopped by a signal. A process or thread that
+/// cannot be inspected counts as stopped.
+fn is_stopped(process_id: u32) -> bool {
+    /// The state of a stopped thread in `/proc`.
+    const STOPPED: char = 'T';
+
+    let Ok(process) = procfs::process::Process::new(process_id.cast_signed()) else {
+        return true;
+    };
+    let Ok(threads) = process.tasks() else {
+        return true;
+    };
+    for thread in threads.flatten() {
+        if thread.stat().is_ok_and(|stat| stat.state != STOPPED) {
+            return false;
+        }
+    }
+    true
 }
 
 impl Drop for Server {
@@ -411,7 +439,8 @@ impl TestCluster {
 
     /// Configures a server without starting it or adding it to the cluster.
     pub(crate) fn prepare(&self, name: &str, number: u8, flags: &[&str]) -> Server {
-        let (directory, ip) = (Directory::new(), loopback(number));
+        let directory = Directory::new();
+        let ip = loopback(number);
         let file = directory.write("quick.json", FAST_TIMERS);
         let mut arguments = vec![
             "agent".to_owned(),
@@ -438,7 +467,8 @@ impl TestCluster {
 
     /// Like `client`, with extra flags.
     pub(crate) fn client_with(&self, name: &str, number: u8, flags: &[&str]) -> Server {
-        let (directory, ip) = (Directory::new(), loopback(number));
+        let directory = Directory::new();
+        let ip = loopback(number);
         let file = directory.write("quick.json", FAST_TIMERS);
         let mut arguments = vec![
             "agent".to_owned(),
@@ -452,6 +482,7 @@ impl TestCluster {
         let servers = self.servers.iter();
         arguments.extend(servers.map(|server| format!("-retry-join={}", server.ip)));
         arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
+
         let mut agent = Server::spawn(name, ip, directory, &arguments);
         agent.is_client_agent = true;
         agent

@@ -174,9 +174,10 @@ impl History {
         if is_linearizable(&events, &keep) {
             return Ok(());
         }
+
         let shortest = (1..=events.len()).find(|end| !is_linearizable(&events[..*end], &keep));
-        let events = events[..shortest.unwrap_or(events.len())].to_vec();
-        Err(Violation { keep: shrink(&events, keep), events })
+        let prefix = events[..shortest.unwrap_or(events.len())].to_vec();
+        Err(Violation { keep: shrink(&prefix, keep), events: prefix })
     }
 }
 
@@ -234,6 +235,25 @@ fn observed_values(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<
     events.iter().filter_map(value_read).collect()
 }
 
+/// Converts an operation for the checker, or returns `None` if the checker can do without it.
+/// `observed` holds the values that reads have returned.
+fn checker_step(
+    operation: Operation,
+    outcome: OperationOutcome,
+    observed: &BTreeSet<Option<u16>>,
+) -> Option<Step> {
+    match (outcome, operation.written_value()) {
+        (OperationOutcome::Saw(value), _) => Some(Step::Read(value)),
+        (OperationOutcome::Done, Some(value)) => Some(Step::Write(value)),
+        // A write with an unknown outcome can be omitted if no read observed its value. No read can
+        // then follow it directly in a valid order, so removing it changes no read's result.
+        (OperationOutcome::Unknown, Some(value)) if observed.contains(&value) => {
+            Some(Step::Write(value))
+        }
+        _ => None,
+    }
+}
+
 /// Checks linearizability of only the operations in `keep`.
 fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
     let observed = observed_values(events, keep);
@@ -243,24 +263,15 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             outcomes[*number] = *outcome;
         }
     }
-    // This closure converts an operation for the checker, or returns `None` if the operation is
-    // left out.
     let to_step = |number: usize| {
-        let written = operation(events, number).and_then(Operation::written_value);
-        match (outcomes[number], written) {
-            _ if !keep.contains(&number) => None,
-            (OperationOutcome::Saw(value), _) => Some(Step::Read(value)),
-            (OperationOutcome::Done, Some(value)) => Some(Step::Write(value)),
-            // A write with an unknown outcome can be omitted if no read observed its value. No read
-            // can then follow it directly in a valid order, so removing it changes no read's
-            // result.
-            (OperationOutcome::Unknown, Some(value)) => {
-                observed.contains(&value).then_some(Step::Write(value))
-            }
-            _ => None,
+        if !keep.contains(&number) {
+            return None;
         }
+        checker_step(operation(events, number)?, outcomes[number], &observed)
     };
-    let (mut actions, mut final_responses) = (Vec::new(), Vec::new());
+
+    let mut actions = Vec::new();
+    let mut final_responses = Vec::new();
     for (position, event) in events.iter().enumerate() {
         match event {
             Event::Called(..) => {
@@ -274,10 +285,13 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             }
             Event::Completed(_, OperationOutcome::Unknown) => {}
             Event::Completed(number, _) => {
-                actions.extend(to_step(*number).map(|step| (*number, Action::Response(step))));
+                if let Some(step) = to_step(*number) {
+                    actions.push((*number, Action::Response(step)));
+                }
             }
         }
     }
+
     // Operations with an unknown outcome complete at the very end. The checker can then order them
     // after all reads, which is the same as never applying them.
     actions.append(&mut final_responses);
@@ -350,10 +364,10 @@ impl Keys {
     /// Returns the name and history of every key used so far.
     pub(crate) fn all(&self) -> Vec<(String, Arc<History>)> {
         let all = self.all.lock().unwrap();
-        let named = |(number, history): (usize, &Arc<History>)| {
-            (format!("{}-{number}", self.name), Arc::clone(history))
-        };
-        all.iter().enumerate().map(named).collect()
+        all.iter()
+            .enumerate()
+            .map(|(number, history)| (format!("{}-{number}", self.name), Arc::clone(history)))
+            .collect()
     }
 
     /// Returns the name and history of the key in use. Moves on to a new key if that history is
@@ -394,6 +408,13 @@ pub(crate) fn count(keys: &[Keys]) -> OperationCounts {
     counts
 }
 
+/// Checks a history without the lease-based reads first, and then with them. An error names the
+/// kind of read that shows the violation.
+fn check_both_read_modes(history: &History) -> Result<(), (&'static str, Violation)> {
+    history.check(false).map_err(|violation| ("consistent", violation))?;
+    history.check(true).map_err(|violation| ("leased", violation))
+}
+
 /// Checks every key, both with and without the lease-based reads. Returns the operation counts.
 ///
 /// # Panics
@@ -403,10 +424,7 @@ pub(crate) fn assert_linearizable(keys: &[Keys]) -> OperationCounts {
     for (key, history) in keys.iter().flat_map(Keys::all) {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
-            // Check without the lease-based reads first, and then with them.
-            let checked = history.check(false).map_err(|violation| ("consistent", violation));
-            let checked = checked
-                .and_then(|()| history.check(true).map_err(|violation| ("leased", violation)));
+            let checked = check_both_read_modes(&history);
             // The receiver is gone if the search has timed out.
             drop(sender.send(checked));
         });

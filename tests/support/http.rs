@@ -32,15 +32,18 @@ impl Reply {
         let found = self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.as_str())
     }
+
     /// The body as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
+
     /// The body as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|error| panic!("{error} in {:?} ({})", self.text(), self.status))
     }
+
     /// The value of the `X-Consul-Index` header.
     pub(crate) fn index(&self) -> u64 {
         self.header("X-Consul-Index").expect("the response has an index").parse().unwrap()
@@ -109,6 +112,7 @@ impl Connection {
                 return None;
             }
         };
+
         let head = String::from_utf8(self.buffer.drain(..head_end + 4).collect()).unwrap();
         let mut lines = head.lines();
         let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
@@ -116,6 +120,7 @@ impl Connection {
             .filter_map(|line| line.split_once(": "))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
+
         let mut reply = Reply { status, headers, body: Vec::new() };
         if method != "HEAD" {
             reply.body = self.read_body(&reply).await;
@@ -127,6 +132,7 @@ impl Connection {
         if let Some(length) = reply.header("Content-Length") {
             return self.take(length.parse().unwrap()).await;
         }
+
         let mut body = Vec::new();
         if reply.header("Transfer-Encoding") == Some("chunked") {
             loop {
@@ -138,6 +144,8 @@ impl Connection {
                 }
             }
         }
+
+        // Without a length or chunks, the body ends with the connection.
         while self.fill_buffer().await {}
         std::mem::take(&mut self.buffer)
     }
@@ -183,6 +191,7 @@ pub(crate) async fn request(
     }
     text.push_str("\r\n");
     text.push_str(body);
+
     connection.send(text.as_bytes()).await;
     connection.reply_to(method).await.expect("a response")
 }

@@ -47,13 +47,16 @@ impl Control for TestControl {
     fn description(&self) -> &AgentDescription {
         &self.description
     }
+
     fn configuration(&self) -> Arc<serde_json::Value> {
         Arc::new(serde_json::Value::Null)
     }
+
     fn reload(&self) -> ReloadFuture {
         let reason = "the in-process API has no configuration".to_owned();
         Box::pin(std::future::ready(Err(ReloadError { reason })))
     }
+
     fn leave(&self) -> LeaveFuture {
         let membership = self.membership.clone();
         Box::pin(async move {
@@ -64,6 +67,7 @@ impl Control for TestControl {
             result.map_err(|error| fail(&error.to_string()))
         })
     }
+
     fn members(&self, wan: bool) -> Vec<Member> {
         if let Some(Membership { lan, wan: wan_pool }) = &self.membership {
             let pool = if wan { wan_pool.as_ref() } else { Some(lan) };
@@ -80,12 +84,15 @@ impl Control for TestControl {
             versions: [1, 5, 2, 2, 5, 4],
         }]
     }
+
     fn monitor(&self) -> &Monitor {
         &self.monitor
     }
+
     fn host_info(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
+
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
         BTreeMap::new()
     }
@@ -108,7 +115,7 @@ impl InProcessApi {
 
     /// Starts with a custom configuration, optionally in development mode.
     pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
-        let event_receiver = broadcast::channel(1).1;
+        let (_, event_receiver) = broadcast::channel(1);
         Box::pin(Self::start_inner(config, development, None, event_receiver)).await
     }
 
@@ -125,7 +132,8 @@ impl InProcessApi {
         membership: Option<Membership>,
         event_receiver: broadcast::Receiver<UserEvent>,
     ) -> Self {
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
         let api_config = api::Config::new("dc1".parse().unwrap(), ([127, 0, 0, 1], 8300).into());
@@ -141,9 +149,11 @@ impl InProcessApi {
             development,
         };
         let monitor = Monitor::default();
+
         let local = start_detached_local(&api_config, &metrics, &tasks).await;
         let api = Api::new(api_config, reader, proposer.clone()).with_gossip(membership.clone());
         api.start_coordinate_writer(Duration::from_millis(10), &metrics, &tasks);
+
         let dependencies = http::Dependencies {
             events: events::start(event_receiver, local.clone(), &tasks),
             membership: membership.clone(),

@@ -25,7 +25,8 @@ use herald_http_client::{HttpClient, Method, RequestError};
 use herald_runtime::task::Tasks;
 use herald_types::Transport;
 
-use super::cluster::{TestCluster, wait_until};
+use super::agent::EDNS_PAYLOAD_BYTES;
+use super::cluster::{DNS_PORT, HTTP_PORT, Server, TestCluster, wait_until};
 
 /// The service that is registered before the load starts.
 const STEADY: &str = "steady";
@@ -43,6 +44,8 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_SAMPLED_NAMES: usize = 50;
 /// Minimum number of operations of each kind for the run to be meaningful.
 const MIN_OPERATIONS: u64 = 10;
+/// Maximum number of violations recorded. The first few are enough for a diagnosis.
+const MAX_VIOLATIONS: usize = 20;
 
 /// The tasks that load a cluster and check its invariants.
 pub(crate) struct Load {
@@ -71,6 +74,13 @@ struct Shared {
     not_yet_visible: AtomicU64,
 }
 
+/// The consistency mode of a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadMode {
+    Stale,
+    Default,
+}
+
 /// One server, as the tasks see it.
 struct Target {
     name: String,
@@ -87,7 +97,8 @@ impl Load {
     /// Registers the [`STEADY`] service, waits until all servers resolve it, and starts the load on
     /// the cluster's current servers.
     pub(crate) async fn start(cluster: &TestCluster) -> Self {
-        Self::start_with(cluster, false).await
+        let fails_over = false;
+        Self::start_with(cluster, fails_over).await
     }
 
     /// Like `start`, for a test that restarts one agent at a time and allows no failed write.
@@ -96,13 +107,15 @@ impl Load {
     /// the stop signal until the new process accepts connections. Any other failure, at either
     /// agent, violates an invariant.
     pub(crate) async fn start_for_restarts(cluster: &TestCluster) -> Self {
-        Self::start_with(cluster, true).await
+        let fails_over = true;
+        Self::start_with(cluster, fails_over).await
     }
 
     async fn start_with(cluster: &TestCluster, fails_over: bool) -> Self {
         wait_until(async || cluster.servers[0].register(STEADY, SERVICE_IP).await.is_ok()).await;
         cluster.wait_for_addresses(STEADY, &[SERVICE_IP]).await;
-        let target = |server: &super::cluster::Server| Target {
+
+        let target = |server: &Server| Target {
             name: server.name.clone(),
             client: server.client,
             generation: Arc::clone(&server.generation),
@@ -122,6 +135,7 @@ impl Load {
             }),
             tasks: Tasks::new(),
         };
+
         for (server_index, server) in cluster.servers.iter().enumerate() {
             let shared = || Arc::clone(&load.shared);
             load.tasks.spawn(register(shared(), server_index));
@@ -129,9 +143,9 @@ impl Load {
             // One task makes stale reads, and one makes default-mode reads. A client agent passes
             // stale reads to any server, so their index can go back when it changes servers.
             if !server.is_client_agent {
-                load.tasks.spawn(read(shared(), server_index, true));
+                load.tasks.spawn(read(shared(), server_index, ReadMode::Stale));
             }
-            load.tasks.spawn(read(shared(), server_index, false));
+            load.tasks.spawn(read(shared(), server_index, ReadMode::Default));
         }
         load
     }
@@ -194,6 +208,7 @@ impl Load {
         self.validate();
         cluster.wait_for_leader().await;
         cluster.wait_for_same_catalog().await;
+
         let shared = &self.shared;
         let acknowledged = std::mem::take(&mut *shared.acknowledged.lock().unwrap());
         for server in cluster.running() {
@@ -201,12 +216,16 @@ impl Load {
             let is_lost = |name: &&String| services.get(name.as_str()).is_none();
             let lost: Vec<_> = acknowledged.iter().filter(is_lost).collect();
             assert!(lost.is_empty(), "{} lost {lost:?}", server.name);
-            for name in acknowledged.iter().step_by(acknowledged.len() / MAX_SAMPLED_NAMES + 1) {
+
+            let stride = acknowledged.len() / MAX_SAMPLED_NAMES + 1;
+            for name in acknowledged.iter().step_by(stride) {
                 assert_eq!(server.addresses(name).await, [SERVICE_IP.to_string()], "{name}");
             }
         }
-        let count = |count: &AtomicU64| count.load(Ordering::SeqCst);
-        let (answers, reads) = (count(&shared.answers), count(&shared.reads));
+
+        let count = |counter: &AtomicU64| counter.load(Ordering::SeqCst);
+        let answers = count(&shared.answers);
+        let reads = count(&shared.reads);
         eprintln!(
             "load: {} registrations acknowledged, {} of them not visible immediately, {} rejected; {answers} \
              answers, {reads} reads",
@@ -222,8 +241,7 @@ impl Load {
 impl Shared {
     fn record_violation(&self, description: impl Display) {
         let mut violations = self.violations.lock().unwrap();
-        // The first few are enough for a diagnosis.
-        if violations.len() < 20 {
+        if violations.len() < MAX_VIOLATIONS {
             violations.push(description.to_string());
         }
     }
@@ -233,11 +251,13 @@ impl Target {
     /// Returns the server's generation, which changes on every start and stop, or `None` if the
     /// server is not expected to respond.
     fn generation(&self) -> Option<u64> {
-        Some(self.generation.load(Ordering::SeqCst)).filter(|generation| generation % 2 == 1)
+        let generation = self.generation.load(Ordering::SeqCst);
+        let is_up = generation % 2 == 1;
+        is_up.then_some(generation)
     }
 
     fn http(&self) -> HttpClient {
-        let address = SocketAddr::from((self.client, 8500)).to_string().parse();
+        let address = SocketAddr::from((self.client, HTTP_PORT)).to_string().parse();
         HttpClient::new(address.expect("the address parses"), None, HTTP_TIMEOUT)
     }
 
@@ -250,8 +270,9 @@ impl Target {
 
     async fn query(&self, service: &str) -> Result<Answer, DnsQueryError> {
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
-        let server = SocketAddr::from((self.client, 8600));
-        send_query(server, Transport::Udp, &question.with_edns(1232), DNS_TIMEOUT).await
+        let server = SocketAddr::from((self.client, DNS_PORT));
+        let query = question.with_edns(EDNS_PAYLOAD_BYTES);
+        send_query(server, Transport::Udp, &query, DNS_TIMEOUT).await
     }
 
     /// Resolves `service`. Returns a description of the problem if the response is wrong or
@@ -264,8 +285,10 @@ impl Target {
             Ok(answer) => format!("{} {:?}", answer.code(), answer.data()),
             Err(error) => error.to_string(),
         };
-        (self.generation() == Some(generation))
-            .then(|| format!("DNS of {}: {service}: {description}", self.name))
+        if self.generation() != Some(generation) {
+            return None;
+        }
+        Some(format!("DNS of {}: {service}: {description}", self.name))
     }
 }
 
@@ -281,6 +304,7 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
         if generation.is_none() && !shared.fails_over {
             continue;
         }
+
         let name = format!("at-{}-{number}", target.name);
         let mut result = target.register(&name).await;
         if !matches!(result, Err(RequestError::Connect(..))) {
@@ -292,16 +316,21 @@ async fn register(shared: Arc<Shared>, server_index: usize) {
         if goes_to_next {
             result = next.register(&name).await;
         }
+
         if let Err(error) = result {
             shared.rejected.fetch_add(1, Ordering::SeqCst);
             if shared.fails_over {
-                let at = if goes_to_next { next } else { target };
-                shared.record_violation(format!("{name} failed at {}: {error}", at.name));
+                let last_tried = if goes_to_next { next } else { target };
+                shared.record_violation(format!("{name} failed at {}: {error}", last_tried.name));
             }
             continue;
         }
+
         shared.acknowledged.lock().unwrap().insert(name.clone());
-        let Some(generation) = generation.filter(|_| !goes_to_next) else {
+        if goes_to_next {
+            continue;
+        }
+        let Some(generation) = generation else {
             continue;
         };
         // The write is normally visible at once on the server that acknowledged it. If the leader
@@ -339,22 +368,30 @@ async fn resolve(shared: Arc<Shared>, server_index: usize) {
     }
 }
 
-/// Polls the Raft index of the service list at one server, and checks that it never decreases. With
-/// `stale`, it makes stale reads, and otherwise default-mode reads.
-async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
+/// Polls the Raft index of the service list at one server, and checks that it never decreases.
+async fn read(shared: Arc<Shared>, server_index: usize, mode: ReadMode) {
     let target = &shared.targets[server_index];
-    let path = if stale { "/v1/catalog/services?stale" } else { "/v1/catalog/services" };
-    let (mut last_index, mut last_generation) = (0, 0);
+    let path = match mode {
+        ReadMode::Stale => "/v1/catalog/services?stale",
+        ReadMode::Default => "/v1/catalog/services",
+    };
+    let mut last_index = 0;
+    let mut last_generation = 0;
     loop {
         tokio::time::sleep(2 * INTERVAL).await;
         let Some(generation) = target.generation() else {
             continue;
         };
-        if stale && last_generation != generation {
-            (last_index, last_generation) = (0, generation);
+        // The index of stale reads may go back when the server restarts.
+        if mode == ReadMode::Stale && last_generation != generation {
+            last_index = 0;
+            last_generation = generation;
         }
-        let min_index =
-            if stale { last_index } else { shared.highest_index.load(Ordering::SeqCst) };
+        let min_index = match mode {
+            ReadMode::Stale => last_index,
+            ReadMode::Default => shared.highest_index.load(Ordering::SeqCst),
+        };
+
         let Ok(index) = index(&target.http(), path).await else {
             continue;
         };
@@ -362,7 +399,8 @@ async fn read(shared: Arc<Shared>, server_index: usize, stale: bool) {
         if target.generation() == Some(generation) && index < min_index {
             shared.record_violation(format!("{}: {path}: {index} after {min_index}", target.name));
         }
-        if stale {
+
+        if mode == ReadMode::Stale {
             last_index = index;
         } else {
             shared.highest_index.fetch_max(index, Ordering::SeqCst);

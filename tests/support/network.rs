@@ -68,29 +68,38 @@ impl Network {
         }
         let hub_address = "10.78.0.254/16";
         run(&["ip", "-n", &hub, "address", "add", hub_address, "dev", "queries"])?;
+
         for number in 1..=machines {
             let machine = self.namespace(number);
             run(&["ip", "netns", "add", &machine])?;
             self.machines = number;
             run(&["ip", "-n", &machine, "link", "set", "lo", "up"])?;
-            for (bridge, ip) in [("servers", Self::ip(number)), ("queries", client_ip(number))] {
-                let port = format!("{bridge}{number}");
-                let link = ["ip", "-n", &hub, "link"];
-                let pair = ["type", "veth", "peer", "name", bridge, "netns", &machine];
-                run(&[&link[..], &["add", &port], &pair[..]].concat())?;
-                run(&[&link[..], &["set", &port, "master", bridge, "up"]].concat())?;
-                let address = format!("{ip}/16");
-                let add = ["address", "add", &address, "dev", bridge];
-                run(&[&["ip", "-n", &machine], &add[..]].concat())?;
-                run(&["ip", "-n", &machine, "link", "set", bridge, "up"])?;
-            }
+            self.attach(number, "servers", Self::ip(number))?;
+            self.attach(number, "queries", client_ip(number))?;
             reset_firewall(&machine)?;
         }
-        let hub_namespace = File::open(format!("/run/netns/{hub}"));
-        let hub_namespace = hub_namespace.map_err(|error| error.to_string())?;
+
+        let hub_namespace =
+            File::open(format!("/run/netns/{hub}")).map_err(|error| error.to_string())?;
         setns(hub_namespace, CloneFlags::CLONE_NEWNET).map_err(|error| error.to_string())
     }
 
+    /// Attaches a machine to a bridge with a veth pair. The machine's end is named after the
+    /// bridge, and has the address `ip`.
+    fn attach(&self, number: u8, bridge: &str, ip: Ipv4Addr) -> Result<(), String> {
+        let machine = self.namespace(number);
+        let port = format!("{bridge}{number}");
+        let link = ["ip", "-n", &self.name, "link"];
+        let pair = ["type", "veth", "peer", "name", bridge, "netns", &machine];
+        run(&[&link[..], &["add", &port], &pair[..]].concat())?;
+        run(&[&link[..], &["set", &port, "master", bridge, "up"]].concat())?;
+
+        let address = format!("{ip}/16");
+        run(&["ip", "-n", &machine, "address", "add", &address, "dev", bridge])?;
+        run(&["ip", "-n", &machine, "link", "set", bridge, "up"])
+    }
+
+    /// Returns the name of a machine's network namespace.
     pub(crate) fn namespace(&self, number: u8) -> String {
         format!("{}-{number}", self.name)
     }
@@ -130,8 +139,10 @@ impl Network {
 
     /// Starts an agent on a machine. It joins the agents on lower-numbered machines.
     pub(crate) fn start(&self, number: u8, extra: &[String]) -> Server {
-        let (directory, name) = (Directory::new(), format!("s{number}"));
-        let (file, data) = (directory.write("quick.json", FAST_TIMERS), directory.0.join("data"));
+        let directory = Directory::new();
+        let name = format!("s{number}");
+        let file = directory.write("quick.json", FAST_TIMERS);
+        let data = directory.0.join("data");
         let mut arguments = vec![
             "agent".to_owned(),
             format!("-node={name}"),
@@ -144,6 +155,7 @@ impl Network {
         arguments.extend_from_slice(extra);
         let others = (1..number).take(2).map(Self::ip);
         arguments.extend(others.map(|other| format!("-retry-join={other}")));
+
         let mut server = Server::new(&name, Self::ip(number), directory, &arguments);
         server.client = client_ip(number);
         let namespace = self.namespace(number);
@@ -235,8 +247,10 @@ fn nft(machine: &str, argv: &[&str]) -> Result<(), String> {
 /// Runs a short-lived system command.
 pub(crate) fn run(argv: &[&str]) -> Result<(), String> {
     let (program, arguments) = argv.split_first().expect("the command line is not empty");
-    let output = herald_testkit::command(program).args(arguments).output();
-    let output = output.map_err(|error| format!("{program}: {error}"))?;
+    let output = herald_testkit::command(program)
+        .args(arguments)
+        .output()
+        .map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {
         return Ok(());
     }

@@ -43,23 +43,30 @@ pub(crate) struct Node {
 }
 
 /// A stub for the agent, which gives the HTTP API fixed results. Reloading and leaving always fail.
-struct NodeControl(AgentDescription, Monitor);
+struct NodeControl {
+    description: AgentDescription,
+    monitor: Monitor,
+}
 
 impl Control for NodeControl {
     fn description(&self) -> &AgentDescription {
-        &self.0
+        &self.description
     }
+
     fn configuration(&self) -> Arc<Value> {
         Arc::new(Value::Null)
     }
+
     fn reload(&self) -> ReloadFuture {
         let reason = "c.json:1: invalid config key x".to_owned();
         Box::pin(std::future::ready(Err(ReloadError { reason })))
     }
+
     fn leave(&self) -> LeaveFuture {
         let reason = "this node is in no pool".to_owned();
         Box::pin(std::future::ready(Err(LeaveError { reason })))
     }
+
     fn members(&self, wan: bool) -> Vec<Member> {
         let name = if wan { "n1.dc1" } else { "n1" };
         vec![Member {
@@ -72,12 +79,15 @@ impl Control for NodeControl {
             versions: [1, 5, 2, 2, 5, 4],
         }]
     }
+
     fn monitor(&self) -> &Monitor {
-        &self.1
+        &self.monitor
     }
+
     fn host_info(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
+
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
         let group = [("server".to_owned(), "true".to_owned())].into();
         [("consul".to_owned(), group)].into()
@@ -132,15 +142,17 @@ fn start_leader_tasks(
 impl Node {
     /// Starts a node with the default settings, and waits until it is in the catalog.
     pub(crate) async fn start() -> Self {
-        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let metrics = Metrics::new();
+        let tasks = Tasks::new();
         let (writer, reader) = store::open_server();
         let proposer = raft::start_single_node(writer, &metrics, &tasks).await;
         let api_config =
             api::Config::new("dc1".parse().unwrap(), SocketAddr::from(([127, 0, 0, 1], 8300)));
         let api = Api::new(api_config, reader.clone(), proposer.clone());
-        let (id, name) = (NodeId::random(), "n1".parse().unwrap());
-        let (loopback, meta) = ([127, 0, 0, 1].into(), Meta::default());
-        let node = local::node_entry(id, name, loopback, loopback, &meta);
+
+        let name = "n1".parse().unwrap();
+        let loopback = [127, 0, 0, 1].into();
+        let node = local::node_entry(NodeId::random(), name, loopback, loopback, &Meta::default());
         start_leader_tasks(&node, &reader, &proposer, &tasks);
         let description = describe(&node);
         let config = local::Config {
@@ -154,13 +166,14 @@ impl Node {
             data_dir: None,
         };
         let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
+
         let (event_sender, event_receiver) = broadcast::channel(EVENT_QUEUE_CAPACITY);
         let dependencies = http::Dependencies {
             events: events::start(event_receiver, local.clone(), &tasks),
             membership: None,
             local,
             api,
-            control: Arc::new(NodeControl(description, Monitor::default())),
+            control: Arc::new(NodeControl { description, monitor: Monitor::default() }),
             explainer: None,
         };
         let config = http::Config {
@@ -169,6 +182,7 @@ impl Node {
         };
         let handle = http::start(config, dependencies, &metrics, &tasks).await.unwrap();
         let address = *handle.addresses().first().unwrap();
+
         let node = Self { address, reader, event_sender, tasks };
         super::eventually(async || {
             let consul = node.get("/v1/catalog/service/consul").await;

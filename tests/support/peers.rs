@@ -65,11 +65,13 @@ impl Peer {
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (tasks, acceptor) = (Tasks::new(), identity.map(|it| it.acceptor.clone()));
+        let acceptor = identity.map(|identity| identity.acceptor.clone());
+        let tasks = Tasks::new();
         let spawner = tasks.clone();
         tasks.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (serve, acceptor) = (serve.clone(), acceptor.clone());
+                let serve = serve.clone();
+                let acceptor = acceptor.clone();
                 spawner.spawn(async move {
                     if let Some(stream) = accept_tls(stream, acceptor).await {
                         serve(stream).await;
@@ -92,8 +94,8 @@ impl Peer {
                 let request = read_request(&mut stream).await;
                 let response = respond(&request);
                 // The check may have disconnected already.
-                let _ = stream.write_all(response.as_bytes()).await;
-                let _ = stream.shutdown().await;
+                drop(stream.write_all(response.as_bytes()).await);
+                drop(stream.shutdown().await);
             }
         })
         .await
@@ -150,10 +152,13 @@ fn is_complete(text: &str) -> bool {
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
         return false;
     };
-    let length = head.lines().find_map(|line| {
-        let (name, value) = line.split_once(": ")?;
-        let is_length = name.eq_ignore_ascii_case("content-length");
-        is_length.then(|| value.parse::<usize>().unwrap())
-    });
-    body.len() >= length.unwrap_or(0)
+    for line in head.lines() {
+        if let Some((name, value)) = line.split_once(": ")
+            && name.eq_ignore_ascii_case("content-length")
+        {
+            let length: usize = value.parse().unwrap();
+            return body.len() >= length;
+        }
+    }
+    true
 }

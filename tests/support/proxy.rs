@@ -145,18 +145,18 @@ impl TestCa {
         let (certificate, key) = self.issue(name);
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let provider = herald_tls::crypto_provider();
-        let builder = ServerConfig::builder_with_provider(provider.clone())
+        let wants_verifier = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .unwrap();
-        let builder = match client_ca {
+        let wants_certificate = match client_ca {
             Some(client_ca) => {
                 let roots = Arc::new(client_ca.roots());
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
-                builder.with_client_cert_verifier(verifier.build().unwrap())
+                wants_verifier.with_client_cert_verifier(verifier.build().unwrap())
             }
-            None => builder.with_no_client_auth(),
+            None => wants_verifier.with_no_client_auth(),
         };
         let chain = vec![certificate.der().clone()];
-        builder.with_single_cert(chain, key).unwrap()
+        wants_certificate.with_single_cert(chain, key).unwrap()
     }
 }

@@ -37,10 +37,13 @@ pub(crate) async fn delayed(
         let mut buffer = [0; 512];
         loop {
             let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
-            let query = Message::from_vec(&buffer[..length]);
-            let Some(response) = query.ok().and_then(|query| respond(&query)) else {
+            let Ok(query) = Message::from_vec(&buffer[..length]) else {
                 continue;
             };
+            let Some(response) = respond(&query) else {
+                continue;
+            };
+
             let socket = Arc::clone(&socket);
             Tasks::new().spawn(async move {
                 tokio::time::sleep(delay).await;
@@ -64,7 +67,8 @@ pub(crate) fn empty(query: &Message, code: ResponseCode) -> Message {
 pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
     let mut response = empty(query, ResponseCode::NoError);
     for address in addresses {
-        let (name, data) = (query.queries[0].name.clone(), RData::A(address.parse().unwrap()));
+        let name = query.queries[0].name.clone();
+        let data = RData::A(address.parse().unwrap());
         response.add_answer(Record::from_rdata(name, DAY, data));
     }
     response

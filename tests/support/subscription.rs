@@ -19,6 +19,8 @@ use herald_streaming::messages::{Event, InstanceUpdate, SubscribeRequest, TOPIC_
 
 /// The first byte of a connection for subscriptions.
 const PROTOCOL_BYTE: u8 = 8;
+/// The length of the prefix of a gRPC message: a compression flag and a `u32` length.
+const PREFIX_BYTES: usize = 5;
 
 /// A connection to a server port.
 #[derive(Clone)]
@@ -43,8 +45,8 @@ pub(crate) fn request(service: &str) -> SubscribeRequest {
 
 /// Returns the changes in an event, which may be a batch.
 pub(crate) fn updates(event: &Event) -> Result<Vec<InstanceUpdate>> {
-    let events = event.batch.iter().flat_map(|it| &it.events).chain([event]);
-    let encoded = events.filter_map(|it| it.instance.clone());
+    let batched = event.batch.iter().flat_map(|batch| &batch.events);
+    let encoded = batched.chain([event]).filter_map(|event| event.instance.clone());
     Ok(encoded.map(InstanceUpdate::decode).collect::<Result<_, _>>()?)
 }
 
@@ -68,13 +70,16 @@ impl Channel {
     pub(crate) async fn call(&self, path: &str, message: &[u8]) -> Result<Subscription> {
         let head = Request::post(format!("http://server{path}"))
             .header("content-type", "application/grpc");
-        let (response, mut stream) =
-            self.0.clone().ready().await?.send_request(head.body(())?, false)?;
+        let mut sender = self.0.clone().ready().await?;
+        let (response, mut stream) = sender.send_request(head.body(())?, false)?;
+
+        // The flag 0 says that the message is not compressed.
         let mut framed = vec![0];
         framed.put_u32(message.len().try_into()?);
         framed.extend(message);
         // The server may refuse the call before it has the message.
         drop(stream.send_data(framed.into(), true));
+
         let (head, body) = response.await?.into_parts();
         Ok(Subscription { headers: head.headers, body, buffer: BytesMut::new() })
     }
@@ -84,15 +89,12 @@ impl Subscription {
     /// Returns the next event. At the end of the stream, the error is [`Ended`].
     pub(crate) async fn next(&mut self) -> Result<Event> {
         loop {
-            let length = self.buffer.get(1..5).map(|mut it| it.get_u32() as usize + 5);
-            if let Some(length) = length.filter(|it| *it <= self.buffer.len()) {
-                return Ok(Event::decode(&self.buffer.split_to(length)[5..])?);
+            if let Some(message) = self.take_message() {
+                return Ok(Event::decode(&message[..])?);
             }
             if self.headers.contains_key("grpc-status") {
-                let text = |name| {
-                    self.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
-                };
-                bail!(Ended(text("grpc-status").parse()?, text("grpc-message").to_owned()));
+                let status = self.header("grpc-status").parse()?;
+                bail!(Ended(status, self.header("grpc-message").to_owned()));
             }
             if let Some(data) = self.body.data().await.transpose()? {
                 self.body.flow_control().release_capacity(data.len())?;
@@ -114,5 +116,21 @@ impl Subscription {
             }
             instances.extend(updates(&event)?);
         }
+    }
+
+    /// Removes the first message from the buffer, or returns `None` if it is not complete yet.
+    fn take_message(&mut self) -> Option<BytesMut> {
+        let mut length_field = self.buffer.get(1..PREFIX_BYTES)?;
+        let length = length_field.get_u32() as usize;
+        if self.buffer.len() < PREFIX_BYTES + length {
+            return None;
+        }
+        self.buffer.advance(PREFIX_BYTES);
+        Some(self.buffer.split_to(length))
+    }
+
+    /// Returns the value of a header or trailer, or an empty string if there is none.
+    fn header(&self, name: &str) -> &str {
+        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 }
