@@ -1,6 +1,7 @@
 //! What agents do with tokens: revocation, outages, their own tokens, and syncing.
 
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 
 use super::*;
 use crate::cli::herald;
@@ -13,18 +14,23 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
     let token = grant(&client, "key:read:a service:read:* agent:read:*").await;
     manage(&client, "PUT /v1/kv/a", json!(1)).await;
     manage(&client, "PUT /v1/agent/service/register", json!({"Name": "web"})).await;
-    let hash = manage(&client, "GET /v1/agent/service/web", Value::Null).await;
-    let local = format!("/v1/agent/service/web?hash={}", text(&hash["ContentHash"]));
-    let agents = || cluster.servers.iter().chain([&client]);
+    let local_service = manage(&client, "GET /v1/agent/service/web", Value::Null).await;
+    let local_path = format!("/v1/agent/service/web?hash={}", text(&local_service["ContentHash"]));
+    let agents: Vec<&Server> = cluster.servers.iter().chain([&client]).collect();
     // An index beyond the servers' would end each query after a second.
     let service = async || call(&client, ROOT, "GET /v1/catalog/service/web", "").await;
     wait_until(async || service().await.text().contains("web")).await;
     let index = service().await.index();
-    let paths = ["kv/a?pretty", "kv/a?stale", "catalog/service/web?cached"];
-    let paths = paths.map(|path| format!("/v1/{path}&index={index}"));
-    let requests = agents().flat_map(|agent| paths.iter().map(move |path| (agent, &**path)));
+
+    let mut blocking_queries = Vec::new();
+    for &agent in &agents {
+        for path in ["kv/a?pretty", "kv/a?stale", "catalog/service/web?cached"] {
+            blocking_queries.push((agent, format!("/v1/{path}&index={index}")));
+        }
+    }
+    blocking_queries.push((&client, local_path));
     let mut waiting = Vec::new();
-    for (agent, path) in requests.chain([(&client, &*local)]) {
+    for (agent, path) in blocking_queries {
         let mut connection = Connection::open((agent.ip, 8500).into()).await;
         let head = format!("GET {path}&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n", token.secret);
         connection.send(head.as_bytes()).await;
@@ -32,6 +38,7 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
         assert_eq!(status(agent, &token.secret, "GET /v1/agent/self").await, 200);
         waiting.push((connection, path));
     }
+
     let monitor = client.http().with_token(Some(&token.secret));
     let (started, has_started) = tokio::sync::watch::channel(false);
     let stream = monitor.stream("/v1/agent/monitor", |_| {
@@ -50,10 +57,11 @@ async fn deleted_token_ends_blocking_queries_and_streams_on_every_agent() {
         token.delete(&client).await;
     };
     drop(tokio::join!(stream, delete));
+
     for (mut connection, path) in waiting {
         assert_eq!(connection.reply().await.unwrap().status, 403, "{path}");
     }
-    for agent in agents() {
+    for agent in agents {
         wait_until(async || status(agent, &token.secret, "GET /v1/agent/self").await == 403).await;
     }
 }
@@ -68,9 +76,12 @@ async fn expired_token_is_refused_on_every_agent() {
         wait_until_ready(agent).await;
     }
     let policies = json!([{"Name": "global-management"}]);
-    let token = json!({"Policies": policies, "ExpirationTTL": "1h"});
-    let token = manage(&client, "PUT /v1/acl/token", token).await;
-    let (secret, agents) = (text(&token["SecretID"]), [&cluster.servers[0], &client]);
+    let definition = json!({"Policies": policies, "ExpirationTTL": "1h"});
+    let token = manage(&client, "PUT /v1/acl/token", definition).await;
+    let secret = text(&token["SecretID"]);
+    let agents = [&cluster.servers[0], &client];
+
+    // The offsets are in seconds: one is before the expiry, and one after it.
     for (offset, expected) in [("+3000", 200), ("+3700", 403)] {
         for agent in agents {
             set_clock_offset(agent, offset);
@@ -91,17 +102,20 @@ async fn new_server_gets_the_tokens_in_a_snapshot() {
     let mut cluster = TestCluster::start_with(1, &flags).await;
     let first = &cluster.servers[0];
     wait_until_ready(first).await;
-    let (kept, deleted) = (grant(first, "key:read:a").await, grant(first, "key:read:a").await);
+    let kept = grant(first, "key:read:a").await;
+    let deleted = grant(first, "key:read:a").await;
     deleted.delete(first).await;
     // By the third snapshot, the log no longer has the entries that created the tokens.
     wait_until(async || {
         manage(first, "PUT /v1/kv/a", json!(new_id())).await;
-        let metrics = call(first, ROOT, "GET /v1/agent/metrics?format=prometheus", "").await;
-        (3..10).any(|it| metrics.text().contains(&format!("raft_snapshot_seconds_count {it}")))
+        let exported = metrics(first, ROOT).await;
+        (3..10).any(|count| exported.contains(&format!("raft_snapshot_seconds_count {count}")))
     })
     .await;
+
     let second = cluster.add(2, &flags);
     wait_until_ready(second).await;
+
     assert_eq!(status(second, &kept.secret, "GET /v1/kv/a?stale").await, 200);
     assert_eq!(status(second, &kept.secret, "PUT /v1/kv/a").await, 403);
     assert_eq!(status(second, &deleted.secret, "GET /v1/kv/a?stale").await, 403);
@@ -110,17 +124,22 @@ async fn new_server_gets_the_tokens_in_a_snapshot() {
 
 #[tokio::test]
 async fn agents_whose_servers_differ_in_acls_say_so() {
-    for (policy, expected) in [("allow", 200), ("deny", 403)] {
+    // Only the client agent has ACLs.
+    for (policy, expected_status, expected_addresses) in [("allow", 200, 1), ("deny", 403, 0)] {
         let cluster = TestCluster::start(1).await;
         let client =
             cluster.client_with("c1", 9, &[&acl_flag(&format!("default_policy = {policy:?}"))]);
         wait_until(async || client.log().contains("the server s1 has ACLs disabled")).await;
         wait_until(async || !client.leader().await.is_empty()).await;
-        assert_eq!(status(&client, ROOT, "GET /v1/agent/self").await, expected);
-        let expected = Some(usize::from(policy == "allow"));
-        wait_until(async || client.try_addresses("consul").await.map(|it| it.len()) == expected)
-            .await;
+        assert_eq!(status(&client, ROOT, "GET /v1/agent/self").await, expected_status);
+        wait_until(async || {
+            let answer = client.try_addresses("consul").await;
+            answer.is_some_and(|addresses| addresses.len() == expected_addresses)
+        })
+        .await;
     }
+
+    // Only the server has ACLs.
     let cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
     let client = cluster.client("c1", 9);
     wait_until(async || client.log().contains("the server s1 has ACLs enabled")).await;
@@ -146,6 +165,7 @@ async fn down_policy_decides_while_no_server_responds() {
     let mut cluster = TestCluster::start_with(1, &[&acl_flag("")]).await;
     let known = grant(&cluster.servers[0], "agent:read:*").await.secret;
     let mut clients = Vec::new();
+    // `expected` holds the statuses for a known and for an unknown token during the outage.
     for (number, policy, expected) in
         [(7, "extend-cache", [200, 403]), (8, "deny", [403, 403]), (9, "allow", [200, 200])]
     {
@@ -156,7 +176,9 @@ async fn down_policy_decides_while_no_server_responds() {
         assert_eq!(status(&client, &known, "GET /v1/agent/self").await, 200);
         clients.push((client, expected));
     }
+
     cluster.servers[0].kill();
+
     // The agent with `deny` goes first. Once it has noticed the outage, the others have too.
     clients.swap(0, 1);
     for (client, expected) in &clients {
@@ -189,26 +211,33 @@ async fn agent_token_is_persisted_privately_and_shown_nowhere() {
     }
     assert!(!shown.contains(&token.secret) && !shown.contains(ROOT));
 
-    let mut unvisited =
-        vec![client.directory.0.join("data"), cluster.servers[0].directory.0.join("data")];
-    let mut private_files = 0;
-    while let Some(path) = unvisited.pop() {
-        if let Ok(entries) = std::fs::read_dir(&path) {
-            unvisited.extend(entries.map(|it| it.unwrap().path()));
-        } else if String::from_utf8_lossy(&std::fs::read(&path).unwrap_or_default())
-            .contains(&token.secret)
-        {
-            assert_eq!(
-                path.metadata().unwrap().permissions().mode() & 0o077,
-                0,
-                "{}",
-                path.display()
-            );
-            private_files += 1;
-        }
+    let mut files_with_secret = Vec::new();
+    for agent in [&cluster.servers[0], &client] {
+        files_with_secret.extend(files_containing(&agent.directory.0.join("data"), &token.secret));
+    }
+    for path in &files_with_secret {
+        let group_and_others = path.metadata().unwrap().permissions().mode() & 0o077;
+        assert_eq!(group_and_others, 0, "{}", path.display());
     }
     // The agent's tokens, its journal, and the server's log.
-    assert!(private_files >= 3, "{private_files}");
+    assert!(files_with_secret.len() >= 3, "{files_with_secret:?}");
+}
+
+/// Returns the files in `directory` and its subdirectories that contain `secret`.
+fn files_containing(directory: &Path, secret: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut unvisited = vec![directory.to_owned()];
+    while let Some(path) = unvisited.pop() {
+        if let Ok(entries) = std::fs::read_dir(&path) {
+            unvisited.extend(entries.map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let content = std::fs::read(&path).unwrap_or_default();
+        if String::from_utf8_lossy(&content).contains(secret) {
+            found.push(path);
+        }
+    }
+    found
 }
 
 #[tokio::test]
@@ -222,10 +251,8 @@ async fn each_service_is_synced_with_its_own_token_and_leaves_nothing_behind() {
     let register = async |name: &str| {
         let token = grant(&client, &format!("service:write:{name}")).await;
         let body = json!({"Name": name, "Check": {"TTL": "1h"}}).to_string();
-        assert_eq!(
-            call(&client, &token.secret, "PUT /v1/agent/service/register", &body).await.status,
-            200
-        );
+        let reply = call(&client, &token.secret, "PUT /v1/agent/service/register", &body).await;
+        assert_eq!(reply.status, 200);
         wait_until(async || is_listed(name).await).await;
         token
     };
@@ -233,9 +260,11 @@ async fn each_service_is_synced_with_its_own_token_and_leaves_nothing_behind() {
         manage(&client, &format!("PUT /v1/agent/service/deregister/{name}"), Value::Null).await;
         wait_until(async || !is_listed(name).await).await;
     };
+
     // The agent token removes a service whose token is gone.
     register("web").await.delete(&client).await;
     deregister("web").await;
+
     // Without an agent token, the token of the registration does.
     set_agent_token(&client, "agent", "").await;
     register("db").await;

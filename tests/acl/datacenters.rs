@@ -23,16 +23,19 @@ async fn start_both_with(settings: &str) -> (TestCluster, TestCluster) {
 #[tokio::test]
 async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
     let (mut dc1, mut dc2) = start_both().await;
-    let (primary, secondary) = (&dc1.servers[0], &dc2.servers[0]);
+    let primary = &dc1.servers[0];
+    let secondary = &dc2.servers[0];
     manage(secondary, "PUT /v1/kv/a", json!(1)).await;
 
     // The secondary forwards these writes, and their tokens work on both sides at once.
-    let (kept, deleted) =
-        (grant(secondary, "key:read:a").await, grant(secondary, "key:read:a").await);
+    let kept = grant(secondary, "key:read:a").await;
+    let deleted = grant(secondary, "key:read:a").await;
     for agent in [primary, secondary] {
         assert_eq!(status(agent, &kept.secret, "GET /v1/kv/a").await, 200);
         assert_eq!(status(agent, &deleted.secret, "GET /v1/kv/a").await, 200);
     }
+
+    // A local token works only in the datacenter that created it.
     for (home, other, other_name) in [(primary, secondary, "dc2"), (secondary, primary, "dc1")] {
         let body = json!({"Local": true, "Policies": [{"ID": kept.policy}]});
         let local = text(&manage(home, "PUT /v1/acl/token", body).await["SecretID"]);
@@ -40,6 +43,8 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
         assert_eq!(status(other, &local, "GET /v1/kv/a").await, 403);
         assert_eq!(status(home, &local, &format!("GET /v1/kv/a?dc={other_name}")).await, 403);
     }
+
+    // Changes in the primary take effect in the secondary.
     deleted.delete(primary).await;
     wait_until(async || status(secondary, &deleted.secret, "GET /v1/kv/a").await == 403).await;
     kept.set_rules(primary, &rules("key:write:a")).await;
@@ -55,11 +60,10 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
     })
     .await;
     let replication = manage(secondary, "GET /v1/acl/replication", Value::Null).await;
-    assert_eq!(
-        (&replication["Running"], &replication["SourceDatacenter"]),
-        (&json!(true), &json!("dc1"))
-    );
+    assert_eq!(replication["Running"], true);
+    assert_eq!(replication["SourceDatacenter"], "dc1");
 
+    // The secondary restarts while the primary is down.
     dc1.servers[0].kill();
     dc2.servers[0].kill();
     dc2.servers[0].start();
@@ -74,13 +78,16 @@ async fn global_tokens_outlive_the_primary_and_local_tokens_stay_local() {
 #[tokio::test]
 async fn weak_replication_token_damages_nothing_and_is_reported() {
     let (dc1, dc2) = start_both().await;
-    let (primary, secondary) = (&dc1.servers[0], &dc2.servers[0]);
+    let primary = &dc1.servers[0];
+    let secondary = &dc2.servers[0];
     let user = grant(primary, "key:write:a").await;
     let update_user = format!("PUT /v1/acl/token/{}", user.accessor);
     // The secondary would ask the primary for a token that it lacks, but not for a list.
     let copies = async || call(secondary, ROOT, "GET /v1/acl/tokens", "").await.text();
     wait_until(async || copies().await.contains(&user.accessor)).await;
-    let (none, reader) = (grant(primary, "").await, grant(primary, "acl:read").await);
+    let none = grant(primary, "").await;
+    let reader = grant(primary, "acl:read").await;
+
     for (secret, reason) in [
         (UNKNOWN, "ACL not found"),
         (&none.secret, "lacks permission 'acl:read'"),
@@ -99,6 +106,7 @@ async fn weak_replication_token_damages_nothing_and_is_reported() {
         assert_eq!(status(secondary, &user.secret, "PUT /v1/kv/a").await, 200);
         assert_eq!(status(secondary, "<hidden>", "PUT /v1/kv/a").await, 403);
     }
+
     set_agent_token(secondary, "replication", ROOT).await;
     user.delete(primary).await;
     wait_until(async || !copies().await.contains(&user.accessor)).await;
@@ -118,15 +126,16 @@ async fn deletion_takes_effect_while_replication_fails() {
         let body = json!({"Local": true, "Policies": [{"Name": "global-management"}]});
         let local = text(&manage(secondary, "PUT /v1/acl/token", body).await["SecretID"]);
         let read = async |secret| status(secondary, secret, "GET /v1/kv/b").await;
+
         set_agent_token(secondary, "replication", UNKNOWN).await;
-        let flags = [format!("-http-addr={}:8500", secondary.ip), format!("-token={local}")];
+        let address = format!("-http-addr={}:8500", secondary.ip);
+        let token = format!("-token={local}");
         wait_until(async || {
-            let status = herald(&["status", &flags[0], &flags[1]]).await;
+            let status = herald(&["status", &address, &token]).await;
             status.code == 2 && status.out.contains("ACL replication fails: ")
         })
         .await;
-        let metrics = call(secondary, &local, "GET /v1/agent/metrics?format=prometheus", "").await;
-        assert!(metrics.text().contains("herald_acl_replication_failing 1"));
+        assert!(metrics(secondary, &local).await.contains("herald_acl_replication_failing 1"));
         wait_until(async || read(&deleted.secret).await == 404).await;
 
         deleted.delete(primary).await;

@@ -31,11 +31,8 @@ async fn service_neither_takes_nor_reads_the_check_of_another() {
     manage(&client, "PUT /v1/agent/check/pass/service:web:2", Value::Null).await;
     let token = grant(&client, "service:write:api").await;
     // The default ID of this check is that of the first check of `web`.
-    assert_eq!(
-        send(&client, &token, REGISTER, json!({"ID": "web:1", "Name": "api", "Check": check}))
-            .await,
-        403
-    );
+    let colliding = json!({"ID": "web:1", "Name": "api", "Check": check});
+    assert_eq!(send(&client, &token, REGISTER, colliding).await, 403);
 
     let alias = json!({"Name": "api", "Check": {"AliasService": "web"}});
     assert_eq!(send(&client, &token, REGISTER, alias).await, 200);
@@ -50,17 +47,21 @@ async fn each_step_of_a_transaction_is_authorized_after_the_steps_before_it() {
     let id = new_id();
     let entry = json!({"ID": id, "Node": "a", "Address": "10.0.0.1", "Service": {"Service": "db"}});
     manage(&client, "PUT /v1/catalog/register", entry).await;
-    let check = |node, service| json!({"Check": {"Verb": "set", "Check": {"Node": node, "CheckID": "c", "Name": "c", "ServiceID": service}}});
-    let add = json!({"Service": {"Verb": "set", "Node": "a", "Service": {"ID": "web", "Service": "web"}}});
+    let check = |node, service| {
+        let definition = json!({"Node": node, "CheckID": "c", "Name": "c", "ServiceID": service});
+        json!({"Check": {"Verb": "set", "Check": definition}})
+    };
+
+    let service = json!({"ID": "web", "Service": "web"});
+    let add = json!({"Service": {"Verb": "set", "Node": "a", "Service": service}});
     let web = grant(&client, "service:write:web").await;
     assert_eq!(send(&client, &web, "PUT /v1/txn", json!([add, check("a", "web")])).await, 200);
 
     let rename =
         json!({"Node": {"Verb": "set", "Node": {"ID": id, "Node": "b", "Address": "10.0.0.1"}}});
     let nodes = grant(&client, "node:write:* service:write:web").await;
-    let reply =
-        call(&client, &nodes.secret, "PUT /v1/txn", &json!([rename, check("b", "db")]).to_string())
-            .await;
+    let operations = json!([rename, check("b", "db")]).to_string();
+    let reply = call(&client, &nodes.secret, "PUT /v1/txn", &operations).await;
     assert!(reply.status == 409 && reply.text().contains("'service:write'"), "{}", reply.text());
 }
 
@@ -72,12 +73,13 @@ async fn nothing_hints_at_hidden_rows() {
         "Check": {"Name": "c", "ServiceID": "db", "Status": "critical", "Output": "private"}});
     manage(&client, "PUT /v1/catalog/register", entry).await;
     let token = grant(&client, "service:read:db").await;
+
     for agent in [&cluster.servers[0], &client] {
         let get =
             async |path: &str| call(agent, &token.secret, &format!("GET /v1/{path}"), "").await;
         for path in ["kv/hidden/%?keys", "kv/hidden/%?recurse", "catalog/nodes?node-meta=rack:%"] {
-            let (hit, miss) =
-                (get(&path.replace('%', "a")).await, get(&path.replace('%', "b")).await);
+            let hit = get(&path.replace('%', "a")).await;
+            let miss = get(&path.replace('%', "b")).await;
             let header = "X-Consul-Results-Filtered-By-ACLs";
             assert_eq!(
                 (hit.status, hit.header(header)),
@@ -98,10 +100,10 @@ async fn rate_limit_of_the_servers_is_not_an_outage() {
     let client = cluster.client_with("c1", 9, &[&flag]);
     wait_until_ready(&client).await;
     wait_until(async || {
-        let requests = [(); 20].map(|()| call(&client, UNKNOWN, "GET /v1/agent/self", ""));
+        let requests = (0..20).map(|_| call(&client, UNKNOWN, "GET /v1/agent/self", ""));
         let replies = futures_util::future::join_all(requests).await;
-        assert!(replies.iter().all(|it| it.status == 403));
-        replies.iter().any(|it| it.text().contains("rate limit"))
+        assert!(replies.iter().all(|reply| reply.status == 403));
+        replies.iter().any(|reply| reply.text().contains("rate limit"))
     })
     .await;
 }

@@ -99,6 +99,7 @@ fn templates() -> Vec<String> {
     let mut templates: Vec<_> = REQUESTS.trim().lines().map(str::to_owned).collect();
     for (path, methods) in api["paths"].as_object().unwrap() {
         if methods.get("get").is_some() {
+            // In a regex replacement, `$$` stands for `$`.
             for name in ["$$name", "open"] {
                 templates.push(format!("GET {}", parameter.replace(path, name)));
             }
@@ -199,12 +200,14 @@ impl Hidden {
         if let Some(question) = request.strip_prefix("DNS ") {
             return query_summary(agent, question).await;
         }
+
         let (line, body) = request.split_once(" | ").unwrap_or((&request, ""));
         let mut reply = call(agent, token, line, body).await;
         if VOLATILE.iter().any(|path| line.ends_with(path)) {
             assert!(!reply.text().contains("closed-"), "{line}: {}", reply.text());
             return reply.status.to_string();
         }
+
         reply.headers.retain(|(name, _)| {
             let varying = ["Age", "Content-Length", "Date", "X-Cache", "X-Consul-LastContact"];
             !varying.iter().any(|header| name.eq_ignore_ascii_case(header))
@@ -224,25 +227,29 @@ impl Hidden {
         token: &str,
         leaks: &mut Vec<String>,
     ) -> BTreeMap<String, String> {
-        let index = Regex::new(r#"(?i)("x-consul-index", "|"Index":)\d+"#).unwrap();
+        let index_pattern = Regex::new(r#"(?i)("x-consul-index", "|"Index":)\d+"#).unwrap();
         let mut responses = BTreeMap::new();
         for template in templates() {
             let observe = async |guess| self.observe(agent, token, &template, guess).await;
             let mut response = observe(&STATES[0]).await;
-            while template.contains('$') {
-                let other = observe(&STATES[1]).await;
-                if other == response {
-                    break;
+            if template.contains('$') {
+                // Repeat until the guesses agree, or the first guess gets the same response twice.
+                loop {
+                    let other = observe(&STATES[1]).await;
+                    if other == response {
+                        break;
+                    }
+                    // An agent's sync may have raised the index between the two requests.
+                    let again = observe(&STATES[0]).await;
+                    if again == response {
+                        let node = &agent.name;
+                        leaks.push(format!("{template} at {node}:\n  {response}\n  {other}"));
+                        break;
+                    }
+                    response = again;
                 }
-                // An agent's sync may have raised the index between the two requests.
-                let again = observe(&STATES[0]).await;
-                if again == response {
-                    leaks.push(format!("{template} at {}:\n  {response}\n  {other}", agent.name));
-                    break;
-                }
-                response = again;
             }
-            responses.insert(template, index.replace_all(&response, "$1").into_owned());
+            responses.insert(template, index_pattern.replace_all(&response, "$1").into_owned());
         }
         responses
     }
@@ -275,14 +282,14 @@ async fn hidden_objects_change_no_response() {
     let agents = [server, &client];
     register(server, open_node(), "open", json!({"Service": "open"}), "passing").await;
     create_others(agents, "open").await;
-    let allowed = "operator:read event:read:open* key:read:open* node:read:open* query:read:open* \
-        service:write:open* service:read:spare session:read:open*";
-    let allowed = grant(server, allowed).await;
+    let allow_list = "operator:read event:read:open* key:read:open* node:read:open* \
+        query:read:open* service:write:open* service:read:spare session:read:open*";
+    let allowed = grant(server, allow_list).await;
     // The agents' own nodes are denied because their coordinates keep changing.
-    let denied = ["event", "key", "node", "query", "service", "session"]
+    let by_resource = ["event", "key", "node", "query", "service", "session"]
         .map(|resource| format!("{resource}:read:* {resource}:deny:closed* "));
-    let denied =
-        grant(server, &(denied.concat() + "operator:read node:deny:s1 node:deny:c1")).await;
+    let deny_list = by_resource.concat() + "operator:read node:deny:s1 node:deny:c1";
+    let denied = grant(server, &deny_list).await;
     for agent in agents {
         set_agent_token(agent, "dns", &allowed.secret).await;
         wait_until(async || agent.addresses("open").await == [OPEN_ADDRESS]).await;
@@ -313,6 +320,7 @@ async fn hidden_objects_change_no_response() {
         }
     }
     assert!(leaks.is_empty(), "{}", leaks.join("\n"));
+
     // The tokens do see the visible objects, and the mark of a filtered result.
     for survey in &after[1..] {
         let nodes = survey["GET /v1/catalog/nodes"].to_lowercase();

@@ -74,6 +74,22 @@ async fn manage(agent: &Server, line: &str, body: Value) -> Value {
     serde_json::from_slice(&reply.body).unwrap_or_default()
 }
 
+/// Returns the agent's metrics in the Prometheus format, as read with the token `secret`.
+async fn metrics(agent: &Server, secret: &str) -> String {
+    call(agent, secret, "GET /v1/agent/metrics?format=prometheus", "").await.text()
+}
+
+/// Returns the rules that the dry run suggests for `token`, or an empty string if there are none.
+async fn suggested_rules(agent: &Server, token: &Granted) -> String {
+    let suggestions = manage(agent, "GET /v1/acl/dry-run", Value::Null).await;
+    for suggestion in suggestions.as_array().unwrap() {
+        if suggestion["AccessorID"] == *token.accessor {
+            return text(&suggestion["Rules"]);
+        }
+    }
+    String::new()
+}
+
 /// A token with one policy of its own.
 pub(crate) struct Granted {
     pub(crate) secret: String,
@@ -109,15 +125,20 @@ impl Granted {
 /// Writes permissions such as `service:read:web node:write:* operator:read` as rules. A name that
 /// ends in `*` is a prefix.
 fn rules(permissions: &str) -> String {
-    let rule = |permission: &str| match permission.splitn(3, ':').collect::<Vec<_>>()[..] {
+    permissions.split_whitespace().map(rule).collect()
+}
+
+/// Writes one permission as a rule.
+fn rule(permission: &str) -> String {
+    let parts: Vec<_> = permission.splitn(3, ':').collect();
+    match parts[..] {
         [resource, access] => format!("{resource} = \"{access}\"\n"),
         [resource, access, name] => match name.strip_suffix('*') {
             Some(prefix) => format!("{resource}_prefix \"{prefix}\" {{ policy = \"{access}\" }}\n"),
             None => format!("{resource} \"{name}\" {{ policy = \"{access}\" }}\n"),
         },
         _ => panic!("{permission} is not a permission"),
-    };
-    permissions.split_whitespace().map(rule).collect()
+    }
 }
 
 /// Creates a token with `permissions`, written as for [`rules`].

@@ -34,6 +34,7 @@ async fn invalid_object_gets_400_with_the_reason_and_changes_nothing() {
         [list("tokens").await, list("policies").await, list("roles").await]
     };
     let before = objects().await;
+
     for (line, body, reason) in [
         ("PUT /v1/acl/policy", policy("\nkey \"a\" { policy = "), "2:"),
         ("PUT /v1/acl/policy", policy(r#"keys "a" { policy = "read" }"#), "key"),
@@ -65,29 +66,34 @@ async fn invalid_object_gets_400_with_the_reason_and_changes_nothing() {
 async fn roles_and_identities_grant_until_they_are_deleted_and_survive_a_restart() {
     let (mut cluster, client) = start(1, "").await;
     let keys = grant(&client, "key:write:app/*").await;
-    let role = json!({"Name": "r", "Policies": [{"ID": keys.policy}], "ServiceIdentities": [{"ServiceName": "web"}]});
-    let role = manage(&client, "PUT /v1/acl/role", role).await;
+    let definition = json!({
+        "Name": "r",
+        "Policies": [{"ID": keys.policy}],
+        "ServiceIdentities": [{"ServiceName": "web"}],
+    });
+    let role = manage(&client, "PUT /v1/acl/role", definition).await;
     let token = json!({"Roles": [{"Name": "r"}], "NodeIdentities": [{"NodeName": "vm", "Datacenter": "dc1"}],
         "ServiceIdentities": [{"ServiceName": "db", "Datacenters": ["dc2"]}]});
     let secret = text(&manage(&client, "PUT /v1/acl/token", token).await["SecretID"]);
+    let resources = [("key", "app/a"), ("service", "web"), ("node", "vm"), ("service", "db")];
+    let writes = resources
+        .map(|(resource, name)| json!({"Resource": resource, "Segment": name, "Access": "write"}));
+    let body = json!(writes).to_string();
+    // Returns whether the token may write each of `resources`.
     let allowed = async |agent: &Server| {
-        let asked = [("key", "app/a"), ("service", "web"), ("node", "vm"), ("service", "db")];
-        let asked = asked.map(
-            |(resource, name)| json!({"Resource": resource, "Segment": name, "Access": "write"}),
-        );
-        let reply =
-            call(agent, &secret, "POST /v1/internal/acl/authorize", &json!(asked).to_string())
-                .await
-                .json();
-        [0, 1, 2, 3].map(|it| reply[it]["Allow"] == true)
+        let decisions = call(agent, &secret, "POST /v1/internal/acl/authorize", &body).await.json();
+        [0, 1, 2, 3].map(|position| decisions[position]["Allow"] == true)
     };
+
     cluster.servers[0].kill();
     cluster.servers[0].start();
     let server = &cluster.servers[0];
     wait_until_ready(server).await;
     assert_eq!(allowed(server).await, [true, true, true, false]);
+
     manage(server, &format!("DELETE /v1/acl/policy/{}", keys.policy), Value::Null).await;
     assert_eq!(allowed(server).await, [false, true, true, false]);
+
     manage(server, &format!("DELETE /v1/acl/role/{}", text(&role["ID"])), Value::Null).await;
     assert_eq!(allowed(server).await, [false, false, true, false]);
 }
@@ -98,28 +104,24 @@ async fn weak_token_gains_no_secret_and_no_tree() {
     let weak = grant(&client, "acl:read key:write:* key:read:app/config query:write:*").await;
     let query = json!({"Name": "q", "Token": ROOT, "Service": {"Service": "db"}});
     manage(&client, "POST /v1/query", query).await;
-    let root = manage(&client, "GET /v1/acl/token/self", Value::Null).await;
-    let root = format!("acl/token/{}", text(&root["AccessorID"]));
-    for path in ["acl/tokens", &root, &format!("{root}?expanded"), "query", "query/q/explain"] {
+    let root_token = manage(&client, "GET /v1/acl/token/self", Value::Null).await;
+    let root_path = format!("acl/token/{}", text(&root_token["AccessorID"]));
+    let expanded_path = format!("{root_path}?expanded");
+
+    for path in ["acl/tokens", &root_path, &expanded_path, "query", "query/q/explain"] {
         let reply = call(&client, &weak.secret, &format!("GET /v1/{path}"), "").await.text();
         assert!(reply.contains("hidden") && !reply.contains(ROOT), "{path}: {reply}");
     }
+
     // A filter must not be an oracle for the hidden secret.
-    let probe = call(
-        &client,
-        &weak.secret,
-        &format!("GET /v1/acl/tokens?filter=SecretID+==+%22{ROOT}%22"),
-        "",
-    )
-    .await;
-    let miss = call(
-        &client,
-        &weak.secret,
-        &format!("GET /v1/acl/tokens?filter=SecretID+==+%22{UNKNOWN}%22"),
-        "",
-    )
-    .await;
-    assert_eq!((probe.status, probe.body.len()), (miss.status, miss.body.len()));
+    let filter_by_secret = async |guess: &str| {
+        let line = format!("GET /v1/acl/tokens?filter=SecretID+==+%22{guess}%22");
+        call(&client, &weak.secret, &line, "").await
+    };
+    let hit = filter_by_secret(ROOT).await;
+    let miss = filter_by_secret(UNKNOWN).await;
+    assert_eq!((hit.status, hit.body.len()), (miss.status, miss.body.len()));
+
     assert_eq!(status(&client, &weak.accessor, "GET /v1/kv/a").await, 403);
     assert_eq!(status(&client, &weak.secret, "DELETE /v1/kv/app?recurse").await, 403);
     assert_eq!(status(&client, &weak.secret, "DELETE /v1/kv/other?recurse").await, 200);
@@ -170,7 +172,9 @@ async fn transaction_reports_invalid_and_refused_operations_together() {
     let operations = [("set", "other"), ("bogus", "own"), ("set", "own"), ("delete", "other")]
         .map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
     let body = json!(operations).to_string();
+
     let reply = call(&client, &token.secret, "PUT /v1/txn", &body).await.json();
+
     let errors = reply["Errors"].as_array().unwrap();
     let positions: Value = errors.iter().map(|error| error["OpIndex"].clone()).collect();
     assert_eq!(positions, json!([0, 1, 3]), "{reply}");

@@ -24,6 +24,7 @@ impl Deletion {
                 .await;
         wait_until_ready(&cluster.servers[outdated]).await;
         assert_eq!(status(&cluster.servers[outdated], &token.secret, "GET /v1/kv/a").await, 404);
+
         let servers: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
         network.partition_raft(outdated, &servers);
         token.delete(leader).await;
@@ -39,6 +40,7 @@ async fn deleted_token_changes_nothing_at_a_follower_that_is_cut_off() {
     let follower = &deletion.cluster.servers[deletion.outdated];
     let secret = &deletion.secret;
     let new_key = json!({"Key": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="}).to_string();
+
     let (maintenance, event, keyring) = tokio::join!(
         call(follower, secret, "PUT /v1/agent/maintenance?enable=true", ""),
         call(follower, secret, "PUT /v1/event/fire/deploy", ""),
@@ -48,7 +50,7 @@ async fn deleted_token_changes_nothing_at_a_follower_that_is_cut_off() {
         assert_eq!(refusal.text(), "No cluster leader");
     }
 
-    // The cut heals after the wait for a leader (3 s), but within a second such wait.
+    // The partition heals after the wait for a leader (3 s), but within a second such wait.
     let heal = async {
         tokio::time::sleep(Duration::from_millis(3_500)).await;
         network.heal(deletion.outdated);

@@ -12,22 +12,41 @@ async fn suggested_rules_are_what_a_token_has_used() {
     {
         assert_ne!(call(&client, &token.secret, line, body).await.status, 403);
     }
-    let suggested = async || {
-        let all = manage(&client, "GET /v1/acl/dry-run", Value::Null).await;
-        let own = all.as_array().unwrap().iter().find(|it| it["AccessorID"] == *token.accessor);
-        own.map(|it| text(&it["Rules"])).unwrap_or_default()
-    };
+
     let expected = rules("agent:read:c1 key:write:app/*");
-    wait_until(async || suggested().await == expected).await;
+    wait_until(async || suggested_rules(&client, &token).await == expected).await;
+
     token.set_rules(&client, &expected).await;
-    assert_eq!(suggested().await, "");
+    assert_eq!(suggested_rules(&client, &token).await, "");
 }
 
 /// Returns the content of all audit files of `agent`.
 fn audit_log(agent: &Server) -> String {
-    let files = std::fs::read_dir(&agent.directory.0).unwrap().map(Result::unwrap);
-    let logs = files.filter(|it| it.file_name().to_string_lossy().starts_with("audit"));
-    logs.map(|it| std::fs::read_to_string(it.path()).unwrap()).collect()
+    let mut log = String::new();
+    for file in std::fs::read_dir(&agent.directory.0).unwrap().map(Result::unwrap) {
+        if file.file_name().to_string_lossy().starts_with("audit") {
+            log += &std::fs::read_to_string(file.path()).unwrap();
+        }
+    }
+    log
+}
+
+/// Waits until the audit log of `agent` has `count` entries by `token`, and returns them. Asserts
+/// that the log contains no secret.
+async fn wait_for_audit_entries(agent: &Server, token: &Granted, count: usize) -> Vec<Value> {
+    let mut entries = Vec::new();
+    wait_until(async || {
+        let log = audit_log(agent);
+        assert!(!log.contains(&token.secret) && !log.contains(ROOT));
+        entries = log
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+            .filter(|entry| entry["accessor"] == *token.accessor)
+            .collect();
+        entries.len() == count
+    })
+    .await;
+    entries
 }
 
 #[tokio::test]
@@ -38,6 +57,7 @@ async fn audit_log_and_history_name_the_author() {
     let client = cluster.client_with("c1", 9, &flags);
     wait_until_ready(&client).await;
     let token = grant(&client, "node:write:vm service:write:db").await;
+
     // The secret is given by mistake, where the accessor ID belongs.
     for agent in [&cluster.servers[0], &client] {
         manage(agent, &format!("DELETE /v1/acl/token/{}", token.secret), Value::Null).await;
@@ -48,32 +68,15 @@ async fn audit_log_and_history_name_the_author() {
     assert_eq!(status(&client, &token.secret, "GET /v1/catalog/nodes").await, 200);
     assert_eq!(status(&client, &token.secret, "PUT /v1/kv/a").await, 403);
 
-    let entries = async |agent: &Server| {
-        let mut entries = Vec::new();
-        wait_until(async || {
-            let log = audit_log(agent);
-            assert!(!log.contains(&token.secret) && !log.contains(ROOT));
-            let lines = log.lines().filter_map(|it| serde_json::from_str::<Value>(it).ok());
-            entries = lines.filter(|it| it["accessor"] == *token.accessor).collect();
-            entries.len() == 2
-        })
-        .await;
-        entries
-    };
-    let requests = entries(&client).await;
-    assert_eq!(
-        (&requests[0]["subject"], &requests[0]["status"]),
-        (&json!("/v1/catalog/register"), &json!(200))
-    );
-    assert_eq!(
-        (&requests[1]["subject"], &requests[1]["status"]),
-        (&json!("/v1/kv/a"), &json!(403))
-    );
-    let writes = entries(&cluster.servers[0]).await;
-    assert_eq!(
-        (&writes[0]["operation"], &writes[0]["client"]),
-        (&json!("Catalog.Register"), &json!(client.ip))
-    );
+    let requests = wait_for_audit_entries(&client, &token, 2).await;
+    assert_eq!(requests[0]["subject"], "/v1/catalog/register");
+    assert_eq!(requests[0]["status"], 200);
+    assert_eq!(requests[1]["subject"], "/v1/kv/a");
+    assert_eq!(requests[1]["status"], 403);
+
+    let writes = wait_for_audit_entries(&cluster.servers[0], &token, 2).await;
+    assert_eq!(writes[0]["operation"], "Catalog.Register");
+    assert_eq!(writes[0]["client"], json!(client.ip));
     assert!(writes[0]["time"].is_string() && writes[1]["error"].is_string(), "{writes:?}");
 
     let history = manage(&client, "GET /v1/internal/ui/history?service=db", Value::Null).await;

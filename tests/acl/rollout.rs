@@ -25,6 +25,7 @@ async fn dry_run_leads_to_default_deny_under_load() {
     let first = &cluster.servers[0];
     let bootstrap = json!({"BootstrapSecret": ROOT}).to_string();
     assert_eq!(call(first, "", "PUT /v1/acl/bootstrap", &bootstrap).await.status, 200);
+
     // The load sends no token, so the agents' default token stands for that of an application.
     let application = grant(first, "").await;
     for agent in &cluster.servers {
@@ -37,12 +38,8 @@ async fn dry_run_leads_to_default_deny_under_load() {
         }
         set_agent_token(agent, "default", &application.secret).await;
     }
-    let suggested = async || {
-        let all = manage(first, "GET /v1/acl/dry-run", Value::Null).await;
-        let own =
-            all.as_array().unwrap().iter().find(|it| it["AccessorID"] == *application.accessor);
-        own.map(|it| text(&it["Rules"])).unwrap_or_default()
-    };
+
+    let suggested = async || suggested_rules(first, &application).await;
     // The review: the load keeps inventing names, which only a prefix can cover.
     wait_until(async || suggested().await.contains("service \"at-c1-")).await;
     let mut reviewed = rules("service:write:at-* node:write:node-at-* operator:read");

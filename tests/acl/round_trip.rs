@@ -108,6 +108,7 @@ async fn every_field_reads_back_or_is_refused() {
             let has_value = case.stored.get(field).or(case.refused.get(field)).is_some();
             assert!(has_value || field == case.id || SERVER_FIELDS.contains(&field), "{field}");
         }
+
         let create = format!("PUT /v1/acl/{}", case.path);
         for (field, value) in case.refused.as_object().unwrap() {
             let mut body = case.stored.clone();
@@ -115,6 +116,7 @@ async fn every_field_reads_back_or_is_refused() {
             let reply = call(&client, ROOT, &create, &body.to_string()).await;
             assert_eq!(reply.status, 400, "{create} {field}: {}", reply.text());
         }
+
         let object = manage(&client, &create, case.stored.clone()).await;
         let path = format!("/v1/acl/{}/{}", case.path, text(&object[case.id]));
         // Only tokens have an expanded form; the others ignore the parameter.

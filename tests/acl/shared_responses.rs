@@ -37,17 +37,35 @@ const RULES: [&str; 5] = [
     "operator:read",
 ];
 
-/// Returns a random write as a request line and a body. The server may reject it.
-fn random_write(rng: &mut StdRng) -> (String, Value) {
-    let mut pick = |choices: &[&'static str]| *choices.choose(rng).unwrap();
-    let (node, id) = (pick(&["n1", "n2", "N2"]), pick(&["i1", "i2"]));
-    let key = pick(&["a/1", "a/2", "b"]);
-    let register = |mut body: Value| {
+/// A request that writes.
+struct WriteRequest {
+    /// The method and the path.
+    line: String,
+    body: Value,
+}
+
+impl WriteRequest {
+    /// Registers `body` on `node`. An existing node is updated only if `body` has an address.
+    fn register(node: &str, mut body: Value) -> Self {
+        let has_address = !body["Address"].is_null();
         body["Node"] = node.into();
-        body["SkipNodeUpdate"] = body["Address"].is_null().into();
-        body["Address"] = body["Address"].as_str().unwrap_or("10.0.0.1").into();
-        ("PUT /v1/catalog/register".to_owned(), body)
-    };
+        body["SkipNodeUpdate"] = json!(!has_address);
+        if !has_address {
+            body["Address"] = "10.0.0.1".into();
+        }
+        Self { line: "PUT /v1/catalog/register".to_owned(), body }
+    }
+}
+
+/// Returns a random write. The server may reject it.
+fn random_write(rng: &mut StdRng) -> WriteRequest {
+    let mut pick = |choices: &[&'static str]| *choices.choose(rng).unwrap();
+    let node = pick(&["n1", "n2", "N2"]);
+    let id = pick(&["i1", "i2"]);
+    let key = pick(&["a/1", "a/2", "b"]);
+    let register = |body: Value| WriteRequest::register(node, body);
+
+    // A kind that is listed twice is twice as likely.
     let kinds =
         ["node", "service", "service", "check", "check", "deregister", "key", "delete", "lock"];
     match pick(&kinds) {
@@ -61,7 +79,7 @@ fn random_write(rng: &mut StdRng) -> (String, Value) {
             "ID": id,
             "Service": pick(&["web", "Web", "db"]),
             "Tags": [pick(&["a", "b"])],
-            "Port": pick(&["1", "22"]).len(),
+            "Port": pick(&["1", "2"]).parse::<u16>().unwrap(),
         }})),
         "check" => register(json!({"Check": {
             "CheckID": pick(&["c1", "c2"]),
@@ -71,19 +89,26 @@ fn random_write(rng: &mut StdRng) -> (String, Value) {
             "Output": pick(&["up", "down"]),
         }})),
         "deregister" => {
-            let (field, value) = (pick(&["ServiceID", "CheckID"]), pick(&["", id, "c1"]));
-            ("PUT /v1/catalog/deregister".to_owned(), json!({"Node": node, field: value}))
+            let field = pick(&["ServiceID", "CheckID"]);
+            let value = pick(&["", id, "c1"]);
+            WriteRequest {
+                line: "PUT /v1/catalog/deregister".to_owned(),
+                body: json!({"Node": node, field: value}),
+            }
         }
-        "key" => {
-            (format!("PUT /v1/kv/{key}?flags={}", pick(&["0", "1"])), pick(&["x", "y"]).into())
-        }
-        "delete" => (format!("DELETE /v1/kv/{}", pick(&[key, "a?recurse"])), Value::Null),
+        "key" => WriteRequest {
+            line: format!("PUT /v1/kv/{key}?flags={}", pick(&["0", "1"])),
+            body: pick(&["x", "y"]).into(),
+        },
+        "delete" => WriteRequest {
+            line: format!("DELETE /v1/kv/{}", pick(&[key, "a?recurse"])),
+            body: Value::Null,
+        },
         // The deregistration of the node later ends the session, and releases or deletes its keys.
-        _ => {
-            let session =
-                json!({"Node": node, "Checks": [], "Behavior": pick(&["release", "delete"])});
-            ("PUT /v1/session/create".to_owned(), session)
-        }
+        _ => WriteRequest {
+            line: "PUT /v1/session/create".to_owned(),
+            body: json!({"Node": node, "Checks": [], "Behavior": pick(&["release", "delete"])}),
+        },
     }
 }
 
@@ -92,6 +117,7 @@ async fn read(agent: &Server, secret: &str, path: &str, encoding: &str) -> Strin
     let headers = [("X-Consul-Token", secret), ("Accept-Encoding", encoding)];
     let address = SocketAddr::from((agent.client, 8500));
     let reply = request(address, "GET", &format!("/v1/{path}"), &headers, "").await;
+
     let mut body = reply.text();
     if reply.header("Content-Encoding").is_some() {
         assert_eq!(encoding, "gzip");
@@ -103,27 +129,31 @@ async fn read(agent: &Server, secret: &str, path: &str, encoding: &str) -> Strin
     if let Ok(value) = serde_json::from_str::<Value>(&body) {
         body = format!("{} {value}", body.len());
     }
+
     let names = ["Content-Type", "X-Consul-Index", "X-Consul-Results-Filtered-By-ACLs"];
     format!("{} {:?} {body}", reply.status, names.map(|name| reply.header(name)))
 }
 
+/// Returns how many responses `agent` has sent from its cache over `transport`.
 async fn hits(agent: &Server, transport: &str) -> u64 {
-    let metrics = call(agent, ROOT, "GET /v1/agent/metrics?format=prometheus", "").await.text();
+    let exported = metrics(agent, ROOT).await;
     let name = format!("herald_response_cache_hits_total{{transport=\"{transport}\"}} ");
-    metrics.lines().find_map(|line| line.strip_prefix(&name)).unwrap().parse().unwrap()
+    exported.lines().find_map(|line| line.strip_prefix(&name)).unwrap().parse().unwrap()
 }
 
 #[tokio::test]
 async fn cached_response_equals_a_fresh_encoding() {
-    let seed =
-        std::env::var("HERALD_SEED").map_or_else(|_| rand::random(), |it| it.parse().unwrap());
+    let seed: u64 = match std::env::var("HERALD_SEED") {
+        Ok(given) => given.parse().unwrap(),
+        Err(_) => rand::random(),
+    };
     let mut rng = StdRng::seed_from_u64(seed);
     let (cluster, client) = start(1, "").await;
     let server = &cluster.servers[0];
     // Once the agents have registered their addresses, only this test writes to the catalog.
     wait_until(async || {
         let nodes = manage(server, "GET /v1/catalog/nodes", Value::Null).await;
-        nodes.as_array().unwrap().iter().all(|it| it["TaggedAddresses"]["lan"].is_string())
+        nodes.as_array().unwrap().iter().all(|node| node["TaggedAddresses"]["lan"].is_string())
     })
     .await;
     // The first two tokens start with equal rules, so they share responses.
@@ -131,8 +161,9 @@ async fn cached_response_equals_a_fresh_encoding() {
     for permissions in [RULES[1], RULES[1], RULES[3]] {
         tokens.push(Granted::new(server, &rules(permissions)).await);
     }
+
     for step in 0..WRITES {
-        let (line, body) = random_write(&mut rng);
+        let WriteRequest { line, body } = random_write(&mut rng);
         let reply = call(server, ROOT, &line, &body.to_string()).await;
         if line.contains("session") && reply.status == 200 {
             let acquire = format!("PUT /v1/kv/a/1?acquire={}", text(&reply.json()["ID"]));
@@ -142,7 +173,8 @@ async fn cached_response_equals_a_fresh_encoding() {
             let permissions = RULES.choose(&mut rng).unwrap();
             tokens.choose(&mut rng).unwrap().set_rules(server, &rules(permissions)).await;
         }
-        let secrets = [ROOT, ""].into_iter().chain(tokens.iter().map(|it| &*it.secret));
+
+        let secrets = [ROOT, ""].into_iter().chain(tokens.iter().map(|token| &*token.secret));
         for (number, secret) in secrets.enumerate() {
             for path in READS {
                 // A parameter that no request has had before gets a response of its own.
@@ -160,6 +192,7 @@ async fn cached_response_equals_a_fresh_encoding() {
             }
         }
     }
+
     for (agent, transport) in [(server, "http"), (server, "rpc"), (&client, "http")] {
         assert!(hits(agent, transport).await > 100, "{} {transport}", agent.name);
     }
@@ -171,12 +204,15 @@ async fn cached_response_is_refused_to_a_deleted_token() {
     let server = &cluster.servers[0];
     manage(server, "PUT /v1/kv/a", json!(1)).await;
     let token = grant(server, "key:read:*").await;
-    for expected in [200, 403] {
-        for agent in [server, server, &client, &client] {
-            assert_eq!(status(agent, &token.secret, "GET /v1/kv/a").await, expected);
-        }
-        if expected == 200 {
-            token.delete(server).await;
-        }
+    // Each agent is asked twice, so that the second response can come from its cache.
+    let agents = [server, server, &client, &client];
+    for agent in agents {
+        assert_eq!(status(agent, &token.secret, "GET /v1/kv/a").await, 200);
+    }
+
+    token.delete(server).await;
+
+    for agent in agents {
+        assert_eq!(status(agent, &token.secret, "GET /v1/kv/a").await, 403);
     }
 }

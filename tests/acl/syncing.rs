@@ -92,18 +92,19 @@ async fn restore_onto_new_servers_keeps_the_services_whose_tokens_they_have_refu
     let token = register_web(&client).await;
     let server = &mut cluster.servers[0];
     let path = client.directory.0.join("a.snap").display().to_string();
-    let flags = [format!("-http-addr={}:8500", server.ip), format!("-token={ROOT}")];
+    let address = format!("-http-addr={}:8500", server.ip);
+    let root_token = format!("-token={ROOT}");
     let snapshot = async |verb| {
-        let finished = herald(&["snapshot", verb, &flags[0], &flags[1], &path]).await;
+        let finished = herald(&["snapshot", verb, &address, &root_token, &path]).await;
         assert_eq!(finished.code, 0, "{finished:?}");
     };
     snapshot("save").await;
+
     server.kill();
     std::fs::remove_dir_all(server.directory.0.join("data/raft")).unwrap();
     server.start();
     wait_until_ready(&client).await;
-    let failed = status(&client, ROOT, "PUT /v1/agent/check/warn/service:web").await;
-    assert_eq!(failed, 200);
+    assert_eq!(status(&client, ROOT, "PUT /v1/agent/check/warn/service:web").await, 200);
     wait_until(async || client.log().contains("lacks permission to sync")).await;
 
     snapshot("restore").await;

@@ -15,7 +15,7 @@ const EVERYTHING: &str = "agent:write:* event:write:* key:write:* node:write:* q
 
 /// Returns the columns of each row.
 fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
-    let lines = table.lines().filter(|it| !it.is_empty() && !it.starts_with('#'));
+    let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(|line| line.split('|').map(str::trim).collect())
 }
 
@@ -26,13 +26,76 @@ fn everything_but(permission: &str) -> String {
     } else {
         permission.replace(":read", ":deny")
     };
-    let others =
-        EVERYTHING.split_whitespace().filter(|it| *it != permission.replace(":read", ":write"));
-    others.chain([&*lower]).collect::<Vec<_>>().join(" ")
+    let write = permission.replace(":read", ":write");
+    let mut permissions: Vec<_> =
+        EVERYTHING.split_whitespace().filter(|other| *other != write).collect();
+    permissions.push(&lower);
+    permissions.join(" ")
+}
+
+/// A row of `permissions.txt`, with its placeholders replaced. That file explains the columns.
+struct Row {
+    /// The method and the path of the request.
+    line: String,
+    body: String,
+    /// The permissions that the request needs.
+    needed: String,
+    /// What happens without one of them.
+    without: String,
+    /// The status with all of them, or `any`.
+    status: String,
+}
+
+impl Row {
+    /// Returns the text that only a caller with all permissions may see, if the row has one.
+    fn hidden_text(&self) -> Option<&str> {
+        self.without.strip_prefix("hides ")
+    }
+
+    fn is_accepted(&self, reply: &Reply) -> bool {
+        if self.status == "any" {
+            return !reply.text().contains("lacks permission");
+        }
+        reply.status.to_string() == self.status
+    }
+
+    /// Returns whether `reply` is correct for a token that does not exist.
+    fn holds_for_unknown_token(&self, reply: &Reply) -> bool {
+        if self.without == "open" {
+            return self.is_accepted(reply);
+        }
+        reply.status == 403 && reply.text().contains("ACL not found")
+    }
+
+    /// Returns whether `reply` is correct for a token that lacks only the permission `missing`. If
+    /// `missing` is empty, the caller has no token at all.
+    fn holds_without(&self, missing: &str, reply: &Reply) -> bool {
+        if let Some(hidden) = self.hidden_text() {
+            return matches!(reply.status, 200 | 404) && !reply.text().contains(hidden);
+        }
+        if self.without == "missing" {
+            return reply.status == 404 || (missing.is_empty() && reply.status == 403);
+        }
+        // A refusal names the resource and the access, as `'key:read'`.
+        let resource_and_access: Vec<_> = missing.split(':').take(2).collect();
+        let refusal = format!("lacks permission '{}", resource_and_access.join(":"));
+        reply.status.to_string() == self.without && reply.text().contains(&refusal)
+    }
+
+    /// Returns whether `reply` is correct for a token with all needed permissions.
+    fn holds_with_all(&self, reply: &Reply) -> bool {
+        self.is_accepted(reply)
+            && self.hidden_text().is_none_or(|hidden| reply.text().contains(hidden))
+    }
+
+    /// Describes an incorrect `reply` to `caller`.
+    fn problem(&self, caller: &str, reply: &Reply) -> String {
+        format!("{} {} as {caller}: {} {:.200}", self.line, self.body, reply.status, reply.text())
+    }
 }
 
 /// The agent under test, with the data that the table refers to.
-struct Scene<'a> {
+struct Fixture<'a> {
     agent: &'a Server,
     /// The value of each placeholder.
     values: HashMap<&'static str, String>,
@@ -40,19 +103,18 @@ struct Scene<'a> {
     tokens: HashMap<String, String>,
 }
 
-impl Scene<'_> {
+impl Fixture<'_> {
     /// Creates whatever the previous row has changed or deleted.
     async fn restore(&mut self) {
         let agent = self.agent;
-        let check =
-            |id: &str, name| json!({id: name, "Name": name, "TTL": "1h", "Status": "passing"});
+        let check = |id_field: &str, name| {
+            json!({
+                id_field: name, "Name": name, "TTL": "1h", "Status": "passing",
+            })
+        };
         manage(agent, "PUT /v1/agent/check/register", check("ID", "node-check")).await;
-        manage(
-            agent,
-            "PUT /v1/agent/service/register",
-            json!({"Name": "web", "Check": check("CheckID", "web-check")}),
-        )
-        .await;
+        let web = json!({"Name": "web", "Check": check("CheckID", "web-check")});
+        manage(agent, "PUT /v1/agent/service/register", web).await;
         let vm = json!({"Node": "vm", "Address": "10.0.0.1", "Service": {"Service": "db", "Port": 1},
             "Check": {"Name": "db-check", "ServiceID": "db", "Status": "passing"}});
         manage(agent, "PUT /v1/catalog/register", vm).await;
@@ -65,6 +127,8 @@ impl Scene<'_> {
     async fn restore_objects(&mut self) {
         let agent = self.agent;
         let key = Issuer::new().public_key();
+        // The columns are the placeholder for the object's ID, the path that reads the object, and
+        // the request and body that create it.
         for (placeholder, get, create, body) in [
             (
                 "$session",
@@ -94,21 +158,37 @@ impl Scene<'_> {
                 json!({"Name": "q", "Service": {"Service": "db"}}),
             ),
         ] {
-            let id = self.values.get(placeholder).map_or(UNKNOWN, |it| it);
+            let id = self.values.get(placeholder).map_or(UNKNOWN, String::as_str);
             let found = call(agent, ROOT, &format!("GET /v1/{get}/{id}"), "").await;
             let marker = body["Name"].as_str().unwrap_or(id);
             if found.status != 200 || !found.text().contains(&format!("\"{marker}\"")) {
                 let created = manage(agent, create, body).await;
-                let id = ["AccessorID", "ID", "Name"].iter().find_map(|it| created.get(it));
+                let id = ["AccessorID", "ID", "Name"].iter().find_map(|field| created.get(field));
                 self.values.insert(placeholder, text(id.unwrap()));
             }
         }
     }
 
-    fn expand(&self, text: &str) -> String {
-        self.values.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
+    /// Replaces the placeholders in `template`.
+    fn expand(&self, template: &str) -> String {
+        let mut expanded = template.to_owned();
+        for (placeholder, value) in &self.values {
+            expanded = expanded.replace(placeholder, value);
+        }
+        expanded
     }
 
+    fn parse_row(&self, columns: &[&str]) -> Row {
+        Row {
+            line: self.expand(columns[0]),
+            body: self.expand(columns[1]),
+            needed: self.expand(columns[2]),
+            without: self.expand(columns[3]),
+            status: columns.get(4).copied().unwrap_or("200").to_owned(),
+        }
+    }
+
+    /// Returns the secret of a token with `permissions`, which is created on first use.
     async fn token(&mut self, permissions: &str) -> String {
         if !self.tokens.contains_key(permissions) {
             let token = grant(self.agent, permissions).await;
@@ -118,71 +198,56 @@ impl Scene<'_> {
     }
 
     /// Runs one row, and returns what differs from it.
-    async fn run(&mut self, row: &[&str]) -> Vec<String> {
-        let [line, body, needed, without] = [0, 1, 2, 3].map(|column| self.expand(row[column]));
-        let (mut problems, hidden) = (Vec::new(), without.strip_prefix("hides "));
-        let is_accepted = |reply: &Reply| match row.get(4) {
-            Some(&"any") => !reply.text().contains("lacks permission"),
-            status => reply.status.to_string() == *status.unwrap_or(&"200"),
-        };
-        let mut expect = |caller: &str, reply: Reply, holds: &dyn Fn(&Reply) -> bool| {
-            if !holds(&reply) {
-                problems.push(format!(
-                    "{line} {body} as {caller}: {} {:.200}",
-                    reply.status,
-                    reply.text()
-                ));
-            }
-        };
-        let reply = call(self.agent, UNKNOWN, &line, &body).await;
-        expect("unknown", reply, &|it| match &*without {
-            "open" => is_accepted(it),
-            _ => it.status == 403 && it.text().contains("ACL not found"),
-        });
+    async fn run(&mut self, row: &Row) -> Vec<String> {
+        let mut problems = Vec::new();
+
         // The refused requests come first, because the accepted one may change the data.
-        let lacking = needed.split_whitespace().map(|it| (it, everything_but(it)));
-        for (missing, permissions) in
-            lacking.chain((!needed.is_empty()).then(|| ("", String::new())))
-        {
-            let secret =
-                if missing.is_empty() { String::new() } else { self.token(&permissions).await };
-            let reply = call(self.agent, &secret, &line, &body).await;
-            // A refusal names the permission, as `'key:read'`.
-            let named = missing.splitn(3, ':').take(2).collect::<Vec<_>>().join(":");
-            expect(&format!("all but {missing:?}"), reply, &|it| match hidden {
-                Some(hidden) => matches!(it.status, 200 | 404) && !it.text().contains(hidden),
-                None if without == "missing" => {
-                    it.status == 404 || (missing.is_empty() && it.status == 403)
-                }
-                None => {
-                    it.status.to_string() == without
-                        && it.text().contains(&format!("lacks permission '{named}"))
-                }
-            });
+        let reply = call(self.agent, UNKNOWN, &row.line, &row.body).await;
+        if !row.holds_for_unknown_token(&reply) {
+            problems.push(row.problem("unknown", &reply));
         }
-        let secret = self.token(&needed).await;
-        let reply = call(self.agent, &secret, &line, &body).await;
-        expect(&needed, reply, &|it| {
-            is_accepted(it) && it.text().contains(hidden.unwrap_or_default())
-        });
+
+        for missing in row.needed.split_whitespace() {
+            let secret = self.token(&everything_but(missing)).await;
+            let reply = call(self.agent, &secret, &row.line, &row.body).await;
+            if !row.holds_without(missing, &reply) {
+                problems.push(row.problem(&format!("all but {missing:?}"), &reply));
+            }
+        }
+
+        if !row.needed.is_empty() {
+            let reply = call(self.agent, "", &row.line, &row.body).await;
+            if !row.holds_without("", &reply) {
+                problems.push(row.problem("anonymous", &reply));
+            }
+        }
+
+        let secret = self.token(&row.needed).await;
+        let reply = call(self.agent, &secret, &row.line, &row.body).await;
+        if !row.holds_with_all(&reply) {
+            problems.push(row.problem(&row.needed, &reply));
+        }
         problems
     }
 }
 
 async fn run_table(agent: &Server) {
     let values = [("$self", agent.name.clone()), ("$address", agent.ip.to_string())];
-    let mut scene = Scene { agent, values: values.into(), tokens: HashMap::new() };
-    let (mut problems, mut is_changed) = (Vec::new(), true);
-    for row in rows(include_str!("permissions.txt")) {
-        if is_changed {
-            scene.restore().await;
+    let mut fixture = Fixture { agent, values: values.into(), tokens: HashMap::new() };
+    let mut problems = Vec::new();
+    let mut needs_restore = true;
+    for columns in rows(include_str!("permissions.txt")) {
+        if needs_restore {
+            fixture.restore().await;
         }
-        if row[0] == "GET /v1/event/list" {
-            wait_until(async || call(agent, ROOT, row[0], "").await.text().contains("deploy"))
+        let row = fixture.parse_row(&columns);
+        // Wait for the event that the previous row has fired.
+        if row.line == "GET /v1/event/list" {
+            wait_until(async || call(agent, ROOT, &row.line, "").await.text().contains("deploy"))
                 .await;
         }
-        problems.extend(scene.run(&row).await);
-        is_changed = !row[0].starts_with("GET");
+        problems.extend(fixture.run(&row).await);
+        needs_restore = !row.line.starts_with("GET");
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
@@ -207,8 +272,8 @@ fn every_endpoint_has_a_row() {
     let parameter = Regex::new(r"\{\w+\}").unwrap();
     for (path, methods) in api["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys() {
-            let pattern = format!("^(?i:{method}) {}(\\?|$)", parameter.replace(path, "[^?]+"));
-            let pattern = Regex::new(&pattern).unwrap();
+            let path_pattern = parameter.replace(path, "[^?]+");
+            let pattern = Regex::new(&format!("^(?i:{method}) {path_pattern}(\\?|$)")).unwrap();
             let mut table = rows(include_str!("permissions.txt"));
             assert!(table.any(|row| pattern.is_match(row[0])), "{method} {path}");
         }
@@ -232,6 +297,7 @@ async fn dns_reveals_what_its_token_may_read() {
     for agent in agents {
         set_agent_token(agent, "dns", &token.secret).await;
     }
+
     // Consecutive rows differ, so that no row can pass on the state of the one before.
     for (permissions, service, node) in [
         ("service:read:db node:read:vm", FOUND, FOUND),
@@ -264,10 +330,12 @@ async fn dns_reveals_what_its_token_may_read() {
             }
         }
     }
+
     let explanation =
         manage(&client, "GET /v1/dns/explain?name=db.service.consul", Value::Null).await;
     assert!(explanation["Notes"].to_string().contains("service:read"), "{explanation}");
     assert!(client.log().contains("DNS finds no service"));
+
     // A token that no longer exists does not fall back to the anonymous one.
     token.delete(&client).await;
     for agent in agents {
