@@ -80,7 +80,10 @@ impl Parent {
 
 /// Asserts that the wire-format response `answer` has RCODE NOERROR and one answer record.
 fn assert_found(answer: &[u8]) {
-    assert_eq!((answer[3] & 0x0f, &answer[6..8]), (0, &[0, 1][..]), "{answer:02x?}");
+    let rcode = answer[3] & 0x0f;
+    let answer_count = u16::from_be_bytes([answer[6], answer[7]]);
+    assert_eq!(rcode, 0, "{answer:02x?}");
+    assert_eq!(answer_count, 1, "{answer:02x?}");
 }
 
 #[tokio::test]
@@ -116,6 +119,7 @@ async fn requests_sent_while_no_agent_runs_are_served_by_the_next_agent() {
         signal(agent, "TERM");
         assert_eq!(parent.line().await, "ended");
     }
+
     // The parent also passes a socket named `stray`, which matches no listener. Each of the two
     // agents must close it and log that.
     let log = std::fs::read_to_string(parent.directory.0.join("log")).unwrap();

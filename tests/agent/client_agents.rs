@@ -14,18 +14,29 @@ async fn start() -> TestAgent {
     TestAgent::with_config(r#"{"server": false}"#).await
 }
 
-/// Asserts that `reply` is the 500 response of an agent that knows no server. `indexed` says
-/// whether the endpoint must also send `X-Consul-Index` and the leader headers.
-fn assert_no_servers(reply: &Reply, path: &str, indexed: bool) {
+/// Whether an endpoint sends `X-Consul-Index` and the leader headers.
+#[derive(Clone, Copy)]
+enum IndexHeaders {
+    Present,
+    Absent,
+}
+
+/// Asserts that `reply` is the 500 response of an agent that knows no server.
+fn assert_no_servers(reply: &Reply, path: &str, index_headers: IndexHeaders) {
     assert_eq!((reply.status, reply.text().as_str()), (500, NO_SERVERS), "{path}");
     let content_type = "text/plain; charset=utf-8";
     assert_eq!(reply.header("Content-Type"), Some(content_type), "{path}");
     assert_eq!(reply.header("Vary"), Some("Accept-Encoding"), "{path}");
     assert_eq!(reply.header("Retry-After"), Some("1"), "{path}");
-    let expected = indexed.then_some(["1", "false", "0"]);
-    let names = ["X-Consul-Index", "X-Consul-Knownleader", "X-Consul-Lastcontact"];
-    for (position, name) in names.into_iter().enumerate() {
-        assert_eq!(reply.header(name), expected.map(|values| values[position]), "{path} {name}");
+
+    for (name, value) in
+        [("X-Consul-Index", "1"), ("X-Consul-Knownleader", "false"), ("X-Consul-Lastcontact", "0")]
+    {
+        let expected = match index_headers {
+            IndexHeaders::Present => Some(value),
+            IndexHeaders::Absent => None,
+        };
+        assert_eq!(reply.header(name), expected, "{path} {name}");
     }
 }
 
@@ -35,30 +46,31 @@ mod http {
     #[tokio::test]
     async fn cluster_endpoints_return_500_with_consuls_message() {
         let agent = start().await;
-        for (path, indexed) in [
-            ("status/leader", false),
-            ("status/peers", false),
-            ("catalog/datacenters", false),
-            ("catalog/nodes", true),
-            ("catalog/nodes?stale", true),
-            ("catalog/services", true),
-            ("catalog/service/web", true),
-            ("catalog/service/web?cached", true),
-            ("catalog/node/n1", true),
-            ("catalog/node-services/n1", true),
-            ("health/service/web", true),
-            ("health/service/web?index=5&wait=10s", true),
-            ("health/node/n1", true),
-            ("health/checks/web", true),
-            ("health/state/any", true),
-            ("prometheus/sd", true),
-            ("coordinate/datacenters", false),
-            ("coordinate/nodes", true),
-            ("coordinate/node/n1", true),
+        for (path, index_headers) in [
+            ("status/leader", IndexHeaders::Absent),
+            ("status/peers", IndexHeaders::Absent),
+            ("catalog/datacenters", IndexHeaders::Absent),
+            ("catalog/nodes", IndexHeaders::Present),
+            ("catalog/nodes?stale", IndexHeaders::Present),
+            ("catalog/services", IndexHeaders::Present),
+            ("catalog/service/web", IndexHeaders::Present),
+            ("catalog/service/web?cached", IndexHeaders::Present),
+            ("catalog/node/n1", IndexHeaders::Present),
+            ("catalog/node-services/n1", IndexHeaders::Present),
+            ("health/service/web", IndexHeaders::Present),
+            ("health/service/web?index=5&wait=10s", IndexHeaders::Present),
+            ("health/node/n1", IndexHeaders::Present),
+            ("health/checks/web", IndexHeaders::Present),
+            ("health/state/any", IndexHeaders::Present),
+            ("prometheus/sd", IndexHeaders::Present),
+            ("coordinate/datacenters", IndexHeaders::Absent),
+            ("coordinate/nodes", IndexHeaders::Present),
+            ("coordinate/node/n1", IndexHeaders::Present),
         ] {
             let reply = get(agent.http_address(), &format!("/v1/{path}")).await;
-            assert_no_servers(&reply, path, indexed);
+            assert_no_servers(&reply, path, index_headers);
         }
+
         for (path, body) in [
             ("catalog/register", json!({"Node": "x", "Address": "10.0.0.1"})),
             ("catalog/deregister", json!({"Node": "x"})),
@@ -66,8 +78,9 @@ mod http {
         ] {
             let path = format!("/v1/{path}");
             let reply = put(agent.http_address(), &path, &body.to_string()).await;
-            assert_no_servers(&reply, &path, false);
+            assert_no_servers(&reply, &path, IndexHeaders::Absent);
         }
+
         let page = get(agent.http_address(), "/ui/plain").await;
         assert_eq!((page.status, page.text().as_str()), (500, NO_SERVERS));
         agent.stop().await;
@@ -95,12 +108,14 @@ mod http {
         agent.register(json!({"Name": "web", "Port": 80, "Check": check})).await;
         let passed = put(address, "/v1/agent/check/pass/service:web", "").await;
         assert_eq!(passed.status, 200);
+
         let services = get(address, "/v1/agent/services").await.json();
         assert_eq!(services["web"]["Port"], 80);
         let checks = get(address, "/v1/agent/checks").await.json();
         assert_eq!(checks["service:web"]["Status"], "passing");
         let health = get(address, "/v1/agent/health/service/name/web").await;
         assert_eq!(health.status, 200);
+
         let members = get(address, "/v1/agent/members").await.json();
         assert_eq!(members[0]["Tags"]["role"], "node");
         let agent_self = get(address, "/v1/agent/self").await.json();
@@ -111,6 +126,7 @@ mod http {
         let expected = json!({"acl": "disabled", "known_servers": "0", "server": "false"});
         assert_eq!(stats["consul"], expected);
         assert_eq!(stats["raft"], Value::Null);
+
         let deregistered = put(address, "/v1/agent/service/deregister/web", "").await;
         assert_eq!(deregistered.status, 200);
         assert_eq!(get(address, "/v1/agent/services").await.json(), json!({}));
@@ -120,8 +136,7 @@ mod http {
     #[tokio::test]
     async fn client_agent_runs_no_server_components() {
         let agent = start().await;
-        let metrics = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await;
-        let metrics = metrics.text();
+        let metrics = get(agent.http_address(), "/v1/agent/metrics?format=prometheus").await.text();
         // These metrics belong to components that only servers run.
         for prefix in ["herald_raft_", "herald_catalog_", "herald_directory_"] {
             assert!(!metrics.contains(prefix), "{prefix}");
@@ -139,12 +154,22 @@ mod dns {
     use super::*;
     use herald_testkit::Directory;
 
-    /// Returns the RCODE, the number of authority records, and the extended error codes.
-    fn summary(answer: &Answer) -> (String, usize, Vec<u16>) {
+    /// What a response says besides its answer records.
+    #[derive(Debug, PartialEq, Eq)]
+    struct Summary {
+        rcode: String,
+        authority_count: usize,
+        extended_errors: Vec<u16>,
+    }
+
+    fn summary(answer: &Answer) -> Summary {
         let message = &answer.message;
         let errors = message.edns.iter().flat_map(dig::extended_errors);
-        let codes = errors.map(|(code, _)| code).collect();
-        (dig::mnemonic(answer.code()), message.authorities.len(), codes)
+        Summary {
+            rcode: dig::mnemonic(answer.code()),
+            authority_count: message.authorities.len(),
+            extended_errors: errors.map(|(code, _)| code).collect(),
+        }
     }
 
     #[tokio::test]
@@ -159,7 +184,11 @@ mod dns {
         ] {
             let answer = agent.query(question).await;
             // Extended DNS Error 14 is "Not Ready".
-            let expected = ("SERVFAIL".to_owned(), 0, vec![14]);
+            let expected = Summary {
+                rcode: "SERVFAIL".to_owned(),
+                authority_count: 0,
+                extended_errors: vec![14],
+            };
             assert_eq!(summary(&answer), expected, "{question}");
             // The agent waits before it fails the query, because a server may appear in the
             // meantime and resolvers cache failures.
@@ -178,22 +207,31 @@ mod dns {
         );
         let content = json!({"server": false, "zones_dir": directory.0});
         let agent = TestAgent::with_config(&content.to_string()).await;
+
         let soa = agent.query("consul SOA").await;
-        assert_eq!((summary(&soa).0.as_str(), soa.data().len()), ("NOERROR", 1));
+        assert_eq!(summary(&soa).rcode, "NOERROR");
+        assert_eq!(soa.data().len(), 1);
         assert_eq!(agent.query("mail.corp.example A").await.data(), ["192.0.2.25"]);
         // `0a000001` is 10.0.0.1 in hexadecimal.
         assert_eq!(agent.query("0a000001.addr.consul A").await.data(), ["10.0.0.1"]);
+
         // These names exist but have no such records, so the response has only an SOA record in its
         // authority section.
         for question in ["consul A", "consul NS", "service.consul A"] {
             let answer = agent.query(question).await;
-            assert_eq!(summary(&answer), ("NOERROR".to_owned(), 1, Vec::new()));
+            let expected = Summary {
+                rcode: "NOERROR".to_owned(),
+                authority_count: 1,
+                extended_errors: Vec::new(),
+            };
+            assert_eq!(summary(&answer), expected);
         }
+
         let missing = agent.query("web.service.consul.consul A").await;
-        assert_eq!(summary(&missing).0, "NXDOMAIN");
+        assert_eq!(summary(&missing).rcode, "NXDOMAIN");
         // Only a server knows which datacenters there are.
         let remote = agent.query("web.service.dc9.consul A").await;
-        assert_eq!(summary(&remote).0, "SERVFAIL");
+        assert_eq!(summary(&remote).rcode, "SERVFAIL");
         agent.stop().await;
     }
 

@@ -98,9 +98,16 @@ impl Pair {
     }
 }
 
-/// Returns the parts of a response that must match between client and server.
-fn comparable(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
-    let headers = [
+/// The parts of a response that must match between client and server.
+#[derive(Debug, PartialEq, Eq)]
+struct Comparable {
+    status: u16,
+    headers: Vec<Option<String>>,
+    body: String,
+}
+
+fn comparable(reply: &Reply) -> Comparable {
+    let names = [
         "Content-Type",
         "X-Cache",
         "X-Consul-Effective-Consistency",
@@ -108,98 +115,100 @@ fn comparable(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
         "X-Consul-Knownleader",
         "X-Consul-Lastcontact",
     ];
-    let headers = headers.map(|name| reply.header(name).map(str::to_owned));
-    (reply.status, headers.into(), reply.text())
+    let headers = names.map(|name| reply.header(name).map(str::to_owned));
+    Comparable { status: reply.status, headers: headers.into(), body: reply.text() }
 }
 
+/// Paths below `/v1/` that a client agent answers from the servers' catalog.
+const READS: &[&str] = &[
+    "catalog/nodes",
+    "catalog/nodes?stale",
+    "catalog/nodes?consistent",
+    "catalog/nodes?near=n1",
+    "catalog/nodes?near=missing",
+    "catalog/nodes?node-meta=rack:1",
+    "catalog/nodes?filter=Node%20==%20web1",
+    "catalog/nodes?filter=%20",
+    "catalog/nodes?dc=dc9",
+    "catalog/services",
+    "catalog/services?node-meta=rack:2",
+    "catalog/services?node-meta=rack:3",
+    "catalog/services?filter=ServiceMeta.version%20==%202",
+    "catalog/services?peer=east",
+    "catalog/service/web",
+    "catalog/service/WEB",
+    "catalog/service/web?cached",
+    "catalog/service/web?tag=b&tag=A",
+    "catalog/service/web?near=n1",
+    "catalog/service/web?node-meta=rack:2",
+    "catalog/service/web?filter=ServiceMeta.version%20==%202",
+    "catalog/service/consul",
+    "catalog/service/missing",
+    "catalog/service/not%20a%20name%00",
+    "catalog/service/",
+    "catalog/connect/web",
+    "catalog/node/web1",
+    "catalog/node/WEB1",
+    "catalog/node/40e4a748-2192-161a-0510-9bf59fe950b5",
+    "catalog/node/web1?filter=Service%20==%20web",
+    "catalog/node/bare",
+    "catalog/node/missing",
+    "catalog/node-services/web2",
+    "catalog/node-services/missing",
+    "health/service/web",
+    "health/service/web?passing",
+    "health/service/web?near=n1",
+    "health/service/web?tag=b&stale",
+    "health/service/web?filter=Node.Node%20==%20web2",
+    "health/service/consul",
+    "health/service/missing",
+    "health/node/web1",
+    "health/node/web2?filter=ServiceName%20==%20web",
+    "health/node/missing",
+    "health/checks/web",
+    "health/checks/web?near=n1",
+    "health/checks/web?node-meta=rack:1",
+    "health/state/any",
+    "health/state/critical",
+    "health/state/any?node-meta=rack:2",
+    "health/state/passing?near=n1",
+    "health/state/none",
+    "prometheus/sd",
+    "prometheus/sd?service=WEB&service=cache&stale",
+    "prometheus/sd?tag=b&node-meta=rack:1",
+    "prometheus/sd?passing&filter=Node.Node%20==%20web2",
+    "prometheus/sd?filter=%20",
+    "coordinate/nodes",
+    "coordinate/node/web1",
+    "coordinate/node/missing",
+    "coordinate/datacenters",
+    "catalog/datacenters",
+    "status/leader",
+    "status/peers",
+    "catalog/nodes?index=1&wait=1s",
+    "health/service/web?index=1&wait=1s",
+];
+
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "most of it is the table of paths")]
 async fn client_returns_the_same_response_as_the_server_for_every_read() {
+    const MAX_ATTEMPTS: usize = 50;
     let pair = Pair::start().await;
     pair.populate().await;
     // Fill the client's cache, because its first `?cached` read is a miss and would differ from the
     // server's response.
     pair.get_from_client("catalog/service/web?cached").await;
-    for path in [
-        "catalog/nodes",
-        "catalog/nodes?stale",
-        "catalog/nodes?consistent",
-        "catalog/nodes?near=n1",
-        "catalog/nodes?near=missing",
-        "catalog/nodes?node-meta=rack:1",
-        "catalog/nodes?filter=Node%20==%20web1",
-        "catalog/nodes?filter=%20",
-        "catalog/nodes?dc=dc9",
-        "catalog/services",
-        "catalog/services?node-meta=rack:2",
-        "catalog/services?node-meta=rack:3",
-        "catalog/services?filter=ServiceMeta.version%20==%202",
-        "catalog/services?peer=east",
-        "catalog/service/web",
-        "catalog/service/WEB",
-        "catalog/service/web?cached",
-        "catalog/service/web?tag=b&tag=A",
-        "catalog/service/web?near=n1",
-        "catalog/service/web?node-meta=rack:2",
-        "catalog/service/web?filter=ServiceMeta.version%20==%202",
-        "catalog/service/consul",
-        "catalog/service/missing",
-        "catalog/service/not%20a%20name%00",
-        "catalog/service/",
-        "catalog/connect/web",
-        "catalog/node/web1",
-        "catalog/node/WEB1",
-        "catalog/node/40e4a748-2192-161a-0510-9bf59fe950b5",
-        "catalog/node/web1?filter=Service%20==%20web",
-        "catalog/node/bare",
-        "catalog/node/missing",
-        "catalog/node-services/web2",
-        "catalog/node-services/missing",
-        "health/service/web",
-        "health/service/web?passing",
-        "health/service/web?near=n1",
-        "health/service/web?tag=b&stale",
-        "health/service/web?filter=Node.Node%20==%20web2",
-        "health/service/consul",
-        "health/service/missing",
-        "health/node/web1",
-        "health/node/web2?filter=ServiceName%20==%20web",
-        "health/node/missing",
-        "health/checks/web",
-        "health/checks/web?near=n1",
-        "health/checks/web?node-meta=rack:1",
-        "health/state/any",
-        "health/state/critical",
-        "health/state/any?node-meta=rack:2",
-        "health/state/passing?near=n1",
-        "health/state/none",
-        "prometheus/sd",
-        "prometheus/sd?service=WEB&service=cache&stale",
-        "prometheus/sd?tag=b&node-meta=rack:1",
-        "prometheus/sd?passing&filter=Node.Node%20==%20web2",
-        "prometheus/sd?filter=%20",
-        "coordinate/nodes",
-        "coordinate/node/web1",
-        "coordinate/node/missing",
-        "coordinate/datacenters",
-        "catalog/datacenters",
-        "status/leader",
-        "status/peers",
-        "catalog/nodes?index=1&wait=1s",
-        "health/service/web?index=1&wait=1s",
-    ] {
+
+    for path in READS {
         // Retry, since the server's state may change between the two reads.
-        let mut last_responses = None;
-        for _ in 0..50 {
-            let expected = comparable(&pair.get_from_server(path).await);
-            let actual = comparable(&pair.get_from_client(path).await);
-            let equal = expected == actual;
-            last_responses = Some((expected, actual));
-            if equal {
+        let mut expected = comparable(&pair.get_from_server(path).await);
+        let mut actual = comparable(&pair.get_from_client(path).await);
+        for _ in 1..MAX_ATTEMPTS {
+            if actual == expected {
                 break;
             }
+            expected = comparable(&pair.get_from_server(path).await);
+            actual = comparable(&pair.get_from_client(path).await);
         }
-        let (expected, actual) = last_responses.unwrap();
         assert_eq!(actual, expected, "{path}");
     }
     pair.stop().await;
@@ -233,11 +242,10 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
     assert_eq!(row["Service"]["Port"], 5432);
     assert_eq!(row["Service"]["Tags"], json!(["t"]));
     assert_eq!(row["Service"]["Meta"], json!({"k": "v"}));
-    let checks = row["Checks"].as_array().unwrap();
-    let checks: Vec<_> =
-        checks.iter().map(|check| (check["Name"].as_str(), check["Status"].as_str())).collect();
-    let expected = [("one", "passing"), ("two", "warning")];
-    assert_eq!(checks, expected.map(|(name, status)| (Some(name), Some(status))));
+    let stored_checks = row["Checks"].as_array().unwrap();
+    let statuses: Vec<_> =
+        stored_checks.iter().map(|check| (&check["Name"], &check["Status"])).collect();
+    assert_eq!(json!(statuses), json!([["one", "passing"], ["two", "warning"]]));
 
     let orphan = json!({
         "Node": "x", "Address": "10.0.0.9",
@@ -262,6 +270,7 @@ async fn writes_are_forwarded_and_server_errors_are_returned() {
         let checks = pair.get_from_server("health/node/x").await.json();
         assert_eq!(checks.as_array().unwrap().len(), remaining, "{body}");
     }
+
     let body = json!({"Node": "x", "Coord": {"Vec": [1, 0, 0, 0, 0, 0, 0, 0]}});
     let updated = pair.put_to_client("coordinate/update", &body).await;
     assert_eq!(updated.status, 200, "{}", updated.text());
@@ -281,12 +290,14 @@ async fn registrations_at_the_client_are_synced_to_the_servers_catalog() {
         rows[0]["Node"]["Node"] == "c1" && rows[0]["Checks"].as_array().unwrap().len() == 2
     })
     .await;
+
     pair.client.put("/v1/agent/check/pass/service:web", json!({})).await;
     eventually(async || {
         let rows = pair.get_from_client("health/service/web?passing").await.json();
         rows.as_array().unwrap().len() == 1
     })
     .await;
+
     pair.client.put("/v1/agent/service/deregister/web", json!({})).await;
     eventually(async || pair.get_from_server("catalog/service/web").await.json() == json!([]))
         .await;
@@ -305,16 +316,20 @@ async fn blocking_query_on_client_wakes_on_change_at_server() {
         let mut waiting = std::pin::pin!(pair.get_from_client(&blocking));
         let early = tokio::time::timeout(Duration::from_millis(300), waiting.as_mut()).await;
         assert!(early.is_err(), "{path} returned without blocking");
+
         let body = json!({
             "Node": name, "Address": "10.0.0.7", "NodeMeta": {"rack": "7"},
             "Service": {"Service": "new", "ID": name}
         });
         pair.server.register_in_catalog(body).await;
-        let woken = tokio::time::timeout(Duration::from_secs(30), waiting).await;
-        let woken = woken.expect("the query wakes long before its timeout");
+
+        let woken = tokio::time::timeout(Duration::from_secs(30), waiting)
+            .await
+            .expect("the query wakes long before its timeout");
         assert!(woken.index() > index, "{path}");
         assert!(woken.text().contains("new"), "{path}: {}", woken.text());
     }
+
     // Without a change, the query times out and returns the unchanged, empty list.
     let index = pair.get_from_client("health/service/quiet").await.index();
     let path = format!("health/service/quiet?index={}&wait=100ms", index + 1_000);
@@ -337,6 +352,7 @@ async fn client_resolves_hyphenated_form_of_underscore_names_even_without_a_serv
         let question = format!("{service}.service.consul A");
         pair.client.query(&question).await.data()
     };
+
     // The client has not cached these services under either spelling.
     assert_eq!(resolve("first-app").await, ["10.0.0.1"]);
     assert_eq!(resolve("no-app").await, [""; 0]);
@@ -353,6 +369,7 @@ async fn client_reports_why_its_server_is_unreachable() {
     let pair = Pair::start().await;
     let port = pair.server.rpc().port();
     pair.server.stop().await;
+
     // The error depends on whether the client has already noticed that the server is gone.
     eventually(async || {
         let reply = get(pair.client.http_address(), "/v1/catalog/nodes").await;
@@ -361,6 +378,7 @@ async fn client_reports_why_its_server_is_unreachable() {
             || reply.text() == "No known Consul servers"
     })
     .await;
+
     let reply = put(pair.client.http_address(), "/v1/catalog/deregister", r#"{"Node": "x"}"#).await;
     let rejected = format!(
         "rpc error getting client: failed to get conn: dial tcp 127.0.0.1:{port}: connect: \
@@ -389,6 +407,7 @@ async fn cache_control_decides_whether_a_cached_query_runs_again() {
         let reply = request(client, "GET", "/v1/query/q/execute?cached", &headers, "").await;
         format!("{} {}", reply.status, reply.header("X-Cache").unwrap_or("-"))
     };
+
     for (control, expected) in [
         ("max-age=60", "200 MISS"),
         ("max-age=60", "200 HIT"),
@@ -397,6 +416,7 @@ async fn cache_control_decides_whether_a_cached_query_runs_again() {
     ] {
         assert_eq!(execute(control).await, expected, "{control}");
     }
+
     // Without a server, `stale-if-error` allows the cached result and `must-revalidate` does not.
     pair.server.stop().await;
     assert_eq!(execute("max-age=0, stale-if-error=600").await, "200 HIT");

@@ -57,11 +57,18 @@ async fn services(agent: &TestAgent) -> Vec<String> {
     services.as_object().unwrap().keys().cloned().collect()
 }
 
-/// Returns the status and output of a local check.
-async fn check(agent: &TestAgent, id: &str) -> (String, String) {
+/// The latest result of a check.
+#[derive(Debug, PartialEq, Eq)]
+struct CheckResult {
+    status: String,
+    output: String,
+}
+
+/// Returns the latest result of a local check.
+async fn check(agent: &TestAgent, id: &str) -> CheckResult {
     let checks = get_json(agent, "/v1/agent/checks").await;
     let text = |key: &str| checks[id][key].as_str().unwrap().to_owned();
-    (text("Status"), text("Output"))
+    CheckResult { status: text("Status"), output: text("Output") }
 }
 
 /// Waits until the DNS response to `question`, formatted like the output of `dig`, contains
@@ -110,6 +117,7 @@ async fn a_check_without_service_belongs_to_the_node() {
     directory.write("checks.json", file);
     let agent = TestAgent::with_config_dir(&directory).await;
     wait_for_answer(&agent, "web.service.consul A", "ANSWER: 1").await;
+
     let checks = get_json(&agent, "/v1/health/node/n1").await;
     let row = |id: &str| {
         let rows = checks.as_array().unwrap();
@@ -118,13 +126,13 @@ async fn a_check_without_service_belongs_to_the_node() {
     let text = |id: &str, key: &str| row(id)[key].as_str().unwrap().to_owned();
     assert_eq!(text("mem", "ServiceID"), "");
     assert_eq!(text("mem", "Notes"), "n");
-    assert_eq!(
-        (text("extra", "ServiceID"), text("extra", "Status")),
-        ("web".into(), "warning".into())
-    );
+    assert_eq!(text("extra", "ServiceID"), "web");
+    assert_eq!(text("extra", "Status"), "warning");
     // Only a check defined inside a service reports its type.
-    assert_eq!((text("mem", "Type"), text("extra", "Type")), (String::new(), String::new()));
+    assert_eq!(text("mem", "Type"), "");
+    assert_eq!(text("extra", "Type"), "");
     assert_eq!(text("web", "Type"), "ttl");
+
     // A critical node check removes the node's services from DNS answers.
     agent.put("/v1/agent/check/fail/mem", Value::Null).await;
     eventually(async || {
@@ -142,11 +150,14 @@ async fn reload_adds_removes_and_preserves_services() {
     let agent = TestAgent::with_config_dir(&directory).await;
     agent.register(json!({"Name": "api", "Check": {"CheckID": "api", "TTL": "1h"}})).await;
     agent.put("/v1/agent/check/warn/kept?note=look", Value::Null).await;
+    let warning = CheckResult { status: "warning".into(), output: "look".into() };
+
     std::fs::remove_file(directory.0.join("gone.json")).unwrap();
     directory.write("new.json", &service("new", 3));
     reload(&agent).await;
+
     assert_eq!(services(&agent).await, ["api", "kept", "new"]);
-    assert_eq!(check(&agent, "kept").await, ("warning".into(), "look".into()));
+    assert_eq!(check(&agent, "kept").await, warning);
     eventually(async || {
         let catalog = get_json(&agent, "/v1/catalog/services").await;
         let names: Vec<_> = catalog.as_object().unwrap().keys().cloned().collect();
@@ -155,10 +166,11 @@ async fn reload_adds_removes_and_preserves_services() {
     .await;
     // The fragment is the port in the SRV record.
     wait_for_answer(&agent, "new.service.consul SRV", " 3 ").await;
+
     // A service that is modified in place keeps its check's status and output.
     directory.write("kept.json", &service("kept", 4));
     reload(&agent).await;
-    assert_eq!(check(&agent, "kept").await, ("warning".into(), "look".into()));
+    assert_eq!(check(&agent, "kept").await, warning);
     wait_for_answer(&agent, "kept.service.consul SRV", " 4 ").await;
     agent.stop().await;
 }
@@ -168,6 +180,7 @@ async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
     let directory = Directory::new();
     directory.write("web.json", &service("web", 80));
     let agent = TestAgent::with_config_dir(&directory).await;
+
     // These two valid changes must not take effect as long as `z.json` is invalid.
     std::fs::remove_file(directory.0.join("web.json")).unwrap();
     directory.write("a.json", &service("new", 1));
@@ -194,6 +207,7 @@ async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
         assert!(reason.contains(expected_error), "{reason}");
         assert_eq!(services(&agent).await, ["web"]);
     }
+
     std::fs::remove_file(directory.0.join("z.json")).unwrap();
     reload(&agent).await;
     assert_eq!(services(&agent).await, ["new"]);
@@ -202,8 +216,8 @@ async fn rejected_reload_names_file_line_and_key_and_changes_nothing() {
 
 #[tokio::test]
 async fn agent_fails_to_start_with_invalid_definitions() {
-    let error = TestAgent::try_with_config("{\"service\":\n{\"name\": \"consul\"}}").await;
-    let error = error.err().unwrap().to_string();
+    let started = TestAgent::try_with_config("{\"service\":\n{\"name\": \"consul\"}}").await;
+    let error = started.err().unwrap().to_string();
     assert!(error.contains("test.json:2: service id"), "{error}");
 }
 
@@ -218,7 +232,9 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
             "check_update_interval": "0s", "limits": {"http_max_conns_per_client": 57},
             "log_level": "warn", "datacenter": "other", "ports": {"serf_lan": 9}}"#,
     );
+
     reload(&agent).await;
+
     eventually(async || {
         let node = get_json(&agent, "/v1/catalog/node/n1").await;
         node["Node"]["Meta"]["rack"] == "7"
@@ -241,10 +257,8 @@ async fn reload_applies_node_meta_dns_config_and_limits() {
     assert_eq!(debug_config["LogLevel"], "WARN");
     assert_eq!(debug_config["NodeMeta"]["rack"], "7");
     // Settings that need a restart are unchanged.
-    assert_eq!(
-        (&debug_config["Datacenter"], &agent_self["Config"]["Datacenter"]),
-        (&json!("dc1"), &json!("dc1"))
-    );
+    assert_eq!(debug_config["Datacenter"], "dc1");
+    assert_eq!(agent_self["Config"]["Datacenter"], "dc1");
     agent.stop().await;
 }
 
@@ -261,14 +275,19 @@ async fn checks_reach_link_local_addresses_once_a_reload_allows_it() {
     // Returns whether the check's address is blocked by `check_allowed_networks`, or `None` before
     // the check's first result.
     let is_blocked = async || {
-        let (_, output) = check(&agent, "web").await;
-        (!output.is_empty()).then(|| output.contains("check_allowed_networks"))
+        let output = check(&agent, "web").await.output;
+        if output.is_empty() {
+            return None;
+        }
+        Some(output.contains("check_allowed_networks"))
     };
     eventually(async || is_blocked().await == Some(true)).await;
+
     let text = r#"{"check_allowed_networks": ["fe80::/10"]}"#;
     directory.write("allowed.json", text);
     reload(&agent).await;
     eventually(async || is_blocked().await == Some(false)).await;
+
     directory.write("allowed.json", "{}");
     reload(&agent).await;
     eventually(async || is_blocked().await == Some(true)).await;
@@ -284,16 +303,18 @@ async fn reload_changes_the_http_connection_limit_per_client() {
         directory.write("limits.json", &text);
         reload(&agent).await;
     };
+
     set_limit(2).await;
     // These two connections use up the limit, so the next request is rejected.
-    let (first, second) = (
-        Connection::open(agent.http_address()).await,
-        Connection::open(agent.http_address()).await,
-    );
+    let first = Connection::open(agent.http_address()).await;
+    let second = Connection::open(agent.http_address()).await;
     let path = "/v1/status/leader";
     eventually(async || get(agent.http_address(), path).await.status == 429).await;
-    drop((first, second));
+
+    drop(first);
+    drop(second);
     eventually(async || get(agent.http_address(), path).await.status == 200).await;
+
     // 0 disables the per-client limit.
     set_limit(0).await;
     assert_eq!(get(agent.http_address(), path).await.status, 200);
@@ -307,6 +328,7 @@ async fn reload_changes_the_catalog_memory_limit() {
         let text = json!({"limits": {"catalog_max_bytes": bytes}}).to_string();
         directory.write("limits.json", &text);
     };
+
     // With a limit of 1 byte, the catalog is always full.
     set_limit(1);
     let agent = TestAgent::with_config_dir(&directory).await;
@@ -321,10 +343,12 @@ async fn reload_changes_the_catalog_memory_limit() {
     assert_eq!(rejected.status, 429);
     let text = rejected.text();
     assert!(text.contains("limits.catalog_max_bytes"), "{text}");
+
     // 0 disables the limit.
     set_limit(0);
     reload(&agent).await;
     assert_eq!(register("10.0.0.1").await.status, 200);
+
     set_limit(1);
     reload(&agent).await;
     // The catalog is full again, but changing an address does not make it grow.
@@ -351,10 +375,12 @@ async fn reload_changes_the_rpc_connection_limit_per_client() {
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_u8());
         read.await.is_ok()
     };
+
     // This connection uses up the limit of 1.
     let _open_connection = TcpStream::connect(agent.rpc()).await.unwrap();
     set_limit(1).await;
     assert!(is_closed().await);
+
     // 0 disables the per-client limit.
     set_limit(0).await;
     assert!(!is_closed().await);
@@ -379,6 +405,7 @@ async fn low_limit_on_open_files_lowers_the_connection_limits_per_client() {
             [&debug_config["HTTPMaxConnsPerClient"], &debug_config["RPCMaxConnsPerClient"]];
         Some(effective_limits.map(Value::as_u64))
     };
+
     // With 1,024 file descriptors, the server accepts 384 HTTP and 256 RPC connections. One client
     // may use three quarters of each.
     let expected = Some([Some(288), Some(192)]);
@@ -388,6 +415,7 @@ async fn low_limit_on_open_files_lowers_the_connection_limits_per_client() {
     let message =
         "256 RPC connections, 384 HTTP connections and 128 DNS connections; raise LimitNOFILE";
     eventually(async || server.log().contains(message)).await;
+
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
     assert_eq!(effective_limits().await, expected);
 }
@@ -428,7 +456,9 @@ async fn script_check_from_a_file_runs_while_one_registered_over_http_is_rejecte
         &format!(r#"{{"enable_local_script_checks": true, "check": {definition}}}"#),
     );
     let agent = TestAgent::with_config_dir(&directory).await;
-    eventually(async || check(&agent, "c").await == ("passing".into(), "alive\n".into())).await;
+    let passing = CheckResult { status: "passing".into(), output: "alive\n".into() };
+    eventually(async || check(&agent, "c").await == passing).await;
+
     let reply = put(
         agent.http_address(),
         "/v1/agent/check/register",
@@ -456,8 +486,9 @@ async fn dns_reflects_the_check_in_a_service_file() {
     let address = agent.http_address();
     directory.write("hello.json", &service_file_checking(address));
     reload(&agent).await;
-    eventually(async || check(&agent, "service:hello1").await.1.contains("404")).await;
+    eventually(async || check(&agent, "service:hello1").await.output.contains("404")).await;
     wait_for_answer(&agent, "hello.service.consul SRV", "ANSWER: 0").await;
+
     let text = service_file_checking(address).replace("/health\"", "/v1/status/leader\"");
     directory.write("hello.json", &text);
     reload(&agent).await;

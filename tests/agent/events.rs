@@ -19,6 +19,7 @@ use crate::support::node::Node;
 fn user_event(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
     let mut payload = Vec::new();
     let mut writer = Writer::new(&mut payload);
+    // The map also has the keys `ID`, `n` (the name) and `v`.
     writer.map(fields.len() + 3);
     for (key, value) in [("ID", &*id(number)), ("n", name)].iter().chain(fields) {
         writer.string(key);
@@ -67,6 +68,7 @@ async fn events_are_listed_with_the_index_of_the_newest() {
     let empty = node.get("/v1/event/list").await;
     assert_eq!((empty.text().as_str(), empty.index()), ("[]", 1));
     assert_eq!(empty.header("X-Consul-KnownLeader"), None);
+
     node.deliver(user_event(5, "deploy", &[("p", "now"), ("nf", "^n")]));
     node.deliver(user_event(6, "drain", &[]));
     assert_eq!(node.events_until("drain").await, ["deploy", "drain"]);
@@ -82,9 +84,11 @@ async fn events_are_listed_with_the_index_of_the_newest() {
              "ServiceFilter": "", "TagFilter": "", "Version": 1, "LTime": 6},
         ])
     );
+
     // The name filter is case-sensitive.
     let filtered = node.get("/v1/event/list?name=deploy").await;
-    assert_eq!((filtered.json()[0]["LTime"].clone(), filtered.index()), (json!(5), 5));
+    assert_eq!(filtered.json()[0]["LTime"], 5);
+    assert_eq!(filtered.index(), 5);
     let other = node.get("/v1/event/list?name=Deploy").await;
     assert_eq!((other.text().as_str(), other.index()), ("[]", 1));
 }
@@ -101,6 +105,7 @@ async fn only_events_matching_this_agent_are_retained() {
     unprefixed.name = "foreign".to_owned();
     let mut nameless = user_event(22, "nameless", &[]);
     nameless.payload = vec![0x80];
+
     for event in [
         user_event(1, "node", &[("nf", "n1")]),
         user_event(2, "other-node", &[("nf", "n2")]),
@@ -118,6 +123,7 @@ async fn only_events_matching_this_agent_are_retained() {
     ] {
         node.deliver(event);
     }
+
     let retained = node.events_until("last").await;
     assert_eq!(retained, ["node", "service", "tag", "last"]);
 }
@@ -129,7 +135,9 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
     // The index of a list without events is 1.
     let waiting = get(address, "/v1/event/list?index=1");
     let (first, ()) = tokio::join!(waiting, async { node.deliver(user_event(9, "one", &[])) });
-    assert_eq!((first.json()[0]["Name"].clone(), first.index()), (json!("one"), 9));
+    assert_eq!(first.json()[0]["Name"], "one");
+    assert_eq!(first.index(), 9);
+
     // An event with another name does not wake the query. A matching event does, even though its
     // index is lower.
     let waiting = get(address, "/v1/event/list?name=one&index=9");
@@ -138,13 +146,16 @@ async fn event_list_blocks_while_index_matches_the_newest_event() {
         node.events_until("two").await;
         node.deliver(user_event(3, "one", &[]));
     });
-    assert_eq!((second.json()[1]["LTime"].clone(), second.index()), (json!(3), 3));
+    assert_eq!(second.json()[1]["LTime"], 3);
+    assert_eq!(second.index(), 3);
+
     // A query returns immediately if its index differs from the current one. With the current
     // index, it returns after the timeout.
     let other = node.get("/v1/event/list?index=4000").await;
     assert_eq!((other.json().as_array().unwrap().len(), other.index()), (3, 3));
     let same = node.get("/v1/event/list?name=one&index=3&wait=10ms").await;
     assert_eq!((same.json().as_array().unwrap().len(), same.index()), (2, 3));
+
     let bad = node.get("/v1/event/list?index=abc").await;
     assert_eq!((bad.status, bad.text().as_str()), (400, "Invalid index"));
 }
@@ -217,10 +228,12 @@ async fn agent_resyncs_its_services_after_an_election() {
         rows.json().as_array().unwrap().len()
     };
     eventually(async || instances().await == 1).await;
+
     // Simulate a catalog that has lost the service.
     let lost = json!({"Node": "n1", "ServiceID": "web"});
     agent.put("/v1/catalog/deregister", lost).await;
     assert_eq!(instances().await, 0);
+
     agent.fire_new_leader_event().await;
     eventually(async || instances().await == 1).await;
     agent.stop().await;

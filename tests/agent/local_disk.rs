@@ -20,7 +20,7 @@ async fn start(program: &Path, directory: &Directory) -> (AgentProcess, SocketAd
     let data_dir = format!("-data-dir={}", directory.0.join("data").display());
     let arguments = ["-bind=127.0.0.1", &data_dir];
     let running = AgentProcess::start(program, &arguments).await;
-    let http = SocketAddr::from((Ipv4Addr::LOCALHOST, running.ports().0));
+    let http = SocketAddr::from((Ipv4Addr::LOCALHOST, running.port("HTTP")));
     (running, http)
 }
 
@@ -32,8 +32,7 @@ async fn kill(mut running: AgentProcess) {
 /// Returns the IDs of the agent's local services.
 async fn service_ids(http: SocketAddr) -> Vec<String> {
     let services = get(http, "/v1/agent/services").await.json();
-    let services = services.as_object().unwrap();
-    services.keys().cloned().collect()
+    services.as_object().unwrap().keys().cloned().collect()
 }
 
 #[tokio::test]
@@ -99,11 +98,13 @@ async fn rejected_registrations_and_ttl_updates_are_logged() {
     let rejected = put(http, "/v1/agent/service/register", &body.to_string()).await;
     assert_eq!(rejected.status, 400);
     agent.wait_for_line(&["WARN", "service \"web-1\" by 127.0.0.1:", "it is a URL"]).await;
+
     let rejected = put(http, "/v1/agent/check/pass/service:web-1", "").await;
     assert_eq!(rejected.status, 404);
     agent
         .wait_for_line(&["WARN", "check \"service:web-1\" by 127.0.0.1:", "Unknown check ID"])
         .await;
+
     let body = json!({"Node": "n9", "Address": "10.0.0.9", "Service": {"Service": "web", "Address": "10.0.0.9:80"}});
     let rejected = put(http, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!(rejected.status, 400);
@@ -174,9 +175,11 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     let limited = directory.write("limited", &script);
     std::fs::set_permissions(&limited, std::fs::Permissions::from_mode(0o755)).unwrap();
     let (agent, http) = start(&limited, &directory).await;
+
     // Fill the file in which the agent stores its registrations, until a registration is rejected.
     let tag = "x".repeat(8_000);
-    let (mut accepted, mut rejected) = (Vec::new(), None);
+    let mut accepted = Vec::new();
+    let mut rejected = None;
     for number in 0..40 {
         let id = format!("web-{number:02}");
         let body = json!({"ID": id, "Name": "web", "Tags": [tag]});
@@ -193,6 +196,7 @@ async fn registration_fails_without_effect_when_the_disk_is_full() {
     assert!(text.contains("cannot be persisted") && text.contains("local/registrations"), "{text}");
     assert!(accepted.len() > 2);
     assert_eq!(service_ids(http).await, accepted);
+
     // A registration that fits still succeeds, and so does a deregistration.
     let small = put(http, "/v1/agent/service/register", r#"{"Name": "z"}"#).await;
     assert_eq!(small.status, 200, "{}", small.text());
@@ -229,8 +233,8 @@ async fn corrupt_journal_entry_does_not_prevent_startup() {
     let (agent, http) = start(program(), &directory).await;
     assert_eq!(service_ids(http).await, ["one", "three"]);
     // The unreadable entry is preserved for inspection.
-    let damaged = directory.0.join("data/local/registrations.damaged");
-    let damaged = std::fs::read_to_string(damaged).unwrap();
+    let damaged_file = directory.0.join("data/local/registrations.damaged");
+    let damaged = std::fs::read_to_string(damaged_file).unwrap();
     assert!(damaged.contains("tw0"), "{damaged}");
     kill(agent).await;
 }
@@ -275,10 +279,12 @@ async fn data_dir_errors_are_reported_before_joining_gossip() {
             assert_eq!(finished.code, 1);
             format!("{}{}", finished.out, finished.err)
         };
+
         let agent = AgentProcess::start(program(), &arguments).await;
         let output = failed_start_output().await;
         assert!(output.contains("is in use by another"), "{output}");
         kill(agent).await;
+
         // Only a server has a Raft log that can be damaged.
         if !role_flags.is_empty() {
             let log = "segments/0000000001.log";
@@ -308,6 +314,7 @@ mod catalog_deregistration {
             // `X-Herald-Owner` names the node whose agent will register the entry again.
             assert_eq!(response.header("X-Herald-Owner"), Some("n1"), "{body}");
         }
+
         // These entries do not exist, or have no agent that could register them again.
         agent.register_in_catalog(json!({"Node": "dark", "Address": "10.0.0.9"})).await;
         for body in [

@@ -24,8 +24,10 @@ const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="]
 /// left and 4 is failed.
 async fn members(agent: &TestAgent, path: &str) -> Vec<String> {
     let body = get(agent.http_address(), path).await.json();
-    let members = body.as_array().unwrap().iter();
-    let mut members: Vec<String> = members
+    let mut members: Vec<String> = body
+        .as_array()
+        .unwrap()
+        .iter()
         .map(|member| format!("{} {}", member["Name"].as_str().unwrap(), member["Status"]))
         .collect();
     members.sort();
@@ -115,23 +117,25 @@ async fn agent_exits_after_retry_max_failed_joins() {
 
 #[tokio::test]
 async fn client_rejoins_after_all_known_servers_are_replaced() {
-    let (first, directory) = (TestAgent::start().await, Directory::new());
+    let first = TestAgent::start().await;
+    let directory = Directory::new();
     // The replacement server gets an address of its own, so that the client can be configured with
     // it before it starts.
     let replacement_address = loopback(1);
     // Shorten the probe timers, so that the client quickly notices that the first server is gone.
     let timing = r#"{"gossip_lan": {"probe_interval": "100ms", "probe_timeout": "100ms"}}"#;
-    let timing = directory.write("timing.json", timing);
+    let timing_file = directory.write("timing.json", timing);
     let join = format!("-retry-join={replacement_address}:8301");
-    let extra = ["-config-file", timing.to_str().unwrap(), &join];
+    let extra = ["-config-file", timing_file.to_str().unwrap(), &join];
     let mut process = client(&first, &directory.0, &extra).await;
     eventually(async || lan(&first).await == ["c1 1", "n1 1"]).await;
+
     first.stop().await;
     let bind = format!("-bind={replacement_address}");
     let arguments = ["-dev", "-node=n2", &bind, "-serf-lan-port=8301"];
     let mut second = AgentProcess::start(program(), &arguments).await;
-    // `ports().0` is the HTTP port.
-    let address = ([127, 0, 0, 1], second.ports().0).into();
+
+    let address = ([127, 0, 0, 1], second.port("HTTP")).into();
     eventually(async || {
         let members = get(address, "/v1/agent/members").await.json();
         members[0]["Name"] == "c1" && members[0]["Status"] == 1
@@ -143,24 +147,29 @@ async fn client_rejoins_after_all_known_servers_are_replaced() {
 
 #[tokio::test]
 async fn healthy_client_agent_logs_no_warnings() {
-    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let agent = TestAgent::start().await;
+    let directory = Directory::new();
     let process = client(&agent, &directory.0, &[]).await;
     eventually(async || agent.query("c1.node.consul A").await.data() == ["127.0.0.1"]).await;
+
     // `banner` holds the lines printed during startup, and `stop_with` returns the later lines.
     let startup_lines = process.banner.clone();
     let (_, _, later_lines) = process.stop_with("TERM").await;
-    let warnings = startup_lines.iter().chain(&later_lines);
-    let warnings: Vec<_> = warnings.filter(|line| line.contains("[WARN]")).collect();
+    let all_lines = startup_lines.iter().chain(&later_lines);
+    let warnings: Vec<_> = all_lines.filter(|line| line.contains("[WARN]")).collect();
     assert!(warnings.is_empty(), "{warnings:?}");
     agent.stop().await;
 }
 
 #[tokio::test]
 async fn client_leaves_on_sigterm_and_serves_until_it_exits() {
-    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let agent = TestAgent::start().await;
+    let directory = Directory::new();
     let process = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
+
     signal(process.child.id().unwrap(), "TERM");
+
     // The server sees that the client has left while the client is still waiting for that news to
     // spread. The client still answers DNS in the meantime.
     eventually(async || lan(&agent).await == ["c1 3", "n1 1"]).await;
@@ -174,9 +183,11 @@ async fn client_leaves_on_sigterm_and_serves_until_it_exits() {
 
 #[tokio::test]
 async fn second_signal_aborts_a_graceful_leave() {
-    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let agent = TestAgent::start().await;
+    let directory = Directory::new();
     let mut process = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
+
     let id = process.child.id().unwrap();
     // The agent treats signals that arrive right after the first as duplicates, so keep sending
     // until it exits.
@@ -199,7 +210,8 @@ async fn leave_request_leaves_both_pools_and_exits_with_0() {
     let process = AgentProcess::start(program(), &["-dev", "-node=n2", &join]).await;
     let wan = async || members(&agent, "/v1/agent/members?wan=1").await;
     eventually(async || wan().await == ["n1.dc1 1", "n2.dc1 1"]).await;
-    let address = ([127, 0, 0, 1], process.ports().0).into();
+
+    let address = ([127, 0, 0, 1], process.port("HTTP")).into();
     let reply = put(address, "/v1/agent/leave", "").await;
     assert_eq!((reply.status, &*reply.text()), (200, ""));
     eventually(async || wan().await == ["n1.dc1 1", "n2.dc1 3"]).await;
@@ -211,10 +223,8 @@ async fn leave_request_leaves_both_pools_and_exits_with_0() {
 
 #[tokio::test]
 async fn restart_keeps_node_id_gossip_keys_and_known_members() {
-    let (agent, directory) = (
-        TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await,
-        Directory::new(),
-    );
+    let agent = TestAgent::with_config(&format!(r#"{{"encrypt": "{}"}}"#, KEYS[0])).await;
+    let directory = Directory::new();
     let id = |process: &AgentProcess| {
         let mut lines = process.banner.iter();
         let line = lines.find(|line| line.contains("Node ID: ")).unwrap();
@@ -228,8 +238,11 @@ async fn restart_keeps_node_id_gossip_keys_and_known_members() {
     assert!(process.banner.iter().any(encrypted), "{:?}", process.banner);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let original_id = id(&process);
-    assert_eq!(process.stop_with("TERM").await.0, 0);
+
+    let (code, _, _) = process.stop_with("TERM").await;
+    assert_eq!(code, 0);
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
+
     // Restart without a join address, and with a key that differs from the one in the client's
     // saved keyring. The client must rejoin using its saved members and its saved key.
     let other_key_flag = format!("-encrypt={}", KEYS[1]);
@@ -237,6 +250,7 @@ async fn restart_keeps_node_id_gossip_keys_and_known_members() {
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];
     let extra = [&other_key_flag, no_leave];
     let restarted = AgentProcess::start(program(), &[&arguments[..], &extra].concat()).await;
+
     assert_eq!(id(&restarted), original_id);
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let warned = |line: &String| line.contains("the LAN keyring does not contain the key");
@@ -251,8 +265,7 @@ async fn join_fails_without_the_encryption_key() {
     // Try without a key, then with the wrong key (`KEYS[1]`).
     for keys in ["", r#""encrypt": "ZmVkY2JhOTg3NjU0MzIxMA==", "#] {
         let text = format!(r#"{{{keys}"start_join": ["{}"]}}"#, agent.lan());
-        let error = TestAgent::try_named("n2", &text).await.err().unwrap();
-        let error = error.to_string();
+        let error = TestAgent::try_named("n2", &text).await.err().unwrap().to_string();
         assert!(error.starts_with("cannot join the LAN pool: "), "{error}");
     }
     assert_eq!(lan(&agent).await, ["n1 1"]);

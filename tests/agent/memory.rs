@@ -7,18 +7,21 @@ use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
 use crate::support::in_process::{InProcessApi, config};
 
-/// Starts an agent with a small catalog limit. Also returns a string that is too long to fit into
-/// that catalog.
-async fn small_catalog() -> (TestAgent, String) {
-    let agent = TestAgent::with_config(r#"{"limits": {"catalog_max_bytes": 30000}}"#).await;
-    (agent, "x".repeat(30_000))
+/// The catalog limit of [`agent_with_small_catalog`]. A string of this length does not fit.
+const CATALOG_MAX_BYTES: usize = 30_000;
+
+async fn agent_with_small_catalog() -> TestAgent {
+    let settings = json!({"limits": {"catalog_max_bytes": CATALOG_MAX_BYTES}});
+    TestAgent::with_config(&settings.to_string()).await
 }
 
 #[tokio::test]
 async fn full_catalog_rejects_growth_but_accepts_status_changes() {
-    let (agent, long) = small_catalog().await;
+    let agent = agent_with_small_catalog().await;
+    let long = "x".repeat(CATALOG_MAX_BYTES);
     let register = async |mut body: Value| {
-        (body["Node"], body["Address"]) = (json!("x"), json!("10.0.0.1"));
+        body["Node"] = json!("x");
+        body["Address"] = json!("10.0.0.1");
         put(agent.http_address(), "/v1/catalog/register", &body.to_string()).await.status
     };
     let check = |status: &str, output: &str| json!({"Check": {"Name": "c", "Status": status, "Output": output}});
@@ -37,7 +40,8 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
     // The status change is accepted, but the output is cut to the length of the previous output.
     assert_eq!(register(check("critical", &long)).await, 200);
     let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
-    assert_eq!(json!([stored["Status"], stored["Output"]]), json!(["critical", "xxxx"]));
+    assert_eq!(stored["Status"], "critical");
+    assert_eq!(stored["Output"], "xxxx");
 
     // Maintenance mode can still be enabled, but its notes are cut to 256 bytes.
     let maintenance = json!({"CheckID": "_node_maintenance", "Name": "m", "Notes": long});
@@ -49,7 +53,8 @@ async fn full_catalog_rejects_growth_but_accepts_status_changes() {
 
 #[tokio::test]
 async fn status_of_a_check_reaches_a_full_catalog_although_its_service_update_is_rejected() {
-    let (agent, long) = small_catalog().await;
+    let agent = agent_with_small_catalog().await;
+    let long = "x".repeat(CATALOG_MAX_BYTES);
     let service = |tag: &str| json!({"Name": "web", "Tags": [tag], "Check": {"TTL": "1h", "Status": "passing"}});
     let stored = async || get(agent.http_address(), "/v1/health/checks/web").await.json()[0].take();
     agent.register(service("short")).await;

@@ -15,7 +15,8 @@ use crate::support::http::get;
 async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -> AgentProcess {
     let services = json!({"services": [{"name": service, "port": 80}]});
     let file = data.write("agent.json", &services.to_string());
-    let (bind, join) = (format!("-bind={ip}"), format!("-retry-join={}", server.lan()));
+    let bind = format!("-bind={ip}");
+    let join = format!("-retry-join={}", server.lan());
     let arguments = [
         "-node=c1",
         "-retry-interval=100ms",
@@ -36,11 +37,14 @@ async fn wait_for_web_at(server: &TestAgent, ip: &str) {
 
 #[tokio::test]
 async fn killed_agent_that_returns_at_a_new_address_resolves_immediately() {
-    let (server, data) = (TestAgent::start().await, Directory::new());
+    let server = TestAgent::start().await;
+    let data = Directory::new();
     let mut first = client(&server, "127.0.0.2", &data, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
+
     first.child.kill().await.unwrap();
     let mut restarted = client(&server, "127.0.0.3", &data, "web").await;
+
     wait_for_web_at(&server, "127.0.0.3").await;
     restarted.child.kill().await.unwrap();
     server.stop().await;
@@ -50,11 +54,14 @@ async fn killed_agent_that_returns_at_a_new_address_resolves_immediately() {
 async fn replacement_for_a_dead_node_resolves_immediately() {
     let server = TestAgent::start().await;
     // A new data directory gives the replacement a different node ID.
-    let (old, new) = (Directory::new(), Directory::new());
+    let old = Directory::new();
+    let new = Directory::new();
     let mut first = client(&server, "127.0.0.2", &old, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
+
     first.child.kill().await.unwrap();
     let mut second = client(&server, "127.0.0.3", &new, "web").await;
+
     wait_for_web_at(&server, "127.0.0.3").await;
     second.child.kill().await.unwrap();
     server.stop().await;
@@ -63,10 +70,13 @@ async fn replacement_for_a_dead_node_resolves_immediately() {
 #[tokio::test]
 async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
     let server = TestAgent::start().await;
-    let (first_data, second_data) = (Directory::new(), Directory::new());
+    let first_data = Directory::new();
+    let second_data = Directory::new();
     let mut first = client(&server, "127.0.0.2", &first_data, "web").await;
     wait_for_web_at(&server, "127.0.0.2").await;
+
     let mut second = client(&server, "127.0.0.3", &second_data, "intruder").await;
+
     let addresses =
         [format!("127.0.0.2:{}", first.port("LAN")), format!("127.0.0.3:{}", second.port("LAN"))];
     // Both agents log the conflict with both addresses, and the catalog rejects the second agent's
@@ -76,12 +86,12 @@ async fn duplicate_of_a_live_node_does_not_change_the_catalog() {
     first.wait_for_lines(&[&conflict]).await;
     second.wait_for_lines(&[&conflict, &rejected]).await;
     let services = async || {
-        let services = get(server.http_address(), "/v1/catalog/node/c1").await;
-        let services = services.json()["Services"].clone();
-        let names = services.as_object().unwrap().keys();
+        let node = get(server.http_address(), "/v1/catalog/node/c1").await.json();
+        let names = node["Services"].as_object().unwrap().keys();
         names.cloned().collect::<Vec<_>>()
     };
     assert_eq!(services().await, ["web"]);
+
     // When the second agent leaves, the first agent must not be treated as having left.
     let (code, _, lines) = second.stop_with("TERM").await;
     assert_eq!(code, 0, "{lines:?}");

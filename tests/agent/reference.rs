@@ -12,7 +12,7 @@ use herald_testkit::Directory;
 
 #[tokio::test]
 async fn metrics_page_is_current() {
-    let mut metrics = BTreeMap::new();
+    let mut metrics: BTreeMap<String, [String; 4]> = BTreeMap::new();
     for (role, server) in [("servers", true), ("client agents", false)] {
         let directory = Directory::new();
         // Do not use development mode. It has no journal (the file in which an agent stores its
@@ -27,6 +27,7 @@ async fn metrics_page_is_current() {
             ..Flags::default()
         };
         let agent = Agent::start(&Config::load(&flags).unwrap()).await.unwrap();
+
         for (name, kind, help) in agent.metrics().descriptions() {
             // Use the names and types that the Prometheus text format shows.
             let (suffix, kind) = match kind.as_str() {
@@ -34,13 +35,18 @@ async fn metrics_page_is_current() {
                 "info" => ("_info", "gauge"),
                 kind => ("", kind),
             };
-            let row = [format!("`{name}{suffix}`"), kind.to_owned(), role.to_owned(), help];
-            // If both roles register the metric, set its "on" column to "all".
-            let entry = metrics.entry(name);
-            entry.and_modify(|row: &mut [String; 4]| "all".clone_into(&mut row[2])).or_insert(row);
+            let is_on_both_roles = metrics.contains_key(&name);
+            let row = metrics.entry(name).or_insert_with_key(|name| {
+                [format!("`{name}{suffix}`"), kind.to_owned(), role.to_owned(), help]
+            });
+            if is_on_both_roles {
+                let [_, _, on, _] = row;
+                "all".clone_into(on);
+            }
         }
         agent.stop().await;
     }
+
     let headings = ["metric", "type", "on", "description"];
     // Compare the table with the generated section of the page.
     assert_sections("metrics.md", &[("metrics", table(headings, metrics.into_values()))]);

@@ -63,6 +63,7 @@ async fn ping_over_tls(
         }
         None => builder.with_no_client_auth(),
     };
+
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
     stream.write_u8(TLS).await.unwrap();
     let name = ServerName::try_from("server.dc1.consul").unwrap();
@@ -97,6 +98,7 @@ async fn ephemeral_rpc_port_is_advertised_everywhere() {
     let address = agent.rpc();
     assert!(address.ip().is_loopback() && address.port() != 0);
     let port = address.port();
+
     let members = members(&agent.http).await;
     assert_eq!(members[0]["Tags"]["port"], port.to_string());
     assert!(members[0]["Tags"].get("use_tls").is_none());
@@ -109,10 +111,9 @@ async fn ephemeral_rpc_port_is_advertised_everywhere() {
     assert_eq!(debug_config["ServerPort"], port);
     assert_eq!(debug_config["RPCAdvertiseAddr"], format!("tcp://{address}"));
     assert_eq!(debug_config["RPCBindAddr"], format!("tcp://{address}"));
-    assert_eq!(
-        (&debug_config["RPCHandshakeTimeout"], &debug_config["RPCMaxConnsPerClient"]),
-        (&json!("5s"), &json!(1_000))
-    );
+    assert_eq!(debug_config["RPCHandshakeTimeout"], "5s");
+    assert_eq!(debug_config["RPCMaxConnsPerClient"], 1_000);
+
     let mut stream = TcpStream::connect(address).await.unwrap();
     assert_eq!(ping(&mut stream).await, PONG);
     agent.stop().await;
@@ -134,18 +135,22 @@ async fn server_with_certificate_accepts_tls_and_plaintext() {
 
 #[tokio::test]
 async fn verify_incoming_accepts_only_clients_signed_by_the_ca() {
-    let (authority, other_ca) = (TestCa::new(), TestCa::new());
+    let authority = TestCa::new();
+    let other_ca = TestCa::new();
     let extra = json!({"ca_file": authority.path("ca.pem"), "verify_incoming": true});
     let agent = server(&authority, extra).await;
+
     authority.sign("client");
     assert_eq!(ping_over_tls(&agent, &authority, Some("client")).await, PONG);
     assert_eq!(ping_over_tls(&agent, &authority, None).await, b"");
+
     other_ca.sign("client");
     // The client trusts the server's CA, but presents a certificate from another CA.
     std::fs::copy(authority.path("ca.pem"), other_ca.path("ca.pem")).unwrap();
     assert_eq!(ping_over_tls(&agent, &other_ca, Some("client")).await, b"");
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
     assert_eq!(ping(&mut stream).await, b"");
+
     assert_eq!(members(&agent.http).await[0]["Tags"]["use_tls"], "1");
     let agent_self = get(agent.http_address(), "/v1/agent/self").await.json();
     assert_eq!(agent_self["DebugConfig"]["VerifyIncomingRPC"], true);

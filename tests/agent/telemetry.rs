@@ -104,8 +104,10 @@ mod metrics {
                 "herald_raft_queue_length 0.0",
             ])
             .await;
+
         agent.put("/v1/agent/check/fail/service:web", Value::Null).await;
         agent.wait_for_metrics(&["herald_catalog_checks{status=\"critical\"} 1.0"]).await;
+
         agent.put("/v1/agent/service/deregister/web", Value::Null).await;
         agent
             .wait_for_metrics(&[
@@ -123,6 +125,7 @@ mod metrics {
         agent.get("/v1/catalog/nodes?index=0").await;
         agent.get("/v1/catalog/service/").await;
         request(agent.http_address(), "BREW", "/v1/catalog/nodes", &[], "").await;
+
         let group = "herald_http_requests_total{group=\"catalog\"";
         agent
             .wait_for_metrics(&[
@@ -151,6 +154,7 @@ mod metrics {
         assert_eq!(keys, expected);
         let timestamp = metrics_json["Timestamp"].as_str().unwrap();
         assert!(timestamp.ends_with(" +0000 UTC") && timestamp.len() == 29);
+
         let find_metric = |list: &str, name: &str| {
             let rows = metrics_json[list].as_array().unwrap();
             rows.iter().find(|row| row["Name"] == name).cloned()
@@ -176,6 +180,7 @@ mod metrics {
         assert!(text.contains("# TYPE herald_dns_queries_total counter\n"));
         assert!(text.contains("# TYPE herald_build_info gauge\n"));
         assert!(!text.contains("# EOF"));
+
         let accept = [("Accept", "application/openmetrics-text;version=1.0.0")];
         let openmetrics = request(agent.http_address(), "GET", PROMETHEUS, &accept, "").await;
         assert_eq!(
@@ -190,12 +195,17 @@ mod metrics {
     /// Panics on anything that a strict Prometheus parser rejects: samples without a metric family,
     /// duplicate families or series, and inconsistent histogram buckets.
     fn check_format(text: &str) {
-        let (mut families, mut series) = (BTreeSet::new(), BTreeSet::new());
-        let (mut family, mut kind) = ("", "");
+        let mut families = BTreeSet::new();
+        let mut series = BTreeSet::new();
+        let mut family = "";
+        let mut kind = "";
         // State of the current histogram: its total count, the count of the last bucket seen, and
         // whether that was the `+Inf` bucket. A histogram is printed as `_sum`, `_count`, then its
         // buckets, so `_sum` checks that the previous histogram ended with `+Inf`.
-        let (mut count, mut last_bucket_count, mut histogram_complete) = (0.0, 0.0, true);
+        let mut count = 0.0;
+        let mut last_bucket_count = 0.0;
+        let mut histogram_complete = true;
+
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
                 (family, kind) = rest.split_once(' ').unwrap();
@@ -206,21 +216,25 @@ mod metrics {
             if line.starts_with('#') {
                 continue;
             }
-            let (name, value) = line.rsplit_once(' ').unwrap();
-            let value: f64 = value.parse().unwrap();
+
+            let (name, number) = line.rsplit_once(' ').unwrap();
+            let value: f64 = number.parse().unwrap();
             assert!(series.insert(name), "{name} is duplicated");
-            let suffix = name.strip_prefix(family).unwrap_or_else(|| panic!("{line}"));
-            let suffix = suffix.split('{').next().unwrap();
+            let suffix_and_labels = name.strip_prefix(family).unwrap_or_else(|| panic!("{line}"));
+            let suffix = suffix_and_labels.split('{').next().unwrap();
             match (kind, suffix) {
                 ("histogram", "_sum") => {
                     assert!(histogram_complete, "no +Inf bucket before {line}");
                 }
                 ("histogram", "_count") => {
-                    (count, last_bucket_count, histogram_complete) = (value, 0.0, false);
+                    count = value;
+                    last_bucket_count = 0.0;
+                    histogram_complete = false;
                 }
                 ("histogram", "_bucket") => {
                     assert!(value >= last_bucket_count, "{line}");
-                    (last_bucket_count, histogram_complete) = (value, name.contains("le=\"+Inf\""));
+                    last_bucket_count = value;
+                    histogram_complete = name.contains("le=\"+Inf\"");
                     assert!(
                         !histogram_complete || (value - count).abs() < 0.5,
                         "{line} of {count}"
@@ -380,6 +394,7 @@ mod monitor {
         slow.read_until("\r\n\r\n").await;
         let mut fast = LogStream::open(api.address, "").await;
         fast.read_until("\r\n\r\n").await;
+
         let long = "x".repeat(200_000);
         // Publish more than the sockets can buffer. The fast client reads each line before the next
         // line is published.
@@ -388,6 +403,7 @@ mod monitor {
             fast.read_until(&format!("test: {number} ")).await;
             fast.text.clear();
         }
+
         let dropped_notice = "lines were dropped: lines=";
         slow.read_until(dropped_notice).await;
         // Read to the end of the notice, which gives the number of dropped lines.
@@ -401,6 +417,7 @@ mod monitor {
         let received = slow.text.matches("[INFO]  test: ").count();
         assert!(lost > 0);
         assert_eq!(received + lost, 100);
+
         publish(&api, "goes on");
         slow.read_until("test: goes on\n").await;
     }
@@ -431,6 +448,7 @@ mod monitor {
             let mut more = LogStream::open_from(source, api.address, "").await;
             more.read_until("429 Too Many Requests").await;
         }
+
         // All 16 slots are now in use, so a third address is rejected too.
         let mut more = LogStream::open_from([127, 0, 0, 3], api.address, "").await;
         more.read_until("429 Too Many Requests").await;
@@ -438,6 +456,7 @@ mod monitor {
         let text = "too many log streams from this address, the limit is 8";
         assert_eq!((reply.status, &*reply.text()), (429, text));
         assert_eq!(reply.header("Retry-After"), Some("1"));
+
         streams.remove(0);
         let can_open = async || {
             let mut stream = LogStream::open(api.address, "").await;
@@ -464,16 +483,19 @@ mod monitor {
         for stream in [&mut info, &mut trace] {
             stream.read_until("\r\n\r\n").await;
         }
+
         let body = r#"{"Name": "no_host"}"#;
         let reply = put(local(http), "/v1/agent/service/register", body).await;
         assert_eq!(reply.status, 200);
         let line = "[WARN]  local: the service name is not a valid host name";
         info.read_until(line).await;
         trace.read_until(line).await;
+
         // A connection that sends garbage is only logged at trace level.
         let mut connection = Connection::open(local(dns)).await;
         connection.send(&[0, 1, 0]).await;
         trace.read_until("[TRACE] dns: DNS connection closed").await;
+
         let (_, _, printed) = agent.stop_with("TERM").await;
         assert_eq!(
             printed,

@@ -57,6 +57,7 @@ async fn key_handlers_run_at_startup_and_on_each_change() {
     assert_eq!(wait_for_runs(&directory, "key", 1).await, [Value::Null]);
     assert_eq!(wait_for_runs(&directory, "prefix", 1).await, [Value::Null]);
     wait_for_runs(&directory, "index", 1).await;
+
     write(&agent, "app/a b", "x").await;
     let index = &wait_for_runs(&directory, "index", 2).await[1];
     wait_for_runs(&directory, "key", 2).await;
@@ -66,12 +67,14 @@ async fn key_handlers_run_at_startup_and_on_each_change() {
     );
     assert_eq!(directory.lines("key")[1], entry);
     wait_for_runs(&directory, "prefix", 2).await;
+
     write(&agent, "app/other", "").await;
     assert_eq!(
         // The input of the third run lists both keys, and the new key is the second.
         wait_for_runs(&directory, "prefix", 3).await[2][1]["Key"],
         "app/other"
     );
+
     let keys = KvClient::new(agent.http.clone(), Vec::new());
     keys.delete("app/a b", None).await.unwrap();
     assert_eq!(wait_for_runs(&directory, "key", 3).await[2], Value::Null);
@@ -97,6 +100,7 @@ async fn catalog_watches_do_not_count_against_the_http_connection_limit() {
     for (watch, _) in &watches {
         eventually(async || !directory.lines(&name(watch)).is_empty()).await;
     }
+
     let registration = json!({"Node": "far", "Address": "192.0.2.1",
         "Service": {"Service": "web", "Tags": ["v1"], "Port": 81},
         "Check": {"CheckID": "slow", "Name": "slow", "Status": "warning"}});
@@ -124,24 +128,25 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
         agent.put(&format!("/v1/event/fire/{name}"), Value::Null).await;
     };
     let reload = async || agent.http.put("/v1/agent/reload", &Value::Null).await;
+
     // Each handler runs once at startup, and once more for the event.
-    for count in [1, 2] {
-        if count == 2 {
-            fire("deploy").await;
-        }
-        wait_for_runs(&directory, "kept", count).await;
-        wait_for_runs(&directory, "changed", count).await;
-    }
+    wait_for_runs(&directory, "kept", 1).await;
+    wait_for_runs(&directory, "changed", 1).await;
+    fire("deploy").await;
+    wait_for_runs(&directory, "kept", 2).await;
+    wait_for_runs(&directory, "changed", 2).await;
 
     // A watch without a handler is invalid. The reload fails, and both watches keep running.
     define("b.json", json!({"type": "event"}));
     let error = reload().await.unwrap_err().to_string();
     assert!(error.contains("b.json:1: watches"), "{error}");
     wait_for_metric(&agent, "herald_watches 2").await;
+
     // The changed watch starts again, with an empty list of events.
     define("b.json", event("restart", "changed"));
     reload().await.unwrap();
     assert_eq!(wait_for_runs(&directory, "changed", 3).await[2], json!([]));
+
     // The unchanged watch receives only the new event.
     fire("deploy").await;
     let kept = wait_for_runs(&directory, "kept", 3).await;
@@ -176,6 +181,7 @@ async fn an_http_handler_gets_the_change_as_a_request() {
     wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"success\"} 1").await;
     write(&agent, "k", "x").await;
     wait_for_metric(&agent, "herald_watch_handler_runs_total{outcome=\"failure\"} 1").await;
+
     let request = requests.lock().unwrap()[1].clone();
     let (head, body) = request.split_once("\r\n\r\n").unwrap();
     let entry: Value = body.parse().unwrap();
@@ -233,11 +239,13 @@ async fn bad_definitions_are_rejected_with_file_and_line() {
     let text = cases.map(|(fields, _)| format!("watches {{ {fields} }}\n"));
     let directory = Directory::new();
     let file = directory.write("w.hcl", &text.concat());
+
     let finished = herald(&["validate", file.to_str().unwrap()]).await;
+
     assert_eq!(finished.code, 1);
     for (line, (_, reason)) in (1..).zip(cases) {
         let location = format!("w.hcl:{line}: ");
-        let is_reported = |it: &str| it.contains(&location) && it.contains(reason);
+        let is_reported = |message: &str| message.contains(&location) && message.contains(reason);
         assert!(finished.err.lines().any(is_reported), "{location}{reason} in {}", finished.err);
     }
 }
