@@ -42,12 +42,29 @@ const COUNTED: usize = 20_000;
 /// Number of queries in flight at a time, so that the DNS server receives them in batches.
 const BURST: usize = 20;
 
+/// The numbers of the record types.
+const TYPE_A: u8 = 1;
+const TYPE_PTR: u8 = 12;
+const TYPE_SRV: u8 = 33;
+
+/// The response (QR) bit in byte 2 of a DNS header.
+const QR_BIT: u8 = 0x80;
+/// The authoritative answer (AA) bit in byte 2 of a DNS header.
+const AA_BIT: u8 = 0x04;
+
+/// Whether the DNS server handles datagrams in batches.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Batching {
+    On,
+    Off,
+}
+
 /// A handler that echoes each query with the response (QR) bit set.
 struct Echo;
 
 impl Handler for Echo {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Action {
-        buffer[2] |= 0x80;
+        buffer[2] |= QR_BIT;
         Action::Send(received.length)
     }
 }
@@ -123,7 +140,7 @@ fn send_queries(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usi
             let length = client.recv(&mut buffer).unwrap();
             // The response has a complete header with the QR bit set. The low half of byte 3 is the
             // RCODE, and byte 7 is the low byte of the answer count.
-            assert!(length >= 12 && buffer[2] & 0x80 != 0);
+            assert!(length >= 12 && buffer[2] & QR_BIT != 0);
             assert_eq!((buffer[3] & 0x0f, buffer[7]), (0, answers));
         }
     }
@@ -134,7 +151,7 @@ fn send_queries(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usi
 /// records.
 fn count_allocations<H: Handler>(
     addresses: &[&str],
-    batching: bool,
+    batching: Batching,
     handlers: impl Fn() -> H + Send + Sync + 'static,
     queries: &[Vec<u8>],
     answers: u8,
@@ -146,7 +163,7 @@ fn count_allocations<H: Handler>(
         addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
         port: 0,
         workers: NonZeroUsize::new(1),
-        batching,
+        batching: batching == Batching::On,
         // Prevents load shedding on a slow machine.
         queue_deadline: Duration::from_secs(60),
         queue_target: Duration::from_secs(60),
@@ -156,6 +173,7 @@ fn count_allocations<H: Handler>(
         let _guard = runtime.enter();
         dns::start(&config, StaticZones::none(), handlers, &Metrics::new(), &tasks).unwrap()
     };
+
     let mut target = handle.addresses()[0];
     // A wildcard listener accepts queries for any loopback address.
     if target.ip().is_unspecified() {
@@ -173,9 +191,11 @@ fn count_allocations<H: Handler>(
         send_queries(&ipv6_client, queries, answers, WARM_UP);
     }
     send_queries(&client, queries, answers, WARM_UP);
+
     let region = Region::new(ALLOCATOR);
     send_queries(&client, queries, answers, COUNTED);
     let change = region.change();
+
     runtime.block_on(tasks.stop(Duration::from_secs(2)));
     change.allocations + change.reallocations
 }
@@ -195,37 +215,39 @@ fn steady_state_does_not_allocate() {
 }
 
 fn zone_aware_answer_does_not_allocate() {
-    let (sources, mut options) =
-        (sources(), Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap()));
-    (options.routing.mode, options.routing.own) =
-        (LocalityMode::Zone, Locality::new("eu", "a").map(Arc::new));
+    let sources = sources();
+    let mut options = Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap());
+    options.routing.mode = LocalityMode::Zone;
+    options.routing.own = Locality::new("eu", "a").map(Arc::new);
     // Only the five instances of a zone then make an answer of five.
     options.udp_answer_limit = 10;
     sources.settings.store(Arc::new(Settings::new(options).unwrap()));
-    let (responder, queries) = (
-        move || Responder::new(sources.clone()),
-        [query("web.service.consul", 1), query("v1.web.service.consul", 1)],
-    );
-    assert_eq!(count_allocations(&["127.0.0.1"], true, responder, &queries, 5), 0, "zone-aware");
+    let responder = move || Responder::new(sources.clone());
+    let queries = [query("web.service.consul", TYPE_A), query("v1.web.service.consul", TYPE_A)];
+
+    let allocations = count_allocations(&["127.0.0.1"], Batching::On, responder, &queries, 5);
+
+    assert_eq!(allocations, 0, "zone-aware");
 }
 
 /// Covers what a worker does for the callers and for an outlet, until its buffer is full and beyond.
 fn tap_does_not_allocate() {
     let tap = Tap::default();
-    let (producer, _tail) =
-        (tap.producer(), tap.tail(herald_dns_tap::Filter::parse("w*", "", "").unwrap()));
+    let producer = tap.producer();
+    let _tail = tap.tail(herald_dns_tap::Filter::parse("w*", "", "").unwrap());
     tap.count_callers();
-    let mut answer = query("web.service.consul", 1);
-    // The flags QR and AA.
-    answer[2] = 0x84;
+    let mut answer = query("web.service.consul", TYPE_A);
+    answer[2] = QR_BIT | AA_BIT;
     let record = |number: usize| {
         let client = (std::net::Ipv4Addr::from_bits(number.try_into().unwrap()), 53).into();
         producer.batch().unwrap().record((&answer, &client, Duration::ZERO), Duration::ZERO);
     };
     record(0);
+
     let region = Region::new(ALLOCATOR);
     (0..COUNTED).for_each(record);
     let change = region.change();
+
     assert_eq!(change.allocations + change.reallocations, 0, "tap");
 }
 
@@ -233,16 +255,18 @@ fn tap_does_not_allocate() {
 /// come from loopback, which is exempt.
 fn rate_limit_does_not_allocate() {
     let limiter = ResponseLimiter::new(sources().settings);
-    let mut answer = query("web.service.consul", 1);
+    let mut answer = query("web.service.consul", TYPE_A);
     let mut count_limited = |third_byte| {
         let client = [198, 51, third_byte, 7].into();
         let outcomes = (0..COUNTED).filter_map(|_| limiter.limit(client, &mut answer));
         outcomes.count()
     };
     count_limited(100);
+
     let region = Region::new(ALLOCATOR);
     let truncated = count_limited(101);
     let change = region.change();
+
     assert!((1..COUNTED).contains(&truncated), "{truncated}");
     assert_eq!(change.allocations + change.reallocations, 0, "rate limit");
 }
@@ -251,52 +275,57 @@ fn rate_limit_does_not_allocate() {
 fn filtering_a_row_does_not_allocate() {
     let state = sources().catalog.state();
     let datacenter = "dc1".parse().unwrap();
-    let filter = "not (Node.Address == `10.0.0.99` or Node.ID == x or Node.Meta.rack == 7) \
-                  and Service.Port == 8080 and v1 in Service.Tags and v2 not in Service.Tags \
-                  and Service.Meta is empty and Checks is empty and not Checks.Status != passing \
-                  and Service.EnableTagOverride == false and Node.Node contains node \
-                  and Service.TaggedAddresses.lan.Port != 80 and Service.Kind == ``";
-    let filter = Filter::parse(filter, RowKind::Health).unwrap();
+    let expression = "not (Node.Address == `10.0.0.99` or Node.ID == x or Node.Meta.rack == 7) \
+        and Service.Port == 8080 and v1 in Service.Tags and v2 not in Service.Tags \
+        and Service.Meta is empty and Checks is empty and not Checks.Status != passing \
+        and Service.EnableTagOverride == false and Node.Node contains node \
+        and Service.TaggedAddresses.lan.Port != 80 and Service.Kind == ``";
+    let filter = Filter::parse(expression, RowKind::Health).unwrap();
+
     let region = Region::new(ALLOCATOR);
     let mut matched = 0;
     for node in state.catalog.nodes() {
         for instance in node.instances() {
             let row = HealthRow { node, instance, datacenter: &datacenter };
-            matched += usize::from(filter.matches(&row));
+            if filter.matches(&row) {
+                matched += 1;
+            }
         }
     }
     let change = region.change();
+
     assert_eq!(matched, 10);
     assert_eq!(change.allocations + change.reallocations, 0, "filtering");
 }
 
 /// Covers the UDP server alone, with the `Echo` handler, and then with the real `Responder`.
 fn udp_query_does_not_allocate() {
-    // The record types are given as numbers: 1 is A, 12 is PTR and 33 is SRV.
-    let queries = [query("web.service.consul", 33)];
+    let queries = [query("web.service.consul", TYPE_SRV)];
     for addresses in [&["127.0.0.1"][..], &["0.0.0.0"], &["127.0.0.1", "127.0.0.2"]] {
-        // `true` turns batching on. An echoed query has 0 answer records.
-        let allocations = count_allocations(addresses, true, || Echo, &queries, 0);
+        // An echoed query has 0 answer records.
+        let allocations = count_allocations(addresses, Batching::On, || Echo, &queries, 0);
         assert_eq!(allocations, 0, "batched on {addresses:?}");
     }
-    let allocations = count_allocations(&["127.0.0.1"], false, || Echo, &queries, 0);
+    let allocations = count_allocations(&["127.0.0.1"], Batching::Off, || Echo, &queries, 0);
     assert_eq!(allocations, 0, "without batching");
 
     let sources = sources();
     let responder = move || Responder::new(sources.clone());
     for (case, name, record_type) in [
-        ("SRV", "web.service.consul", 33),
-        ("A", "web.service.consul", 1),
-        ("A of a tag", "v1.web.service.dc1.consul", 1),
-        ("RFC 2782 SRV", "_web._tcp.service.consul", 33),
+        ("SRV", "web.service.consul", TYPE_SRV),
+        ("A", "web.service.consul", TYPE_A),
+        ("A of a tag", "v1.web.service.dc1.consul", TYPE_A),
+        ("RFC 2782 SRV", "_web._tcp.service.consul", TYPE_SRV),
     ] {
         let queries = [query(name, record_type)];
         // Without EDNS, a UDP response has only 3 of the 10 instances.
-        let allocations = count_allocations(&["127.0.0.1"], true, responder.clone(), &queries, 3);
+        let allocations =
+            count_allocations(&["127.0.0.1"], Batching::On, responder.clone(), &queries, 3);
         assert_eq!(allocations, 0, "{case}");
     }
     let single_record_queries =
-        [query("node-7.node.consul", 1), query("7.0.0.10.in-addr.arpa", 12)];
-    let allocations = count_allocations(&["0.0.0.0"], true, responder, &single_record_queries, 1);
+        [query("node-7.node.consul", TYPE_A), query("7.0.0.10.in-addr.arpa", TYPE_PTR)];
+    let allocations =
+        count_allocations(&["0.0.0.0"], Batching::On, responder, &single_record_queries, 1);
     assert_eq!(allocations, 0, "nodes and reverse names");
 }

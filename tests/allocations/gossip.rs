@@ -48,11 +48,20 @@ fn measure(run: impl FnOnce()) -> Stats {
 pub(super) fn acking_a_ping_does_not_allocate() {
     let address = |last| SocketAddr::from(([127, 0, 0, last], 8301));
     let local_node = LocalNode { name: "node-1".into(), address: address(1), tags: Tags::new() };
-    let (serf, swim) = (serf::SerfConfig::default(), swim::SwimConfig::lan());
-    let (admission, no_saved_state) = (Arc::new(AdmitAll), SavedState::default());
-    // The last two arguments are the random seed and the current time.
-    let pool = Serf::new(serf, swim, local_node, admission, &no_saved_state, 1, Duration::ZERO);
-    let (mut pool, mut actions) = (pool.unwrap(), Actions::new());
+    let random_seed = 1;
+    let now = Duration::ZERO;
+    let mut pool = Serf::new(
+        serf::SerfConfig::default(),
+        swim::SwimConfig::lan(),
+        local_node,
+        Arc::new(AdmitAll),
+        &SavedState::default(),
+        random_seed,
+        now,
+    )
+    .unwrap();
+    let mut actions = Actions::new();
+
     let alive = Message::Alive(Alive {
         incarnation: 1,
         node: "node-2",
@@ -72,13 +81,15 @@ pub(super) fn acking_a_ping_does_not_allocate() {
         for _ in 0..count {
             actions.clear();
             let input = Input::Swim(swim::Input::Packet { from, message });
-            pool.handle(Duration::ZERO, input, &mut actions).unwrap();
+            pool.handle(now, input, &mut actions).unwrap();
         }
         actions.packets().count()
     };
+
     receive(alive, 1);
     // The first acks also piggyback pending broadcasts.
     assert_eq!(receive(ping, 100), 1);
+
     let stats = measure(|| assert_eq!(receive(ping, COUNTED), 1));
     assert_eq!(stats.allocations + stats.reallocations, 0, "{stats:?}");
 }
@@ -100,13 +111,14 @@ pub(super) fn probe_does_not_allocate() {
         meta: &[0xff; 200],
         versions: Versions::OWN,
     });
+
     for key_length in [None, Some(16), Some(24), Some(32)] {
-        let keyring =
-            key_length.map(|key_length| Keyring::new(Key::new(&vec![7; key_length]).unwrap()));
-        let keyring = Arc::new(ArcSwapOption::from_pointee(keyring));
+        let key = key_length.map(|length| Key::new(&vec![7; length]).unwrap());
+        let keyring = Arc::new(ArcSwapOption::from_pointee(key.map(Keyring::new)));
         for label in ["", "blue"] {
             let mut codec = PacketCodec::new(settings(label), keyring.clone());
-            let (mut payload, mut datagram) = (Vec::new(), Vec::new());
+            let mut payload = Vec::new();
+            let mut datagram = Vec::new();
             let mut probe = |count| {
                 for message in [ping, ack, alive].iter().cycle().take(3 * count) {
                     payload.clear();
@@ -122,6 +134,7 @@ pub(super) fn probe_does_not_allocate() {
                     assert_eq!(opened, 1);
                 }
             };
+
             probe(WARM_UP);
             let change = measure(|| probe(COUNTED));
             let allocations = change.allocations + change.reallocations;
@@ -143,10 +156,12 @@ pub(super) fn hostile_input_allocates_little() {
         rejected += 1;
         let id = vector["id"].as_str().unwrap();
         let bytes = HEXLOWER.decode(vector["hex"].as_str().unwrap().as_bytes()).unwrap();
-        let key = vector["key"].as_str();
-        let key = key.map(|key| HEXLOWER.decode(key.as_bytes()).unwrap());
-        let keyring = key.map(|key| Arc::new(Keyring::new(Key::new(&key).unwrap())));
+        let keyring = vector["key"].as_str().map(|hex| {
+            let key = HEXLOWER.decode(hex.as_bytes()).unwrap();
+            Arc::new(Keyring::new(Key::new(&key).unwrap()))
+        });
         let label = vector["label"].as_str().unwrap_or("");
+
         let change = if vector["transport"] == "tcp" {
             measure(|| {
                 let mut assembler = Assembler::new(settings(label), keyring.as_ref());
@@ -161,6 +176,7 @@ pub(super) fn hostile_input_allocates_little() {
                 PacketCodec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)));
             measure(|| assert!(codec.open(&bytes, &mut |_| {}).is_err(), "{id}"))
         };
+
         // Allow twice the length of the input, plus 64 KiB.
         let limit = 2 * bytes.len() + (64 << 10);
         let allocated = change.bytes_allocated;
@@ -193,7 +209,8 @@ pub(super) fn compound_does_not_allocate() {
     // A compound message holds at most 255 parts.
     let parts: Vec<&[u8]> = vec![&nack; 255];
     let mut codec = PacketCodec::new(settings(""), Arc::default());
-    let (mut payload, mut datagram) = (Vec::new(), Vec::new());
+    let mut payload = Vec::new();
+    let mut datagram = Vec::new();
     let mut round = |count| {
         for _ in 0..count {
             payload.clear();
@@ -206,6 +223,7 @@ pub(super) fn compound_does_not_allocate() {
         // The packet was compressed.
         assert!(datagram.len() < payload.len() / 2);
     };
+
     round(WARM_UP);
     let change = measure(|| round(100));
     assert_eq!(change.allocations + change.reallocations, 0, "compound");

@@ -47,6 +47,7 @@ async fn session_create_applies_defaults_and_accepts_client_formats() {
         let info = send(address, &format!("GET session/info/{id}"), "").await.json();
         assert_eq!(info[0][field], expected, "{body}");
     }
+
     assert_eq!(send(address, "PUT session/create", "").await.status, 200);
     let listed = send(address, "GET session/node/n1", "").await.json();
     let ids: Vec<_> =
@@ -82,6 +83,7 @@ async fn invalid_session_is_rejected() {
         let actual = status_and_text(address, "PUT session/create", &body.to_string()).await;
         assert!(actual.starts_with(expected), "{body}: {actual}");
     }
+
     for (line, expected) in [
         ("GET session/list", "200 []"),
         ("GET session/info/zz", "200 []"),
@@ -91,6 +93,7 @@ async fn invalid_session_is_rejected() {
     ] {
         assert_eq!(status_and_text(address, line, "").await, expected);
     }
+
     // The first session reaches the `max_sessions_per_node` limit of 1, so a second one is
     // rejected.
     create_session(address, json!({})).await;
@@ -116,12 +119,12 @@ async fn session_expires_when_twice_its_ttl_has_passed_since_the_last_renewal() 
             .await;
     assert!(try_acquire(address, "k", &id).await);
     let held_index = send(address, "GET kv/k", "").await.index();
-    // This closure runs a blocking query on the key for at most `time`, and returns the HTTP
-    // status.
+    // Runs a blocking query on the key for at most `time`, and returns the HTTP status.
     let blocking_status = async |time| {
         send(address, &format!("GET kv/k?index={held_index}&wait={time}"), "").await.status
     };
     assert_eq!(blocking_status("500ms").await, 200);
+
     let renewed_at = clock::now();
     let renew = format!("PUT session/renew/{id}");
     assert_eq!(send(address, &renew, "").await.json()[0]["ID"], id);
@@ -143,9 +146,10 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     eventually(async || send(address, "GET health/checks/web", "").await.json()[0].is_object())
         .await;
     let body = json!({"ServiceChecks": [{"ID": "service:web"}], "LockDelay": "2s"});
-    let (holder, contender) =
-        (create_session(address, body).await, create_session(address, json!({})).await);
+    let holder = create_session(address, body).await;
+    let contender = create_session(address, json!({})).await;
     assert!(try_acquire(address, "k", &holder).await);
+
     send(address, "PUT agent/maintenance?enable=true", "").await;
     // Wait until the maintenance check is in the catalog, as the node's third check.
     eventually(async || send(address, "GET health/node/n1", "").await.json()[2].is_object()).await;
@@ -157,6 +161,7 @@ async fn lock_survives_maintenance_but_is_released_with_a_lock_delay_when_its_ch
     send(address, "PUT agent/service/deregister/web", "").await;
     let released = send(address, &format!("GET kv/k?index={}", held.index()), "").await;
     assert_eq!(released.json()[0]["Session"], Value::Null);
+
     let rejected = send(address, &format!("PUT kv/k?acquire={contender}"), "").await;
     assert_eq!(rejected.json(), false);
     assert!(rejected.header("X-Herald-Lock-Delay").unwrap().ends_with('s'));

@@ -30,6 +30,7 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
         [("set", "a/1"), ("get-or-empty", "b"), ("check-not-exists", "b"), ("get-tree", "a/")];
     let mut operations = vec![node_op("set", 0), service, check_op("set")];
     operations.extend(keys.map(|(verb, key)| kv_op(verb, key)));
+
     let results = transact(address, &operations).await.json()["Results"].take();
     let index = send(address, "GET kv/a/1", "").await.index();
     for (position, kind) in ["Node", "Service", "Check", "KV"].into_iter().enumerate() {
@@ -39,7 +40,7 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
     // `get-tree`. As in Consul, a write does not return its value.
     let values = [3, 4, 5]
         .map(|position| &results[position]["KV"])
-        .map(|item| (&item["Key"], &item["Value"]));
+        .map(|entry| (&entry["Key"], &entry["Value"]));
     assert_eq!(json!(values), json!([["a/1", null], ["b", null], ["a/1", "dg=="]]));
 
     let read = transact(address, &[node_op("get", 0), check_op("get")]).await;
@@ -47,6 +48,7 @@ async fn operations_see_earlier_writes_and_share_one_raft_index() {
     let tags = read.json()["Results"][1]["Check"].get("ServiceTags").cloned();
     assert_eq!(tags, Some(Value::Null));
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
+
     // Deleting a service needs only its ID.
     let removals = [service_op("delete", &json!({"ID": "s"})), node_op("delete-cas", index)];
     assert_eq!(transact(address, &removals).await.text(), r#"{"Results":[],"Errors":null}"#);
@@ -60,11 +62,12 @@ async fn failed_transaction_reports_every_error_and_changes_nothing() {
     let address = api.address;
     send(address, "PUT kv/k", "old").await;
     let snapshot = async || {
-        let [keys, nodes] =
-            ["GET kv/?recurse", "GET catalog/nodes"].map(|item| send(address, item, ""));
-        [keys.await, nodes.await].map(|item| (item.index(), item.text()))
+        let keys = send(address, "GET kv/?recurse", "").await;
+        let nodes = send(address, "GET catalog/nodes", "").await;
+        [keys, nodes].map(|reply| (reply.index(), reply.text()))
     };
     let before = snapshot().await;
+
     let operations = [
         kv_op("set", "k"),
         kv_op("cas", "k"),
@@ -105,6 +108,7 @@ async fn transaction_limits_are_enforced() {
             .to_string()
     };
     let reads = json!(vec![kv_op("get", "k"); 128]).to_string();
+
     for (body, expected) in [
         ("[]", "200"),
         ("{}", "400 Failed to parse body"),

@@ -45,10 +45,13 @@ async fn keys_can_be_read_as_json_raw_values_or_listings() {
     );
     assert_eq!(reply.text(), expected);
     assert_eq!(status_and_text(address, "GET kv/e?raw", "").await, "200 ");
+
     // herald encodes a value as base64 in chunks of 192 bytes, so test lengths on both sides of
     // that boundary.
-    for value in [1, 192, 193, 1_000].map(|bytes| "0123456789".repeat(100)[..bytes].to_owned()) {
-        send(address, "PUT kv/e", &value).await;
+    let digits = "0123456789".repeat(100);
+    for length in [1, 192, 193, 1_000] {
+        let value = &digits[..length];
+        send(address, "PUT kv/e", value).await;
         let expected = data_encoding::BASE64.encode(value.as_bytes());
         assert_eq!(send(address, "GET kv/e", "").await.json()[0]["Value"], expected);
     }
@@ -99,12 +102,14 @@ async fn keys_with_empty_or_dot_segments_are_distinct() {
 async fn invalid_write_is_rejected_and_changes_nothing() {
     let api = InProcessApi::start().await;
     let address = api.address;
-    let (largest_value, longest_key) = ("v".repeat(524_288), "k".repeat(4_096));
+    let largest_value = "v".repeat(524_288);
+    let longest_key = "k".repeat(4_096);
     assert_eq!(
         status_and_text(address, &format!("PUT kv/{longest_key}"), &largest_value).await,
         "200 true"
     );
     let initial_index = send(address, "GET kv/?keys", "").await.index();
+
     for (line, expected) in [
         ("PUT kv/", "400 Missing key name"),
         ("DELETE kv/", "400 Missing key name"),
@@ -156,8 +161,10 @@ async fn blocking_query_on_a_missing_key_wakes_only_on_its_creation() {
 #[tokio::test]
 async fn full_kv_store_rejects_writes_that_grow_it_but_catalog_and_sessions_still_work() {
     let agent = TestAgent::with_config(r#"{"limits": {"kv_max_bytes": 1000}}"#).await;
-    let (address, value) = (agent.http_address(), "v".repeat(600));
+    let address = agent.http_address();
+    let value = "v".repeat(600);
     assert_eq!(status_and_text(address, "PUT kv/a", &value).await, "200 true");
+
     for (line, value) in [("PUT kv/b", value.clone()), ("PUT kv/a", value.repeat(2))] {
         let rejected = status_and_text(address, line, &value).await;
         assert!(rejected.starts_with("429 failed inserting key"), "{rejected}");
@@ -165,6 +172,7 @@ async fn full_kv_store_rejects_writes_that_grow_it_but_catalog_and_sessions_stil
     }
     // Replacing a value with one of the same length does not grow the store.
     assert_eq!(status_and_text(address, "PUT kv/a", &"w".repeat(600)).await, "200 true");
+
     agent.register_in_catalog(json!({"Node": "x", "Address": "10.0.0.1"})).await;
     let session = super::create_session(address, json!({"Node": "x", "Checks": []})).await;
     send(address, &format!("PUT kv/a?acquire={session}"), &value).await;

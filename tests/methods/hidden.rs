@@ -47,6 +47,7 @@ async fn register(fixture: &Fixture, node: &str, mut service: Value, status: &st
     write(fixture, "Catalog.Register", request).await;
 }
 
+/// Gives `node` a network coordinate that is `seconds` away from the origin.
 async fn locate(fixture: &Fixture, node: &str, seconds: f64) {
     let vector = [seconds, 0., 0., 0., 0., 0., 0., 0.];
     let location = NodeCoordinate {
@@ -71,6 +72,7 @@ async fn visible_history() -> Fixture {
     // A refusal waits for the built-in objects, so that all later writes have the same indexes.
     let refused = call(&fixture, "KVS.Get", "unknown", json!({"Key": "a"})).await;
     refused.unwrap_err();
+
     let rules = |prefix: &str, policy: &str| {
         let rule =
             |resource| format!("{resource}_prefix \"{prefix}\" {{ policy = \"{policy}\" }}\n");
@@ -82,9 +84,8 @@ async fn visible_history() -> Fixture {
     let denied = operator + &rules("", "read") + &rules("closed", "deny");
     fixture.grant("denied", &denied).await;
 
-    for (node, seconds) in [("open-0", 0.0), ("open-1", 1.0)] {
+    for (node, status, seconds) in [("open-0", "passing", 0.0), ("open-1", "warning", 1.0)] {
         let web = json!({"ID": "open-web", "Service": "open-web", "Tags": ["a", "b", "c"]});
-        let status = if node == "open-0" { "passing" } else { "warning" };
         register(&fixture, node, web, status, "visible").await;
         locate(&fixture, node, seconds).await;
     }
@@ -177,11 +178,13 @@ async fn observe(fixture: &Fixture, method: &str, token: &str, request: Value) -
         Ok(bytes) => bytes,
         Err(error) => return Tree::Other(error.to_string().replace(accessor, "").into()),
     };
+
     // A transaction has its refusals in its result.
     let mut windows = bytes.windows(accessor.len());
     if let Some(start) = windows.position(|window| window == accessor.as_bytes()) {
         bytes[start..start + accessor.len()].fill(b'0');
     }
+
     Tree::parse(&bytes).filtered(&|key, _| match key {
         "Time" | "Since" => false,
         "ID" => !method.starts_with("PreparedQuery."),
@@ -192,8 +195,10 @@ async fn observe(fixture: &Fixture, method: &str, token: &str, request: Value) -
 /// This calls every method in the table, so it covers a new one too.
 #[tokio::test]
 async fn hidden_objects_change_no_response() {
-    let seed =
-        std::env::var("HERALD_SEED").map_or_else(|_| rand::random(), |text| text.parse().unwrap());
+    let seed: u64 = match std::env::var("HERALD_SEED") {
+        Ok(given) => given.parse().unwrap(),
+        Err(_) => rand::random(),
+    };
     let mut rng = StdRng::seed_from_u64(seed);
     let first = visible_history().await;
     let second = visible_history().await;
@@ -219,6 +224,7 @@ async fn hidden_objects_change_no_response() {
     }
 
     assert!(leaks.is_empty(), "HERALD_SEED={seed}\n{}", leaks.join("\n"));
+    // A management token does see that the histories differ.
     for method in ["Health.ServiceNodes", "KVS.ListKeys", "Session.NodeSessions"] {
         let request = &requests(method, HIDDEN[0])[0];
         assert!(differs(method, "root", request).await, "{method}");

@@ -46,7 +46,8 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
     match method {
         "KVS.Apply" => request["Op"] = "set".into(),
         "Session.Apply" => {
-            (request["Op"], request["Session"]) = ("create".into(), json!({"Node": "safe"}));
+            request["Op"] = "create".into();
+            request["Session"] = json!({"Node": "safe"});
         }
         "PreparedQuery.Apply" => {
             request["Op"] = "create".into();
@@ -58,9 +59,12 @@ async fn call(fixture: &Fixture, method: &str, token: &str, overrides: Value) ->
         }
         _ => {}
     }
-    for (key, value) in overrides.as_object().into_iter().flatten() {
-        request[key] = value.clone();
+    if let Value::Object(fields) = overrides {
+        for (key, value) in fields {
+            request[key] = value;
+        }
     }
+
     let mut body = Vec::new();
     wire::json::write(&request, &mut Writer::old_dialect(&mut body));
     fixture.call(method, &body).await
@@ -77,6 +81,7 @@ async fn fixture_with_acl() -> Fixture {
     }
     let location = NodeCoordinate { node: "safe".parse().unwrap(), coordinate: Coordinate::ORIGIN };
     fixture.write(Operation::Coordinate(vec![location])).await;
+
     let fixture = fixture.with_acls();
     fixture.grant("none", "").await;
     fixture
@@ -93,13 +98,15 @@ async fn fixture_with_acl() -> Fixture {
     fixture
 }
 
-/// Returns the methods whose response to `token` is not an error that starts with `refusal`.
+/// Returns the methods whose response to `token` is not an error that contains `refusal`.
 async fn methods_without(refusal: &str, fixture: &Fixture, token: &str) -> BTreeSet<&'static str> {
     let mut accepted = BTreeSet::new();
     for method in methods_with_acls() {
-        match call(fixture, method, token, Value::Null).await {
-            Err(ServiceError::Method(text)) if text.contains(refusal) => {}
-            _ => _ = accepted.insert(method),
+        let result = call(fixture, method, token, Value::Null).await;
+        let is_refused =
+            matches!(result, Err(ServiceError::Method(text)) if text.contains(refusal));
+        if !is_refused {
+            accepted.insert(method);
         }
     }
     accepted
@@ -113,6 +120,7 @@ async fn every_method_has_a_rule() {
     let mut expected: BTreeSet<_> = OPEN.split_whitespace().collect();
     assert_eq!(methods_without("ACL not found", &fixture, "unknown").await, expected);
     assert_eq!(fixture.reader().applied(), applied);
+
     expected.extend(FILTERED.split_whitespace());
     // The cluster has a management token, so nobody may bootstrap it.
     expected.remove("ACL.BootstrapTokens");
@@ -128,6 +136,7 @@ async fn token_without_permissions_adds_nothing_to_the_log() {
         drop(call(&fixture, method, "none", Value::Null).await);
         assert_eq!(reader.applied(), applied, "{method}");
     }
+
     let unknown_session = json!({"ID": "00000000-0000-4000-8000-000000000002"});
     for (method, overrides) in [
         ("Txn.Apply", json!({"Ops": []})),
@@ -155,7 +164,9 @@ async fn no_read_reveals_a_forbidden_name() {
                 let response = call(&fixture, method, token, Value::Null).await;
                 String::from_utf8_lossy(&response.unwrap_or_default()).contains(name)
             };
-            revealing_reads += usize::from(reveals("other").await);
+            if reveals("other").await {
+                revealing_reads += 1;
+            }
             assert!(!reveals(name).await, "{method} reveals {name}");
         }
         assert!(
@@ -267,13 +278,15 @@ async fn no_write_changes_a_forbidden_entry() {
             json!({"Ops": [{"Service": {"Verb": "delete", "Node": "safe", "Service": {"ID": "v"}}}]}),
         ),
     ] {
-        let response = call(&fixture, method, token, overrides.clone()).await;
-        // A transaction reports the refusal in its result.
-        let text = response
-            .map_or_else(|it| it.to_string(), |it| String::from_utf8_lossy(&it).into_owned());
+        let text = match call(&fixture, method, token, overrides.clone()).await {
+            // A transaction reports the refusal in its result.
+            Ok(result) => String::from_utf8_lossy(&result).into_owned(),
+            Err(error) => error.to_string(),
+        };
         assert!(text.contains("Permission denied"), "{method} {overrides}: {text}");
     }
     assert_eq!(fixture.reader().applied(), applied);
+
     // With `SkipNodeUpdate`, the caller needs no permission on the node.
     let service_only = json!({"SkipNodeUpdate": true});
     assert!(call(&fixture, "Catalog.Register", "safe", service_only).await.is_ok());

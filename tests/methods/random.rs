@@ -67,7 +67,9 @@ async fn huge_list_of_tiny_entries_is_rejected_before_allocating() {
     body.push(0xdd);
     body.extend_from_slice(&count.to_be_bytes());
     body.resize(body.len() + 1_000_000, 0xc0);
+
     let result = start_server().await.call("Catalog.Register", &body).await;
+
     let text = result.unwrap_err().to_string();
     // 4,096 is the limit on the length of a list in a request.
     assert!(text.contains("Checks") && text.contains("4096"), "{text}");
