@@ -27,6 +27,13 @@ pub(crate) struct Site {
     pub(crate) root: String,
 }
 
+/// A token that a test has created.
+struct Token {
+    /// The accessor ID.
+    id: String,
+    secret: String,
+}
+
 impl Site {
     /// Starts an agent, and bootstraps its ACLs with `binary`.
     pub(crate) async fn start_with(binary: &Path, default_policy: &str) -> Self {
@@ -76,32 +83,34 @@ impl Site {
         serde_json::from_str(&self.ok(&format!("{line} -format json")).await).unwrap()
     }
 
-    /// Creates a token, and returns its accessor ID and its secret.
-    async fn token(&self, flags: &str) -> (String, String) {
-        let token = self.ok(&format!("acl token create {flags}")).await;
-        (field(&token, "AccessorID"), field(&token, "SecretID"))
+    async fn create_token(&self, flags: &str) -> Token {
+        let output = self.ok(&format!("acl token create {flags}")).await;
+        Token { id: field(&output, "AccessorID"), secret: field(&output, "SecretID") }
     }
 
     /// Writes `config.json`, for an auth method that maps the claim `team`, and `jwt`, which that
     /// method accepts and whose team is `web`.
     pub(crate) fn write_login_files(&self) {
         let key = herald_pki::generate_key().unwrap();
-        let random = SystemRandom::new();
         let config = json!({
             "JWTValidationPubKeys": [key.public_key_pem()],
             "JWTSupportedAlgs": ["ES256"],
             "ClaimMappings": {"team": "team"},
         });
         self.directory.write("config.json", &config.to_string());
+
         let now = clock::since_epoch().as_secs();
         let claims = json!({"team": "web", "nbf": now, "exp": now + 600});
-        let parts = [json!({"alg": "ES256", "typ": "JWT"}), claims];
-        let message = (parts.map(|it| BASE64URL_NOPAD.encode(it.to_string().as_bytes()))).join(".");
+        let header = json!({"alg": "ES256", "typ": "JWT"});
+        let encode = |part: &Value| BASE64URL_NOPAD.encode(part.to_string().as_bytes());
+        let message = format!("{}.{}", encode(&header), encode(&claims));
+
+        let random = SystemRandom::new();
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
         let signer = EcdsaKeyPair::from_pkcs8(algorithm, &key.serialize_der(), &random).unwrap();
         let signature = signer.sign(&random, message.as_bytes()).unwrap();
-        let signature = BASE64URL_NOPAD.encode(signature.as_ref());
-        self.directory.write("jwt", &format!("{message}.{signature}\n"));
+        let jwt = format!("{message}.{}\n", BASE64URL_NOPAD.encode(signature.as_ref()));
+        self.directory.write("jwt", &jwt);
     }
 
     pub(crate) async fn stop(self) {
@@ -112,9 +121,11 @@ impl Site {
 /// Returns the value of the first line with `label`.
 #[track_caller]
 pub(crate) fn field(output: &str, label: &str) -> String {
-    let value = |line: &str| Some(line.strip_prefix(label)?.strip_prefix(':')?.trim().to_owned());
-    let found = output.lines().find_map(value);
-    found.unwrap_or_else(|| panic!("no {label} in {output:?}"))
+    let prefix = format!("{label}:");
+    let Some(value) = output.lines().find_map(|line| line.strip_prefix(&prefix)) else {
+        panic!("no {label} in {output:?}");
+    };
+    value.trim().to_owned()
 }
 
 /// Replaces UUIDs, times and hashes, which differ from run to run.
@@ -124,10 +135,11 @@ fn masked(output: &str) -> String {
         (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(\.\d+)? \+0000 UTC", "TIME"),
         (r"[0-9a-f]{64}", "HASH"),
     ];
-    patterns.iter().fold(output.to_owned(), |text, (pattern, mask)| {
-        let pattern = Regex::new(pattern).unwrap();
-        pattern.replace_all(&text, *mask).into_owned()
-    })
+    let mut text = output.to_owned();
+    for (pattern, mask) in patterns {
+        text = Regex::new(pattern).unwrap().replace_all(&text, mask).into_owned();
+    }
+    text
 }
 
 #[track_caller]
@@ -155,7 +167,9 @@ async fn bootstrap_takes_its_secret_from_a_file_and_works_once() {
         root: uuid::Uuid::new_v4().to_string(),
     };
     site.directory.write("secret", &format!("{}\n", site.root));
+
     let token = site.run_as("", "acl bootstrap secret").await;
+
     assert_eq!(field(&token.out, "SecretID"), site.root);
     assert_eq!(site.ok("acl token read -self").await, token.out);
     site.fails("acl bootstrap", "ACL bootstrap no longer allowed").await;
@@ -171,9 +185,11 @@ async fn policy_is_created_read_merged_renamed_and_deleted() {
     let expected = "ID:           UUID\nName:         team/a\nDescription:  d\n\
                     Datacenters:  dc1, dc2\nRules:\noperator = \"read\"\n";
     assert_eq!(masked(&created), expected);
+
     let id = field(&created, "ID");
     assert_eq!(site.ok("acl policy read -name team/a").await, created);
     assert_eq!(site.ok(&format!("acl policy read -id {}", &id[..8])).await, created);
+
     let entry = "team/a:\n   ID:           UUID\n   Description:  d\n   Datacenters:  dc1, dc2\n   \
                  Hash:         HASH\n   Create Index: ";
     let list = masked(&site.ok("acl policy list -meta").await);
@@ -229,10 +245,12 @@ Templated Policies:
 ";
     assert_eq!(masked(&token), expected);
     assert!(site.ok("acl token list").await.contains(&token));
+
     let id = field(&token, "AccessorID");
     let old_flag = site.run_as(&site.root, &format!("acl token read -id {id}")).await;
     let notice = "The -id parameter is deprecated. Use -accessor-id instead.\n";
     old_flag.assert_output(0, &token, notice);
+
     let expanded = site.ok(&format!("acl token read -expanded -accessor-id {id}")).await;
     for part in [&token, "keyring = \"read\"", "service \"db\"", "Default Policy: deny"] {
         assert!(expanded.contains(part), "{part} in {expanded}");
@@ -241,6 +259,7 @@ Templated Policies:
     let clone = site.ok(&format!("acl token clone -accessor-id {}", &id[..8])).await;
     assert_eq!(masked(&clone), expected);
     assert_ne!(field(&clone, "SecretID"), field(&token, "SecretID"));
+
     let delete = format!("acl token delete -accessor-id {id}");
     assert_eq!(site.ok(&delete).await, format!("Token \"{id}\" deleted successfully\n"));
     site.fails(&delete, "Cannot find token to delete").await;
@@ -257,7 +276,9 @@ async fn token_update_replaces_only_the_lists_that_it_names() {
     }
     site.ok("acl role create -name r -policy-name a").await;
     let flags = "-description d -policy-name a -service-identity web -local -expires-ttl 1h";
-    let (id, secret) = site.token(flags).await;
+    let Token { id, secret } = site.create_token(flags).await;
+
+    // The expected token is written as `description|policies|roles|service identities`.
     for (flags, expected) in [
         ("", "d|a||web"),
         ("-policy-name b -append-role-name r", "d|b|r|web"),
@@ -267,10 +288,11 @@ async fn token_update_replaces_only_the_lists_that_it_names() {
         ("-no-merge -role-name r", "||r|"),
     ] {
         let token = site.json(&format!("acl token update -accessor-id {id} {flags}")).await;
-        let lists = ["Policies", "Roles", "ServiceIdentities"].map(|it| names(&token, it));
+        let lists = ["Policies", "Roles", "ServiceIdentities"].map(|list| names(&token, list));
         let description = token["Description"].as_str().unwrap();
         assert_eq!(format!("{description}|{}", lists.join("|")), expected, "{flags}");
-        assert_eq!((&token["SecretID"], &token["Local"]), (&json!(secret), &json!(true)));
+        assert_eq!(token["SecretID"], secret);
+        assert_eq!(token["Local"], true);
         assert!(token["ExpirationTime"].is_string(), "{flags}");
     }
     site.stop().await;
@@ -280,6 +302,7 @@ async fn token_update_replaces_only_the_lists_that_it_names() {
 async fn role_update_adds_grants_and_can_narrow_an_identity() {
     let site = Site::start().await;
     site.ok("acl role create -name r -service-identity web -service-identity db").await;
+
     site.ok("acl role update -name r -service-identity web:dc2 -templated-policy builtin/dns")
         .await;
     let expected = "\
@@ -294,6 +317,7 @@ r:
 
 ";
     assert_eq!(masked(&site.ok("acl role list").await), expected);
+
     // An empty ID is a prefix of every ID, but must not select the only role.
     site.fails("acl role delete -id ''", "The role ID is empty").await;
     assert!(site.ok("acl role delete -name r").await.starts_with("Role \""));
@@ -336,10 +360,12 @@ async fn mistakes_are_named_and_change_nothing() {
 async fn templated_policies_are_listed_read_and_previewed() {
     let site = Site::start().await;
     let list = site.ok("acl templated-policy list").await;
-    assert!(list.lines().any(|it| it == "builtin/dns"), "{list}");
+    assert!(list.lines().any(|line| line == "builtin/dns"), "{list}");
+
     let template = site.ok("acl templated-policy read -name builtin/node").await;
     assert!(field(&template, "Input variables").starts_with("name "));
     assert!(template.contains("node \"{{.Name}}\""), "{template}");
+
     for (flags, rule) in [
         ("builtin/node -var name:n7", "\nnode \"n7\" { policy = \"write\" }\n"),
         ("builtin/dns", "\nquery_prefix \"\" { policy = \"read\" }\n"),
@@ -353,16 +379,19 @@ async fn templated_policies_are_listed_read_and_previewed() {
 #[tokio::test]
 async fn agent_token_is_read_from_a_file_or_standard_input() {
     let site = Site::start().await;
-    let (_, secret) = site.token("-templated-policy builtin/dns").await;
+    let secret = site.create_token("-templated-policy builtin/dns").await.secret;
     site.directory.write("secret", &format!("{secret}\n"));
+
     for (argument, services) in [("@secret", "consul\n"), ("''", ""), ("- <secret", "consul\n")] {
         let set = site.ok(&format!("acl set-agent-token default {argument}")).await;
         assert_eq!(set, "ACL token \"default\" set successfully\n");
         assert_eq!(site.run_as("", "catalog services").await.out, services);
     }
+
     site.fails("acl set-agent-token default - </dev/null", "No secret found").await;
     let swapped = site.run_as(&site.root, &format!("acl set-agent-token {secret} agent")).await;
     assert!(swapped.code == 1 && !swapped.err.contains(&secret), "{swapped:?}");
+
     site.ok("acl set-agent-token recovery rescue").await;
     assert_eq!(site.run_as("rescue", "info").await.code, 0);
     site.stop().await;
@@ -375,6 +404,7 @@ async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
     site.ok("acl auth-method create -name m -type jwt -config @config.json").await;
     let method = site.json("acl auth-method update -name m -max-token-ttl 5m").await;
     assert_eq!(method["Config"]["ClaimMappings"]["team"], "team");
+
     let login = "login -method m -bearer-token-file jwt -meta job=a -token-sink-file";
     site.fails(&format!("{login} sink"), "Permission denied").await;
     let rule = site.ok("acl binding-rule create -method m -bind-name '${value.team}'").await;
@@ -397,6 +427,7 @@ async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
     for part in ["{\"job\":\"a\"}", "Expiration Time", "web (Datacenters: all)"] {
         assert!(token.contains(part), "{part} in {token}");
     }
+
     assert_eq!(site.ok("logout -token-file sink").await, "");
     site.fails("acl token read -self -token-file sink", "ACL not found").await;
     site.fails("logout", "Permission denied").await;
@@ -410,16 +441,18 @@ async fn login_writes_a_private_token_file_and_logout_deletes_the_token() {
 #[tokio::test]
 async fn explain_names_the_deciding_rule_and_exits_with_2_if_denied() {
     let site = Site::start().await;
-    let (allow, deny) =
-        (r#"key_prefix "a/" { policy = "write" }"#, r#"key "a/x" { policy = "deny" }"#);
+    let allow = r#"key_prefix "a/" { policy = "write" }"#;
+    let deny = r#"key "a/x" { policy = "deny" }"#;
     site.ok(&format!("acl policy create -name p -rules '{allow}\n{deny}'")).await;
-    let (id, secret) = site.token("-policy-name p -service-identity web").await;
-    let own = r#"service "web" { policy = "write" }"#;
+    let Token { id, secret } = site.create_token("-policy-name p -service-identity web").await;
+    let identity_rule = r#"service "web" { policy = "write" }"#;
+
+    // Columns: arguments, exit code, deciding rule, and the source of that rule.
     for (arguments, code, rule, source) in [
         ("key:read a/b", 0, allow, "policy \"p\""),
         ("key:read a/x", 2, deny, "policy \"p\""),
         ("key:write a/ -prefix", 2, deny, "policy \"p\""),
-        ("service:write web", 0, own, "template builtin/service web"),
+        ("service:write web", 0, identity_rule, "template builtin/service web"),
         ("operator:read", 2, "none applies", "default policy \"deny\""),
     ] {
         let decision = if code == 0 { "allowed" } else { "denied" };
@@ -435,8 +468,9 @@ async fn explain_names_the_deciding_rule_and_exits_with_2_if_denied() {
 #[tokio::test]
 async fn suggested_rules_make_a_policy_that_leaves_nothing_to_suggest() {
     let site = Site::start_with(program(), "allow").await;
-    let (id, secret) = site.token("-description app -service-identity web").await;
+    let Token { id, secret } = site.create_token("-description app -service-identity web").await;
     assert_eq!(site.run_as(&secret, "kv put app/a 1").await.code, 0);
+
     let rules = "key_prefix \"app/\" { policy = \"write\" }\n";
     let suggest = format!("acl suggest -accessor-id {}", &id[..8]);
     eventually(async || site.ok(&suggest).await == rules).await;
@@ -461,8 +495,9 @@ async fn suggested_rules_make_a_policy_that_leaves_nothing_to_suggest() {
 async fn other_commands_say_which_permission_is_missing() {
     let site = Site::start().await;
     site.ok("acl policy create -name nothing").await;
-    let (_, weak) = site.token("-policy-name nothing").await;
-    for token in ["", &weak] {
+    let weak_token = site.create_token("-policy-name nothing").await;
+
+    for token in ["", &weak_token.secret] {
         for (line, code, reason) in [
             ("members", 2, "the token lacks node:read"),
             ("catalog nodes", 0, "the token lacks node:read"),
@@ -477,6 +512,7 @@ async fn other_commands_say_which_permission_is_missing() {
             assert!(finished.err.contains(reason), "{line}: {}", finished.err);
         }
     }
+
     // ACLs are not blamed for a result that is empty for another reason.
     let empty = site.run_as(&site.root, "catalog nodes -service none").await;
     empty.assert_output(0, "", "No nodes match the given query - try expanding your search.\n");
@@ -486,7 +522,7 @@ async fn other_commands_say_which_permission_is_missing() {
 #[tokio::test]
 async fn history_names_the_author_of_a_change() {
     let site = Site::start().await;
-    let (id, secret) = site.token("-service-identity web").await;
+    let Token { id, secret } = site.create_token("-service-identity web").await;
     let registered = site.run_as(&secret, "services register -name web").await;
     assert_eq!(registered.code, 0, "{}", registered.err);
     eventually(async || site.ok("history -service web").await.contains(&id)).await;

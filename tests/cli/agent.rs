@@ -28,8 +28,9 @@ async fn configuration_is_validated_without_starting_anything() {
     );
     let finished = herald(&["validate", good.to_str().unwrap()]).await;
     assert_eq!((finished.code, finished.out.as_str()), (0, "Configuration is valid!\n"));
-    let bad = directory.write("bad.json", "{\n\"datacentre\": \"x\"}");
-    let bad = bad.to_str().unwrap();
+
+    let bad_file = directory.write("bad.json", "{\n\"datacentre\": \"x\"}");
+    let bad = bad_file.to_str().unwrap();
     let finished = herald(&["validate", bad]).await;
     assert_eq!(finished.code, 1);
     assert_eq!(
@@ -39,6 +40,7 @@ async fn configuration_is_validated_without_starting_anything() {
              datacenter?\n"
         )
     );
+
     assert_eq!(herald(&["validate"]).await.code, 1);
 }
 
@@ -60,44 +62,48 @@ async fn validate_rejects_a_dangling_symlink() {
 async fn validate_rejects_unusable_zone_files() {
     let directory = Directory::new();
     let zones = directory.0.join("zones");
-    // Writes the configuration file and returns its path. A `dns_port` of 0 is written as -1, which
-    // disables DNS.
-    let write_config = |dns_port: u16| {
-        let port = if dns_port == 0 { json!(-1) } else { json!(dns_port) };
+    // Writes the configuration file and returns its path.
+    let write_config = |dns_port: i32| {
         let text = json!({"data_dir": directory.0, "bind_addr": "127.0.0.1", "node_name": "n",
-            "ports": {"dns": port, "http": 0}, "zones_dir": zones});
+            "ports": {"dns": dns_port, "http": 0}, "zones_dir": zones});
         directory.write("agent.json", &text.to_string())
     };
-    let file = write_config(8600);
-    let file = file.to_str().unwrap();
+    let config_path = write_config(8600);
+    let file = config_path.to_str().unwrap();
     let validate = async || herald(&["validate", file]).await;
     let valid = "Configuration is valid!\n";
+
     let missing = format!(
         "zones_dir: cannot read zones in {}: No such file or directory (os error 2)\n",
         zones.display()
     );
     let failed = format!("Config validation failed: {missing}");
     validate().await.assert_output(1, "", &failed);
+
     std::fs::create_dir(&zones).unwrap();
     validate().await.assert_output(0, valid, "");
+
     let zone = zones.join("corp.example.zone");
     std::fs::write(&zone, "$TTL 60\n@ IN NONSENSE x\n").unwrap();
     let rejected = validate().await;
     let error_prefix =
         format!("Config validation failed: zones_dir: bad zone file {}:2: ", zone.display());
     assert!(rejected.code == 1 && rejected.err.starts_with(&error_prefix), "{}", rejected.err);
+
     // Starting an agent fails with the same error.
     let ports = ["-dns-port=0", "-serf-lan-port=0", "-serf-wan-port=0", "-server-port=0"];
     let arguments = [&["agent", "-dev", "-config-file", file][..], &ports].concat();
     let started = herald(&arguments).await;
-    let reason = rejected.err.split_once("zones_dir: ").unwrap().1;
+    let (_, reason) = rejected.err.split_once("zones_dir: ").unwrap();
     assert!(started.code == 1 && started.err.ends_with(reason), "{}", started.err);
+
     let good = "$TTL 60\n@ IN SOA ns h 1 2 3 4 5\n@ IN NS ns\nns IN A 192.0.2.1\n";
     std::fs::write(&zone, good).unwrap();
     validate().await.assert_output(0, valid, "");
+
     // With DNS off, the zones are not read.
     std::fs::write(&zone, "nonsense").unwrap();
-    write_config(0);
+    write_config(-1);
     validate().await.assert_output(0, valid, "");
 }
 
@@ -121,17 +127,21 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
             None,
         ),
     ] {
-        let text = json!({"data_dir": data, "bind_addr": "127.0.0.1", "node_name": "n"});
+        let base_config = json!({"data_dir": data, "bind_addr": "127.0.0.1", "node_name": "n"});
         // Insert the definitions after the opening brace of the JSON object.
-        let text = text.to_string().replacen('{', &format!("{{{definitions}, "), 1);
+        let text = base_config.to_string().replacen('{', &format!("{{{definitions}, "), 1);
         let file = directory.write("agent.json", &text);
+
         let finished = herald(&["validate", file.to_str().unwrap()]).await;
-        let reported = expected_error.is_none_or(|expected_error| {
+
+        if let Some(expected_error) = expected_error {
             let error_prefix = format!("Config validation failed: {}:1: ", file.display());
-            finished.err.starts_with(&error_prefix) && finished.err.contains(expected_error)
-        });
-        assert!(reported, "{}", finished.err);
-        assert_eq!(finished.code, i32::from(expected_error.is_some()), "{text}");
+            assert!(finished.err.starts_with(&error_prefix), "{}", finished.err);
+            assert!(finished.err.contains(expected_error), "{}", finished.err);
+            assert_eq!(finished.code, 1, "{text}");
+        } else {
+            assert_eq!(finished.code, 0, "{text}");
+        }
     }
     assert!(!data.exists(), "validate writes nothing");
 }
@@ -142,11 +152,13 @@ async fn validate_rejects_definitions_that_would_fail_at_startup() {
 async fn every_key_that_is_not_supported_yet_is_named() {
     let vectors = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors");
     let file = vectors.join("config_all_keys.json");
+
     let finished = herald(&["validate", file.to_str().unwrap()]).await;
+
     assert_eq!((finished.code, &*finished.out), (1, ""));
-    let errors = finished.err.strip_prefix("Config validation failed: ").unwrap();
+    let report = finished.err.strip_prefix("Config validation failed: ").unwrap();
     let location = format!("{}:1: ", file.display());
-    let errors = errors.replace(&location, "");
+    let errors = report.replace(&location, "");
     let expected = std::fs::read_to_string(vectors.join("config_all_keys.unsupported")).unwrap();
     assert_eq!(errors, expected);
 }
@@ -155,22 +167,28 @@ async fn every_key_that_is_not_supported_yet_is_named() {
 async fn startup_failures_report_their_cause() {
     let finished = herald(&["agent"]).await;
     assert_eq!((finished.code, finished.err.as_str()), (1, "==> data_dir cannot be empty\n"));
+
     let finished = herald(&["agent", "-dev", "-config-file=/nowhere/x.json"]).await;
     assert_eq!(finished.code, 1);
     assert!(finished.err.starts_with("==> config: cannot read /nowhere/x.json: no such file"));
+
     // Each listener fails to start if a running agent already uses its port.
     let agent = TestAgent::start().await;
-    let (dns, http) = (agent.dns().port().to_string(), agent.http_address().port().to_string());
+    let dns = agent.dns().port().to_string();
+    let http = agent.http_address().port().to_string();
     let start = async |arguments: &[&str]| {
         let common_arguments =
             ["agent", "-dev", "-serf-lan-port=0", "-serf-wan-port=0", "-server-port=0"];
         herald(&[&common_arguments[..], arguments].concat()).await
     };
+
     let finished = start(&["-dns-port", &dns, "-http-port=0"]).await;
     assert!(finished.code == 1 && finished.err.contains("127.0.0.1"), "{}", finished.err);
     assert!(finished.err.contains(&dns) && finished.err.contains("in use"), "{}", finished.err);
+
     let finished = start(&["-dns-port=0", "-http-port", &http]).await;
     assert!(finished.code == 1 && finished.err.contains(&http), "{}", finished.err);
+
     for (flag, address) in [
         ("-serf-lan-port", agent.lan()),
         ("-serf-wan-port", agent.wan()),
@@ -225,11 +243,13 @@ impl AgentProcess {
             .args(arguments);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+
         let mut banner = Vec::new();
         let read = async {
             while let Some(line) = lines.next_line().await.unwrap() {
+                let is_last = line == "==> herald agent running!";
                 banner.push(line);
-                if banner.last().is_some_and(|line| line == "==> herald agent running!") {
+                if is_last {
                     return;
                 }
             }
@@ -246,17 +266,19 @@ impl AgentProcess {
 
     /// Returns the port that the banner shows for `name`: `HTTP`, `DNS`, `LAN` or `WAN`.
     pub(crate) fn port(&self, name: &str) -> u16 {
-        let name = format!("{name}: ");
-        let mut ports = self.banner.iter().filter_map(|line| {
-            let (_, rest) = line.split_once(&name)?;
-            rest.get(..rest.find([',', ')'])?)?.parse().ok()
+        // The banner lists ports as in `(LAN: 8301, WAN: 8302)`.
+        let label = format!("{name}: ");
+        let port = self.banner.iter().find_map(|line| {
+            let (_, after_label) = line.split_once(&label)?;
+            let (number, _) = after_label.split_once([',', ')'])?;
+            number.parse().ok()
         });
-        ports.next().unwrap()
+        port.unwrap()
     }
 
     /// Sends a DNS query and returns the sorted record data.
     pub(crate) async fn query(&self, question: &str) -> Vec<String> {
-        let server = SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports().1));
+        let server = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port("DNS")));
         let question: Question = question.parse().unwrap();
         let answer = send_query(server, Transport::Udp, &question, PROCESS_TIMEOUT).await;
         answer.unwrap().data()
@@ -312,13 +334,14 @@ impl AgentProcess {
     pub(crate) async fn wait_for_exit(mut self) -> (i32, Duration, Vec<String>) {
         let started = herald_runtime::clock::monotonic();
         let status = tokio::time::timeout(PROCESS_TIMEOUT, self.child.wait()).await;
-        let status = status.expect("the agent exits in time").unwrap();
+        let code = status.expect("the agent exits in time").unwrap().code();
         let elapsed = started.elapsed();
+
         let mut unread_lines = Vec::new();
         while let Some(line) = self.lines.next_line().await.unwrap() {
             unread_lines.push(line);
         }
-        (status.code().expect("the agent was not killed by a signal"), elapsed, unread_lines)
+        (code.expect("the agent was not killed by a signal"), elapsed, unread_lines)
     }
 }
 
@@ -342,7 +365,7 @@ async fn configured_services_and_initially_failing_checks_are_logged() {
 #[tokio::test]
 async fn misspelt_field_in_a_catalog_registration_is_logged() {
     let mut agent = AgentProcess::start(program(), &["-dev"]).await;
-    let http = (Ipv4Addr::LOCALHOST, agent.ports().0).into();
+    let http = (Ipv4Addr::LOCALHOST, agent.port("HTTP")).into();
     let body = json!({"Node": "n9", "Address": "10.0.0.9", "Service": {"Service": "a", "Prot": 1}});
     let response = put(http, "/v1/catalog/register", &body.to_string()).await;
     assert_eq!((response.status, response.text().trim()), (200, "true"));
@@ -365,7 +388,8 @@ async fn banner_has_consuls_layout() {
     let (http, dns) = agent.ports();
     let client =
         format!("       Client Addr: [127.0.0.1] (HTTP: {http}, HTTPS: -1, gRPC: -1, DNS: {dns})");
-    let (lan, wan) = (agent.port("LAN"), agent.port("WAN"));
+    let lan = agent.port("LAN");
+    let wan = agent.port("WAN");
     let cluster = format!("      Cluster Addr: 127.0.0.1 (LAN: {lan}, WAN: {wan})");
     assert_eq!(
         lines[..12],
@@ -402,6 +426,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     assert_banner_has(&agent, "Client Addr: [127.0.0.1] ");
     assert_banner_has(&agent, "Cluster Addr: 127.0.0.1 ");
     agent.stop_with("TERM").await;
+
     let template =
         "{{ GetAllInterfaces | include \"network\" \"127.0.0.0/8\" | attr \"address\" }}";
     let arguments = ["-server", "-data-dir", data, "-bind", template];
@@ -410,6 +435,7 @@ async fn addresses_are_chosen_by_template_or_by_the_name_of_an_interface() {
     let agent = AgentProcess::start_with_env(program(), &arguments, &variables).await;
     assert_banner_has(&agent, "Cluster Addr: 127.0.0.1 ");
     agent.stop_with("TERM").await;
+
     // An interface that does not exist is an error, which names the variable.
     let mut command = command(program(), &["agent", "-dev"]);
     command.env("CONSUL_CLIENT_INTERFACE", "none0");
@@ -430,6 +456,7 @@ async fn hcl_flag_and_config_format_are_honoured() {
     let banner = agent.banner.join("\n");
     assert!(banner.contains("Datacenter: 'dc8'") && banner.contains(", WAN: -1)"), "{banner}");
     agent.stop_with("TERM").await;
+
     let finished = herald(&["agent", "-dev", "-config-format=yaml"]).await;
     let expected_error = "invalid value \"yaml\" for flag -config-format: expected hcl or json";
     assert!(finished.code == 1 && finished.err.starts_with(expected_error), "{}", finished.err);
@@ -470,6 +497,7 @@ async fn blocked_queries_and_idle_connections_do_not_delay_shutdown() {
         blocked.write_all(request.as_bytes()).await.unwrap();
         let silent = TcpStream::connect(("127.0.0.1", http)).await.unwrap();
         let idle = TcpStream::connect(("127.0.0.1", dns)).await.unwrap();
+
         let (code, elapsed, _) = agent.stop_with("TERM").await;
         assert_eq!(code, 0);
         shortest = shortest.min(elapsed);
@@ -486,7 +514,8 @@ async fn an_agent_that_leaves_on_a_signal_exits_with_0() {
     for name in ["TERM", "INT"] {
         let arguments = ["-dev", "-config-file", file.to_str().unwrap()];
         let agent = AgentProcess::start(program(), &arguments).await;
-        assert_eq!(agent.stop_with(name).await.0, 0);
+        let (code, _, _) = agent.stop_with(name).await;
+        assert_eq!(code, 0);
     }
 }
 
@@ -497,14 +526,17 @@ async fn sighup_reloads_the_configuration() {
     let arguments = ["-dev", "-config-file", file.to_str().unwrap()];
     let mut agent = AgentProcess::start(program(), &arguments).await;
     let id = agent.child.id().unwrap();
+
     directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.wait_for_line(&["[INFO]  agent: ", "hangup"]).await;
+
     // The reload has set the log level to `error`, so no more INFO lines are logged. The next
     // reload sets it to `warn`, which lets the warning about `datacenter` through.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.wait_for_line(&["[WARN]  agent: ", "require a restart: datacenter"]).await;
+
     directory.write("a.json", "{\n\"serevr\": true}");
     signal(id, "HUP");
     agent
@@ -514,6 +546,7 @@ async fn sighup_reloads_the_configuration() {
             "a.json:2: invalid config key serevr",
         ])
         .await;
+
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
     // At level `warn`, not even the agent's exit line is logged.
@@ -525,11 +558,13 @@ async fn reload_command_rereads_the_configuration_files() {
     let directory = Directory::new();
     directory.write("web.json", r#"{"service": {"name": "web", "port": 80}}"#);
     let agent = TestAgent::with_config_dir(&directory).await;
+
     directory.write("db.json", r#"{"service": {"name": "db", "port": 5432}}"#);
     let finished = run_cli(&agent, "reload").await;
     assert_eq!((finished.code, &*finished.err), (0, ""));
     assert_eq!(finished.out, "Configuration reload triggered\n");
     eventually(async || run_cli(&agent, "catalog services").await.out == "consul\ndb\nweb\n").await;
+
     directory.write("db.json", r#"{"service": {"name": "db", "port": "5432"}}"#);
     let finished = run_cli(&agent, "reload").await;
     assert_eq!((finished.code, &*finished.out), (1, ""));
@@ -548,11 +583,11 @@ async fn reload_command_rereads_the_configuration_files() {
 async fn the_log_is_written_to_a_file_too() {
     let directory = Directory::new();
     let path = directory.0.join("agent.log");
-    let path = path.to_str().unwrap();
-    let arguments = ["-dev", "-log-file", path, "-log-rotate-max-files=3"];
+    let arguments = ["-dev", "-log-file", path.to_str().unwrap(), "-log-rotate-max-files=3"];
     let agent = AgentProcess::start(program(), &arguments).await;
     let (code, _, lines) = agent.stop_with("TERM").await;
     assert_eq!(code, 0);
+
     // The agent has created exactly one log file. It has the same lines as stdout, but without
     // their indentation.
     let mut files = std::fs::read_dir(&directory.0).unwrap();
@@ -562,6 +597,7 @@ async fn the_log_is_written_to_a_file_too() {
     let last = lines.last().unwrap().trim_start();
     assert_eq!(written.lines().last(), Some(last));
     assert!(written.lines().all(|line| !line.starts_with(' ')));
+
     // A log file in a directory that does not exist prevents the start.
     let missing = format!("{}/none/agent.log", directory.0.display());
     let finished = herald(&["agent", "-dev", "-log-file", &missing]).await;
@@ -577,6 +613,7 @@ async fn flags_that_disable_unsupported_features_are_accepted() {
     let flags =
         ["-dev", "-grpc-port=-1", "-https-port=-1", "-syslog=false", "-non-voting-server=false"];
     AgentProcess::start(program(), &flags).await.stop_with("TERM").await;
+
     // A flag that enables an unsupported feature is rejected.
     let finished = herald(&["agent", "-dev", "-primary-gateway=192.0.2.1"]).await;
     finished.assert_output(
@@ -611,15 +648,18 @@ async fn bootstrap_expect_of_two_logs_a_warning() {
         "-log-json",
     ];
     let agent = AgentProcess::start(program(), &arguments).await;
+
     let reported = agent.banner.iter().any(|line| line.starts_with("==> bootstrap_expect is 2"));
     assert!(reported, "{:?}", agent.banner);
-    let logged = agent
+
+    let json_line = agent
         .banner
         .iter()
         .find(|line| line.starts_with('{') && line.contains("bootstrap_expect is 2"))
         .unwrap();
-    let logged: serde_json::Value = serde_json::from_str(logged).unwrap();
-    assert_eq!((&logged["@level"], &logged["@module"]), (&json!("warn"), &json!("agent")));
+    let logged: serde_json::Value = serde_json::from_str(json_line).unwrap();
+    assert_eq!(logged["@level"], "warn");
+    assert_eq!(logged["@module"], "agent");
     agent.stop_with("TERM").await;
 }
 
@@ -627,14 +667,17 @@ async fn bootstrap_expect_of_two_logs_a_warning() {
 async fn server_warns_if_its_name_is_not_a_valid_host_name() {
     for (name, warned) in [("a_b", true), ("a.b", true), ("ünï", true), ("a-b1", false)] {
         let agent = AgentProcess::start(program(), &["-dev", "-node", name]).await;
+
         let warning = format!("The node name {name:?} is not a valid DNS label");
-        let has_line_starting = |start: &str| {
-            let start = format!("{start}{warning}");
-            agent.banner.iter().any(|line| line.starts_with(&start))
-        };
-        assert_eq!(has_line_starting("==> "), warned, "{:?}", agent.banner);
-        let logged = |line: &String| line.contains("[WARN]  agent: ") && line.contains(&warning);
-        assert_eq!(agent.banner.iter().any(logged), warned, "{:?}", agent.banner);
+        let banner_warning = format!("==> {warning}");
+        let is_in_banner = agent.banner.iter().any(|line| line.starts_with(&banner_warning));
+        assert_eq!(is_in_banner, warned, "{:?}", agent.banner);
+        let is_logged = agent
+            .banner
+            .iter()
+            .any(|line| line.contains("[WARN]  agent: ") && line.contains(&warning));
+        assert_eq!(is_logged, warned, "{:?}", agent.banner);
+
         // Wait until the server is in the catalog. From then on, only an invalid name keeps it out
         // of the NS records.
         eventually(async || !agent.query("consul.service.consul A").await.is_empty()).await;
@@ -699,6 +742,7 @@ async fn demo_with_the_stay_flag_keeps_running_and_prints_example_commands() {
     tokio::time::timeout(PROCESS_TIMEOUT, read)
         .await
         .expect("the demo reaches its last step in time");
+
     signal(child.id().unwrap(), "TERM");
     let status = tokio::time::timeout(PROCESS_TIMEOUT, child.wait()).await;
     assert!(status.expect("the demo exits in time").unwrap().success());

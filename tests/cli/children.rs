@@ -25,6 +25,14 @@ const CONTAINER: &str = "$HERALD container sh -c";
 const PROMPT: &str = "stty -echo </dev/tty; echo asking; read word </dev/tty; stty echo </dev/tty; \
                       echo got $word; exit 1";
 
+/// The characters that a terminal receives for these keys.
+const CTRL_C: &str = "\x03";
+const CTRL_Z: &str = "\x1a";
+
+/// The bits of two signals in a signal mask of `/proc/PID/status`.
+const SIGHUP_BIT: u64 = 1;
+const SIGPIPE_BIT: u64 = 1 << 12;
+
 /// A running shell command line, in which `$HERALD` is the herald binary and `$SCRIPT` is the
 /// `script` argument of the constructor.
 struct Shell {
@@ -57,15 +65,16 @@ impl Shell {
 
     /// Reads the output up to `text`.
     async fn expect(&mut self, text: &str) {
-        let (stdout, start) = (self.child.stdout.as_mut().unwrap(), self.output.len());
+        let stdout = self.child.stdout.as_mut().unwrap();
+        let start = self.output.len();
         let read = async {
             while !self.output[start..].ends_with(text) {
                 self.output.push(stdout.read_u8().await?.into());
             }
             std::io::Result::Ok(())
         };
-        let read = timeout(PROCESS_TIMEOUT, read).await;
-        assert!(matches!(read, Ok(Ok(()))), "no {text:?} in {:?}", self.output);
+        let result = timeout(PROCESS_TIMEOUT, read).await;
+        assert!(matches!(result, Ok(Ok(()))), "no {text:?} in {:?}", self.output);
     }
 
     /// Writes `keys` to the shell's stdin.
@@ -92,23 +101,26 @@ async fn daemon_started_by_a_watch_handler_or_check_or_exec_can_write_after_the_
     // The daemon waits for the file `running`, and later for `stopped`. Each time, it writes more
     // to stdout than a pipe holds and then records the step in the file named by `$1`. It exits
     // early if the directory is removed.
-    let daemon = r#"cd "$(dirname "$0")"; for step in running stopped; do
+    let daemon_script = r#"cd "$(dirname "$0")"; for step in running stopped; do
         until [ -e $step ]; do [ -e "$0" ] || exit; sleep 0.05; done
         head -c 200000 /dev/zero && echo $step >>$1; done"#;
-    let daemon = directory.write("daemon", daemon);
+    let daemon = directory.write("daemon", daemon_script);
     let start = |name: &str| format!("nohup sh {} {name} & echo started {name}", daemon.display());
+
     let config = json!({
         "disable_remote_exec": false, "enable_local_script_checks": true,
         "watches": [{"type": "key", "key": "k", "args": ["sh", "-c", start("handler")]}],
         "check": {"name": "c", "args": ["sh", "-c", start("check")], "interval": "1h"},
     });
-    let config = directory.write("agent.json", &config.to_string());
+    let file = directory.write("agent.json", &config.to_string());
     let mut agent =
-        AgentProcess::start(program(), &["-dev", "-config-file", config.to_str().unwrap()]).await;
+        AgentProcess::start(program(), &["-dev", "-config-file", file.to_str().unwrap()]).await;
     agent.wait_for_lines(&[&["started handler"], &["check is now passing"]]).await;
-    let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
+
+    let address = format!("-http-addr=127.0.0.1:{}", agent.port("HTTP"));
     eventually(async || {
-        herald(&["exec", &address, "-wait=1s", &start("exec")]).await.out.contains("started exec")
+        let finished = herald(&["exec", &address, "-wait=1s", &start("exec")]).await;
+        finished.out.contains("started exec")
     })
     .await;
 
@@ -133,6 +145,7 @@ async fn lock_and_container_forward_signals() {
          echo ready; until wait; do :; done",
         names.join(" ")
     );
+
     for runner in [LOCK, CONTAINER] {
         let mut shell = Shell::start(&agent, &format!("exec {runner} \"$SCRIPT\""), &script);
         shell.expect("ready\n").await;
@@ -154,11 +167,14 @@ async fn no_descendant_outlives_a_signalled_watch_or_container() {
             let line = format!("exec {runner} \"$SCRIPT\"");
             let mut shell = Shell::start(&agent, &line, "sleep 60 & echo ready; wait");
             shell.expect("ready\n").await;
-            // Before sending SIGKILL, wait until herald has two children: the script, and the
-            // watchdog shell that kills the script if herald dies.
-            let children = format!("/proc/{0}/task/{0}/children", shell.child.id().unwrap());
-            let count = || std::fs::read_to_string(&children).unwrap().split_whitespace().count();
-            eventually(async || name != "KILL" || count() == 2).await;
+            if name == "KILL" {
+                // Wait until herald has two children: the script, and the watchdog shell that kills
+                // the script if herald dies.
+                let children = format!("/proc/{0}/task/{0}/children", shell.child.id().unwrap());
+                let count =
+                    || std::fs::read_to_string(&children).unwrap().split_whitespace().count();
+                eventually(async || count() == 2).await;
+            }
             shell.signal(name);
             shell.finish().await;
         }
@@ -172,16 +188,17 @@ async fn child_keeps_ignoring_sighup_and_has_no_signals_blocked() {
     for runner in ["lock -shell=false p", "container"] {
         let line = format!("nohup $HERALD {runner} grep -E '^Sig(Blk|Ign)' /proc/self/status");
         let output = Shell::start(&agent, &line, "").finish().await;
-        let masks = output
-            .lines()
-            // Each line is an 8-character label, such as `SigBlk:` and a tab, and then a
-            // hexadecimal mask.
-            .map(|line| u64::from_str_radix(&line[8..], 16).unwrap());
-        let masks: Vec<u64> = masks.collect();
-        // The first mask holds the blocked signals, and the second the ignored signals. `nohup`
-        // ignores SIGHUP (bit 0), and the child must keep ignoring it. The child must not ignore
-        // SIGPIPE (bit 12), although herald itself does.
-        assert_eq!((masks[0], masks[1] & 0x1001), (0, 1), "{runner}: {output}");
+
+        let mask = |label: &str| {
+            let hexadecimal = output.lines().find_map(|line| line.strip_prefix(label)).unwrap();
+            u64::from_str_radix(hexadecimal.trim(), 16).unwrap()
+        };
+        assert_eq!(mask("SigBlk:"), 0, "{runner}: {output}");
+        // `nohup` ignores SIGHUP, and the child must keep ignoring it. The child must not ignore
+        // SIGPIPE, although herald itself does.
+        let ignored = mask("SigIgn:");
+        assert_ne!(ignored & SIGHUP_BIT, 0, "{runner}: {output}");
+        assert_eq!(ignored & SIGPIPE_BIT, 0, "{runner}: {output}");
     }
     agent.stop().await;
 }
@@ -216,7 +233,7 @@ async fn child_can_prompt_on_the_terminal_and_the_caller_can_read_it_afterwards(
         shell.expect("asking").await;
         // Ctrl-Z must not leave the child suspended, because this shell has no job control to
         // resume it.
-        shell.press("\x1a").await;
+        shell.press(CTRL_Z).await;
         shell.press("secret\n").await;
         shell.expect("got secret").await;
         shell.press("more\n").await;
@@ -235,8 +252,7 @@ async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_
     let line = format!("trap 'echo interrupted' INT; {LOCK} \"$SCRIPT\"; stty -a");
     let mut shell = Shell::on_terminal(&agent, &line, &format!("sleep 60 & {PROMPT}"));
     shell.expect("asking").await;
-    // Ctrl-C.
-    shell.press("\x03").await;
+    shell.press(CTRL_C).await;
     let output = shell.finish().await;
     // `stty -a` prints ` echo ` if the echo is on, and `-echo` if it is off.
     assert!(output.contains("interrupted") && output.contains(" echo "), "{output}");
@@ -263,8 +279,7 @@ async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
     let line = format!("set -m; {WATCH} \"$SCRIPT\"; echo suspended; fg");
     let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
     shell.expect("asking").await;
-    // Ctrl-Z.
-    shell.press("\x1a").await;
+    shell.press(CTRL_Z).await;
     shell.expect("suspended").await;
     shell.press("secret\n").await;
     shell.expect("got secret").await;
@@ -275,20 +290,20 @@ async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
 #[tokio::test]
 #[ignore = "needs script of util-linux"]
 async fn handler_that_prompts_on_the_agents_terminal_fails_immediately() {
-    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let agent = TestAgent::start().await;
+    let directory = Directory::new();
     let config = json!({"watches": [{"type": "nodes", "args": ["sh", "-c", PROMPT]}],
         "ports": {"dns": -1, "http": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
-    let config = directory.write("agent.json", &config.to_string());
+    let file = directory.write("agent.json", &config.to_string());
     // If the test fails, closing the terminal sends SIGHUP, which only reloads an agent. `timeout`
     // makes sure that the agent exits anyway.
-    let line = format!(
-        "exec timeout --foreground 40 $HERALD agent -dev -config-file {}",
-        config.display()
-    );
+    let line =
+        format!("exec timeout --foreground 40 $HERALD agent -dev -config-file {}", file.display());
+
     let mut shell = Shell::on_terminal(&agent, &line, "");
     shell.expect("cannot use the terminal").await;
     // Ctrl-C stops the agent.
-    shell.press("\x03").await;
+    shell.press(CTRL_C).await;
     shell.finish().await;
     agent.stop().await;
 }

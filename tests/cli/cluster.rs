@@ -12,6 +12,7 @@ async fn run_scripted(responses: &[String], arguments: &[&str]) -> (Finished, Ve
     // argument.
     let (command, rest) = arguments.split_first().unwrap();
     let finished = herald(&[&[*command, &address], rest].concat()).await;
+
     let mut requests = Vec::new();
     for _ in responses {
         let request = script.request().await;
@@ -51,6 +52,7 @@ p3      10.0.0.3:8301   leaving  client   1.9.0         2         dc1  alpha
 ";
     finished.assert_output(0, table, "");
     assert_eq!(requests, ["GET /v1/agent/members?segment=_all"]);
+
     let (finished, _) =
         run_scripted(&[ok(MEMBERS)], &["members", "-detailed", "-status=^alive$"]).await;
     let table = "\
@@ -59,6 +61,7 @@ p1      10.0.0.1:8301   alive   build=1.8.7:herald,dc=dc1,id=i1,impl=herald/9.9.
 a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 ";
     finished.assert_output(0, table, "");
+
     // Without a WAN pool, the API returns `null`. Exit code 2 means that there is no member to
     // list.
     let (finished, requests) = run_scripted(&[ok("null")], &["members", "-wan"]).await;
@@ -76,16 +79,19 @@ async fn join_reports_how_many_addresses_it_reached() {
              occurred:\n\t* Failed to join x: no\n\n)\n"
         )
     };
+
     let arguments = ["join", "10.0.0.9:8301", "n2"];
     let (finished, requests) = run_scripted(&[failure.clone(), ok("")], &arguments).await;
     let text = "Successfully joined cluster by contacting 1 nodes.\n";
     finished.assert_output(0, text, &error("10.0.0.9:8301"));
     let paths = ["PUT /v1/agent/join/10.0.0.9%3A8301", "PUT /v1/agent/join/n2"];
     assert_eq!(requests, paths);
+
     let (finished, requests) = run_scripted(&[failure], &["join", "-wan", "n2"]).await;
     let text = error("n2") + "Failed to join any nodes.\n";
     finished.assert_output(1, "", &text);
     assert_eq!(requests, ["PUT /v1/agent/join/n2?wan=1"]);
+
     let text = "At least one address to join must be specified.\n";
     herald(&["join"]).await.assert_output(1, "", text);
 }
@@ -95,6 +101,7 @@ async fn leave_sends_the_request_and_reports_the_result() {
     let (finished, requests) = run_scripted(&[ok("")], &["leave"]).await;
     finished.assert_output(0, "Graceful leave complete\n", "");
     assert_eq!(requests, ["PUT /v1/agent/leave"]);
+
     let failure = status("500 Internal Server Error", "no");
     let (finished, _) = run_scripted(&[failure], &["leave"]).await;
     finished.assert_output(1, "", "Error leaving: Unexpected response code: 500 (no)\n");
@@ -105,12 +112,14 @@ async fn force_leave_prints_nothing_on_success() {
     let (finished, requests) = run_scripted(&[ok("")], &["force-leave", "n2"]).await;
     finished.assert_output(0, "", "");
     assert_eq!(requests, ["PUT /v1/agent/force-leave/n2"]);
+
     let unknown = "agent: No node found with name 'x'";
     let response = status("500 Internal Server Error", unknown);
     let (finished, requests) = run_scripted(&[response], &["force-leave", "-prune", "x"]).await;
     let text = format!("Error force leaving: Unexpected response code: 500 ({unknown})\n");
     finished.assert_output(1, "", &text);
     assert_eq!(requests, ["PUT /v1/agent/force-leave/x?prune=1"]);
+
     let text = "A single node name must be specified to force leave.\n";
     for arguments in [&["force-leave"][..], &["force-leave", "a", "b"]] {
         herald(arguments).await.assert_output(1, "", text);
@@ -126,10 +135,12 @@ async fn event_prints_the_id_of_the_fired_event() {
     finished.assert_output(0, &format!("Event ID: {id}\n"), "");
     let path = "PUT /v1/event/fire/a%20b?node=%5En&service=w&tag=v";
     assert_eq!(requests, [path]);
+
     let failure = status("400 Bad Request", "Invalid node filter: x");
     let (finished, _) = run_scripted(&[failure], &["event", "-name", "a", "-node=["]).await;
     let text = "Error firing event: Unexpected response code: 400 (Invalid node filter: x)\n";
     finished.assert_output(1, "", text);
+
     for (arguments, text) in [
         (&["event"][..], "Event name must be specified\n"),
         (&["event", "-name=a", "-tag=v"], "Cannot provide tag filter without service filter.\n"),
@@ -146,12 +157,14 @@ async fn keys_are_listed_by_pool() {
          "PrimaryKeys": {"YQ==": 1}, "NumNodes": 1},
         {"WAN": false, "Datacenter": "dc1", "Segment": "", "Messages": {"n2": "cut"},
          "Keys": {"Yg==": 1, "YQ==": 2}, "PrimaryKeys": {"YQ==": 2}, "NumNodes": 2}]"#;
+
     let (finished, requests) =
         run_scripted(&[ok(pools)], &["keyring", "-list", "-relay-factor=2"]).await;
     let text = "==> Gathering installed encryption keys...\n\nWAN:\n  YQ== [1/1]\n\n\
                 dc1 (LAN):\n  ===> n2: cut\n  YQ== [2/2]\n  Yg== [1/2]\n";
     finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/operator/keyring?relay-factor=2"]);
+
     let (finished, requests) =
         run_scripted(&[ok(pools)], &["keyring", "-list-primary", "-local-only"]).await;
     let text = "==> Gathering installed primary encryption keys...\n\nWAN:\n  YQ== [1/1]\n\n\
@@ -170,11 +183,13 @@ async fn each_keyring_operation_uses_its_http_method() {
         let (finished, requests) = run_scripted(&[ok("")], &["keyring", flag]).await;
         finished.assert_output(0, text, "");
         assert_eq!(requests, [format!("{method} /v1/operator/keyring")]);
+
         let failure = status("500 Internal Server Error", "1 error occurred:\n\t* x\n\n");
         let (finished, _) = run_scripted(&[failure], &["keyring", flag]).await;
         let error = "error: Unexpected response code: 500 (1 error occurred:\n\t* x\n\n)\n";
         finished.assert_output(1, text, error);
     }
+
     let text = "keyring needs one of -install, -list, -list-primary, -remove and -use\n";
     herald(&["keyring"]).await.assert_output(1, "", text);
     let text = "Only a single action is allowed\n";
@@ -197,13 +212,16 @@ async fn rtt_is_computed_from_coordinates() {
     let text = "Estimated n1 <-> n2 rtt: 6.020 ms (using LAN coordinates)\n";
     finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/coordinate/nodes"]);
+
     // With only one name, the other node is the agent's own.
     let (finished, requests) = run_scripted(&[ok(AGENT_SELF), ok(NODES)], &["rtt", "n2"]).await;
     let text = "Estimated n2 <-> n1 rtt: 6.020 ms (using LAN coordinates)\n";
     finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/agent/self", "GET /v1/coordinate/nodes"]);
+
     let (finished, _) = run_scripted(&[ok(NODES)], &["rtt", "n1", "x"]).await;
     finished.assert_output(1, "", "Could not find a coordinate for node \"x\"\n");
+
     let text = "One or two node names must be specified\n";
     for arguments in [&["rtt"][..], &["rtt", "a", "b", "c"]] {
         herald(arguments).await.assert_output(1, "", text);
@@ -214,24 +232,32 @@ async fn rtt_is_computed_from_coordinates() {
 async fn rtt_wan_takes_names_with_a_datacenter() {
     // Builds the response entry for one datacenter in one network area. It has the nodes of
     // `NODES`, with the `Height` of each coordinate doubled.
-    let area = |datacenter: &str, area: &str| {
-        let entry = NODES.replace("0.00001", "0.00002");
-        format!(r#"{{"Datacenter": "{datacenter}", "AreaID": "{area}", "Coordinates": {entry}}}"#)
+    let entry = |datacenter: &str, area: &str| {
+        let nodes = NODES.replace("0.00001", "0.00002");
+        format!(r#"{{"Datacenter": "{datacenter}", "AreaID": "{area}", "Coordinates": {nodes}}}"#)
     };
     let empty = r#"{"Datacenter": "dc3", "AreaID": "wan", "Coordinates": null}"#;
-    let areas =
-        format!("[{},{},{},{empty}]", area("dc1", "wan"), area("dc2", "wan"), area("dc2", "other"));
+    let areas = format!(
+        "[{},{},{},{empty}]",
+        entry("dc1", "wan"),
+        entry("dc2", "wan"),
+        entry("dc2", "other")
+    );
+
     let arguments = ["rtt", "-wan", "n1.dc1", "n2.dc2"];
     let (finished, requests) = run_scripted(&[ok(&areas)], &arguments).await;
     let text = "Estimated n1.dc1 <-> n2.dc2 rtt: 6.040 ms (using WAN coordinates)\n";
     finished.assert_output(0, text, "");
     assert_eq!(requests, ["GET /v1/coordinate/datacenters"]);
+
     let (finished, _) =
         run_scripted(&[ok(AGENT_SELF), ok(&areas)], &["rtt", "-wan", "n1.dc1"]).await;
     let text = "Estimated n1.dc1 <-> n1.dc1 rtt: 0.040 ms (using WAN coordinates)\n";
     finished.assert_output(0, text, "");
+
     let (finished, _) = run_scripted(&[ok(&areas)], &["rtt", "-wan", "n1.dc1", "n1.dc3"]).await;
     finished.assert_output(1, "", "Could not find a coordinate for node \"n1.dc3\"\n");
+
     let text = "Node names must be specified as <node name>.<datacenter> with -wan\n";
     herald(&["rtt", "-wan", "n1"]).await.assert_output(1, "", text);
 }

@@ -8,7 +8,8 @@ use super::{command, herald, herald_with, program, signal};
 
 #[tokio::test]
 async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() {
-    let (data, config) = (Directory::new(), Directory::new());
+    let data = Directory::new();
+    let config = Directory::new();
     config.write("z.hcl", r#"datacenter = "file""#);
     let address_file = config.0.join("address");
     let mut entry_point = command(program(), &["container", "--", "agent"]);
@@ -25,7 +26,8 @@ async fn entry_point_passes_directories_local_config_and_signals_to_the_agent() 
     let members = herald_with(&variables, &["container", "members"]).await;
     signal(agent.child.id().unwrap(), "HUP");
     agent.wait_for_line(&["signal=hangup"]).await;
-    assert_eq!(agent.stop_with("TERM").await.0, 0);
+    let (code, _, _) = agent.stop_with("TERM").await;
+    assert_eq!(code, 0);
 
     // `CONSUL_LOCAL_CONFIG` overrides the file's datacenter. The flag `-node=n1`, which
     // `start_command` adds, overrides the node name in `CONSUL_LOCAL_CONFIG`.
@@ -45,15 +47,14 @@ async fn error_in_local_config_names_the_variable() {
 async fn other_commands_and_programs_pass_through_with_their_exit_code() {
     for argument in ["version", "--help", "catalog", "connect"] {
         let direct = herald(&[argument]).await;
-        herald(&["container", "--", argument]).await.assert_output(
-            direct.code,
-            &direct.out,
-            &direct.err,
-        );
+        let wrapped = herald(&["container", "--", argument]).await;
+        wrapped.assert_output(direct.code, &direct.out, &direct.err);
     }
+
     herald(&["container", "sh", "-c", "echo a; exit 3"]).await.assert_output(3, "a\n", "");
     // The exit code is 128 plus the signal number.
     herald(&["container", "sh", "-c", "kill -9 $$"]).await.assert_output(137, "", "");
+
     let misspelt = herald(&["container", "membrs"]).await;
     assert!(misspelt.code == 127 && misspelt.err.contains("herald members?"), "{misspelt:?}");
 }

@@ -38,6 +38,7 @@ async fn drain_lasts_until_it_is_undone_or_the_id_is_registered_with_another_por
         let output = run_cli(&agent, command).await;
         assert!(output.out.contains("drained until"), "{output:?}");
     }
+
     run_cli(&agent, "services drain -undo web/1").await.assert_output(0, UNDRAINED, "");
     assert!(is_in_dns(&agent).await);
 
@@ -111,15 +112,17 @@ async fn bad_input_is_rejected_and_drains_nothing() {
         let rejected = run_cli(&agent, &format!("services drain {arguments}")).await;
         assert!(rejected.code == 1 && rejected.err.contains(text), "{rejected:?}");
     }
-    for (tail, text) in [
+
+    for (id_and_query, text) in [
         ("?enable=true", "Missing service ID"),
         ("web/1", "Missing value for enable"),
         ("web/1?enable=true&wait=1m", "at most 30s"),
     ] {
-        let path = format!("/v1/agent/service/drain/{tail}");
+        let path = format!("/v1/agent/service/drain/{id_and_query}");
         let reply = put(agent.http_address(), &path, "").await;
-        assert!(reply.status == 400 && reply.text().contains(text), "{tail}");
+        assert!(reply.status == 400 && reply.text().contains(text), "{id_and_query}");
     }
+
     // The agent represents a drain as a check with the ID `_service_drain:` plus the service ID.
     // Users cannot register such a check.
     let forged = r#"{"ID": "_service_drain:web/1", "Name": "x", "TTL": "1m"}"#;

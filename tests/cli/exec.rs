@@ -30,9 +30,8 @@ fn exec(agent: &TestAgent, arguments: &[&str]) -> Command {
 /// Returns the expected output if only node `n1` runs the command, which prints `lines` and exits
 /// with `code`.
 fn expected_output(lines: &[&str], code: i32) -> String {
-    let lines = lines.iter().flat_map(|line| ["    n1: ", line, "\n"]);
-    let lines: String = lines.collect();
-    format!("{lines}==> n1: finished with exit code {code}\n{COMPLETED}")
+    let prefixed: String = lines.iter().flat_map(|line| ["    n1: ", line, "\n"]).collect();
+    format!("{prefixed}==> n1: finished with exit code {code}\n{COMPLETED}")
 }
 
 /// Asserts that no KV entry or session is left.
@@ -44,11 +43,13 @@ async fn assert_cleaned_up(agent: &TestAgent) {
 
 #[tokio::test]
 async fn exec_returns_output_and_exit_code_and_cleans_up() {
-    let (agent, directory) = (agent_with_remote_exec().await, Directory::new());
+    let agent = agent_with_remote_exec().await;
+    let directory = Directory::new();
     let run = async |arguments: &[&str]| finish(exec(&agent, arguments)).await;
-    let script = directory.write("script", "#!/bin/sh\necho $0\n");
+    let script_file = directory.write("script", "#!/bin/sh\necho $0\n");
     let mut from_stdin = exec(&agent, &["-"]);
-    from_stdin.stdin(File::open(script).unwrap());
+    from_stdin.stdin(File::open(script_file).unwrap());
+
     let (shell, without_shell, missing, script, unmatched) = tokio::join!(
         run(&["printf a; sleep 0.3; echo b >&2; printf 'c\\033'; exit 3"]),
         run(&["-shell=false", "-node=^n1$", "-datacenter=dc1", "echo", "$HOME;"]),
@@ -56,15 +57,18 @@ async fn exec_returns_output_and_exit_code_and_cleans_up() {
         finish(from_stdin),
         run(&["-service=web", "true"]),
     );
+
     // `herald exec` exits with 2 if the command failed on any node. It escapes control characters.
     shell.assert_output(2, &expected_output(&["ab", "c\\u{1b}"], 3), "");
     without_shell.assert_output(0, &expected_output(&["$HOME;"], 0), "");
     let reason = "fork/exec /nowhere/x: no such file or directory";
     missing.assert_output(2, &expected_output(&[reason], 255), "");
+
     // The script has printed the path of its own temporary file, which the agent then removes.
     let file = script.out.split_whitespace().nth(1).unwrap();
     script.assert_output(0, &expected_output(&[file], 0), "");
     eventually(async || !Path::new(file).exists()).await;
+
     unmatched.assert_output(0, "0 / 0 node(s) completed / acknowledged\n", "");
     assert_cleaned_up(&agent).await;
     agent.stop().await;
@@ -78,8 +82,10 @@ async fn silent_command_may_outlast_the_wait_flag_and_output_is_cut_at_4_mib() {
     let silent = exec(&agent, &["-wait=1s", "sleep 2.5"]);
     let verbose = exec(&agent, &["head -c 5000000 /dev/zero | tr '\\0' x"]);
     let (silent, verbose) = tokio::join!(finish(silent), finish(verbose));
+
     silent.assert_output(0, &expected_output(&[], 0), "");
-    let lines = [&"x".repeat(4 << 20), "(output ends at 4194304 bytes)"];
+    let four_mib = "x".repeat(4 << 20);
+    let lines = [four_mib.as_str(), "(output ends at 4194304 bytes)"];
     assert!(
         verbose.out == expected_output(&lines, 0),
         "{} bytes; {}",
@@ -91,7 +97,8 @@ async fn silent_command_may_outlast_the_wait_flag_and_output_is_cut_at_4_mib() {
 
 #[tokio::test]
 async fn remote_exec_is_disabled_by_default() {
-    let (agent, directory) = (TestAgent::start_registered().await, Directory::new());
+    let agent = TestAgent::start_registered().await;
+    let directory = Directory::new();
     let file = directory.0.join("touched");
     let finished = run_cli(&agent, &format!("exec -wait=1s touch {}", file.display())).await;
     finished.assert_output(0, "0 / 0 node(s) completed / acknowledged\n", "");
@@ -101,13 +108,17 @@ async fn remote_exec_is_disabled_by_default() {
 
 #[tokio::test]
 async fn interrupt_stops_the_command_on_the_agents() {
-    let (agent, directory) = (agent_with_remote_exec().await, Directory::new());
+    let agent = agent_with_remote_exec().await;
+    let directory = Directory::new();
     let script = format!("echo $$ >{}/pid; exec sleep 60", directory.0.display());
     let mut command = exec(&agent, &["-wait=1s", &script]);
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
     eventually(async || !directory.lines("pid").is_empty()).await;
+
     signal(child.id().unwrap(), "INT");
-    Finished::from(child.wait_with_output().await.unwrap()).assert_output(1, "", "Interrupted\n");
+    let finished = Finished::from(child.wait_with_output().await.unwrap());
+
+    finished.assert_output(1, "", "Interrupted\n");
     let process = Path::new("/proc").join(&directory.lines("pid")[0]);
     // `/proc/PID/exe` disappears when a process exits, even if the process has not been reaped yet.
     eventually(async || !process.join("exe").exists()).await;

@@ -32,9 +32,9 @@ async fn address_and_domains_are_read_from_the_agent() {
     // `forward-config` rejects an agent whose DNS port is 0, so pick a free port. Retry if another
     // test binds that port first.
     let agent = loop {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
+        let free_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let config = json!({
-            "ports": {"dns": free.unwrap().port()}, "addresses": {"dns": "0.0.0.0"},
+            "ports": {"dns": free_port}, "addresses": {"dns": "0.0.0.0"},
             "domain": "Example.Internal.", "alt_domain": "consul",
         });
         match TestAgent::try_with_config(&config.to_string()).await {
@@ -42,10 +42,12 @@ async fn address_and_domains_are_read_from_the_agent() {
             Err(error) => assert!(format!("{error:?}").contains("AddrInUse"), "{error}"),
         }
     };
+
     let server = format!("DNS=127.0.0.1:{}", agent.dns().port());
     let both_domains = run_cli(&agent, "forward-config systemd-resolved").await;
     let domains = "Domains=~example.internal ~consul";
     assert_eq!(settings(&both_domains), ["[Resolve]", &server, domains]);
+
     let single_domain = run_cli(&agent, "forward-config systemd-resolved -domain consul").await;
     assert_eq!(settings(&single_domain), ["[Resolve]", &server, "Domains=~consul"]);
 }
@@ -72,8 +74,8 @@ async fn each_resolver_gets_its_own_file_and_address_syntax() {
     ] {
         let arguments = format!("{resolver} -dns-addr 10.0.0.1:53 -dns-addr [::1]:53");
         let Finished { out, err, .. } = forward_config(&arguments).await;
-        let first = out.lines().next().unwrap_or_default();
-        assert!(first.contains(file) && out.contains(servers), "{out}{err}");
+        let first_line = out.lines().next().unwrap_or_default();
+        assert!(first_line.contains(file) && out.contains(servers), "{out}{err}");
     }
 }
 

@@ -11,6 +11,7 @@ async fn complete(words: &[&str]) -> Vec<String> {
     let completion_call = "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1))\n\
                _herald herald \"${COMP_WORDS[COMP_CWORD]}\" \"${COMP_WORDS[COMP_CWORD-1]}\"\n\
                printf '%s\\n' \"${COMPREPLY[@]}\"\n";
+
     // Pass the script in a file, because it exceeds Linux's limit on the length of an argument.
     let directory = Directory::new();
     let file = directory.write("script", &(script.out + completion_call));
@@ -54,11 +55,10 @@ async fn zsh_and_fish_accept_their_completion_scripts() {
 #[ignore = "needs fish"]
 async fn fish_completes_single_dash_flags() {
     let script = herald(&["completion", "fish"]).await.out;
-    let completion_call =
-        script + "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";
+    let completion_call = "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";
     // The script is longer than one argument may be.
     let directory = Directory::new();
-    let path = directory.write("complete.fish", &completion_call);
+    let path = directory.write("complete.fish", &(script + completion_call));
     let finished = finish(command("fish".as_ref(), &[path.to_str().unwrap()])).await;
     finished.assert_output(
         0,
@@ -80,6 +80,7 @@ async fn there_is_a_manual_page_for_each_command() {
     let directory = Directory::new();
     let man_dir = directory.0.join("man1");
     let finished = herald(&["man", man_dir.to_str().unwrap()]).await;
+
     let mut pages: Vec<String> = std::fs::read_dir(&man_dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -90,6 +91,7 @@ async fn there_is_a_manual_page_for_each_command() {
     for page in ["herald.1", "herald-catalog.1", "herald-catalog-nodes.1", "herald-watch.1"] {
         assert!(pages.iter().any(|candidate| candidate == page), "{page} in {pages:?}");
     }
+
     for page in &pages {
         let text = std::fs::read_to_string(man_dir.join(page)).unwrap();
         assert!(!text.contains(r"\-\-"), "{page}: a flag with two dashes");
@@ -97,6 +99,7 @@ async fn there_is_a_manual_page_for_each_command() {
         // so it contains `.ds Aq` twice.
         assert_eq!(text.matches(".ds Aq").count(), 2, "{page}");
     }
+
     let text = std::fs::read_to_string(man_dir.join("herald-maint.1")).unwrap();
     let start = "herald\\-maint \\- Controls maintenance mode of a node or service\n\
                  .SH SYNOPSIS\n\\fBherald maint\\fR [options]\n.SH DESCRIPTION\n";
@@ -109,9 +112,10 @@ async fn there_is_a_manual_page_for_each_command() {
 async fn manual_pages_need_a_directory() {
     let text = "man needs one directory to write to\n";
     herald(&["man"]).await.assert_output(1, "", text);
+
     let directory = Directory::new();
-    let file = directory.write("file", "");
-    let file = file.to_str().unwrap();
+    let path = directory.write("file", "");
+    let file = path.to_str().unwrap();
     let text = format!("cannot create the directory {file}: File exists (os error 17)\n");
     herald(&["man", file]).await.assert_output(1, "", &text);
 }

@@ -67,9 +67,11 @@ async fn put_accepts_flags_after_the_key_and_values_that_begin_with_a_dash() {
         assert_succeeds(&agent, "get a", &format!("{value}\n")).await;
         assert_eq!(field(&agent, "a", "Flags").await, flags);
     }
+
     // `--help` is treated as a flag, so it does not replace the value.
     run_cli(&agent, "kv put a --help").await;
     assert_succeeds(&agent, "get a", "-cas\n").await;
+
     let text = "flag provided but not defined: -flgs, did you mean -flags?";
     assert_fails(&agent, "put a b -flgs 3", text).await;
     agent.stop().await;
@@ -94,6 +96,7 @@ async fn get_shows_values_names_and_details() {
         assert_succeeds(&agent, arguments, out).await;
     }
     assert_fails(&agent, "get a", "Error! No key exists at: a").await;
+
     let first_index = field(&agent, "a/b", "ModifyIndex").await;
     let second_index = field(&agent, "a/c/d", "ModifyIndex").await;
     let details = format!(
@@ -121,16 +124,21 @@ Value
 
 #[tokio::test]
 async fn binary_values_round_trip_through_files_and_stdin() {
-    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let agent = TestAgent::start().await;
+    let directory = Directory::new();
     let address = format!("-http-addr={}", agent.http_address());
-    let (file, bytes) = (directory.0.join("value"), b"\xff\0\x1b[2J\n");
+    let file = directory.0.join("value");
+    let bytes = b"\xff\0\x1b[2J\n";
     std::fs::write(&file, bytes).unwrap();
+
     // The value `@FILE` is read from that file, and the value `-` from stdin.
-    for (key, value) in [("ü ?#%+", &*format!("@{}", file.display())), ("k", "-")] {
+    let from_file = format!("@{}", file.display());
+    for (key, value) in [("ü ?#%+", from_file.as_str()), ("k", "-")] {
         let mut put = command(program(), &["kv", "put", &address, key, value]);
         put.stdin(File::open(&file).unwrap());
         let text = format!("Success! Data written to: {key}\n");
         finish(put).await.assert_output(0, &text, "");
+
         let mut get = command(program(), &["kv", "get", &address, key]);
         let output = get.output().await.unwrap();
         assert_eq!(output.stdout, [&bytes[..], b"\n"].concat());
@@ -157,14 +165,17 @@ async fn cas_writes_and_deletes_only_at_the_index_given() {
     assert_succeeds(&agent, "put -cas k 1", written).await;
     let text = "Error! Did not write to k: CAS performed with index=0 and key already exists.";
     assert_fails(&agent, "put -cas k 2", text).await;
+
     let index = field(&agent, "k", "ModifyIndex").await;
     let cas = format!("-cas -modify-index={index} k");
     assert_succeeds(&agent, &format!("put {cas} 3"), written).await;
+
     let text = "Error! Did not write to k: CAS failed";
     assert_fails(&agent, &format!("put {cas} 4"), text).await;
     let text = "Error! Did not delete key k: CAS failed";
     assert_fails(&agent, &format!("delete {cas}"), text).await;
     assert_succeeds(&agent, "get k", "3\n").await;
+
     let index = field(&agent, "k", "ModifyIndex").await;
     let arguments = format!("delete -cas -modify-index={index} k");
     assert_succeeds(&agent, &arguments, "Success! Deleted key: k\n").await;
@@ -176,20 +187,24 @@ async fn cas_writes_and_deletes_only_at_the_index_given() {
 async fn put_acquires_and_releases_a_lock() {
     let agent = TestAgent::start_registered().await;
     let create_session = async || {
-        let response = agent.http.put("/v1/session/create", &json!({})).await;
-        let response: Value = serde_json::from_slice(&response.unwrap().body).unwrap();
-        response["ID"].as_str().unwrap().to_owned()
+        let response = agent.http.put("/v1/session/create", &json!({})).await.unwrap();
+        let session: Value = serde_json::from_slice(&response.body).unwrap();
+        session["ID"].as_str().unwrap().to_owned()
     };
-    let (holder, other) = (create_session().await, create_session().await);
+    let holder = create_session().await;
+    let other = create_session().await;
     let put = |flag, session| format!("put -{flag} -session={session} k");
+
     let acquired = "Success! Lock acquired on: k\n";
     assert_succeeds(&agent, &put("acquire", &holder), acquired).await;
     let details = run_cli(&agent, "kv get -detailed k").await.out;
     assert!(details.contains(&format!("\nSession          {holder}\n")));
+
     for flag in ["acquire", "release"] {
         let text = format!("Error! Did not {flag} lock");
         assert_fails(&agent, &put(flag, &other), &text).await;
     }
+
     let released = "Success! Lock released on: k\n";
     assert_succeeds(&agent, &put("release", &holder), released).await;
     agent.stop().await;
@@ -203,15 +218,18 @@ async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
     let text =
         "Error! The last segment of the prefix is empty, so it would delete more than intended";
     assert_fails(&agent, "delete -recurse a//", text).await;
+
     assert_succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
     let text = "Success! Deleted keys with prefix: a/c\n";
     assert_succeeds(&agent, "delete -recurse /a/c", text).await;
     assert_succeeds(&agent, "get -keys -separator=", "a/b\nz\n").await;
+
     let address = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["kv", "delete", &address, "-recurse", ""]).await;
     let text = "Success! Deleted keys with prefix: \n";
     finished.assert_output(0, text, "");
     assert_succeeds(&agent, "get -keys", "").await;
+
     assert_succeeds(&agent, "put a 1", "Success! Data written to: a\n").await;
     assert_succeeds(&agent, "delete -recurse /", text).await;
     assert_succeeds(&agent, "get -keys", "").await;
@@ -220,13 +238,16 @@ async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
 
 #[tokio::test]
 async fn export_round_trips_with_and_without_a_prefix() {
-    let (agent, directory) = (populated_agent().await, Directory::new());
+    let agent = populated_agent().await;
+    let directory = Directory::new();
     assert_succeeds(&agent, "export a", EXPORT).await;
     run_cli(&agent, "kv delete -recurse a").await;
     assert_succeeds(&agent, "export a", "[]\n").await;
+
     let import = format!("import @{}", directory.write("a.json", EXPORT).display());
     assert_succeeds(&agent, &import, "Imported: a/b\nImported: a/c/d\n").await;
     assert_succeeds(&agent, "export a", EXPORT).await;
+
     let text = "Imported: p/a/b\nImported: p/a/c/d\n";
     assert_succeeds(&agent, &format!("{import} -prefix=p/"), text).await;
     assert_succeeds(&agent, "get p/a/b", "hello\n").await;
@@ -241,6 +262,7 @@ async fn keys_with_empty_segments_survive_an_import() {
     for prefix in ["", " -prefix=p"] {
         assert_eq!(run_cli(&agent, &format!("kv {import}{prefix}")).await.code, 0);
     }
+
     run_cli(&agent, "kv put a//b own").await;
     assert_succeeds(&agent, "get a//b", "own\n").await;
     let all = "/a/b:\na//b:own\na/b:\np//a/b:\np/a//b:\np/a/b:\n";

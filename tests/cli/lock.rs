@@ -51,7 +51,14 @@ impl Contender {
     pub(crate) async fn wait_for_line(mut self, line: &str) -> Self {
         // Read one byte at a time, so that later lines stay in the pipe.
         let mut lines = BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).lines();
-        let printed = async { while lines.next_line().await.unwrap().expect(line) != line {} };
+        let printed = async {
+            loop {
+                let next = lines.next_line().await.unwrap().expect(line);
+                if next == line {
+                    break;
+                }
+            }
+        };
         timeout(PROCESS_TIMEOUT, printed).await.expect(line);
         self
     }
@@ -86,7 +93,7 @@ async fn sessions(agent: &TestAgent) -> Vec<Value> {
 /// Destroys the session with this name.
 async fn destroy(agent: &TestAgent, name: &str) {
     let sessions = sessions(agent).await;
-    let session = sessions.iter().find(|it| it["Name"] == name).unwrap();
+    let session = sessions.iter().find(|session| session["Name"] == name).unwrap();
     let path = format!("/v1/session/destroy/{}", session["ID"].as_str().unwrap());
     agent.put(&path, Value::Null).await;
 }
@@ -112,10 +119,12 @@ async fn program_runs_under_the_lock_and_leaves_no_key_or_session_behind() {
         let finished = run(&agent, flags, "echo $CONSUL_LOCK_HELD").await;
         finished.assert_output(0, &text, "");
     }
+
     // A free lock is acquired however short the timeout is.
     for flags in ["-timeout=1ns", "-timeout=1ns -n=2"] {
         run(&agent, flags, "echo x").await.assert_output(0, "x\n", "");
     }
+
     for (flags, out) in [("", ""), ("-pass-stdin", "input")] {
         let directory = Directory::new();
         let mut command = lock(program(), agent.http_address(), flags, "cat");
@@ -145,6 +154,7 @@ async fn child_exit_code_is_used_only_on_request() {
     run(&agent, "", "exit 7").await.assert_output(0, "", text);
     let finished = run(&agent, "-child-exit-code", "exit 7").await;
     finished.assert_output(2, "", text);
+
     let text = "Error starting handler: exec: \"exit 7\": No such file or directory (os error 2)\n";
     let finished = run(&agent, "-child-exit-code -shell=false", "exit 7").await;
     finished.assert_output(2, "", text);
@@ -163,6 +173,7 @@ async fn invalid_arguments_and_conflicts_run_no_program() {
     ] {
         run(&agent, flags, "echo ran").await.assert_output(1, "", text);
     }
+
     for (holder_flags, flags, reason) in [
         ("", "-n=2", "Existing key does not match semaphore use"),
         ("-n=2", "", "Existing key does not match lock use"),
@@ -185,28 +196,36 @@ async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
     // Consul marks a key as a lock by setting its `Flags` field to this number.
     assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
     assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
+
     // `-try` is another name for `-timeout`.
     let finished = run(&agent, "-try=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
+
     let start_waiter = async || {
         let contender = Contender::start(program(), address, "-verbose", HOLD);
         contender.wait_for_line("Attempting lock acquisition").await
     };
-    let (interrupted, second) = (start_waiter().await, start_waiter().await);
+    let interrupted = start_waiter().await;
+    let second = start_waiter().await;
     interrupted.signal("INT");
     interrupted.finish().await.assert_output(1, "", TIMED_OUT);
+
     first.finish().await.assert_output(0, "", "");
-    assert_eq!(second.wait_for_line("held").await.finish().await.code, 0);
+    let new_holder = second.wait_for_line("held").await;
+    assert_eq!(new_holder.finish().await.code, 0);
     assert_cleaned_up_and_stop(agent).await;
 }
 
 #[tokio::test]
 async fn contenders_never_run_together() {
-    let (agent, directory) = (TestAgent::start_registered().await, Directory::new());
+    let agent = TestAgent::start_registered().await;
+    let directory = Directory::new();
     // `mkdir` fails if another contender is running the script at the same time.
     let script = format!("cd {}; mkdir in && sleep 0.05 && rmdir in", directory.0.display());
-    let start = |()| Contender::start(program(), agent.http_address(), "", &script);
-    for contender in [(); 8].map(start) {
+    let contenders: Vec<_> =
+        (0..8).map(|_| Contender::start(program(), agent.http_address(), "", &script)).collect();
+
+    for contender in contenders {
         contender.finish().await.assert_output(0, "", "");
     }
     assert_cleaned_up_and_stop(agent).await;
@@ -220,9 +239,11 @@ async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
     let second = holder(address, "-n=2", HOLD).await;
     let finished = run(&agent, "-n=2 -timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
+
     let third = Contender::start(program(), address, "-n=2", HOLD);
     destroy(&agent, "first").await;
     let third = third.wait_for_line("held").await;
+
     let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
     first.finish().await.assert_output(0, "", &text);
     second.finish().await.assert_output(0, "", "");
@@ -234,9 +255,11 @@ async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
 async fn losing_the_lock_kills_the_process_group_and_others_must_wait_for_the_lock_delay() {
     let agent = TestAgent::start_registered().await;
     let holder = holder(agent.http_address(), "-name=x -child-exit-code", LINGER).await;
+
     destroy(&agent, "x").await;
     let text = format!("Lock lost: the session no longer holds the lock\n{TERMINATED}");
     holder.finish().await.assert_output(2, "", &text);
+
     let finished = run(&agent, "-timeout=50ms", "echo ran").await;
     finished.assert_output(1, "", TIMED_OUT);
     assert_cleaned_up_and_stop(agent).await;
@@ -276,6 +299,7 @@ async fn child_does_not_outlive_a_killed_lock_command() {
     let children = format!("/proc/{id}/task/{id}/children");
     let count = || std::fs::read_to_string(&children).unwrap().split_whitespace().count();
     eventually(async || count() == 2).await;
+
     holder.signal("KILL");
     let output = timeout(PROCESS_TIMEOUT, holder.0.wait_with_output()).await;
     output.expect("the whole process group exits").unwrap();
@@ -287,8 +311,10 @@ async fn lock_is_lost_once_retries_to_the_agent_are_exhausted() {
     let agent = TestAgent::start_registered().await;
     let proxy = Proxy::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
     let holder = holder(proxy.address, "-monitor-retry=1", LINGER).await;
+
     drop(proxy);
     let finished = holder.finish().await;
+
     let lines: Vec<&str> = finished.err.split_inclusive('\n').collect();
     assert_eq!((finished.code, lines.len()), (1, 3), "{finished:?}");
     // Dropping the proxy only interrupts the blocking query. `connection refused` therefore shows
@@ -307,11 +333,14 @@ async fn keep_alive_renews_a_session_until_it_is_destroyed_or_the_agent_is_unrea
         HttpClient::new(proxy.address.to_string().parse().unwrap(), None, PROCESS_TIMEOUT);
     let direct = SessionClient::new(agent.http.clone(), Vec::new());
     let partitioned = SessionClient::new(through_proxy, Vec::new());
+
     let ttl = Duration::from_secs(2);
     let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
     // Wait until the agent has registered its node, which a session needs.
     eventually(async || create(&direct).await.is_ok()).await;
-    let (renewed, orphan) = (create(&direct).await.unwrap(), create(&partitioned).await.unwrap());
+    let renewed = create(&direct).await.unwrap();
+    let orphan = create(&partitioned).await.unwrap();
+
     drop(proxy);
     let expire_then_destroy = async {
         let Err(loss) = partitioned.keep_alive(&orphan).await;

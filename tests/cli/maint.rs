@@ -9,10 +9,12 @@ use crate::support::agent::TestAgent;
 async fn node_maintenance_is_enabled_and_disabled() {
     let agent = TestAgent::start().await;
     run_cli(&agent, "maint").await.assert_output(0, "", "");
+
     let finished = run_cli(&agent, "maint -enable -reason=disk").await;
     finished.assert_output(0, "Node maintenance is now enabled\n", "");
     let listing = "Node:\n  Name:   n1\n  Reason: disk\n\n";
     run_cli(&agent, "maint").await.assert_output(0, listing, "");
+
     let finished = run_cli(&agent, "maint --disable").await;
     finished.assert_output(0, "Node maintenance is now disabled\n", "");
     run_cli(&agent, "maint").await.assert_output(0, "", "");
@@ -24,6 +26,7 @@ async fn service_in_maintenance_is_removed_from_dns() {
     let agent = TestAgent::start().await;
     let service = json!({"Name": "web", "ID": "web/1", "Port": 80});
     agent.register(service).await;
+
     let finished = run_cli(&agent, "maint -enable -service web/1").await;
     let text = "Service maintenance is now enabled for \"web/1\"\n";
     finished.assert_output(0, text, "");
@@ -32,6 +35,7 @@ async fn service_in_maintenance_is_removed_from_dns() {
     run_cli(&agent, "maint").await.assert_output(0, listing, "");
     let answer = agent.query("web.service.consul SRV").await;
     assert_eq!(answer.message.answers.len(), 0);
+
     let finished = run_cli(&agent, "maint -service=web/1 -disable=true").await;
     let text = "Service maintenance is now disabled for \"web/1\"\n";
     finished.assert_output(0, text, "");

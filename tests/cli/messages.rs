@@ -10,7 +10,7 @@ use crate::support::agent::TestAgent;
 use crate::support::http::{get, put};
 
 fn http_address(agent: &AgentProcess) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, agent.ports().0).into()
+    (Ipv4Addr::LOCALHOST, agent.port("HTTP")).into()
 }
 
 #[tokio::test]
@@ -50,8 +50,10 @@ async fn part_of_a_configuration_can_be_validated_on_its_own() {
     ] {
         validate(text).await.assert_output(0, valid, "");
     }
+
     let warning = "data_dir: is not set: the agent needs it from another file or from -data-dir\n";
     validate(r#"bind_addr = "127.0.0.1""#).await.assert_output(0, valid, warning);
+
     let rejected = validate(r#"service { name = "web", address = "0.0.0.0" }"#).await;
     assert!(rejected.code == 1 && rejected.err.contains("Invalid service address"), "{rejected:?}");
 }
@@ -73,7 +75,8 @@ async fn explain_suggests_the_name_that_was_meant() {
     let web = serde_json::json!({"Node": "alpha", "Address": "10.0.0.1",
         "Service": {"Service": "web", "Tags": ["v1"]}});
     agent.register_in_catalog(web).await;
-    for (name, suggestion) in [
+
+    for (name, expected) in [
         ("web", Some("web.service.consul")),
         ("wbe.service.consul", Some("web.service.consul")),
         ("web.consul", Some("web.service.consul")),
@@ -91,8 +94,10 @@ async fn explain_suggests_the_name_that_was_meant() {
     ] {
         let out = run_cli(&agent, &format!("explain {name}")).await.out;
         let advice = out.lines().find_map(|line| line.split_once("did you mean "));
-        assert_eq!(advice.map(|(_, it)| it.trim_end_matches('?')), suggestion, "{out}");
+        let suggested = advice.map(|(_, rest)| rest.trim_end_matches('?'));
+        assert_eq!(suggested, expected, "{out}");
     }
+
     let out = run_cli(&agent, "explain database").await.out;
     assert!(out.contains("use database.service.consul"), "{out}");
     agent.stop().await;
@@ -101,9 +106,11 @@ async fn explain_suggests_the_name_that_was_meant() {
 #[tokio::test]
 async fn keyring_reads_keys_from_files() {
     // Two 16-byte gossip keys, in base64.
-    let (old, new) = ("MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA==");
+    let old = "MDEyMzQ1Njc4OWFiY2RlZg==";
+    let new = "ZmVkY2JhOTg3NjU0MzIxMA==";
     let agent = TestAgent::with_config(&format!(r#"{{"encrypt": "{old}"}}"#)).await;
     let directory = Directory::new();
+
     for (flag, key) in [("install", new), ("use", new), ("remove", old)] {
         let file = directory.write("key", &format!("{key}\n"));
         let finished = run_cli(&agent, &format!("keyring -{flag} @{}", file.display())).await;
@@ -111,6 +118,7 @@ async fn keyring_reads_keys_from_files() {
     }
     let listed = run_cli(&agent, "keyring -list").await.out;
     assert!(listed.contains(new) && !listed.contains(old), "{listed}");
+
     let text = "cannot read the key in /nowhere: no such file or directory\n";
     run_cli(&agent, "keyring -install @/nowhere").await.assert_output(1, "", text);
     agent.stop().await;
@@ -124,5 +132,6 @@ async fn a_lone_agent_leaves_without_waiting_for_others() {
     // If the agent waited for its leave to propagate, it would wait 3 s in the LAN pool and 3 s in
     // the WAN pool.
     assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());
-    assert_eq!(agent.wait_for_exit().await.0, 0);
+    let (code, _, _) = agent.wait_for_exit().await;
+    assert_eq!(code, 0);
 }

@@ -15,28 +15,42 @@ use crate::support::script::{ScriptedServer, read_head, status};
 /// The status line and headers of a chunked HTTP response.
 const HEAD: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
 
+/// The chunk of length 0, which ends a response.
+const LAST_CHUNK: &str = "0\r\n\r\n";
+
 /// Encodes `line` as one HTTP chunk.
 fn chunk(line: &str) -> String {
     format!("{:x}\r\n{line}\r\n", line.len())
 }
 
+/// A running `herald monitor`.
+struct Monitor {
+    child: Child,
+    /// The server's end of the connection.
+    stream: TcpStream,
+    /// The stdout of `child`.
+    out: BufReader<tokio::process::ChildStdout>,
+}
+
 /// Starts `monitor` against a server that keeps the stream open, and waits until the first line is
-/// printed. Returns the process, the server's end of the connection, and the process's stdout.
-async fn start_monitor() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>) {
+/// printed.
+async fn start_monitor() -> Monitor {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("-http-addr={}", listener.local_addr().unwrap());
     let mut child =
         command(program(), &["monitor", &address]).stdout(Stdio::piped()).spawn().unwrap();
+
     let (mut stream, _) = listener.accept().await.unwrap();
     read_head(&mut stream).await;
     let first = HEAD.to_owned() + &chunk("one\n");
     stream.write_all(first.as_bytes()).await.unwrap();
+
     let mut out = BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
     let read = tokio::time::timeout(PROCESS_TIMEOUT, out.read_line(&mut line)).await;
     read.expect("a line is printed immediately").unwrap();
     assert_eq!(line, "one\n");
-    (child, stream, out)
+    Monitor { child, stream, out }
 }
 
 async fn exit_code(mut child: Child) -> Option<i32> {
@@ -50,8 +64,7 @@ async fn control_characters_are_escaped_except_in_json() {
     for (format, sent, printed) in
         [(&[][..], "a\u{1b}[2J\tü\r\n", "a\\u{1b}[2J\tü\\r\n"), (&["-log-json"], json, json)]
     {
-        // The chunk of length 0 ends the response.
-        let response = HEAD.to_owned() + &chunk(sent) + "0\r\n\r\n";
+        let response = HEAD.to_owned() + &chunk(sent) + LAST_CHUNK;
         let script = ScriptedServer::start(vec![response]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], format].concat()).await;
@@ -63,14 +76,16 @@ async fn control_characters_are_escaped_except_in_json() {
 async fn warning_about_rejected_rpc_connection_names_the_setting() {
     let limits = "limits { rpc_max_conns_per_client = 1 }";
     let mut agent = AgentProcess::start(program(), &["-dev", "-hcl", limits]).await;
-    let http = ([127, 0, 0, 1], agent.ports().0).into();
+    let http = ([127, 0, 0, 1], agent.port("HTTP")).into();
     let agent_self = get(http, "/v1/agent/self").await.json();
-    let port = agent_self["DebugConfig"]["ServerPort"].as_u64().unwrap();
-    let port = u16::try_from(port).unwrap();
+    let server_port = agent_self["DebugConfig"]["ServerPort"].as_u64().unwrap();
+    let port = u16::try_from(server_port).unwrap();
+
     let mut connections = Vec::new();
     for _ in 0..3 {
         connections.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
     }
+
     agent.wait_for_line(&["[WARN]", "127.0.0.1", "limits.rpc_max_conns_per_client"]).await;
     agent.child.kill().await.unwrap();
 }
@@ -84,7 +99,7 @@ async fn flags_are_sent_as_query_parameters() {
             "GET /v1/agent/monitor?loglevel=debug&logjson HTTP/1.1",
         ),
     ] {
-        let response = HEAD.to_owned() + &chunk("a\n") + &chunk("b\n") + "0\r\n\r\n";
+        let response = HEAD.to_owned() + &chunk("a\n") + &chunk("b\n") + LAST_CHUNK;
         let mut script = ScriptedServer::start(vec![response]).await;
         let address = format!("-http-addr={}", script.address);
         let finished = herald(&[&["monitor", &address], arguments].concat()).await;
@@ -98,7 +113,7 @@ async fn flags_are_sent_as_query_parameters() {
 #[tokio::test]
 async fn monitor_exits_with_0_on_a_signal() {
     for name in ["INT", "TERM"] {
-        let (child, stream, mut out) = start_monitor().await;
+        let Monitor { child, stream, mut out } = start_monitor().await;
         signal(child.id().unwrap(), name);
         assert_eq!(exit_code(child).await, Some(0));
         let mut rest = String::new();
@@ -110,7 +125,7 @@ async fn monitor_exits_with_0_on_a_signal() {
 
 #[tokio::test]
 async fn monitor_exits_when_its_stdout_is_closed() {
-    let (mut child, mut stream, out) = start_monitor().await;
+    let Monitor { mut child, mut stream, out } = start_monitor().await;
     drop(out);
     let more = chunk("two\n");
     eventually(async || {
@@ -145,35 +160,37 @@ async fn a_connection_that_breaks_is_an_error() {
 #[tokio::test]
 async fn log_of_a_real_agent_is_streamed_at_the_requested_level() {
     let agent = AgentProcess::start(program(), &["-dev", "-log-level=error"]).await;
-    let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
+    let address = format!("-http-addr=127.0.0.1:{}", agent.port("HTTP"));
     let mut child = command(program(), &["monitor", &address, "-log-level=info"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+
     // The name `a_b.c` is not a valid host name, so registering it logs a warning. The monitor may
     // not have subscribed yet, so repeat the registration until the monitor prints the warning.
-    let line = tokio::time::timeout(PROCESS_TIMEOUT, async {
+    let first_warning = tokio::time::timeout(PROCESS_TIMEOUT, async {
         loop {
             let name = "-name=a_b.c";
             herald(&["services", "register", &address, name]).await;
             herald(&["services", "deregister", &address, "-id=a_b.c"]).await;
             let poll_timeout = std::time::Duration::from_millis(500);
-            while let Ok(line) = tokio::time::timeout(poll_timeout, lines.next_line()).await {
-                let line = line.unwrap().unwrap();
+            while let Ok(read) = tokio::time::timeout(poll_timeout, lines.next_line()).await {
+                let line = read.unwrap().unwrap();
                 if line.contains("[WARN]") {
                     return line;
                 }
             }
         }
     });
-    let line = line.await.expect("the agent logs something");
+    let line = first_warning.await.expect("the agent logs something");
     let fragment = "[WARN]  local: the service name is not a valid host name";
     assert!(line.contains(fragment), "{line}");
+
     agent.stop_with("TERM").await;
-    let finished = tokio::time::timeout(PROCESS_TIMEOUT, child.wait_with_output()).await;
-    let finished = finished.expect("monitor exits with the agent").unwrap();
+    let result = tokio::time::timeout(PROCESS_TIMEOUT, child.wait_with_output()).await;
+    let finished = result.expect("monitor exits with the agent").unwrap();
     assert_eq!(finished.status.code(), Some(1));
     let stderr = String::from_utf8(finished.stderr).unwrap();
     assert_eq!(stderr, "The log stream ended: the agent has stopped or crashed.\n");

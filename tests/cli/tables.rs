@@ -15,7 +15,8 @@ async fn members_prints_a_table() {
     let agent = TestAgent::start().await;
     let version = env!("CARGO_PKG_VERSION");
     let table = |name: &str, address: SocketAddr| {
-        let (address, name_width) = (address.to_string(), name.len());
+        let name_width = name.len();
+        let address = address.to_string();
         let address_width = address.len();
         format!(
             "{:name_width$}  {:address_width$}  Status  Type    Build         Protocol  DC   Segment\n\
@@ -23,11 +24,13 @@ async fn members_prints_a_table() {
             "Node", "Address"
         )
     };
+
     // The name is padded to the width of the heading `Node`.
     let lan = table("n1  ", agent.lan());
     for arguments in ["members", "members -status=al.ve", "members -segment _all"] {
         run_cli(&agent, arguments).await.assert_output(0, &lan, "");
     }
+
     let wan = table("n1.dc1", agent.wan());
     for arguments in ["members -wan", "members --wan=true"] {
         run_cli(&agent, arguments).await.assert_output(0, &wan, "");
@@ -49,6 +52,7 @@ async fn members_detailed_prints_sorted_tags() {
         })
         .collect();
     assert!(tags.contains(&"build=2.1.0:herald".to_owned()) && tags.is_sorted());
+
     let address = agent.lan().to_string();
     let table = format!(
         "Node  {:width$}  Status  Tags\nn1    {address}  alive   {}\n",
@@ -98,6 +102,7 @@ async fn services_are_registered_listed_and_deregistered() {
     let service: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
     assert_eq!(service["Meta"], json!({"a": "b"}));
     assert_eq!(service["TaggedAddresses"]["lan"], json!({"Address": "10.0.0.9", "Port": 81}));
+
     for (arguments, table) in [
         ("catalog services", "consul\nweb\n"),
         ("catalog services -tags", "consul\nweb     v1,v2\n"),
@@ -109,6 +114,7 @@ async fn services_are_registered_listed_and_deregistered() {
     let text = "No services match the given query - try expanding your search.\n";
     let finished = run_cli(&agent, "catalog services -node-meta rack=7").await;
     finished.assert_output(0, "", text);
+
     let finished = run_cli(&agent, "services deregister -id w1").await;
     finished.assert_output(0, "Deregistered service: w1\n", "");
     agent.stop().await;
@@ -124,6 +130,7 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
         run_cli(&agent, &format!("services deregister -id {id}")).await.assert_output(1, "", &text);
     }
     run_cli(&agent, "services deregister -id front-1").await;
+
     let directory = Directory::new();
     let text = r#"{"services": [{"id": "gone", "name": "web"}, {"name": "db"}]}"#;
     let file = directory.write("web.json", text);
@@ -187,6 +194,7 @@ async fn control_characters_are_escaped() {
             "ID": "11111111-2222-3333-4444-555555555555", "NodeMeta": {"rack": "7\u{7}"},
             "Service": {"Service": "web\u{1b}[2J", "Tags": ["a\nb", "\u{0}"]}}))
         .await;
+
     let services = "consul\nweb\\u{1b}[2J\n";
     let tags = "consul\nweb\\u{1b}[2J  \\u{0},a\\nb\n";
     let nodes = "Node      ID        Address   DC\nn\\u{1b}2  11111111  10.0.0.7  dc1\n";
@@ -197,19 +205,23 @@ async fn control_characters_are_escaped() {
     ] {
         run_cli(&agent, arguments).await.assert_output(0, expected, "");
     }
+
     let detailed = run_cli(&agent, "catalog nodes -detailed").await.out;
     assert!(detailed.contains("rack=7\\u{7}\n"), "{detailed}");
     let explained = run_cli(&agent, "explain web\u{1b}[2J.service.consul SRV").await;
     assert_eq!(explained.code, 0, "{}", explained.err);
     assert!(explained.out.contains("n\\u{1b}2"), "{}", explained.out);
+
     let reason = "-reason=down\u{1b}]0;title\u{7}\nReason:";
     let address = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["maint", "-enable", reason, &address]).await;
     finished.assert_output(0, "Node maintenance is now enabled\n", "");
     let printed = "Node:\n  Name:   n1\n  Reason: down\\u{1b}]0;title\\u{7}\\nReason:\n\n";
     run_cli(&agent, "maint").await.assert_output(0, printed, "");
+
     let registered = herald(&["services", "register", &address, "-name=x\u{1b}c"]).await;
     registered.assert_output(0, "Registered service: x\\u{1b}c\n", "");
+
     for text in [&explained.out, &detailed] {
         assert!(
             text.chars().all(|character| "\n\t".contains(character) || !character.is_control())
@@ -230,11 +242,14 @@ async fn control_characters_in_members_stats_and_errors_are_escaped() {
     ];
     let script = ScriptedServer::start(responses).await;
     let address = format!("-http-addr={}", script.address);
+
     let table = "Node      Address        Status  Type    Build  Protocol  DC      Segment\n\
                  n\\u{1b}1  10.0.0.1:8301  alive   client  1\\n2   2         d\\u{7}  <default>\n";
     herald(&["members", &address]).await.assert_output(0, table, "");
+
     let printed = "a\\u{1b}:\n\tk\\n = v\\u{7}\n";
     herald(&["info", &address]).await.assert_output(0, printed, "");
+
     let error = "Error getting checks: Unexpected response code: 500 (no\\u{1b}[31m)\n";
     herald(&["maint", &address]).await.assert_output(1, "", error);
 }
@@ -243,18 +258,20 @@ async fn control_characters_in_members_stats_and_errors_are_escaped() {
 async fn services_are_registered_from_a_json_file() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
-    let file = directory.write(
+    let path = directory.write(
         "web.json",
         r#"{"services": [{"name": "web", "port": 80, "enable_tag_override": true,
             "check": {"id": "alive", "ttl": "1h", "status": "passing"}}], "service": {"name": "db"}}"#,
     );
-    let file = file.to_str().unwrap();
+    let file = path.to_str().unwrap();
+
     let finished = run_cli(&agent, &format!("services register {file}")).await;
     let mut lines: Vec<&str> = finished.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["Registered service: db", "Registered service: web"], "{}", finished.err);
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
+
     let finished = run_cli(&agent, &format!("services deregister {file}")).await;
     assert_eq!((finished.code, finished.out.lines().count()), (0, 2));
     agent.stop().await;
@@ -264,7 +281,7 @@ async fn services_are_registered_from_a_json_file() {
 async fn services_are_registered_from_an_hcl_file() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
-    let file = directory.write(
+    let path = directory.write(
         "web.hcl",
         r#"
         # Two services, written as in an agent's configuration.
@@ -283,21 +300,22 @@ async fn services_are_registered_from_an_hcl_file() {
         services = [{ name = "db", weights { passing = 3 warning = 1 } }]
         "#,
     );
-    let file = file.to_str().unwrap();
+    let file = path.to_str().unwrap();
+
     let registered = run_cli(&agent, &format!("services register {file}")).await;
     let lines = "Registered service: web\nRegistered service: db\n";
     registered.assert_output(0, lines, "");
     let service: serde_json::Value = agent.http.get("/v1/agent/service/w1").await.unwrap();
-    assert_eq!(
-        (&service["Service"], &service["Port"], &service["Tags"]),
-        (&json!("web"), &json!(80), &json!(["v1"]))
-    );
+    assert_eq!(service["Service"], "web");
+    assert_eq!(service["Port"], 80);
+    assert_eq!(service["Tags"], json!(["v1"]));
     assert_eq!(service["Meta"], json!({"Rack_No": "7"}));
     assert_eq!(service["EnableTagOverride"], true);
     let service: serde_json::Value = agent.http.get("/v1/agent/service/db").await.unwrap();
     assert_eq!(service["Weights"], json!({"Passing": 3, "Warning": 1}));
     let checks: serde_json::Value = agent.http.get("/v1/agent/checks").await.unwrap();
     assert_eq!(checks["alive"]["Status"], "passing");
+
     let removed = run_cli(&agent, &format!("services deregister {file}")).await;
     removed.assert_output(0, "Deregistered service: w1\nDeregistered service: db\n", "");
     let remaining: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
@@ -335,10 +353,12 @@ async fn service_file_errors_are_reported_with_line_numbers_before_any_request()
         let file = directory.write(name, text);
         let finished = herald(&["services", "register", file.to_str().unwrap()]).await;
         let prefix = format!("{}/", directory.0.display());
-        assert_eq!((finished.code, &*finished.err.replace(&prefix, "")), (1, expected_error));
+        assert_eq!(finished.err.replace(&prefix, ""), expected_error);
+        assert_eq!(finished.code, 1);
     }
-    let file = directory.write("nameless.hcl", "service { port = 80 }");
-    let file = file.to_str().unwrap();
+
+    let path = directory.write("nameless.hcl", "service { port = 80 }");
+    let file = path.to_str().unwrap();
     let finished = herald(&["services", "deregister", file]).await;
     let expected_error = format!("{file}: a service has neither id nor name\n");
     finished.assert_output(1, "", &expected_error);
@@ -353,6 +373,7 @@ async fn the_catalog_is_listed() {
             "TaggedAddresses": {"lan": "10.0.0.7", "wan": "1.2.3.4"},
             "Service": {"Service": "db"}}))
         .await;
+
     let node: serde_json::Value = agent.http.get("/v1/catalog/node/n1").await.unwrap();
     let node_id = node["Node"]["ID"].as_str().unwrap();
     let nodes = format!(
@@ -368,6 +389,7 @@ async fn the_catalog_is_listed() {
          rack=7, row=2\n",
         "ID", "TaggedAddresses"
     );
+
     for (arguments, table) in [
         ("catalog datacenters", "dc1\n"),
         ("catalog nodes", &nodes),
@@ -382,9 +404,11 @@ async fn the_catalog_is_listed() {
     ] {
         run_cli(&agent, arguments).await.assert_output(0, table, "");
     }
+
     let text = "No nodes match the given query - try expanding your search.\n";
     let finished = run_cli(&agent, "catalog nodes -service none").await;
     finished.assert_output(0, "", text);
+
     for (arguments, text) in [
         ("catalog nodes -node-meta rack", "-node-meta \"rack\" is not of the form key=value\n"),
         (
@@ -422,18 +446,20 @@ async fn info_prints_stats_in_groups() {
     let agent_json: serde_json::Value = agent.http.get("/v1/agent/self").await.unwrap();
     let finished = run_cli(&agent, "info").await;
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));
-    let groups = agent_json["Stats"].as_object().unwrap();
-    let expected_keys = groups.iter().flat_map(|(group, stats)| {
-        let keys = stats.as_object().unwrap().keys();
-        let lines = keys.map(|key| format!("\t{key} = "));
-        std::iter::once(format!("{group}:")).chain(lines)
-    });
+
+    let mut expected_keys = Vec::new();
+    for (group, stats) in agent_json["Stats"].as_object().unwrap() {
+        expected_keys.push(format!("{group}:"));
+        for key in stats.as_object().unwrap().keys() {
+            expected_keys.push(format!("\t{key} = "));
+        }
+    }
     // Compare only the keys, since values may change between the two requests.
-    let printed = finished.out.lines().map(|line| match line.split_once("= ") {
+    let printed_keys = finished.out.lines().map(|line| match line.split_once("= ") {
         Some((key, _)) => format!("{key}= "),
         None => line.to_owned(),
     });
-    assert!(printed.eq(expected_keys), "{}", finished.out);
+    assert!(printed_keys.eq(expected_keys), "{}", finished.out);
     for line in ["\nconsul:\n\tacl = disabled\n", "\tserver = true\n"] {
         assert!(finished.out.contains(line), "{}", finished.out);
     }

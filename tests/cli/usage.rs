@@ -48,6 +48,7 @@ Subcommands:
 ";
     herald(&["catalog"]).await.assert_output(1, "", catalog);
     herald(&["catalog", "--help"]).await.assert_output(0, catalog, "");
+
     let services = "\
 Usage: herald services <subcommand> [options]
 
@@ -78,6 +79,7 @@ async fn flags_must_be_known_and_follow_the_command() {
     let text = "flag provided but not defined: -stael, did you mean -stale?\n";
     let finished = herald(&["catalog", "nodes", "-stael"]).await;
     finished.assert_output(1, "", text);
+
     let usage = herald(&["-h"]).await.out;
     let text = format!(
         "Invalid flags before the subcommand. If these flags are for\n\
@@ -111,6 +113,7 @@ async fn legacy_join_syntax_is_accepted() {
     let arguments = ["join", "-rpc-addr=127.0.0.254:8400", "127.0.0.1"];
     let finished = herald(&arguments).await;
     finished.assert_output(1, "", &format!("{notice}{refused}"));
+
     let finished = herald(&["join", "-nope"]).await;
     let text = "flag provided but not defined: -nope (herald join -h lists the flags)\n";
     finished.assert_output(1, "", text);
@@ -126,6 +129,7 @@ async fn every_command_has_help() {
         .filter_map(|line| line.split(' ').next())
         .collect();
     assert!(commands.contains(&"watch"), "{}", finished.out);
+
     for name in commands {
         for flag in ["-h", "-help", "--help"] {
             let finished = herald(&[name, flag]).await;
@@ -153,6 +157,7 @@ Usage: herald validate [options] [FILES...]
      Print nothing if the configuration is valid
 ";
     herald(&["validate", "-h"]).await.assert_output(0, text, "");
+
     let finished = herald(&["members", "-h"]).await;
     let fragment = "
   -http-addr=<address>
@@ -189,11 +194,15 @@ async fn http_addr_flag_may_follow_a_positional_argument() {
 
 #[tokio::test]
 async fn keygen_prints_32_random_bytes_in_base64() {
-    let (first, second) = (herald(&["keygen"]).await, herald(&["keygen"]).await);
+    let first = herald(&["keygen"]).await;
+    let second = herald(&["keygen"]).await;
+
     for finished in [&first, &second] {
         let key = finished.out.strip_suffix('\n').unwrap();
         let bytes = data_encoding::BASE64.decode(key.as_bytes()).unwrap();
-        assert_eq!((finished.code, bytes.len(), key.len()), (0, 32, 44));
+        assert_eq!(finished.code, 0);
+        assert_eq!(bytes.len(), 32);
+        assert_eq!(key.len(), 44);
     }
     assert_ne!(first.out, second.out);
 }

@@ -33,19 +33,24 @@ async fn without_a_handler_the_result_is_printed_once() {
     let service = json!({"Name": "web", "Tags": ["v1"], "Check": {"TTL": "1h", "Status": "warning",
         "Name": "<alive>"}});
     agent.register(service).await;
+
     let expected = "{\n    \"consul\": [],\n    \"web\": [\n        \"v1\"\n    ]\n}\n";
     run_cli(&agent, "watch -type services").await.assert_output(0, expected, "");
+
     let finished = run_cli(&agent, "watch -type=service -service=web -tag=v2").await;
     finished.assert_output(0, "[]\n", "");
     let finished = run_cli(&agent, "watch -type=service -service=web -passingonly true").await;
     finished.assert_output(0, "[]\n", "");
+
     let finished = run_cli(&agent, "watch -type=service -service=web").await;
     let rows: serde_json::Value = serde_json::from_str(&finished.out).unwrap();
     assert_eq!(rows[0]["Service"]["Service"], "web");
     // Keys are in the API's order, not sorted.
     assert!(finished.out.starts_with("[\n    {\n        \"Node\": {\n"), "{}", finished.out);
+
     let finished = run_cli(&agent, "watch -type=nodes").await;
     assert!(finished.out.contains("\n        \"Node\": \"n1\",\n"), "{}", finished.out);
+
     let finished = run_cli(&agent, "watch -type=checks -state=warning").await;
     // As in Go, the JSON encoder escapes `<` and `>`.
     assert!(finished.out.contains("\"Name\": \"\\u003calive\\u003e\""), "{}", finished.out);
@@ -56,25 +61,30 @@ async fn without_a_handler_the_result_is_printed_once() {
 async fn handler_runs_initially_and_on_each_change() {
     let agent = TestAgent::start().await;
     let directory = Directory::new();
-    let (input_file, indexes) = (directory.0.join("seen"), directory.0.join("indexes"));
+    let input_file = directory.0.join("seen");
+    let index_file = directory.0.join("indexes");
     let handler =
-        format!("cat >>{}; echo $CONSUL_INDEX >>{}", input_file.display(), indexes.display());
+        format!("cat >>{}; echo $CONSUL_INDEX >>{}", input_file.display(), index_file.display());
     // Wait until the agent has registered itself. That first registration does not change the
     // `X-Consul-Index` of the catalog, so a watch that started earlier would not notice it.
     eventually(async || run_cli(&agent, "catalog services").await.out == "consul\n").await;
+
     let address = agent.http_address().to_string();
     let child = start(&address, &["-type=services", &handler]);
     let last_input = || directory.lines("seen").pop().unwrap_or_default();
     eventually(async || last_input() == "{\"consul\":[]}").await;
+
     agent.register(json!({"Name": "web", "Tags": ["v1"]})).await;
     eventually(async || last_input() == "{\"consul\":[],\"web\":[\"v1\"]}").await;
+
     eventually(async || directory.lines("indexes").len() == directory.lines("seen").len()).await;
-    let indexes = directory.lines("indexes");
-    let indexes: Vec<u64> = indexes.iter().map(|line| line.parse().unwrap()).collect();
+    let indexes: Vec<u64> =
+        directory.lines("indexes").iter().map(|line| line.parse().unwrap()).collect();
     assert!(
         indexes.len() >= 2 && indexes.is_sorted_by(|previous, next| previous < next),
         "{indexes:?}"
     );
+
     signal(child.id().unwrap(), "INT");
     assert_eq!(exit_code(child).await, Some(0));
     agent.stop().await;
@@ -82,12 +92,15 @@ async fn handler_runs_initially_and_on_each_change() {
 
 #[tokio::test]
 async fn key_watches_print_and_track_changes() {
-    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let agent = TestAgent::start().await;
+    let directory = Directory::new();
     run_cli(&agent, "watch -type=key -key=a/b").await.assert_output(0, "null\n", "");
+
     let handler = format!("cat >>{}/seen", directory.0.display());
     let address = agent.http_address().to_string();
     let child = start(&address, &["-type=keyprefix", "-prefix=a/", &handler]);
     eventually(async || directory.lines("seen") == ["null"]).await;
+
     agent.put("/v1/kv/a/b?flags=18446744073709551615", json!(1)).await;
     eventually(async || directory.lines("seen").len() == 2).await;
     let listed: serde_json::Value = directory.lines("seen")[1].parse().unwrap();
@@ -106,6 +119,7 @@ async fn key_watches_print_and_track_changes() {
 "#
     );
     run_cli(&agent, "watch -type=key -key=a/b").await.assert_output(0, &expected, "");
+
     signal(child.id().unwrap(), "INT");
     assert_eq!(exit_code(child).await, Some(0));
     agent.stop().await;
@@ -127,6 +141,7 @@ async fn handler_gets_each_event_once() {
     let input_file = directory.0.join("seen");
     let handler = format!("cat >>{}", input_file.display());
     let child = start(&script.address.to_string(), &["-type=event", "-name=deploy", &handler]);
+
     for query in ["", "&index=10&wait=300s", "&index=10&wait=300s", "&index=5&wait=300s"] {
         let request = script.request().await;
         let expected = format!("GET /v1/event/list?name=deploy{query} HTTP/1.1");
@@ -137,6 +152,7 @@ async fn handler_gets_each_event_once() {
         directory.lines("seen"),
         [r#"[{"ID":"a"}]"#, r#"[{"ID":"b"},{"ID":"c"}]"#, r#"[{"ID":"d"}]"#]
     );
+
     signal(child.id().unwrap(), "TERM");
     assert_eq!(exit_code(child).await, Some(0));
 }
@@ -157,6 +173,7 @@ async fn watch_restarts_when_the_index_goes_backwards() {
     let input_file = directory.0.join("seen");
     let handler = format!("echo $CONSUL_INDEX $(cat) >>{}", input_file.display());
     let child = start(&script.address.to_string(), &["-type=services", &handler]);
+
     for query in [
         "",
         "?index=10&wait=300s",
@@ -172,6 +189,7 @@ async fn watch_restarts_when_the_index_goes_backwards() {
     }
     eventually(async || directory.lines("seen").len() == 3).await;
     assert_eq!(directory.lines("seen"), ["10 {\"a\":[]}", "5 {\"b\":[]}", "6 {\"c\":[]}"]);
+
     signal(child.id().unwrap(), "TERM");
     assert_eq!(exit_code(child).await, Some(0));
 }
@@ -191,6 +209,7 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
     let command_words = ["test $CONSUL_INDEX", "= 10"];
     let finished =
         herald(&[&["watch", &address, "-type=services"], &command_words[..]].concat()).await;
+
     // The retry delay stays at 1 s, because the error `No cluster leader` does not increase it.
     let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); retrying \
                  in 1s\n";
@@ -202,10 +221,12 @@ async fn watch_retries_after_errors_until_the_handler_fails() {
 async fn arguments_are_passed_verbatim_without_a_shell() {
     let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);
+
     let watch = ["watch", &address, "-type=services", "-shell=false"];
     let handler = ["sh", "-c", "printf '%s|' \"$@\"; exit 3", "x", "a b", "$HOME"];
     let finished = herald(&[&watch[..], &handler].concat()).await;
     finished.assert_output(1, "a b|$HOME|", "Error executing handler: exit status: 3\n");
+
     let script = ScriptedServer::start(vec![indexed(10, "{}")]).await;
     let address = format!("-http-addr={}", script.address);
     let watch = ["watch", &address, "-type=services", "-shell=false", "/nowhere/x"];
